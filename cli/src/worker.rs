@@ -89,7 +89,7 @@ pub(crate) fn run(command: &WorkerArgs) -> anyhow::Result<()> {
     );
     directory::create(&command.dir.join("programs"), mode)?;
     let _lock = directory::lock(&command.dir, "lock", "a worker")?;
-    let places = host_port::parse(&command.coordinators.join(","))?;
+    let addresses = host_port::parse(&command.coordinators.join(","))?;
     let work_time = time_until_drain(command);
     // Make the path absolute, because executors have other working directories.
     let mut command = command.clone();
@@ -109,7 +109,7 @@ pub(crate) fn run(command: &WorkerArgs) -> anyhow::Result<()> {
             }
         });
         let local_ip = tokio::select! {
-            local_ip = chunk_transfer::local_ip_towards(&places, command.data_listen) => local_ip,
+            local_ip = chunk_transfer::local_ip_towards(&addresses, command.data_listen) => local_ip,
             () = &mut shutdown => return Ok(()),
         };
         let (blobs, plane) = {
@@ -127,9 +127,9 @@ pub(crate) fn run(command: &WorkerArgs) -> anyhow::Result<()> {
         tokio::spawn(systemd::report_worker(status_sender));
         let config = build_config(&command, scratch.path(), blobs, plane, status_requests)?;
         tracing::info!(worker = %config.agent.worker, name = config.agent.name, "worker starting");
-        tokio::spawn(renewal::keep_renewed(identity.clone(), places.clone()));
-        let endpoint = Endpoint::bind_to_dial(identity, &places)?;
-        let coordinators = Coordinators::Remote { endpoint, places };
+        tokio::spawn(renewal::keep_renewed(identity.clone(), addresses.clone()));
+        let endpoint = Endpoint::bind_to_dial(identity, &addresses)?;
+        let coordinators = Coordinators::Remote { endpoint, addresses };
         Ok(Box::pin(allhands_worker::run(config, coordinators, shutdown)).await?)
     })?
 }
@@ -157,8 +157,8 @@ fn build_config(
         platform: platform::of_this_machine(),
     };
     let mut daemon_launch = DaemonLaunch {
-        paths: PathMode::Relocated("it was started with --relocate".into()),
-        programs: command.dir.join("programs"),
+        path_mode: PathMode::Relocated("it was started with --relocate".into()),
+        programs_dir: command.dir.join("programs"),
         helper: helper_executable(runs_tasks_as_other_user(command))?,
         users: task_users(command)?,
         variables: std::env::current_exe()
@@ -167,17 +167,17 @@ fn build_config(
             .collect(),
     };
     // Remove the workspaces that a killed worker may have left behind.
-    _ = fs::remove_dir_all(daemon_launch.workspaces());
+    _ = fs::remove_dir_all(daemon_launch.workspaces_dir());
     if !command.relocate {
-        daemon_launch.paths = daemon_launch.probe();
+        daemon_launch.path_mode = daemon_launch.probe_path_mode();
     }
-    if let PathMode::Relocated(why) = &daemon_launch.paths {
+    if let PathMode::Relocated(why) = &daemon_launch.path_mode {
         tracing::info!("the files of programs get other paths on this worker, because {why}");
     }
     if !runs_tasks_as_other_user(command) && rustix::process::geteuid().is_root() {
         tracing::warn!("tasks run as root: use --user NAME to run them as another user");
     }
-    let output = output::to_log()
+    let output = output::log_sink()
         .context("cannot start the thread that logs the output of task processes")?;
     let launch = Launch::Daemon(daemon_launch);
     let scratch = scratch.join("x");
@@ -191,7 +191,7 @@ fn build_config(
         leaderless_timeout: command.leave_after,
         idle_timeout: command.idle_timeout,
         status_requests,
-        slots: None,
+        slot_updates: None,
     })
 }
 

@@ -57,10 +57,10 @@ async fn stored_programs_run_as_they_should() {
     let root = rustix::process::getuid().is_root();
     let user = root.then_some(NOBODY);
     let launch = Launch::Daemon(DaemonLaunch {
-        programs: directory.path().to_owned(),
+        programs_dir: directory.path().to_owned(),
         helper,
         users: allhands_worker::users::Users::Single(user),
-        paths: allhands_common::wire::measurement::PathMode::Same,
+        path_mode: allhands_common::wire::measurement::PathMode::Same,
         variables: Vec::new(),
     });
     let (output, _printed) = tokio::sync::mpsc::channel(4);
@@ -131,7 +131,7 @@ async fn stored_programs_run_as_they_should() {
         earlier_tries: Vec::new(),
         deadlines: Vec::new(),
     };
-    pool.load(executor, load);
+    pool.send_load(executor, load);
     pool.flush();
     let (_, event) = events.recv().await.unwrap();
     let ExecutorEvent::Observed(_, Observation::Call { text, .. }) = event else {

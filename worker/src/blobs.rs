@@ -30,7 +30,7 @@ use tokio::sync::watch;
 
 use self::kept::KeptBlobs;
 pub(crate) use self::results::Producer;
-use self::results::Results;
+use self::results::ResultBlobs;
 use crate::fetch::{FetchError, Fetcher};
 
 /// The data that executors can borrow. Cheap to clone.
@@ -39,13 +39,13 @@ pub struct Blobs(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    store_slot: LazyStore,
+    lazy_store: LazyStore,
     /// Fetches remote blobs and announces local ones. `None` in an embedded cluster, whose client
     /// claims results directly.
     fetcher: Option<Fetcher>,
-    results: Mutex<Results>,
+    results: Mutex<ResultBlobs>,
     kept: Mutex<KeptBlobs>,
-    files: Mutex<Files>,
+    files: Mutex<InPlaceFiles>,
     /// Signals that a writer waits for space which executors keep mapped.
     store_full: watch::Sender<()>,
 }
@@ -53,7 +53,7 @@ struct Inner {
 /// Files of in-process clients that are used in place. Closed ones are removed when another is
 /// registered.
 #[derive(Debug, Default)]
-struct Files {
+struct InPlaceFiles {
     open: BTreeMap<FileRef, Weak<FileInPlace>>,
     /// Files by their own name, and by the id of any blob that they are known to equal.
     by_blob_id: BTreeMap<BlobId, FileRef>,
@@ -66,7 +66,7 @@ pub(crate) struct LentRange {
     pub(crate) start: u64,
     pub(crate) file: FileRange,
     /// The file in place that the bytes belong to. `None` if they are in the store.
-    pub(crate) in_place: Option<FileRef>,
+    pub(crate) client_file: Option<FileRef>,
 }
 
 /// The chunk store.
@@ -101,8 +101,8 @@ impl StoreConfig {
 impl Blobs {
     /// For the worker of an embedded cluster. The store opens at `place` on first use, and deletes
     /// unheld blobs at once.
-    pub fn embedded(place: StoreConfig) -> Self {
-        Self::with_store(LazyStore::Unopened(place, Mutex::default()), None)
+    pub fn embedded(config: StoreConfig) -> Self {
+        Self::with_store(LazyStore::Unopened(config, Mutex::default()), None)
     }
 
     /// For a worker daemon. `fetcher` brings missing blobs into `store`.
@@ -110,13 +110,13 @@ impl Blobs {
         Self::with_store(LazyStore::Open(store), Some(fetcher))
     }
 
-    fn with_store(store_slot: LazyStore, fetcher: Option<Fetcher>) -> Self {
+    fn with_store(lazy_store: LazyStore, fetcher: Option<Fetcher>) -> Self {
         let results = Mutex::default();
         let kept = Mutex::default();
         let files = Mutex::default();
         let store_full = watch::Sender::default();
-        let blobs = Self(Arc::new(Inner { store_slot, fetcher, results, kept, files, store_full }));
-        if let LazyStore::Open(store) = &blobs.0.store_slot {
+        let blobs = Self(Arc::new(Inner { lazy_store, fetcher, results, kept, files, store_full }));
+        if let LazyStore::Open(store) = &blobs.0.lazy_store {
             blobs.install_hooks(store);
         }
         blobs
@@ -134,7 +134,7 @@ impl Blobs {
     }
 
     /// Changes whenever executors should drop their cached memory maps.
-    pub(crate) fn store_full(&self) -> watch::Receiver<()> {
+    pub(crate) fn subscribe_store_full(&self) -> watch::Receiver<()> {
         self.0.store_full.subscribe()
     }
 
@@ -143,15 +143,15 @@ impl Blobs {
     /// # Errors
     /// It cannot be opened; the next call tries again.
     pub fn store(&self) -> Result<Store, OpenStoreError> {
-        let (place, opened) = match &self.0.store_slot {
+        let (config, opened) = match &self.0.lazy_store {
             LazyStore::Open(store) => return Ok(store.clone()),
-            LazyStore::Unopened(place, opened) => (place, opened),
+            LazyStore::Unopened(config, opened) => (config, opened),
         };
         let mut opened = opened.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(store) = &*opened {
             return Ok(store.clone());
         }
-        let store = Store::open(&place.dir, place.cluster, place.quota_bytes)?;
+        let store = Store::open(&config.dir, config.cluster, config.quota_bytes)?;
         store.enable_eager_removal();
         self.install_hooks(&store);
         Ok(opened.insert(store).clone())
@@ -159,20 +159,20 @@ impl Blobs {
 
     /// The store's directory. It may not exist yet.
     pub(crate) fn dir(&self) -> &Path {
-        match &self.0.store_slot {
+        match &self.0.lazy_store {
             LazyStore::Open(store) => store.dir(),
-            LazyStore::Unopened(place, _) => &place.dir,
+            LazyStore::Unopened(config, _) => &config.dir,
         }
     }
 
     /// Makes `file` available for lending while its owner holds it, also under the id `blob` if
     /// that is known.
-    pub fn register(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
+    pub fn register_file(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
         let identity = file.identity();
         let mut files = self.files();
         if !files.open.contains_key(&identity) {
             files.open.retain(|_, held| held.strong_count() > 0);
-            let Files { open, by_blob_id } = &mut *files;
+            let InPlaceFiles { open, by_blob_id } = &mut *files;
             by_blob_id.retain(|_, file| open.contains_key(file));
         }
         files.open.insert(identity, Arc::downgrade(file));
@@ -216,7 +216,7 @@ impl Blobs {
         }
     }
 
-    fn results(&self) -> MutexGuard<'_, Results> {
+    fn results(&self) -> MutexGuard<'_, ResultBlobs> {
         self.0.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -242,11 +242,11 @@ impl Blobs {
         };
         let lend = |range: Range<u64>| {
             let start = range.start;
-            blob.file_range(range).map(|file| LentRange { start, file, in_place: None })
+            blob.file_range(range).map(|file| LentRange { start, file, client_file: None })
         };
         let _in_use = blob.protect(range.clone());
         let window = window::size_for_quota(store.quota_bytes());
-        let wide = window::around(&range, blob.manifest().bytes(), window);
+        let wide = window::widen(&range, blob.manifest().bytes(), window);
         // The rest of the window may be evicted at any moment. Lend it only if it is verified, so
         // that no task waits for that.
         if blob.has_verified(wide.clone())
@@ -283,7 +283,7 @@ impl Blobs {
     }
 
     /// Whether the whole blob is here, in the store or as a file in place.
-    pub(crate) fn has(&self, id: &BlobId) -> bool {
+    pub(crate) fn has_whole_blob(&self, id: &BlobId) -> bool {
         self.open_file(id).is_some() || self.store().is_ok_and(|store| store.has_complete(id))
     }
 
@@ -297,10 +297,10 @@ impl Blobs {
             ),
             blob: None,
         })?;
-        let range = window::around(&range, file.bytes, window::BYTES_MAX);
+        let range = window::widen(&range, file.bytes, window::BYTES_MAX);
         let start = range.start;
         let lent = found.file_range(range);
-        let lent = lent.map(|lent| LentRange { start, file: lent, in_place: Some(file) });
+        let lent = lent.map(|lent| LentRange { start, file: lent, client_file: Some(file) });
         lent.map_err(|error| match error {
             InPlaceError::Changed { path } => {
                 Cause::SourceChanged { path: path.display().to_string() }
@@ -315,7 +315,7 @@ impl Blobs {
         found.check_unchanged().is_err().then(|| found.path().to_owned())
     }
 
-    fn files(&self) -> MutexGuard<'_, Files> {
+    fn files(&self) -> MutexGuard<'_, InPlaceFiles> {
         self.0.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

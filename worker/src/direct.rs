@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::output_forwarder::Links;
+use crate::output_forwarder::ProgramLinks;
 use crate::session::link::BUILD;
 
 /// Events that may wait for the worker's loop. Beyond that the links wait.
@@ -84,7 +84,7 @@ impl DirectLinks {
     }
 
     /// The next event for the agent. Cancel-safe.
-    pub(crate) async fn next(&mut self, forwarder: &Links) -> Option<AgentEvent> {
+    pub(crate) async fn next(&mut self, forwarder: &ProgramLinks) -> Option<AgentEvent> {
         loop {
             let event = self.events.recv().await?;
             if let Some(event) = self.handle_event(event, forwarder) {
@@ -94,7 +94,7 @@ impl DirectLinks {
     }
 
     /// The next event for the agent, if one is ready.
-    pub(crate) fn try_next(&mut self, forwarder: &Links) -> Option<AgentEvent> {
+    pub(crate) fn try_next(&mut self, forwarder: &ProgramLinks) -> Option<AgentEvent> {
         loop {
             let event = self.events.try_recv().ok()?;
             if let Some(event) = self.handle_event(event, forwarder) {
@@ -103,7 +103,7 @@ impl DirectLinks {
         }
     }
 
-    fn handle_event(&mut self, event: LinkEvent, forwarder: &Links) -> Option<AgentEvent> {
+    fn handle_event(&mut self, event: LinkEvent, forwarder: &ProgramLinks) -> Option<AgentEvent> {
         match event {
             LinkEvent::Client(client, number, event) => {
                 self.handle_client_event(client, number, event, forwarder)
@@ -155,18 +155,18 @@ impl DirectLinks {
         client: JobClient,
         number: u64,
         event: Event<WorkerToClient, ClientToWorker>,
-        forwarder: &Links,
+        forwarder: &ProgramLinks,
     ) -> Option<AgentEvent> {
         let is_current = self.clients.get(&client).is_some_and(|(its, _)| *its == number);
         let event = match event {
             Event::Up { out, .. } => {
-                forwarder.set(&client, Some(out.clone()));
+                forwarder.set_link(&client, Some(out.clone()));
                 self.clients.insert(client.clone(), (number, out));
                 ClientEvent::Up
             }
             _ if !is_current => return None,
             Event::Received(ClientToWorker::Printed { stream }) => {
-                forwarder.printed(&client, stream);
+                forwarder.handle_ack(&client, stream);
                 return None;
             }
             Event::Received(message) => ClientEvent::Received(message),
@@ -177,7 +177,7 @@ impl DirectLinks {
                     "a direct connection from a client program ended"
                 );
                 self.clients.remove(&client);
-                forwarder.set(&client, None);
+                forwarder.set_link(&client, None);
                 ClientEvent::Down
             }
         };
@@ -207,7 +207,7 @@ impl DirectLinks {
         }
     }
 
-    pub(crate) fn send(&self, client: &JobClient, message: WorkerToClient) {
+    pub(crate) fn send_to_client(&self, client: &JobClient, message: WorkerToClient) {
         if let Some((_, out)) = self.clients.get(client) {
             // A closed link is reported by its own event.
             _ = out.send(message);

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 /// The pause between two probes.
-const INTERVAL: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A probe that takes longer than this counts as hung. A disk that is merely overloaded may take as
 /// long, and its worker then gets no new tasks for a while.
@@ -29,9 +29,9 @@ pub(crate) fn watch(store: Store, scratch: PathBuf) -> mpsc::Receiver<Option<Dis
     let (changes, receiver) = mpsc::channel(1);
     let data = store.dir().parent().unwrap_or_else(|| store.dir()).to_owned();
     tokio::spawn(async move {
-        let mut reporter = Reporter { changes, last: None };
+        let mut reporter = Reporter { changes, last_fault: None };
         while !reporter.changes.is_closed() {
-            sleep(INTERVAL).await;
+            sleep(PROBE_INTERVAL).await;
             let fault = match reporter.probe(&data, Some(store.clone())).await {
                 None => reporter.probe(&scratch, None).await,
                 fault => fault,
@@ -44,7 +44,7 @@ pub(crate) fn watch(store: Store, scratch: PathBuf) -> mpsc::Receiver<Option<Dis
 
 struct Reporter {
     changes: mpsc::Sender<Option<DiskFault>>,
-    last: Option<DiskFault>,
+    last_fault: Option<DiskFault>,
 }
 
 impl Reporter {
@@ -57,7 +57,7 @@ impl Reporter {
         // A hung write on the runtime's blocking pool would keep the process from exiting, so use a
         // dedicated thread.
         let thread = thread::Builder::new().name("allhands-probe".into());
-        thread.spawn(move || _ = done.send(write(&file, evicts))).ok()?;
+        thread.spawn(move || _ = done.send(write_probe_file(&file, evicts))).ok()?;
         let directory = directory.display();
         let written = match timeout(PROBE_TIMEOUT, &mut written).await {
             Ok(written) => written,
@@ -75,7 +75,7 @@ impl Reporter {
     }
 
     async fn report(&mut self, fault: Option<DiskFault>) {
-        if fault == self.last {
+        if fault == self.last_fault {
             return;
         }
         match &fault {
@@ -86,13 +86,13 @@ impl Reporter {
             }
             None => tracing::info!("the disk works again"),
         }
-        self.last.clone_from(&fault);
+        self.last_fault.clone_from(&fault);
         // This fails only if the worker's loop has ended.
         _ = self.changes.send(fault).await;
     }
 }
 
-fn write(path: &Path, evicts: impl Fn() -> bool) -> io::Result<()> {
+fn write_probe_file(path: &Path, evicts: impl Fn() -> bool) -> io::Result<()> {
     loop {
         let written = File::create(path).and_then(|mut file| {
             file.write_all(&PROBE_DATA)?;

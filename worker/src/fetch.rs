@@ -68,10 +68,10 @@ pub struct TransferConfig {
     /// Where chunks are kept.
     pub store: Store,
     /// The directory of programs, whose chunks other workers fetch too.
-    pub programs: Option<PathBuf>,
+    pub programs_dir: Option<PathBuf>,
     /// This process's temporary directory, through which other stores on this machine find this
     /// one. `None` disables that.
-    pub scratch: Option<PathBuf>,
+    pub scratch_dir: Option<PathBuf>,
 }
 
 /// Gets blobs into the chunk store. Cheap to clone.
@@ -93,7 +93,7 @@ pub struct DataPlane {
     /// The runtime that transfers chunks.
     runtime: Handle,
     /// Connections to nodes that could not dial this worker, by name. `None` while dialling.
-    dialled: Arc<Mutex<BTreeMap<String, Option<Connection>>>>,
+    reverse_connections: Arc<Mutex<BTreeMap<String, Option<Connection>>>>,
     addresses: Vec<SocketAddr>,
     messages: mpsc::Receiver<FromWorker>,
     /// Aborted on drop.
@@ -103,20 +103,20 @@ pub struct DataPlane {
 /// Starts serving the store on the current tokio runtime, which should be [a dedicated
 /// one](allhands_transfer::node::runtime).
 pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
-    let TransferConfig { endpoint, mut addresses, store, programs, scratch } = bulk;
+    let TransferConfig { endpoint, mut addresses, store, programs_dir, scratch_dir } = bulk;
     addresses.truncate(ADDRESSES_MAX);
     let place = blake3::hash(endpoint.identity().subject().name.as_bytes());
     let seed = place.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
     let config = Config { seed, ..Config::default() };
     let options = Options { addresses: addresses.clone(), config };
-    let programs = ProgramOverlay::new(programs, Arc::new(store.clone()));
+    let programs = ProgramOverlay::new(programs_dir, Arc::new(store.clone()));
     let (transfer, reports) =
         Transfer::start(endpoint.clone(), Arc::clone(&programs) as _, options);
     let (to_leader, messages) = mpsc::channel(MESSAGES_MAX);
     let requests = HolderRequests::new(to_leader.clone());
     let reporter = BlobReporter::default();
     let cluster = endpoint.identity().subject().cluster;
-    let neighbours = scratch.and_then(|scratch| {
+    let neighbours = scratch_dir.and_then(|scratch| {
         Neighbours::start(cluster, &scratch, store.clone(), Arc::new(store.clone()))
             .inspect_err(|error| {
                 tracing::warn!(
@@ -140,10 +140,10 @@ pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
     tasks.spawn(reporter.run(store, to_leader));
     tasks.spawn(handle_reports(fetcher.clone(), reports));
     let runtime = Handle::current();
-    let dialled = Arc::default();
+    let reverse_connections = Arc::default();
     (
         fetcher.clone(),
-        DataPlane { fetcher, endpoint, runtime, dialled, addresses, messages, _tasks: tasks },
+        DataPlane { fetcher, endpoint, runtime, reverse_connections, addresses, messages, _tasks: tasks },
     )
 }
 
@@ -263,7 +263,7 @@ impl DataPlane {
     /// The store's part of a registration. The caller fills in `result_batches`.
     pub(crate) fn store_info(&self) -> StoreInfo {
         let addresses = self.addresses.clone();
-        let blobs = self.fetcher.reporter.register();
+        let blobs = self.fetcher.reporter.list_for_registration();
         // The coordinator knows the name, by the certificate.
         StoreInfo { node_name: String::new(), addresses, blobs, result_batches: Vec::new() }
     }
@@ -277,14 +277,14 @@ impl DataPlane {
     }
 
     /// Stops exchanging chunks with identities that the cluster has revoked.
-    pub(crate) fn distrust(&self, names: Vec<RevokedName>) {
+    pub(crate) fn add_revocations(&self, names: Vec<RevokedName>) {
         self.endpoint.identity().add_revocations(names);
     }
 
     /// Dials a node that wants chunks and cannot dial this worker. That node then asks over the new
     /// connection.
     pub(crate) fn dial(&self, by: Holder) {
-        let mut dialled = self.dialled.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dialled = self.reverse_connections.lock().unwrap_or_else(PoisonError::into_inner);
         let is_there = match dialled.get(&by.node.name) {
             Some(Some(existing)) => existing.close_cause().is_none(),
             // It is being dialled.
@@ -298,7 +298,7 @@ impl DataPlane {
         drop(dialled);
         let endpoint = self.endpoint.clone();
         let transfer = self.fetcher.transfer.clone();
-        let dialled = Arc::clone(&self.dialled);
+        let dialled = Arc::clone(&self.reverse_connections);
         self.runtime.spawn(async move {
             let connection = transfer.dial(&endpoint, &by).await;
             let mut dialled = dialled.lock().unwrap_or_else(PoisonError::into_inner);
@@ -319,8 +319,8 @@ impl DataPlane {
     }
 
     /// Passes on the leader's response that a blob's source file has changed.
-    pub(crate) fn source_changed(&self, blob: BlobId, path: String) {
-        self.fetcher.requests.source_changed(blob, path);
+    pub(crate) fn handle_source_changed(&self, blob: BlobId, path: String) {
+        self.fetcher.requests.handle_source_changed(blob, path);
     }
 }
 

@@ -46,13 +46,13 @@ pub fn executor_helper(args: impl IntoIterator<Item = OsString>) -> ! {
     let error = match std::env::var_os(MOUNT_SETUP_DIRECTORY).map(|directory| view::enter(directory.as_ref())) {
         Some(Err(error)) => error.to_string(),
         Some(Ok(())) if args.peek().is_none() => std::process::exit(0),
-        Some(Ok(())) | None => become_program(args),
+        Some(Ok(())) | None => exec_program(args),
     };
     eprintln!("allhands: {error}");
     std::process::exit(EXIT_HELPER_FAILED)
 }
 
-fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
+fn exec_program(mut args: impl Iterator<Item = OsString>) -> String {
     let worker = args.next().and_then(|pid| Pid::from_raw(pid.to_str()?.parse().ok()?));
     let (Some(worker), Some(program), Some(name)) = (worker, args.next(), args.next()) else {
         return format!(

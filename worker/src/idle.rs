@@ -38,7 +38,7 @@ pub(crate) struct IdleTracker {
     leaderless_timeout: Duration,
     /// When the worker last had a leader.
     had_leader_at: Instant,
-    busy_at: Instant,
+    last_busy_at: Instant,
     had_reason_to_stay_at: Instant,
     checked_at: Instant,
     decision: IdleDecision,
@@ -52,7 +52,7 @@ impl IdleTracker {
             timeout,
             leaderless_timeout,
             had_leader_at: now,
-            busy_at: now,
+            last_busy_at: now,
             had_reason_to_stay_at: now,
             checked_at: now,
             decision,
@@ -67,16 +67,16 @@ impl IdleTracker {
     pub(crate) fn check(&mut self, reason: StayReason, now: Instant) -> Option<IdleDecision> {
         self.checked_at = now;
         match reason {
-            StayReason::NoLeader => (self.busy_at, self.had_reason_to_stay_at) = (now, now),
+            StayReason::NoLeader => (self.last_busy_at, self.had_reason_to_stay_at) = (now, now),
             StayReason::Tasks => {
-                (self.had_leader_at, self.busy_at, self.had_reason_to_stay_at) = (now, now, now);
+                (self.had_leader_at, self.last_busy_at, self.had_reason_to_stay_at) = (now, now, now);
             }
             StayReason::Data => (self.had_leader_at, self.had_reason_to_stay_at) = (now, now),
             StayReason::Nothing => self.had_leader_at = now,
         }
         let decision = if now - self.had_leader_at >= self.leaderless_timeout {
             IdleDecision::Leave
-        } else if now - self.busy_at < self.timeout {
+        } else if now - self.last_busy_at < self.timeout {
             IdleDecision::Stay
         } else if now - self.had_reason_to_stay_at < HANDOVER_GRACE {
             IdleDecision::HandOver

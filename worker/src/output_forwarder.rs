@@ -35,11 +35,11 @@ const SEND_TRIES_MAX: u32 = 4;
 pub(crate) enum OutputForwarder {
     /// The program is this process.
     InProcess(Printer),
-    Links(Links),
+    Links(ProgramLinks),
 }
 
 #[derive(Debug)]
-pub(crate) struct Links {
+pub(crate) struct ProgramLinks {
     to_leader: mpsc::Sender<FromWorker>,
     programs: RefCell<BTreeMap<JobClient, ProgramLink>>,
     changed: Notify,
@@ -50,21 +50,21 @@ pub(crate) struct Links {
 struct ProgramLink {
     link: Option<mpsc::UnboundedSender<WorkerToClient>>,
     /// Streams that wait for the acknowledgement of a piece.
-    waiting: BTreeMap<u64, oneshot::Sender<()>>,
+    pending_acks: BTreeMap<u64, oneshot::Sender<()>>,
     dial_requested_at: Option<Instant>,
     /// When the leader last said that the program is not connected.
     disconnected_at: Option<Instant>,
     /// Whether output no longer waits for the link. The program is still asked to dial.
-    is_given_up: bool,
+    has_given_up: bool,
 }
 
 impl OutputForwarder {
     pub(crate) fn for_daemon(to_leader: mpsc::Sender<FromWorker>) -> Self {
-        Self::Links(Links { to_leader, programs: RefCell::default(), changed: Notify::new() })
+        Self::Links(ProgramLinks { to_leader, programs: RefCell::default(), changed: Notify::new() })
     }
 
     /// `None` in an embedded cluster.
-    pub(crate) const fn links(&self) -> Option<&Links> {
+    pub(crate) const fn links(&self) -> Option<&ProgramLinks> {
         match self {
             Self::InProcess(_) => None,
             Self::Links(links) => Some(links),
@@ -100,7 +100,7 @@ impl OutputForwarder {
     }
 }
 
-impl Links {
+impl ProgramLinks {
     /// Sends `piece` as soon as there is a link. The returned receiver gets its acknowledgement, or
     /// fails if that link ends.
     async fn send(
@@ -118,12 +118,12 @@ impl Links {
                 let program = programs.get_mut(to)?;
                 if let Some(out) = &program.link {
                     let (tell, ack) = oneshot::channel();
-                    program.waiting.insert(piece.stream, tell);
+                    program.pending_acks.insert(piece.stream, tell);
                     // A closed link is reported by its own event.
                     _ = out.send(WorkerToClient::Printed(piece.clone()));
                     return Some(ack);
                 }
-                program.is_given_up |= is_detached && program.disconnected_at.is_some()
+                program.has_given_up |= is_detached && program.disconnected_at.is_some()
                     || program.disconnected_at.map_or(begun, |away| away.max(begun)).elapsed()
                         > DIAL_TIMEOUT
                     || begun.elapsed() > DISCONNECTED_TIMEOUT;
@@ -132,7 +132,7 @@ impl Links {
                     .is_none_or(|asked| asked.elapsed() >= DIAL_REQUEST_INTERVAL);
                 program.dial_requested_at =
                     if asks { Some(Instant::now()) } else { program.dial_requested_at };
-                (asks, program.is_given_up)
+                (asks, program.has_given_up)
             };
             let changed = self.changed.notified();
             if asks {
@@ -147,7 +147,7 @@ impl Links {
     }
 
     /// Notes the new link of a program, or that it has none any more.
-    pub(crate) fn set(&self, of: &JobClient, link: Option<mpsc::UnboundedSender<WorkerToClient>>) {
+    pub(crate) fn set_link(&self, of: &JobClient, link: Option<mpsc::UnboundedSender<WorkerToClient>>) {
         self.programs
             .borrow_mut()
             .insert(of.clone(), ProgramLink { link, ..ProgramLink::default() });
@@ -155,12 +155,12 @@ impl Links {
     }
 
     /// Notes that a program has printed the last piece of `stream`.
-    pub(crate) fn printed(&self, by: &JobClient, stream: u64) {
+    pub(crate) fn handle_ack(&self, by: &JobClient, stream: u64) {
         let waiting = self
             .programs
             .borrow_mut()
             .get_mut(by)
-            .and_then(|program| program.waiting.remove(&stream));
+            .and_then(|program| program.pending_acks.remove(&stream));
         if let Some(tell) = waiting {
             _ = tell.send(());
         }

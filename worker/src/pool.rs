@@ -94,7 +94,7 @@ pub struct Pool {
     config: Rc<PoolConfig>,
     spawner: Spawner,
     handles: BTreeMap<ExecutorId, Rc<ExecutorHandle>>,
-    jobs: JobDirectories,
+    job_directories: JobDirectories,
     templates: Templates,
     /// Provides copies of programs' files. `None` if executors see the program's own files.
     pub(crate) trees: Option<Rc<Trees>>,
@@ -115,14 +115,14 @@ impl Pool {
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let spawner = Spawner::start(&config.launch)?;
         let handles = BTreeMap::new();
-        let jobs = JobDirectories::default();
+        let job_directories = JobDirectories::default();
         let config = Rc::new(config);
         let templates = Templates::default();
         let pool = Self {
             config,
             spawner,
             handles,
-            jobs,
+            job_directories,
             templates,
             trees: None,
             forwarder: None,
@@ -141,7 +141,7 @@ impl Pool {
         let handle = match ExecutorHandle::new(&spawn, has_history) {
             Ok(handle) => Rc::new(handle),
             Err(error) => {
-                let stderr_tail = supervisor::explain(&error);
+                let stderr_tail = supervisor::explain_error(&error);
                 tracing::warn!(%executor, cause = stderr_tail, "an executor process did not start");
                 let cause =
                     Cause::ExecutorDied { signal: None, exit: None, stderr_tail, deaths: 1 };
@@ -160,24 +160,24 @@ impl Pool {
             spawner: self.spawner.clone(),
             trees: self.trees.clone(),
             forwarder: self.forwarder.clone(),
-            template: self.templates.of(&spawn),
+            template: self.templates.get_or_create(&spawn),
             config: Rc::clone(&self.config),
             events: self.events.clone(),
         };
-        let of_job = spawn.job.map_or(Ok(None), |job| self.jobs.of(job, &spawn, &self.config));
+        let of_job = spawn.job.map_or(Ok(None), |job| self.job_directories.get_or_create(job, &spawn, &self.config));
         tokio::task::spawn_local(supervisor.run(spawn, of_job));
     }
 
     /// Removes the temporary files of jobs that are not in `jobs`, once their executors have ended.
     pub fn retain_jobs(&mut self, jobs: &[JobId]) {
-        self.jobs.retain(jobs);
+        self.job_directories.retain(jobs);
     }
 
     /// Gives an executor a load, with the next [`Pool::flush`]. At most [`PIECES_MAX`] are
     /// outstanding. A load for a dead executor is dropped: `Died` is on its way.
-    pub fn load(&mut self, executor: ExecutorId, load: Load) {
+    pub fn send_load(&mut self, executor: ExecutorId, load: Load) {
         if let Some(handle) = self.handles.get(&executor) {
-            handle.load(load);
+            handle.send_load(load);
         }
     }
 
@@ -229,15 +229,15 @@ impl Pool {
 
     /// Takes the stacks of an executor's running tasks, unless that is under way. A `Stack` follows
     /// for each that gives one.
-    pub fn take_stacks(&self, executor: ExecutorId) {
+    pub fn capture_stacks(&self, executor: ExecutorId) {
         let Some(handle) = self.handles.get(&executor).map(Rc::clone) else { return };
         if handle.stack_file.try_lock().is_err() {
             return;
         }
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
-            for task in stacks::running(&handle) {
-                if let Some(stack) = stacks::take(&handle, task, false).await {
+            for task in stacks::running_tasks(&handle) {
+                if let Some(stack) = stacks::capture(&handle, task, false).await {
                     _ = events.send((executor, stack)).await;
                 }
             }
@@ -298,9 +298,9 @@ impl Pool {
     pub(crate) fn sample_targets(&self) -> Vec<meter::SampleTarget> {
         let subjects = self.handles.values().filter_map(|handle| {
             let executor = handle.executor;
-            let (running, _) = postmortem::running(handle);
+            let (running, _) = postmortem::running_tasks(handle);
             let sample = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
-            Some((sample, handle.process.get()?))
+            Some((sample, handle.pid.get()?))
         });
         subjects.collect()
     }

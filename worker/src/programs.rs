@@ -36,17 +36,17 @@ pub(crate) struct Programs {
     /// for a request.
     downloads: BTreeMap<ProgramId, UnboundedSender<LeaderMessage>>,
     /// The channel from the downloads. Each has one open request at a time.
-    steps: (UnboundedSender<Step>, UnboundedReceiver<Step>),
+    steps: (UnboundedSender<ProgramStep>, UnboundedReceiver<ProgramStep>),
     /// Aborted on drop.
     tasks: JoinSet<()>,
 }
 
 /// What the worker's loop has to do for a program.
 #[derive(Debug)]
-pub(crate) enum Step {
+pub(crate) enum ProgramStep {
     Nothing,
     /// Ask the leader for this piece.
-    Want(ProgramId, Piece),
+    RequestPiece(ProgramId, Piece),
     /// The program is in the store.
     Ready(ProgramId),
     /// The program cannot be fetched, or cannot run here.
@@ -72,20 +72,20 @@ impl Programs {
     }
 
     /// Starts fetching `program`, unless it is in the store.
-    pub(crate) fn fetch(&mut self, program: Program) -> Step {
-        let Program { id, bytes, name, platform } = program;
+    pub(crate) fn fetch(&mut self, program: Program) -> ProgramStep {
+        let Program { id, bytes: program_bytes, name, platform } = program;
         let Some(directory) = self.directory.clone() else {
-            return Step::Ready(id);
+            return ProgramStep::Ready(id);
         };
         if let Some(message) = platform.incompatibility(&self.platform) {
             let message = format!("{name} cannot run on this worker: {message}");
-            return Step::Failed(id, Cause::Program { message });
+            return ProgramStep::Failed(id, Cause::Program { message });
         }
         if self.downloads.contains_key(&id) {
-            return Step::Nothing;
+            return ProgramStep::Nothing;
         }
-        if std::fs::metadata(program::path(&directory, id)).is_ok_and(|file| file.len() == bytes) {
-            return Step::Ready(id);
+        if std::fs::metadata(program::path(&directory, id)).is_ok_and(|file| file.len() == program_bytes) {
+            return ProgramStep::Ready(id);
         }
         let (sender, from_leader) = unbounded_channel();
         self.downloads.insert(id, sender);
@@ -94,7 +94,7 @@ impl Programs {
         let fetcher = self.fetcher.clone();
         let download = Download {
             id,
-            bytes,
+            program_bytes,
             directory,
             fetcher,
             reachability,
@@ -105,21 +105,21 @@ impl Programs {
         self.tasks.spawn(async move {
             // This fails only if the worker's loop has ended.
             _ = steps.send(match download.run().await {
-                Ok(()) => Step::Ready(id),
+                Ok(()) => ProgramStep::Ready(id),
                 Err(error) => {
                     let message = format!("this worker cannot fetch {name}: {}", chain(&error));
-                    Step::Failed(id, Cause::Program { message })
+                    ProgramStep::Failed(id, Cause::Program { message })
                 }
             });
         });
-        Step::Nothing
+        ProgramStep::Nothing
     }
 
     /// Waits for the next step of any download. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Step {
+    pub(crate) async fn next(&mut self) -> ProgramStep {
         // The channel never closes: `self` holds a sender.
-        let step = self.steps.1.recv().await.unwrap_or(Step::Nothing);
-        if let Step::Ready(id) | Step::Failed(id, _) = &step {
+        let step = self.steps.1.recv().await.unwrap_or(ProgramStep::Nothing);
+        if let ProgramStep::Ready(id) | ProgramStep::Failed(id, _) = &step {
             self.downloads.remove(id);
         }
         step

@@ -40,7 +40,7 @@ pub enum Coordinators {
         /// The endpoint of this worker.
         endpoint: Endpoint,
         /// The addresses of all coordinators.
-        places: Vec<HostPort>,
+        addresses: Vec<HostPort>,
     },
     /// In this process: an embedded cluster.
     Embedded(Channel<FromWorker, ToWorker>),
@@ -48,7 +48,7 @@ pub enum Coordinators {
 
 /// One of the links, by its index in the configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Peer(pub(crate) usize);
+pub(crate) struct LinkId(pub(crate) usize);
 
 /// A worker's links to all coordinators.
 #[derive(Debug)]
@@ -56,12 +56,12 @@ pub(crate) struct Session {
     tracker: LeaderTracker,
     /// The send queue of each link. Unbounded, but a worker's messages are limited by the work that
     /// it was given: heartbeats, and one report for each outcome that it still keeps.
-    send_queues: BTreeMap<Peer, UnboundedSender<FromWorker>>,
+    send_queues: BTreeMap<LinkId, UnboundedSender<FromWorker>>,
     events: mpsc::Receiver<LinkEvent>,
     /// `None` in an embedded cluster.
     remotes: Option<Remotes>,
     /// Coordinators that refuse this worker for good, with their reasons.
-    refusals: BTreeMap<Peer, String>,
+    refusals: BTreeMap<LinkId, String>,
     /// The links' tasks, aborted on drop.
     tasks: JoinSet<()>,
 }
@@ -77,10 +77,10 @@ struct Remotes {
 }
 
 impl Remotes {
-    fn spawn_link(&mut self, number: usize, place: HostPort, tasks: &mut JoinSet<()>) {
+    fn spawn_link(&mut self, number: usize, address: HostPort, tasks: &mut JoinSet<()>) {
         let endpoint = self.endpoint.clone();
         let news = self.event_sender.clone();
-        self.link_tasks.push(tasks.spawn(link::maintain(Peer(number), endpoint, place, news)));
+        self.link_tasks.push(tasks.spawn(link::maintain(LinkId(number), endpoint, address, news)));
     }
 }
 
@@ -102,15 +102,15 @@ impl Session {
         let mut tasks = JoinSet::new();
         let remotes = match coordinators {
             Coordinators::Embedded(own) => {
-                tasks.spawn(link::serve(Peer(0), own, event_sender));
+                tasks.spawn(link::serve(LinkId(0), own, event_sender));
                 None
             }
-            Coordinators::Remote { endpoint, places } => {
-                let roster = Roster::new(&places);
+            Coordinators::Remote { endpoint, addresses } => {
+                let roster = Roster::new(&addresses);
                 let mut remotes =
                     Remotes { roster, endpoint, event_sender, link_tasks: Vec::new() };
-                for (number, place) in places.into_iter().enumerate() {
-                    remotes.spawn_link(number, place, &mut tasks);
+                for (number, address) in addresses.into_iter().enumerate() {
+                    remotes.spawn_link(number, address, &mut tasks);
                 }
                 Some(remotes)
             }
@@ -148,7 +148,7 @@ impl Session {
     /// Sends `message` to the leader. Without a leader it is dropped: everything important is
     /// resent to the next one, with the registration or after it.
     pub(crate) fn send(&self, message: FromWorker) {
-        let out = self.tracker.current().and_then(|peer| self.send_queues.get(&peer));
+        let out = self.tracker.leader_link().and_then(|peer| self.send_queues.get(&peer));
         if out.is_some_and(|out| out.send(message).is_err()) {
             tracing::debug!("the connection to the leading coordinator is closing");
         }
@@ -156,7 +156,7 @@ impl Session {
 
     /// Whether there is a leader to talk to.
     pub(crate) fn has_leader(&self) -> bool {
-        self.tracker.current().is_some()
+        self.tracker.leader_link().is_some()
     }
 
     /// Closes the links gracefully, so that queued messages still arrive.
@@ -171,7 +171,7 @@ impl Session {
 
     fn handle_link_event(
         &mut self,
-        peer: Peer,
+        peer: LinkId,
         event: Event<FromWorker, ToWorker>,
     ) -> Option<SessionEvent> {
         // A late event of a removed link.
@@ -189,7 +189,7 @@ impl Session {
                 self.refusals.remove(&peer);
                 self.send_queues.insert(peer, out);
                 let change = self.tracker.link_up(peer, coordinator);
-                double.and_then(|double| self.end_link(Peer(double))).or(change)
+                double.and_then(|double| self.end_link(LinkId(double))).or(change)
             }
             Event::Down(down) => {
                 self.send_queues.remove(&peer);
@@ -209,7 +209,7 @@ impl Session {
             }
             Event::Received(ToWorker::Members(members)) => self.update_members(&members),
             Event::Received(message) => {
-                return (self.tracker.current() == Some(peer))
+                return (self.tracker.leader_link() == Some(peer))
                     .then_some(SessionEvent::Received(message));
             }
         };
@@ -222,13 +222,13 @@ impl Session {
     fn update_members(&mut self, members: &Members) -> Option<LeaderChange> {
         let remotes = self.remotes.as_mut()?;
         let RosterChanges { added, removed } = remotes.roster.apply_members(members);
-        for (number, place) in added {
-            remotes.spawn_link(number, place, &mut self.tasks);
+        for (number, address) in added {
+            remotes.spawn_link(number, address, &mut self.tasks);
         }
-        removed.into_iter().filter_map(|number| self.end_link(Peer(number))).last()
+        removed.into_iter().filter_map(|number| self.end_link(LinkId(number))).last()
     }
 
-    fn end_link(&mut self, peer: Peer) -> Option<LeaderChange> {
+    fn end_link(&mut self, peer: LinkId) -> Option<LeaderChange> {
         if let Some(task) = self.remotes.as_ref().and_then(|remotes| remotes.link_tasks.get(peer.0))
         {
             task.abort();

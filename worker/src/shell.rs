@@ -35,7 +35,7 @@ use crate::output_forwarder::OutputForwarder;
 use crate::pool::meter::Meter;
 use crate::pool::output::OutputLines;
 use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
-use crate::programs::{Holders, LeaderMessage, Programs, Step};
+use crate::programs::{Holders, LeaderMessage, Programs, ProgramStep};
 use crate::session::{Coordinators, Session, SessionEvent};
 use crate::status::WorkerStatus;
 use crate::trees::Trees;
@@ -74,7 +74,7 @@ pub struct Config {
     /// Requests for the worker's status.
     pub status_requests: mpsc::Receiver<oneshot::Sender<WorkerStatus>>,
     /// Changes the number of slots of an embedded cluster.
-    pub slots: Option<watch::Receiver<u32>>,
+    pub slot_updates: Option<watch::Receiver<u32>>,
 }
 
 /// Why a worker cannot run.
@@ -136,27 +136,27 @@ pub async fn run(
         leaderless_timeout,
         idle_timeout,
         status_requests,
-        slots,
+        slot_updates,
     } = config;
     pidfd_open(getpid(), PidfdFlags::empty()).map_err(|error| RunError::System(error.into()))?;
-    allow_files_for(agent.resources.cpus);
+    raise_open_file_limit(agent.resources.cpus);
     let trees = match (&launch, &data_plane) {
         (Launch::Daemon(stored), Some(data_plane)) => {
-            let directory = stored.programs.with_file_name("trees");
+            let directory = stored.programs_dir.with_file_name("trees");
             let trees = Trees::open(
                 &directory,
                 data_plane.fetcher(),
                 stored.users.clone(),
-                stored.paths.clone(),
+                stored.path_mode.clone(),
                 &agent,
             );
             Some(Rc::new(trees.map_err(RunError::Programs)?))
         }
         (Launch::Embedded(_), _) | (_, None) => None,
     };
-    let (store, paths) = match &launch {
+    let (store, path_mode) = match &launch {
         Launch::Embedded(_) => (None, None),
-        Launch::Daemon(stored) => (Some(stored.programs.clone()), Some(stored.paths.clone())),
+        Launch::Daemon(stored) => (Some(stored.programs_dir.clone()), Some(stored.path_mode.clone())),
     };
     let forwarder = Rc::new(match &data_plane {
         Some(data_plane) => OutputForwarder::for_daemon(data_plane.to_leader()),
@@ -165,51 +165,51 @@ pub async fn run(
     let programs =
         Programs::open(store, agent.platform.clone(), data_plane.as_ref().map(DataPlane::fetcher));
     let programs = programs.map_err(RunError::Programs)?;
-    let disk =
+    let disk_faults =
         data_plane.as_ref().map(|it| disk::watch(it.fetcher().store().clone(), scratch.clone()));
     let worker: WorkerId = agent.worker;
     let shared = blobs.clone();
     let meter = Meter::new(&launch);
     let pool = PoolConfig { worker, launch, directory: scratch.clone(), output, blobs: shared };
-    let (mut pool, executors) =
+    let (mut pool, executor_events) =
         Pool::new(pool).map_err(|source| RunError::Pool { directory: scratch, source })?;
     pool.trees = trees.clone();
     pool.forwarder = Some(Rc::clone(&forwarder));
     let shell = Shell {
         trees,
         forwarder,
-        paths,
+        path_mode,
         agent: Agent::new(agent, Instant::default()),
         session: Session::start(coordinators),
         pool,
         meter,
-        executors,
+        executor_events,
         programs,
         blobs,
         direct_links: data_plane.as_ref().map(DataPlane::direct_links),
         data_plane,
-        disk,
+        disk_faults,
         leaderless_timeout,
         leaderless_deadline: None,
-        idle: idle_timeout.map(|timeout| {
+        idle_tracker: idle_timeout.map(|timeout| {
             IdleTracker::new(timeout, leaderless_timeout, tokio::time::Instant::now())
         }),
         status_requests,
-        slots,
+        slot_updates,
         started_at: tokio::time::Instant::now(),
         keep_list_expires_at: None,
-        leave_by: None,
+        handover_deadline: None,
         sent_bytes: 0,
         joined: false,
         is_on_demand: idle_timeout.is_some(),
-        is_dismissed: false,
+        must_exit: false,
         is_draining: false,
         refusals: Vec::new(),
     };
     shell.run(shutdown).await
 }
 
-fn allow_files_for(slots: u32) {
+fn raise_open_file_limit(slots: u32) {
     let files = OPEN_FILES_PER_EXECUTOR * u64::from(slots) + OPEN_FILES_BASE;
     let files_max = open_files::raise_limit(files);
     if files_max < files {
@@ -231,38 +231,38 @@ struct Shell {
     session: Session,
     pool: Pool,
     meter: Meter,
-    executors: mpsc::Receiver<(ExecutorId, ExecutorEvent)>,
+    executor_events: mpsc::Receiver<(ExecutorId, ExecutorEvent)>,
     programs: Programs,
     /// `None` in an embedded cluster.
     trees: Option<Rc<Trees>>,
     /// Whether the files of programs keep their original paths. `None` in an embedded cluster.
-    paths: Option<PathMode>,
+    path_mode: Option<PathMode>,
     forwarder: Rc<OutputForwarder>,
     blobs: Blobs,
     data_plane: Option<DataPlane>,
     /// `None` in an embedded cluster.
     direct_links: Option<DirectLinks>,
     /// Changes of the disk's health. `None` in an embedded cluster.
-    disk: Option<mpsc::Receiver<Option<DiskFault>>>,
+    disk_faults: Option<mpsc::Receiver<Option<DiskFault>>>,
     leaderless_timeout: Duration,
     /// When a draining worker without a leader gives up.
     leaderless_deadline: Option<tokio::time::Instant>,
     /// `None` without an idle timeout, and once the worker drains.
-    idle: Option<IdleTracker>,
+    idle_tracker: Option<IdleTracker>,
     status_requests: mpsc::Receiver<oneshot::Sender<WorkerStatus>>,
-    slots: Option<watch::Receiver<u32>>,
+    slot_updates: Option<watch::Receiver<u32>>,
     started_at: tokio::time::Instant,
     /// When the previous leader's list of blobs to keep expires.
     keep_list_expires_at: Option<tokio::time::Instant>,
     /// Until when a drained worker waits for others to fetch its blobs.
-    leave_by: Option<tokio::time::Instant>,
+    handover_deadline: Option<tokio::time::Instant>,
     /// Bytes sent to other nodes, at the last check.
     sent_bytes: u64,
     /// Whether a leader has ever accepted this worker.
     joined: bool,
     /// Whether it has an idle timeout. Then it ends with its cluster.
     is_on_demand: bool,
-    is_dismissed: bool,
+    must_exit: bool,
     /// Whether the worker was asked to stop.
     is_draining: bool,
     /// The reasons, if all coordinators refuse the worker for good.
@@ -273,23 +273,23 @@ impl Shell {
     async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
         let mut shutdown = std::pin::pin!(shutdown);
         loop {
-            if self.is_dismissed || self.has_given_up_on_leader() {
+            if self.must_exit || self.has_given_up_on_leader() {
                 break;
             }
             let deadline = self.agent.next_deadline();
             let deadline = deadline.map(|at| self.started_at + Duration::from_micros(at.0));
-            let idle_check = self.idle.as_ref().map(IdleTracker::next_check_at);
+            let idle_check = self.idle_tracker.as_ref().map(IdleTracker::next_check_at);
             let deadlines = [
                 deadline,
                 self.keep_list_expires_at,
-                self.leave_by,
+                self.handover_deadline,
                 self.leaderless_deadline,
                 idle_check,
             ];
             self.meter.advance(self.agent.wants_samples(), || self.pool.sample_targets());
-            let deadline = deadlines.into_iter().flatten().chain(self.meter.due()).min();
+            let deadline = deadlines.into_iter().flatten().chain(self.meter.next_sample_at()).min();
             let event = tokio::select! {
-                Some((executor, event)) = self.executors.recv() => self.handle_executor_event(executor, event),
+                Some((executor, event)) = self.executor_events.recv() => self.handle_executor_event(executor, event),
                 news = self.session.next() => match news {
                     Some(news) => self.handle_session_event(news),
                     None => break,
@@ -301,9 +301,9 @@ impl Shell {
                     None
                 }
                 Some(event) = next_link_event(&mut self.direct_links, &self.forwarder) => Some(event),
-                Some(fault) = async { self.disk.as_mut()?.recv().await } => Some(AgentEvent::Disk(fault)),
-                Some(slots) = next_slots(self.slots.as_mut()) => {
-                    allow_files_for(slots);
+                Some(fault) = async { self.disk_faults.as_mut()?.recv().await } => Some(AgentEvent::Disk(fault)),
+                Some(slots) = next_slots(self.slot_updates.as_mut()) => {
+                    raise_open_file_limit(slots);
                     Some(AgentEvent::Slots(slots))
                 }
                 Some(responder) = self.status_requests.recv() => {
@@ -318,28 +318,28 @@ impl Shell {
             };
             if self.keep_list_expires_at.is_some_and(|until| until <= tokio::time::Instant::now()) {
                 self.keep_list_expires_at = None;
-                self.blobs.end_round();
+                self.blobs.release_unrequested();
             }
             let mut events: Vec<AgentEvent> = event.into_iter().collect();
-            self.gather(&mut events);
+            self.collect_ready_events(&mut events);
             events.extend(self.check_idleness());
-            if self.handle(events).is_break() || !self.refusals.is_empty() {
+            if self.handle_events(events).is_break() || !self.refusals.is_empty() {
                 break;
             }
         }
         let causes = std::mem::take(&mut self.refusals);
-        self.end().await;
+        self.shut_down().await;
         if causes.is_empty() { Ok(()) } else { Err(RunError::Refused { causes }) }
     }
 
     fn drain(&mut self) -> AgentEvent {
         self.is_draining = true;
-        self.idle = None;
+        self.idle_tracker = None;
         AgentEvent::Drain
     }
 
     fn check_idleness(&mut self) -> Option<AgentEvent> {
-        let idle = self.idle.as_mut()?;
+        let idle = self.idle_tracker.as_mut()?;
         let reason = match self.session.has_leader() {
             false => StayReason::NoLeader,
             true if !self.agent.is_idle() => StayReason::Tasks,
@@ -391,11 +391,11 @@ impl Shell {
     }
 
     /// Adds the events that are already waiting, so that one step handles them all.
-    fn gather(&mut self, events: &mut Vec<AgentEvent>) {
+    fn collect_ready_events(&mut self, events: &mut Vec<AgentEvent>) {
         let next = || self.direct_links.as_mut()?.try_next(self.forwarder.links()?);
         events.extend(std::iter::from_fn(next).take(EVENTS_PER_STEP_MAX));
         for _ in 0..EVENTS_PER_STEP_MAX {
-            let event = match self.executors.try_recv() {
+            let event = match self.executor_events.try_recv() {
                 Ok((executor, event)) => self.handle_executor_event(executor, event),
                 Err(_) => match self.session.try_next() {
                     Some(news) => self.handle_session_event(news),
@@ -407,7 +407,7 @@ impl Shell {
     }
 
     /// Passes events to the agent and carries out its actions, until those cause no further events.
-    fn handle(&mut self, mut events: Vec<AgentEvent>) -> ControlFlow<()> {
+    fn handle_events(&mut self, mut events: Vec<AgentEvent>) -> ControlFlow<()> {
         let mut actions = Vec::new();
         while !events.is_empty() {
             let now =
@@ -433,7 +433,7 @@ impl Shell {
         let now = tokio::time::Instant::now();
         let timeout = Duration::from_millis(DRAIN_TRANSFER_TIMEOUT_MS);
         let sent = self.data_plane.as_ref().map_or(0, DataPlane::sent_bytes);
-        if self.leave_by.is_none() {
+        if self.handover_deadline.is_none() {
             tracing::info!(
                 "the worker has finished its tasks; waiting until other nodes have copies of its \
                  results"
@@ -441,7 +441,7 @@ impl Shell {
         }
         // Extend the wait while others are still fetching.
         let moves = std::mem::replace(&mut self.sent_bytes, sent) != sent;
-        let left = *self.leave_by.insert(match self.leave_by {
+        let left = *self.handover_deadline.insert(match self.handover_deadline {
             Some(left) if !moves => left,
             Some(_) | None => now + timeout,
         });
@@ -457,7 +457,7 @@ impl Shell {
             AgentAction::Send(message) => self.send(message),
             AgentAction::Direct { client, message } => {
                 if let Some(links) = &self.direct_links {
-                    links.send(&client, message);
+                    links.send_to_client(&client, message);
                 }
             }
             AgentAction::DialReplica { worker, address } => {
@@ -477,7 +477,7 @@ impl Shell {
                 self.meter.expect_change();
                 self.pool.spawn(*spawn);
             }
-            AgentAction::Load { executor, load } => self.pool.load(executor, load),
+            AgentAction::Load { executor, load } => self.pool.send_load(executor, load),
             AgentAction::TakeBack { executor, attempt, share } => {
                 return Some(AgentEvent::Executor(
                     executor,
@@ -499,11 +499,11 @@ impl Shell {
             AgentAction::ReleaseBlobs { attempt, range } => {
                 self.blobs.release_unreferenced(attempt, range);
             }
-            AgentAction::TakeStacks { executor } => self.pool.take_stacks(executor),
+            AgentAction::TakeStacks { executor } => self.pool.capture_stacks(executor),
             AgentAction::Warn(text) => {
                 tracing::warn!("{text}");
                 // A program that has asked for more slots learns that memory does not allow them.
-                if self.slots.as_ref().is_some_and(|slots| *slots.borrow() > 0) {
+                if self.slot_updates.as_ref().is_some_and(|slots| *slots.borrow() > 0) {
                     static WARNED: Once = Once::new();
                     WARNED.call_once(|| _ = writeln!(io::stderr(), "allhands: {text}"));
                 }
@@ -583,19 +583,19 @@ impl Shell {
             }
             SessionEvent::Received(ToWorker::SourceChanged { blob, path }) => {
                 if let Some(data_plane) = &self.data_plane {
-                    data_plane.source_changed(blob, path);
+                    data_plane.handle_source_changed(blob, path);
                 }
                 None
             }
             SessionEvent::Received(ToWorker::Revoked(names)) => {
                 if let Some(data_plane) = &self.data_plane {
-                    data_plane.distrust(names);
+                    data_plane.add_revocations(names);
                 }
                 None
             }
             SessionEvent::Received(ToWorker::Drain { immediately }) => {
                 tracing::info!(now = immediately, "draining (taking no new tasks), as an operator has asked");
-                self.is_dismissed |= immediately;
+                self.must_exit |= immediately;
                 Some(self.drain())
             }
             SessionEvent::Received(ToWorker::BlobWanted { requester }) => {
@@ -611,7 +611,7 @@ impl Shell {
                             tracing::info!("joined the cluster");
                         }
                         self.resend_requests();
-                        self.blobs.begin_round();
+                        self.blobs.begin_registration();
                         let grace = Duration::from_millis(PIN_GRACE_MS);
                         self.keep_list_expires_at = Some(tokio::time::Instant::now() + grace);
                     }
@@ -633,7 +633,7 @@ impl Shell {
                     }
                     // Only a leader that knows measurements sends this, once.
                     ToWorker::AllowDirect => {
-                        let paths = self.paths.clone().map(Measurement::Paths);
+                        let paths = self.path_mode.clone().map(Measurement::Paths);
                         self.session.send(FromWorker::Measured(paths.into_iter().collect()));
                     }
                     // Report the batches again, because the registration may not have had room for
@@ -645,7 +645,7 @@ impl Shell {
                     }
                     ToWorker::Dismiss if self.is_on_demand => {
                         tracing::info!("stopping, because the cluster is shutting down");
-                        self.is_dismissed = true;
+                        self.must_exit = true;
                     }
                     ToWorker::Dismiss
                     | ToWorker::Reader(_)
@@ -703,15 +703,15 @@ impl Shell {
         }
     }
 
-    fn handle_program_step(&self, step: Step) -> Option<AgentEvent> {
+    fn handle_program_step(&self, step: ProgramStep) -> Option<AgentEvent> {
         match step {
-            Step::Nothing => None,
-            Step::Want(program, piece) => {
+            ProgramStep::Nothing => None,
+            ProgramStep::RequestPiece(program, piece) => {
                 self.session.send(FromWorker::WantProgram { program, piece });
                 None
             }
-            Step::Ready(program) => Some(AgentEvent::ProgramReady(program)),
-            Step::Failed(program, cause) => {
+            ProgramStep::Ready(program) => Some(AgentEvent::ProgramReady(program)),
+            ProgramStep::Failed(program, cause) => {
                 tracing::warn!("{cause}");
                 Some(AgentEvent::ProgramFailed(program, cause))
             }
@@ -719,11 +719,11 @@ impl Shell {
     }
 
     /// Ends all executors, and waits until they are gone.
-    async fn end(mut self) {
+    async fn shut_down(mut self) {
         self.pool.shut_down();
         let gone = async {
             while !self.pool.is_empty() {
-                if let Some((executor, ExecutorEvent::Died { .. })) = self.executors.recv().await {
+                if let Some((executor, ExecutorEvent::Died { .. })) = self.executor_events.recv().await {
                     self.pool.remove_dead(executor);
                 }
             }

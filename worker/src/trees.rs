@@ -62,8 +62,8 @@ pub(crate) struct Trees {
     store: Store,
     fetcher: Fetcher,
     users: Users,
-    paths: PathMode,
-    worker: String,
+    path_mode: PathMode,
+    worker_name: String,
     glibc: Option<Version>,
     responses: broadcast::Sender<(JobId, FromProgram)>,
     /// A lock for each tree, so that one executor provides it while the others wait.
@@ -134,12 +134,12 @@ impl Trees {
         directory: &Path,
         fetcher: Fetcher,
         users: Users,
-        paths: PathMode,
+        path_mode: PathMode,
         agent: &AgentConfig,
     ) -> io::Result<Self> {
         let store = fetcher.store().clone();
         let shelf = Shelf::open(directory, &store)?;
-        let worker = agent.name.clone();
+        let worker_name = agent.name.clone();
         let glibc = agent.platform.glibc;
         let responses = broadcast::Sender::new(RESPONSES_MAX);
         let leases = RefCell::default();
@@ -148,8 +148,8 @@ impl Trees {
             store,
             fetcher,
             users,
-            paths,
-            worker,
+            path_mode,
+            worker_name,
             glibc,
             responses,
             leases,
@@ -168,7 +168,7 @@ impl Trees {
         let user = self.users.least_privileged();
         tokio::spawn(async move {
             let Some(tree) = stamp::tree_id(&stamp) else { return };
-            let is_shared = blocking(move || stamp::is_tree_shared(&stamp, user)).await;
+            let is_shared = run_blocking(move || stamp::is_tree_shared(&stamp, user)).await;
             let response = ToProgram::Probed { tree, is_shared, workers: 0 };
             fetcher.send(FromWorker::Tree(job, response)).await;
         });
@@ -180,7 +180,7 @@ impl Trees {
     /// Why the executor cannot start.
     pub(crate) async fn provide(&self, spawn: &mut Spawn) -> Result<ProvidedFiles, Cause> {
         let mut provided =
-            ProvidedFiles { directory: self.directory(spawn).await, ..ProvidedFiles::default() };
+            ProvidedFiles { directory: self.program_directory(spawn).await, ..ProvidedFiles::default() };
         let options::Trees { python, files, libraries } = spawn.options.trees.clone();
         let all = [
             (python, PYTHON_TREE, "Python environment"),
@@ -190,7 +190,7 @@ impl Trees {
         for (options::Tree { id_and_fingerprints, listing_blob }, variable, what) in all {
             let Some(stamp) = id_and_fingerprints else { continue };
             let tree = stamp::tree_id(&stamp).unwrap_or_default();
-            let is_laid_out = variable == FILES_TREE || self.paths == PathMode::Same;
+            let is_laid_out = variable == FILES_TREE || self.path_mode == PathMode::Same;
             let style = match provided.directory {
                 Some(_) if is_laid_out => PathStyle::Original,
                 Some(_) | None => PathStyle::Relocated,
@@ -203,13 +203,13 @@ impl Trees {
             let place = self.locate_once(&lease, (spawn.first_job, tree), find).await;
             provided._leases.push(lease);
             let program = &spawn.program.name;
-            let worker = &self.worker;
+            let worker = &self.worker_name;
             let say =
                 |cause| format!("cannot bring the {what} of {program} to worker {worker}: {cause}");
             match place {
                 Ok(place) => {
                     let in_place = spawn.options.env_value(LIBRARY_PATH).unwrap_or_default().into();
-                    spawn.options.env.extend(variables(variable, place.as_ref(), in_place));
+                    spawn.options.env.extend(location_variables(variable, place.as_ref(), in_place));
                     provided.copies.extend(place.map(|copied| (variable, copied)));
                 }
                 Err(TreeError::Unusable(cause)) if variable != FILES_TREE => {
@@ -224,17 +224,17 @@ impl Trees {
         Ok(provided)
     }
 
-    async fn directory(&self, spawn: &Spawn) -> Option<ProgramDirectory> {
+    async fn program_directory(&self, spawn: &Spawn) -> Option<ProgramDirectory> {
         let variable = |name| spawn.options.env_value(name);
         let in_hex = || hex::decode_paths(variable(WORKING_DIRECTORY_HEX)?).pop();
         let path = variable(WORKING_DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
         let stamp = variable(DIRECTORY_FINGERPRINT)?.to_owned();
-        let user = self.users.of(&spawn.owner).ok()?;
+        let user = self.users.for_owner(&spawn.owner).ok()?;
         let check = move || ProgramDirectory {
             is_shared: stamp::is_path_shared(&stamp, &path, user),
             path,
         };
-        Some(blocking(check).await)
+        Some(run_blocking(check).await)
     }
 
     /// The location cached in `lease`. The first executor to get here runs `find` for it.
@@ -275,13 +275,13 @@ impl Trees {
         style: PathStyle,
         may_be_equal: bool,
     ) -> Result<TreeLocation, TreeError> {
-        let user = self.users.of(&spawn.owner)?;
+        let user = self.users.for_owner(&spawn.owner)?;
         let tree = stamp::tree_id(&stamp).unwrap_or_default();
-        if blocking(move || stamp::is_tree_shared(&stamp, user)).await {
+        if run_blocking(move || stamp::is_tree_shared(&stamp, user)).await {
             return Ok(None);
         }
         let mut download = Download::new(self, spawn, tree);
-        let listing = Arc::new(download.listing(kept).await?);
+        let listing = Arc::new(download.fetch_listing(kept).await?);
         // The key includes the owner, so that no user's program can put files into another's tree.
         // Only `user` may read the tree.
         let key = digest(&(&spawn.owner, user, &*listing));
@@ -290,16 +290,16 @@ impl Trees {
         let turn = self.lease(key);
         let _turn = turn.lock().await;
         let shelf = Arc::clone(&self.shelf);
-        let item = match blocking(move || shelf.get(&key)).await {
+        let item = match run_blocking(move || shelf.get(&key)).await {
             Some(item) => item,
-            None if may_be_equal && self.has_copy(&listing, user).await => return Ok(None),
+            None if may_be_equal && self.has_identical_files(&listing, user).await => return Ok(None),
             None => {
-                self.check(&listing)?;
-                let packs = download.packs(&listing).await?;
+                self.check_usable(&listing)?;
+                let packs = download.fetch_packs(&listing).await?;
                 let shelf = Arc::clone(&self.shelf);
                 let store = self.store.clone();
                 let listing = Arc::clone(&listing);
-                blocking(move || shelf.assemble(key, (&listing, style), packs, &store, user))
+                run_blocking(move || shelf.assemble(key, (&listing, style), packs, &store, user))
                     .await?
             }
         };
@@ -307,9 +307,9 @@ impl Trees {
     }
 
     /// Whether this machine has files of the same paths, lengths and times, as from the same image.
-    async fn has_copy(&self, listing: &Arc<Listing>, user: Option<User>) -> bool {
+    async fn has_identical_files(&self, listing: &Arc<Listing>, user: Option<User>) -> bool {
         let listing = Arc::clone(listing);
-        blocking(move || {
+        run_blocking(move || {
             let selection = &listing.selection;
             selection.roots.iter().all(|(path, _)| stamp::may_read(user, path.as_ref()))
                 && scan::scan(selection).is_ok_and(|here| here.listing.digest == listing.digest)
@@ -318,7 +318,7 @@ impl Trees {
     }
 
     /// Checks that the tree could run here, and fits into an empty store.
-    fn check(&self, listing: &Listing) -> Result<(), TreeError> {
+    fn check_usable(&self, listing: &Listing) -> Result<(), TreeError> {
         let number = |(major, minor): Version| format!("{major}.{minor}");
         if let Some((needed, file)) = &listing.required_glibc
             && Some(*needed) > self.glibc
@@ -354,7 +354,7 @@ impl Trees {
 
 /// The variables that tell an executor where a tree is. `in_place` is the library path if it has no
 /// copy.
-fn variables(tree: &str, copied: Option<&TreeCopy>, in_place: String) -> [(String, String); 3] {
+fn location_variables(tree: &str, copied: Option<&TreeCopy>, in_place: String) -> [(String, String); 3] {
     let (root, copy, libraries) = match copied {
         None => (String::new(), String::new(), in_place),
         Some(TreeCopy { item, listing, style }) => {
@@ -371,7 +371,7 @@ fn variables(tree: &str, copied: Option<&TreeCopy>, in_place: String) -> [(Strin
     ]
 }
 
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
         Ok(done) => done,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

@@ -70,7 +70,7 @@ impl Users {
     ///
     /// # Errors
     /// No id is left, or the new one cannot be written down.
-    pub(crate) fn of(&self, owner: &str) -> io::Result<Option<User>> {
+    pub(crate) fn for_owner(&self, owner: &str) -> io::Result<Option<User>> {
         match self {
             Self::Single(user) => Ok(*user),
             Self::PerIdentity(ids) => ids.get_or_assign(owner).map(|id| Some((id, id))),
@@ -123,10 +123,10 @@ mod tests {
         let open =
             || Users::per_identity(7..=9, directory.path().join("users"), |id| id == 8).unwrap();
         let users = open();
-        let [ann, bob] = ["ann", "bob"].map(|name| users.of(name).unwrap().unwrap());
+        let [ann, bob] = ["ann", "bob"].map(|name| users.for_owner(name).unwrap().unwrap());
         assert_eq!((ann.min(bob), ann.max(bob)), ((7, 7), (9, 9)));
         let again = open();
-        assert!(again.of("cat").unwrap_err().to_string().contains("--user-ids"));
-        assert_eq!(["bob", "ann"].map(|name| again.of(name).unwrap().unwrap()), [bob, ann]);
+        assert!(again.for_owner("cat").unwrap_err().to_string().contains("--user-ids"));
+        assert_eq!(["bob", "ann"].map(|name| again.for_owner(name).unwrap().unwrap()), [bob, ann]);
     }
 }

@@ -37,7 +37,7 @@ use allhands_store::scratch::Directory;
 use allhands_store::tree::stamp::User;
 use allhands_store::tree::{PathStyle, is_system_path, under_root};
 
-use crate::trees::{ProvidedFiles, TreeCopy, blocking};
+use crate::trees::{ProvidedFiles, TreeCopy, run_blocking};
 use layout::Layout;
 use requirements::{Requirement, Requirements};
 
@@ -52,7 +52,7 @@ pub(crate) struct Workspace {
 struct Plan {
     /// The directories that must be private, starting with the program's. Empty if the workspace is
     /// not private.
-    private: Vec<PathBuf>,
+    private_directories: Vec<PathBuf>,
     outputs: Vec<PathBuf>,
     copies: Vec<TreeCopy>,
     /// Directories of the worker that the executor needs.
@@ -85,7 +85,7 @@ impl Workspace {
         };
         let directory = is_private.then(|| directory.path.clone());
         let plan = Plan {
-            private: directory
+            private_directories: directory
                 .into_iter()
                 .chain(list(spawn.options.env_value(MODULE_DIRECTORIES)))
                 .collect(),
@@ -98,7 +98,7 @@ impl Workspace {
         if let PathMode::Relocated(why) = paths {
             workspace.variables.push((RELOCATION_REASON.into(), why.clone()));
         }
-        let made = blocking(move || workspace.fill(workspace_dir, &plan).map(|()| workspace)).await;
+        let made = run_blocking(move || workspace.populate(workspace_dir, &plan).map(|()| workspace)).await;
         made.map_err(|error| {
             io::Error::new(error.kind(), format!("cannot set up the folder for its tasks: {error}"))
         })
@@ -109,20 +109,20 @@ impl Workspace {
         &self.variables
     }
 
-    fn set(&mut self, name: &str, paths: &[PathBuf]) {
+    fn set_path_variable(&mut self, name: &str, paths: &[PathBuf]) {
         let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
         self.variables.push((name.into(), paths.join(":")));
     }
 
-    fn fill(&mut self, directory: PathBuf, plan: &Plan) -> io::Result<()> {
-        let Plan { private, outputs, copies, worker_directories, user, relocates } = plan;
+    fn populate(&mut self, directory: PathBuf, plan: &Plan) -> io::Result<()> {
+        let Plan { private_directories, outputs, copies, worker_directories, user, relocates } = plan;
         create_parent(&directory)?;
         self.directory = Some(Directory::create(directory.clone())?);
         let root = directory.join(WORKSPACE_ROOT);
         let mut requirements = Requirements::default();
         let laid_out = || copies.iter().filter(|copied| copied.style == PathStyle::Original);
         laid_out().try_for_each(|copied| requirements.add_tree(copied))?;
-        private.iter().try_for_each(|path| requirements.add_private(path))?;
+        private_directories.iter().try_for_each(|path| requirements.add_private(path))?;
         outputs.iter().try_for_each(|path| requirements.add_output(path))?;
         if !relocates {
             // The store of blobs, the trees and this workspace are beside the programs.
@@ -135,33 +135,33 @@ impl Workspace {
             })?;
         }
         let mut layout = Layout::new(&root, &requirements, *user, *relocates);
-        if !relocates || !private.is_empty() {
+        if !relocates || !private_directories.is_empty() {
             layout.lay_out()?;
         }
-        let Layout { mut binds, private: lost_in, foreign, .. } = layout;
+        let Layout { mut binds, private_directories: lost_in, worker_entries, .. } = layout;
         if binds.iter().any(|bind| bind.from != bind.to) {
             let covered =
-                laid_out().flat_map(covered_packages).enumerate().map(|(number, from)| {
+                laid_out().flat_map(shadowed_package_directories).enumerate().map(|(number, from)| {
                     let to = directory.join(format!("covered/{number}"));
                     make_directories(&to)?;
                     binds.push(Bind { kind: Kind::Optional, from, to: to.clone() });
                     Ok(to)
                 });
             let covered = covered.collect::<io::Result<Vec<_>>>()?;
-            self.set(SHADOWED_PACKAGES, &covered);
+            self.set_path_variable(SHADOWED_PACKAGES, &covered);
             view::write_mount_list(&directory, &binds)?;
-            self.set(MOUNT_SETUP_DIRECTORY, std::slice::from_ref(&directory));
+            self.set_path_variable(MOUNT_SETUP_DIRECTORY, std::slice::from_ref(&directory));
         }
-        if !private.is_empty() {
+        if !private_directories.is_empty() {
             write_paths(&directory.join(PRIVATE_DIRECTORIES_LIST), lost_in.iter())?;
-            write_paths(&directory.join(WORKER_FILES_LIST), foreign.iter())?;
+            write_paths(&directory.join(WORKER_FILES_LIST), worker_entries.iter())?;
             write_paths(&directory.join(COPIED_FILES_LIST), requirements.copies())?;
-            self.set(WORKSPACE, std::slice::from_ref(&directory));
-            self.set(&tree_root_variable(FILES_TREE), relocates.then_some(root).as_slice());
+            self.set_path_variable(WORKSPACE, std::slice::from_ref(&directory));
+            self.set_path_variable(&tree_root_variable(FILES_TREE), relocates.then_some(root).as_slice());
         }
         if copies.iter().any(|copied| !copied.listing.library_directories.is_empty()) {
-            let libraries = command_libraries(copies, &directory.join("libraries"))?;
-            self.set(SUBPROCESS_LIBRARY_PATH, &libraries);
+            let libraries = command_library_path(copies, &directory.join("libraries"))?;
+            self.set_path_variable(SUBPROCESS_LIBRARY_PATH, &libraries);
         }
         // Grant the tasks' user access only now, so that root cannot have followed a link that this
         // user has planted.
@@ -191,7 +191,7 @@ fn write_paths<'a>(file: &Path, paths: impl Iterator<Item = &'a PathBuf>) -> io:
 }
 
 /// Describes a mount namespace that changes no path.
-pub(crate) fn describe_plain_view(directory: &Path) -> io::Result<()> {
+pub(crate) fn write_identity_mounts(directory: &Path) -> io::Result<()> {
     create_parent(directory)?;
     make_directories(directory)?;
     view::write_mount_list(directory, &[Bind { kind: Kind::Writable, from: "/".into(), to: "/".into() }])
@@ -215,7 +215,7 @@ fn make_directories(path: &Path) -> io::Result<()> {
 }
 
 /// The directories of Python packages that this machine has at the same paths as an environment.
-fn covered_packages(copied: &TreeCopy) -> impl Iterator<Item = PathBuf> + '_ {
+fn shadowed_package_directories(copied: &TreeCopy) -> impl Iterator<Item = PathBuf> + '_ {
     let roots = copied.listing.selection.roots.iter().map(|(path, _)| PathBuf::from(path));
     let is_environment = copied.listing.selection.library_path.is_some();
     roots.filter(move |path| {
@@ -225,7 +225,7 @@ fn covered_packages(copied: &TreeCopy) -> impl Iterator<Item = PathBuf> + '_ {
 
 /// The library path of the commands that tasks start. They keep the system libraries of this
 /// machine, and get those that it lacks by links in the new directory `links`.
-fn command_libraries(copies: &[TreeCopy], links: &Path) -> io::Result<Vec<PathBuf>> {
+fn command_library_path(copies: &[TreeCopy], links: &Path) -> io::Result<Vec<PathBuf>> {
     let mut directories = Vec::new();
     for TreeCopy { item, listing, .. } in copies {
         for directory in listing.library_directories.iter().map(Path::new) {

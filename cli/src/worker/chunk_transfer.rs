@@ -51,9 +51,9 @@ pub(super) fn open(
     let store = Store::open(&dir, identity.subject().cluster, quota_bytes)
         .context("cannot use the worker's data store")?;
     tracing::info!(target: LOG_TARGET, listen = %bound, announced = ?addresses, quota_bytes, "serving chunks");
-    let scratch = (!command.apart).then(|| scratch.to_owned());
-    let programs = Some(command.dir.join("programs"));
-    Ok(TransferConfig { endpoint, addresses, store, programs, scratch })
+    let scratch_dir = (!command.apart).then(|| scratch.to_owned());
+    let programs_dir = Some(command.dir.join("programs"));
+    Ok(TransferConfig { endpoint, addresses, store, programs_dir, scratch_dir })
 }
 
 /// This machine's address on the route to the coordinators, at which they can usually reach it too.

@@ -94,13 +94,13 @@ fn fetch_as_extra(dir: &Path, blob: BlobId, length: usize) -> Vec<u8> {
             endpoint,
             addresses,
             store: store.clone(),
-            programs: None,
-            scratch: None,
+            programs_dir: None,
+            scratch_dir: None,
         };
         let (fetcher, plane) = fetch::start(bulk);
         let blobs = Blobs::for_daemon(store.clone(), fetcher.clone());
         let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();
-        let coordinators = Coordinators::Remote { endpoint, places };
+        let coordinators = Coordinators::Remote { endpoint, addresses: places };
         let work =
             allhands_worker::run(config(&own, blobs, plane), coordinators, std::future::pending());
         let fetched = tokio::select! {
@@ -124,10 +124,10 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::DataPlane) -> Config {
             platform: platform::of_this_machine(),
         },
         launch: Launch::Daemon(DaemonLaunch {
-            programs: dir.join("programs"),
+            programs_dir: dir.join("programs"),
             helper: PathBuf::from("/proc/self/exe"),
             users: allhands_worker::users::Users::Single(None),
-            paths: allhands_common::wire::measurement::PathMode::Same,
+            path_mode: allhands_common::wire::measurement::PathMode::Same,
             variables: Vec::new(),
         }),
         scratch: dir.join("scratch").join("x"),
@@ -137,7 +137,7 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::DataPlane) -> Config {
         leaderless_timeout: std::time::Duration::ZERO,
         idle_timeout: None,
         status_requests: mpsc::channel(1).1,
-        slots: None,
+        slot_updates: None,
     }
 }
 

@@ -97,7 +97,7 @@ impl LocalWorker for Blobs {
     }
 
     fn register_file(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
-        self.register(file, blob);
+        self.register_file(file, blob);
     }
 }
 
@@ -136,7 +136,7 @@ pub(super) fn start(
         history.serve(&socket, &server);
     }
     let history = history.map(|history| (history, server.clone()));
-    let mut command = ExecutorCommand::own(config.executor_arguments);
+    let mut command = ExecutorCommand::for_this_program(config.executor_arguments);
     command.has_history = history.is_some();
     command.cache = std::path::absolute(&cache_directory).ok();
     if let Some(script) = SCRIPT.get() {
@@ -161,7 +161,7 @@ pub(super) fn start(
         leaderless_timeout: Duration::ZERO,
         idle_timeout: None,
         status_requests: mpsc::channel(1).1,
-        slots: Some(slots),
+        slot_updates: Some(slots),
     };
     let (client, clients_end) = Channel::pair();
     let (workers_channel, workers_end) = Channel::pair();

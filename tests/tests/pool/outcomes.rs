@@ -71,7 +71,7 @@ fn executor_runs_a_range_of_tasks_whose_arguments_are_split_across_two_buffers()
             let executor = rig.executor(1).await;
             let first = calls((0..10).map(delayed(square)));
             let second = calls((10..30).map(delayed(square)));
-            rig.pool.load(
+            rig.pool.send_load(
                 executor,
                 Load {
                     attempt: attempt(1),

@@ -44,7 +44,7 @@ fn with_worker(
     };
     let config = Config {
         agent: agent.clone(),
-        launch: Launch::Embedded(ExecutorCommand::own(args)),
+        launch: Launch::Embedded(ExecutorCommand::for_this_program(args)),
         scratch: directory.path().to_owned(),
         output: tokio::sync::mpsc::channel(1).0,
         blobs: crate::support::blobs(directory.path()),
@@ -52,7 +52,7 @@ fn with_worker(
         leaderless_timeout: std::time::Duration::ZERO,
         idle_timeout: None,
         status_requests: tokio::sync::mpsc::channel(1).1,
-        slots: None,
+        slot_updates: None,
     };
     let (near, far) = Channel::pair();
     let both = async {

@@ -58,7 +58,7 @@ pub(crate) fn with_pool(name: &str, test: impl AsyncFnOnce(&mut Rig)) {
     allhands::executor::enter_if_executor();
     let flags = ["--include-ignored", "--nocapture", "--quiet", "--test-threads=1"];
     let args = ["--exact", name].into_iter().chain(flags);
-    with_launch(Launch::Embedded(ExecutorCommand::own(args)), test);
+    with_launch(Launch::Embedded(ExecutorCommand::for_this_program(args)), test);
 }
 
 /// Runs `test` with a pool that starts executors as `launch` says.
@@ -146,7 +146,7 @@ impl Rig {
             earlier_tries: Vec::new(),
             deadlines: Vec::new(),
         };
-        self.pool.load(executor, load);
+        self.pool.send_load(executor, load);
         self.pool.flush();
     }
 

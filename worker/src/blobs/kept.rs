@@ -46,22 +46,22 @@ const SYNC_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct KeptBlobs {
-    blobs: BTreeMap<BlobId, Entry>,
+    blobs: BTreeMap<BlobId, KeptBlob>,
     /// The number of registrations so far.
-    round: u64,
+    registration_count: u64,
 }
 
 #[derive(Debug)]
-struct Entry {
-    state: State,
+struct KeptBlob {
+    state: KeepState,
     /// The owner of its pin in the store.
     owner: Owner,
     /// The last registration in which a leader asked for it.
-    round: u64,
+    requested_in_registration: u64,
 }
 
 #[derive(Debug)]
-enum State {
+enum KeepState {
     /// Stored and pinned.
     Pinned,
     /// A file in place, held open.
@@ -72,7 +72,7 @@ enum State {
 }
 
 /// The store's pin owner for this kind of need.
-const fn owner(needed_by: NeededBy) -> Owner {
+const fn pin_owner(needed_by: NeededBy) -> Owner {
     match needed_by {
         NeededBy::Session => Owner::Lease(0),
         NeededBy::Job(job) => Owner::Job(job),
@@ -84,22 +84,22 @@ impl Blobs {
     /// Keeps these blobs, and fetches the missing ones. Must be called inside a runtime.
     pub(crate) fn keep_all(&self, blobs: Vec<BlobRef>, needed_by: NeededBy) {
         let Ok(store) = self.store() else { return };
-        let owner = owner(needed_by);
+        let owner = pin_owner(needed_by);
         let mut room = match needed_by {
             NeededBy::Cache => room_for_cached(&store),
             NeededBy::Session | NeededBy::Job(_) => u64::MAX,
         };
         let mut kept = self.kept();
-        let round = kept.round;
+        let requested_in_registration = kept.registration_count;
         for blob in blobs {
             let whole = store.peek(&blob.id).filter(Blob::is_complete);
             // The hold prevents eviction until the blob is pinned.
             let is_pinned = whole.is_some_and(|_| store.pin(&blob.id, owner).is_ok());
             if let Some(entry) = kept.blobs.get_mut(&blob.id)
                 && entry.owner == owner
-                && (is_pinned || matches!(entry.state, State::Fetching(_)))
+                && (is_pinned || matches!(entry.state, KeepState::Fetching(_)))
             {
-                entry.round = round;
+                entry.requested_in_registration = requested_in_registration;
                 continue;
             }
             if let Some(before) = kept.blobs.remove(&blob.id) {
@@ -108,20 +108,20 @@ impl Blobs {
             let state = match (is_pinned, &self.0.fetcher) {
                 (true, _) => {
                     sync_in_background(&store, blob.id, owner);
-                    State::Pinned
+                    KeepState::Pinned
                 }
                 // An embedded cluster has no other machine to fetch from.
                 (false, None) => match self.open_file(&blob.id) {
-                    Some(file) => State::File(file),
+                    Some(file) => KeepState::File(file),
                     None => continue,
                 },
                 (false, Some(fetcher)) => {
                     let fits = blob.bytes <= room;
                     room = room.saturating_sub(blob.bytes);
-                    State::Fetching(self.start_fetch(blob, fits, fetcher.clone()))
+                    KeepState::Fetching(self.start_fetch(blob, fits, fetcher.clone()))
                 }
             };
-            kept.blobs.insert(blob.id, Entry { state, owner, round });
+            kept.blobs.insert(blob.id, KeptBlob { state, owner, requested_in_registration });
         }
     }
 
@@ -146,7 +146,7 @@ impl Blobs {
                 false => "the worker has no room to keep a copy".to_owned(),
             };
             if blobs.remove_failed(&blob.id) {
-                fetcher.send(cannot_keep(blob.id, why)).await;
+                fetcher.send(cannot_keep_message(blob.id, why)).await;
             }
         });
         task.abort_handle()
@@ -157,7 +157,7 @@ impl Blobs {
     fn remove_failed(&self, blob: &BlobId) -> bool {
         let mut kept = self.kept();
         let state = kept.blobs.get(blob).map(|entry| &entry.state);
-        let is_own = matches!(state, Some(State::Fetching(task)) if task.id() == task::id());
+        let is_own = matches!(state, Some(KeepState::Fetching(task)) if task.id() == task::id());
         is_own && kept.blobs.remove(blob).is_some()
     }
 
@@ -172,7 +172,7 @@ impl Blobs {
         {
             store.pin(&blob, entry.owner)?;
             sync_in_background(&store, blob, entry.owner);
-            entry.state = State::Pinned;
+            entry.state = KeepState::Pinned;
         }
         Ok(())
     }
@@ -182,7 +182,7 @@ impl Blobs {
         let Ok(store) = self.store() else { return Vec::new() };
         let mut kept = self.kept();
         let is_lost = |blob: &&BlobId| {
-            let was_here = |entry: &Entry| matches!(entry.state, State::Pinned);
+            let was_here = |entry: &KeptBlob| matches!(entry.state, KeepState::Pinned);
             kept.blobs.get(*blob).is_some_and(was_here) && !store.has_complete(blob)
         };
         let lost: Vec<BlobId> = blobs.iter().filter(is_lost).copied().collect();
@@ -190,7 +190,7 @@ impl Blobs {
             kept.blobs.remove(blob);
         }
         let why = "the worker deleted its copy of the data to make room";
-        lost.into_iter().map(|blob| cannot_keep(blob, why.to_owned())).collect()
+        lost.into_iter().map(|blob| cannot_keep_message(blob, why.to_owned())).collect()
     }
 
     /// Stops keeping these blobs.
@@ -203,26 +203,26 @@ impl Blobs {
         }
     }
 
-    fn release_entry(&self, blob: &BlobId, entry: Entry) {
+    fn release_entry(&self, blob: &BlobId, entry: KeptBlob) {
         match (entry.state, self.store()) {
-            (State::Fetching(task), _) => task.abort(),
-            (State::Pinned, Ok(store)) => _ = store.release(blob, entry.owner),
+            (KeepState::Fetching(task), _) => task.abort(),
+            (KeepState::Pinned, Ok(store)) => _ = store.release(blob, entry.owner),
             // A store that cannot be opened has no pins.
-            (State::Pinned, Err(_)) | (State::File(_), _) => {}
+            (KeepState::Pinned, Err(_)) | (KeepState::File(_), _) => {}
         }
     }
 
     /// Starts a round: a leader has accepted the registration, and will send its list of blobs to
     /// keep.
-    pub(crate) fn begin_round(&self) {
-        self.kept().round += 1;
+    pub(crate) fn begin_registration(&self) {
+        self.kept().registration_count += 1;
     }
 
     /// Releases the blobs that no leader has asked for in the current round.
-    pub(crate) fn end_round(&self) {
+    pub(crate) fn release_unrequested(&self) {
         let mut kept = self.kept();
-        let round = kept.round;
-        let gone: Vec<_> = kept.blobs.extract_if(.., |_, entry| entry.round < round).collect();
+        let round = kept.registration_count;
+        let gone: Vec<_> = kept.blobs.extract_if(.., |_, entry| entry.requested_in_registration < round).collect();
         if !gone.is_empty() {
             tracing::info!(
                 blobs = gone.len(),
@@ -245,7 +245,7 @@ impl Blobs {
         }
     }
 
-    pub(super) fn has_kept(&self) -> bool {
+    pub(super) fn has_kept_blobs(&self) -> bool {
         !self.kept().blobs.is_empty()
     }
 }
@@ -290,7 +290,7 @@ fn room_for_cached(store: &Store) -> u64 {
     usage.quota_bytes.saturating_sub(usage.pinned_bytes + usage.cached_bytes)
 }
 
-fn cannot_keep(blob: BlobId, mut reason: String) -> FromWorker {
+fn cannot_keep_message(blob: BlobId, mut reason: String) -> FromWorker {
     reason.truncate(reason.floor_char_boundary(REFUSAL_BYTES_MAX));
     FromWorker::CannotKeep { blob, reason }
 }
@@ -326,13 +326,13 @@ mod tests {
         blobs.keep_all(vec![a_ref, b_ref], NeededBy::Session);
         blobs.keep_all(vec![a_ref], NeededBy::Session);
         assert_eq!(pinned(), sorted(vec![a_ref.id, b_ref.id]));
-        blobs.end_round();
+        blobs.release_unrequested();
         assert_eq!(pinned(), sorted(vec![a_ref.id, b_ref.id]), "no other leader has come");
 
-        blobs.begin_round();
+        blobs.begin_registration();
         blobs.keep_all(vec![b_ref, c_ref], NeededBy::Session);
         assert_eq!(pinned(), sorted(vec![a_ref.id, b_ref.id, c_ref.id]), "it may still be said");
-        blobs.end_round();
+        blobs.release_unrequested();
         assert_eq!(pinned(), sorted(vec![b_ref.id, c_ref.id]));
         assert!(blobs.has_blobs_to_serve());
         blobs.release(&[b_ref.id, c_ref.id, a_ref.id]);
@@ -364,9 +364,9 @@ mod tests {
         // The first job has ended meanwhile, and the second has the last blob elsewhere.
         let blobs = started_again(start).await;
         assert_eq!(owners(&blobs).len(), 3);
-        blobs.begin_round();
+        blobs.begin_registration();
         blobs.keep_all(vec![two], NeededBy::Job(jobs[1]));
-        blobs.end_round();
+        blobs.release_unrequested();
         assert_eq!(owners(&blobs), [Owner::Job(jobs[1])]);
         blobs.keep_all(vec![two], NeededBy::Session);
         assert_eq!(owners(&blobs), [Owner::Lease(0)]);
@@ -392,17 +392,17 @@ mod tests {
         let path = dir.path().join("array");
         std::fs::write(&path, b"abcdef").unwrap();
         let file = Arc::new(FileInPlace::open(&path).unwrap());
-        blobs.register(&file, None);
+        blobs.register_file(&file, None);
         let put = blobs.store().unwrap().put_bytes(b"abc").unwrap();
         let both = [file.identity().pseudo_blob(), BlobRef { id: put.id(), bytes: 3 }];
         let contents = [Content::File(file.identity()), both[1].content()];
         let is_lent = || contents.map(|content| blobs.lend(content, 0..3).is_ok());
-        assert!(both.iter().all(|blob| blobs.has(&blob.id)));
+        assert!(both.iter().all(|blob| blobs.has_whole_blob(&blob.id)));
         blobs.keep_all(both.to_vec(), NeededBy::Session);
         drop((file, put));
         assert_eq!(is_lent(), [true; 2]);
         blobs.release(&both.map(|blob| blob.id));
         assert_eq!(is_lent(), [false; 2]);
-        assert!(!both.iter().any(|blob| blobs.has(&blob.id)));
+        assert!(!both.iter().any(|blob| blobs.has_whole_blob(&blob.id)));
     }
 }

@@ -27,17 +27,17 @@ use super::Blobs;
 
 /// How many forgotten batches are remembered. Cancelled tasks run on for a while, and their late
 /// results must be dropped.
-const FORGOTTEN_MAX: usize = 1024;
+const FORGOTTEN_BATCHES_MAX: usize = 1024;
 
 /// The blobs held on behalf of tasks.
 #[derive(Debug, Default)]
-pub(super) struct Results {
+pub(super) struct ResultBlobs {
     /// Unclaimed blobs, by attempt and task.
     by_task: BTreeMap<(AttemptId, u32), TaskBlobs>,
     /// The keys of `by_task`, indexed by batch.
     by_batch: BTreeMap<BatchId, BTreeSet<(u32, AttemptId)>>,
     /// The most recently forgotten batches.
-    forgotten: VecDeque<BatchId>,
+    forgotten_batches: VecDeque<BatchId>,
 }
 
 /// The blobs of one task in one attempt.
@@ -57,16 +57,16 @@ pub(crate) struct Producer {
     pub(crate) task: TaskId,
 }
 
-impl Results {
+impl ResultBlobs {
     fn add(
         &mut self,
         Producer { attempt, task: TaskId { batch, index } }: Producer,
         blob: Blob,
-        named: bool,
+        is_referenced: bool,
     ) {
-        if !self.forgotten.contains(&batch) {
+        if !self.forgotten_batches.contains(&batch) {
             let new = || TaskBlobs { batch, ended: false, blobs: Vec::new() };
-            self.by_task.entry((attempt, index)).or_insert_with(new).blobs.push((blob, named));
+            self.by_task.entry((attempt, index)).or_insert_with(new).blobs.push((blob, is_referenced));
             self.by_batch.entry(batch).or_default().insert((index, attempt));
         }
     }
@@ -105,12 +105,12 @@ impl Results {
 impl Blobs {
     /// Stores a large result: the first `bytes` bytes of a file. It stays until it is claimed or no
     /// longer needed. The leader learns that this worker holds it.
-    pub(crate) fn keep(&self, of: Producer, file: OwnedFd, bytes: u64) -> Result<BlobRef, Cause> {
+    pub(crate) fn store_result(&self, producer: Producer, file: OwnedFd, bytes: u64) -> Result<BlobRef, Cause> {
         let bad = |what: &str| Cause::BadResult { message: what.to_owned() };
         // Without seals the executor could change the bytes after they are hashed. An executor that
         // runs as the worker's user needs none, since it could change any file of the store anyway.
         let seals = fcntl_get_seals(&file).unwrap_or(SealFlags::empty());
-        let is_like_a_blob = matches_store_files(&file, bytes);
+        let is_like_a_blob = is_usable_as_store_file(&file, bytes);
         if !is_like_a_blob && !seals.contains(SealFlags::WRITE | SealFlags::SHRINK) {
             return Err(bad(
                 "the executor handed the result to the worker in a file that is still writable; \
@@ -124,36 +124,36 @@ impl Blobs {
             true => store.put_file(range.file.as_fd(), &map),
             false => store.put_bytes(&map),
         };
-        Ok(self.hold_new(of, stored.map_err(|error| store_failure(&error))?))
+        Ok(self.register_new_blob(producer, stored.map_err(|error| store_failure(&error))?))
     }
 
     /// Like [`Self::keep`], for a result that only the program reads. In an embedded cluster it
     /// never travels, and needs no hash.
-    pub(crate) fn keep_for_program(
+    pub(crate) fn store_result_for_program(
         &self,
-        of: Producer,
+        producer: Producer,
         file: OwnedFd,
         bytes: u64,
     ) -> Result<BlobRef, Cause> {
-        let stays = self.0.fetcher.is_none() && matches_store_files(&file, bytes);
+        let stays = self.0.fetcher.is_none() && is_usable_as_store_file(&file, bytes);
         match stays.then(|| self.store().ok()?.put_unhashed(file.as_fd(), bytes)).flatten() {
-            Some(blob) => Ok(self.hold_new(of, blob)),
-            None => self.keep(of, file, bytes),
+            Some(blob) => Ok(self.register_new_blob(producer, blob)),
+            None => self.store_result(producer, file, bytes),
         }
     }
 
     /// Stores an array that a task writes through a pipe, however long that takes. An unfinished
     /// array is discarded. The array stays as long as a [large result](Self::keep) does.
-    pub(crate) fn stream(&self, of: Producer, pipe: OwnedFd) -> Result<BlobRef, Cause> {
+    pub(crate) fn store_from_pipe(&self, producer: Producer, pipe: OwnedFd) -> Result<BlobRef, Cause> {
         let store = self.store().map_err(|error| store_failure(&error))?;
         let streamed = store.put_single_threaded(PiecesReader::new(File::from(pipe)));
-        Ok(self.hold_new(of, streamed.map_err(|error| store_failure(&error))?))
+        Ok(self.register_new_blob(producer, streamed.map_err(|error| store_failure(&error))?))
     }
 
-    fn hold_new(&self, of: Producer, blob: Blob) -> BlobRef {
+    fn register_new_blob(&self, producer: Producer, blob: Blob) -> BlobRef {
         let id = blob.id();
         let bytes = blob.manifest().bytes();
-        self.results().add(of, blob, false);
+        self.results().add(producer, blob, false);
         if let Some(fetcher) = &self.0.fetcher {
             fetcher.announce(id);
         }
@@ -171,23 +171,23 @@ impl Blobs {
         for row in outcomes.ranges_with_result_refs().flat_map(|rows| rows.start..rows.end) {
             let mut strings = [&[][..]; ARITY_MAX];
             let Some((tag, arity)) = outcomes.row(row, &mut strings) else { continue };
-            let of = Producer { attempt, task: TaskId { index: first.index + row, ..first } };
+            let producer = Producer { attempt, task: TaskId { index: first.index + row, ..first } };
             for content in referenced_contents(tag, &strings[..arity]) {
                 if let Content::Blob { id, .. } = content {
-                    self.mark_referenced(of, &id);
+                    self.mark_referenced(producer, &id);
                 }
             }
         }
     }
 
-    fn mark_referenced(&self, of: Producer, id: &BlobId) {
+    fn mark_referenced(&self, producer: Producer, id: &BlobId) {
         let mut results = self.results();
-        let held = results.by_task.get_mut(&(of.attempt, of.task.index));
+        let held = results.by_task.get_mut(&(producer.attempt, producer.task.index));
         let own = held.and_then(|held| held.blobs.iter_mut().find(|(blob, _)| blob.id() == *id));
-        if let Some((_, named)) = own {
-            *named = true;
+        if let Some((_, is_referenced)) = own {
+            *is_referenced = true;
         } else if let Some(blob) = self.store().ok().and_then(|store| store.peek(id)) {
-            results.add(of, blob, true);
+            results.add(producer, blob, true);
         }
     }
 
@@ -198,7 +198,7 @@ impl Blobs {
         let mut results = self.results();
         let theirs = results.by_task.range((attempt, tasks.start)..(attempt, tasks.end));
         let theirs: Vec<_> = theirs.map(|(key, _)| *key).collect();
-        let gone = theirs.into_iter().flat_map(|key| results.take(key, |(_, named)| *named));
+        let gone = theirs.into_iter().flat_map(|key| results.take(key, |(_, is_referenced)| *is_referenced));
         let gone: Vec<_> = gone.collect();
         drop(results);
         drop(gone);
@@ -207,7 +207,7 @@ impl Blobs {
     /// Whether space will be freed as soon as the leader has decided on the reported outcomes.
     pub(super) fn will_free_space(&self) -> bool {
         let results = self.results();
-        let goes = |held: &TaskBlobs| held.ended && held.blobs.iter().any(|(_, named)| !named);
+        let goes = |held: &TaskBlobs| held.ended && held.blobs.iter().any(|(_, is_referenced)| !is_referenced);
         results.by_task.values().any(goes)
     }
 
@@ -241,8 +241,8 @@ impl Blobs {
     pub(crate) fn forget(&self, batch: BatchId) {
         self.release_tasks(batch, &[TaskRange::new(0, u32::MAX)]);
         let mut results = self.results();
-        results.forgotten.truncate(FORGOTTEN_MAX - 1);
-        results.forgotten.push_front(batch);
+        results.forgotten_batches.truncate(FORGOTTEN_BATCHES_MAX - 1);
+        results.forgotten_batches.push_front(batch);
     }
 
     /// The batches that have results here.
@@ -252,12 +252,12 @@ impl Blobs {
 
     /// Whether the worker holds results or kept blobs that others may still fetch.
     pub(crate) fn has_blobs_to_serve(&self) -> bool {
-        !self.results().by_task.is_empty() || self.has_kept()
+        !self.results().by_task.is_empty() || self.has_kept_blobs()
     }
 }
 
 /// Whether a file of `bytes` bytes has the owner and the mode of the store's own.
-fn matches_store_files(file: &OwnedFd, bytes: u64) -> bool {
+fn is_usable_as_store_file(file: &OwnedFd, bytes: u64) -> bool {
     fstat(file).is_ok_and(|stat| {
         let is_own = stat.st_uid == geteuid().as_raw();
         is_own && stat.st_mode & 0o222 == 0 && u64::try_from(stat.st_size) == Ok(bytes)

@@ -22,7 +22,7 @@ fn store_is_created_on_first_use() {
     let blob = blobs.store().unwrap().put_bytes(b"abcdef").unwrap();
     let content = Content::Blob { id: blob.id(), bytes: 6 };
     let lent = blobs.lend(content, 2..5).unwrap();
-    assert_eq!(lent.in_place, None);
+    assert_eq!(lent.client_file, None);
     assert_eq!((lent.start, &*lent.file.map().unwrap()), (0, &b"abcdef"[..]), "what is around it");
 }
 
@@ -64,7 +64,7 @@ fn task_can_map_a_user_file_only_while_it_is_registered_and_unchanged() {
     let file = Arc::new(FileInPlace::open(&path).unwrap());
     let content = Content::File(file.identity());
     assert!(matches!(blobs.lend(content, 0..6), Err(Cause::BlobLost { .. })));
-    blobs.register(&file, None);
+    blobs.register_file(&file, None);
     assert_eq!(&*blobs.lend(content, 1..5).unwrap().file.map().unwrap(), b"abcdef");
 
     File::options().append(true).open(&path).unwrap().write_all(b"!").unwrap();
@@ -84,8 +84,8 @@ fn user_file_requested_by_its_hash_is_mapped_without_a_copy() {
     std::fs::write(&path, b"abcdef").unwrap();
     let file = Arc::new(FileInPlace::open(&path).unwrap());
     let id = allhands_common::blob::Manifest::from_data(b"abcdef").unwrap().id();
-    blobs.register(&file, Some(id));
+    blobs.register_file(&file, Some(id));
     let lent = blobs.lend(Content::Blob { id, bytes: 6 }, 1..3).unwrap();
-    assert_eq!((lent.start, lent.in_place), (0, Some(file.identity())));
+    assert_eq!((lent.start, lent.client_file), (0, Some(file.identity())));
     assert_eq!(&*lent.file.map().unwrap(), b"abcdef");
 }

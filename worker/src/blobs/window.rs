@@ -22,7 +22,7 @@ pub(super) fn size_for_quota(quota_bytes: u64) -> u64 {
 }
 
 /// Widens `range` to whole windows of `window` bytes, within a content of `bytes` bytes.
-pub(super) fn around(range: &Range<u64>, bytes: u64, window: u64) -> Range<u64> {
+pub(super) fn widen(range: &Range<u64>, bytes: u64, window: u64) -> Range<u64> {
     if range.start >= range.end || range.end > bytes {
         return range.clone();
     }
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn mapped_range_is_expanded_to_aligned_boundaries_but_not_past_the_end_of_the_blob() {
-        let around = |range, bytes| around(&range, bytes, GIB);
+        let around = |range, bytes| widen(&range, bytes, GIB);
         assert_eq!(around(7..9, 100), 0..100);
         assert_eq!(around(GIB..GIB + 1, 5 * GIB), GIB..2 * GIB);
         assert_eq!(around(GIB - 1..GIB + 1, GIB + 5), 0..GIB + 5);
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn empty_or_out_of_bounds_range_is_not_expanded_for_alignment() {
-        let around = |range, bytes| around(&range, bytes, GIB);
+        let around = |range, bytes| widen(&range, bytes, GIB);
         assert_eq!(around(3..3, 9), 3..3);
         assert_eq!(around(3..10, 9), 3..10);
         assert_eq!(around(u64::MAX - 1..u64::MAX, u64::MAX), u64::MAX / GIB * GIB..u64::MAX);

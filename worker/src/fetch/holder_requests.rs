@@ -19,19 +19,19 @@ use super::reporter::BlobReporter;
 /// This worker's open requests about holders.
 #[derive(Debug, Clone)]
 pub(super) struct HolderRequests {
-    open: Arc<Mutex<BTreeMap<BlobId, OpenRequest>>>,
+    by_blob: Arc<Mutex<BTreeMap<BlobId, OpenRequest>>>,
     pub(super) to_leader: mpsc::Sender<FromWorker>,
 }
 
 #[derive(Debug, Default)]
 struct OpenRequest {
     /// The blob's length, according to the first waiter's handle.
-    bytes: u64,
+    blob_bytes: u64,
     /// The number of waiters.
-    waiting: usize,
+    waiter_count: usize,
     inquiry: HolderInquiry,
     /// Set to the path of the blob's source file, if that has changed.
-    changed: watch::Sender<Option<String>>,
+    changed_source: watch::Sender<Option<String>>,
 }
 
 /// One waiter for a blob.
@@ -41,16 +41,16 @@ pub(super) struct BlobWaiter {
     requests: HolderRequests,
     reporter: BlobReporter,
     responses: HolderUpdates,
-    changed: watch::Receiver<Option<String>>,
+    changed_source: watch::Receiver<Option<String>>,
 }
 
 impl HolderRequests {
     pub(super) fn new(to_leader: mpsc::Sender<FromWorker>) -> Self {
-        Self { open: Arc::default(), to_leader }
+        Self { by_blob: Arc::default(), to_leader }
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<BlobId, OpenRequest>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_requests(&self) -> MutexGuard<'_, BTreeMap<BlobId, OpenRequest>> {
+        self.by_blob.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a waiter for a blob. The first waiter asks the leader for its holders.
@@ -60,16 +60,16 @@ impl HolderRequests {
         reporter: &BlobReporter,
     ) -> Result<BlobWaiter, FetchError> {
         let (mut want, first) = {
-            let mut open = self.open();
-            let new = || OpenRequest { bytes: blob.bytes, ..OpenRequest::default() };
+            let mut open = self.lock_requests();
+            let new = || OpenRequest { blob_bytes: blob.bytes, ..OpenRequest::default() };
             let entry = open.entry(blob.id).or_insert_with(new);
-            entry.waiting += 1;
+            entry.waiter_count += 1;
             let responses = entry.inquiry.subscribe();
-            let changed = entry.changed.subscribe();
+            let changed_source = entry.changed_source.subscribe();
             let requests = self.clone();
             let reporter = reporter.clone();
-            let want = BlobWaiter { blob, requests, reporter, responses, changed };
-            (want, entry.waiting == 1)
+            let want = BlobWaiter { blob, requests, reporter, responses, changed_source };
+            (want, entry.waiter_count == 1)
         };
         if first {
             want.request_holders(false).await?;
@@ -78,8 +78,8 @@ impl HolderRequests {
     }
 
     /// Whether anybody waits for a blob.
-    pub(super) fn has(&self, blob: BlobId) -> bool {
-        self.open().contains_key(&blob)
+    pub(super) fn has_waiters(&self, blob: BlobId) -> bool {
+        self.lock_requests().contains_key(&blob)
     }
 
     /// Queues any other message to the leader.
@@ -94,22 +94,22 @@ impl HolderRequests {
     pub(super) fn resend_all(&self) -> Vec<FromWorker> {
         let again = |(blob, open): (&BlobId, &OpenRequest)| {
             open.inquiry.on_leader_changed();
-            let blob = BlobRef { id: *blob, bytes: open.bytes };
+            let blob = BlobRef { id: *blob, bytes: open.blob_bytes };
             FromWorker::WantBlob { blob, use_relay: false }
         };
-        self.open().iter().map(again).collect()
+        self.lock_requests().iter().map(again).collect()
     }
 
     pub(super) fn handle_holders(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
-        if let Some(open) = self.open().get(&blob) {
-            open.changed.send_replace(None);
+        if let Some(open) = self.lock_requests().get(&blob) {
+            open.changed_source.send_replace(None);
             open.inquiry.publish(holders);
         }
     }
 
-    pub(super) fn source_changed(&self, blob: BlobId, path: String) {
-        if let Some(open) = self.open().get(&blob) {
-            open.changed.send_replace(Some(path));
+    pub(super) fn handle_source_changed(&self, blob: BlobId, path: String) {
+        if let Some(open) = self.lock_requests().get(&blob) {
+            open.changed_source.send_replace(Some(path));
         }
     }
 }
@@ -119,7 +119,7 @@ impl BlobWaiter {
     /// stage.
     pub(super) fn wait_for_source_change(&self) -> impl Future<Output = FetchError> + use<> {
         let blob = self.blob.id;
-        let mut changed = self.changed.clone();
+        let mut changed = self.changed_source.clone();
         async move {
             let path = changed.wait_for(Option::is_some).await.ok().and_then(|path| path.clone());
             match path {
@@ -156,10 +156,10 @@ impl HolderLookup for BlobWaiter {
 
 impl Drop for BlobWaiter {
     fn drop(&mut self) {
-        let mut open = self.requests.open();
+        let mut open = self.requests.lock_requests();
         if let Some(entry) = open.get_mut(&self.blob.id) {
-            entry.waiting -= 1;
-            if entry.waiting == 0 {
+            entry.waiter_count -= 1;
+            if entry.waiter_count == 0 {
                 open.remove(&self.blob.id);
                 // Tell the leader the result: the blob is here, or is no longer wanted.
                 self.reporter.report_now(self.blob.id);

@@ -16,19 +16,19 @@ use super::Fetcher;
 pub(crate) struct ProgramFetch {
     transfer: Transfer,
     blob: BlobRef,
-    _arrival: AssemblyGuard,
+    _assembly_guard: AssemblyGuard,
 }
 
 impl Fetcher {
     /// Returns `None` if the same bytes are being fetched as data: the node fetches a blob to one
     /// place at a time.
-    pub(crate) fn program(&self, assembly: &Arc<Assembly>) -> Option<ProgramFetch> {
+    pub(crate) fn begin_program_fetch(&self, assembly: &Arc<Assembly>) -> Option<ProgramFetch> {
         let blob = BlobRef { id: assembly.manifest().id(), bytes: assembly.manifest().bytes() };
         // Register before checking for a data fetch of the same blob. That fetch does the same, so
         // at least one of the two yields.
-        let _arrival = self.programs.register_assembly(Arc::clone(assembly));
+        let _assembly_guard = self.programs.register_assembly(Arc::clone(assembly));
         let transfer = self.transfer.clone();
-        (!self.requests.has(blob.id)).then_some(ProgramFetch { transfer, blob, _arrival })
+        (!self.requests.has_waiters(blob.id)).then_some(ProgramFetch { transfer, blob, _assembly_guard })
     }
 }
 

@@ -33,7 +33,7 @@ struct State {
     /// The blobs listed in the last registration.
     registered: Vec<(BlobRef, bool)>,
     /// Blobs to report in the next scan, even if unchanged.
-    forced: BTreeSet<BlobId>,
+    forced_reports: BTreeSet<BlobId>,
 }
 
 impl BlobReporter {
@@ -42,7 +42,7 @@ impl BlobReporter {
     }
 
     /// The list of blobs for a new registration.
-    pub(super) fn register(&self) -> Vec<(BlobRef, bool)> {
+    pub(super) fn list_for_registration(&self) -> Vec<(BlobRef, bool)> {
         let mut state = self.state();
         state.registered = state.reported.clone();
         state.reported.clone()
@@ -52,12 +52,12 @@ impl BlobReporter {
     /// has missed their reports.
     pub(super) fn changes_since_registration(&self) -> Vec<FromWorker> {
         let state = self.state();
-        changes(&state.registered, &state.reported, &BTreeSet::new())
+        change_messages(&state.registered, &state.reported, &BTreeSet::new())
     }
 
     /// Reports at once whether a blob is here.
     pub(super) fn report_now(&self, blob: BlobId) {
-        self.state().forced.insert(blob);
+        self.state().forced_reports.insert(blob);
         self.0.wake.notify_one();
     }
 
@@ -68,7 +68,7 @@ impl BlobReporter {
             let Ok(listed) = tokio::task::spawn_blocking(move || store.list()).await else {
                 return;
             };
-            let messages = self.compare(listed);
+            let messages = self.record_scan(listed);
             for message in messages {
                 if to_leader.send(message).await.is_err() {
                     return;
@@ -80,7 +80,7 @@ impl BlobReporter {
     }
 
     /// Records a scan, and returns the messages that report its changes.
-    fn compare(&self, mut listed: Vec<BlobInfo>) -> Vec<FromWorker> {
+    fn record_scan(&self, mut listed: Vec<BlobInfo>) -> Vec<FromWorker> {
         listed.retain(|blob| blob.size_bytes == 0 || !blob.present_chunks.is_empty());
         // Pinned blobs come first: their owners may ask for them much later.
         listed.sort_unstable_by_key(|blob| {
@@ -88,18 +88,18 @@ impl BlobReporter {
         });
         listed.truncate(WORKER_BLOBS_MAX);
         let listed: Vec<(BlobRef, bool)> =
-            listed.iter().map(|blob| (reference(blob), is_whole(blob))).collect();
+            listed.iter().map(|blob| (blob_ref(blob), is_whole(blob))).collect();
         let mut state = self.state();
-        let forced = std::mem::take(&mut state.forced);
+        let forced = std::mem::take(&mut state.forced_reports);
         let reported = std::mem::replace(&mut state.reported, listed.clone());
         drop(state);
-        changes(&reported, &listed, &forced)
+        change_messages(&reported, &listed, &forced)
     }
 }
 
 /// The messages that update the leader from `reported` to `listed`. The blobs in `forced` are
 /// reported even if unchanged.
-fn changes(
+fn change_messages(
     reported: &[(BlobRef, bool)],
     listed: &[(BlobRef, bool)],
     forced: &BTreeSet<BlobId>,
@@ -119,7 +119,7 @@ fn changes(
     gone.chain(come).map(|(added, removed)| FromWorker::HaveBlobs { added, removed }).collect()
 }
 
-const fn reference(blob: &BlobInfo) -> BlobRef {
+const fn blob_ref(blob: &BlobInfo) -> BlobRef {
     BlobRef { id: blob.id, bytes: blob.size_bytes }
 }
 
@@ -158,15 +158,15 @@ mod tests {
     #[test]
     fn worker_reports_only_changes_in_its_stored_blobs() {
         let reporter = BlobReporter::default();
-        let messages = reporter.compare(vec![info(1, 1, 1), info(2, 2, 2), info(3, 0, 3)]);
+        let messages = reporter.record_scan(vec![info(1, 1, 1), info(2, 2, 2), info(3, 0, 3)]);
         assert_eq!(messages, [have(&[(id(1), false), (id(2), true)], &[])], "3 has nothing yet");
         assert_eq!(
-            reporter.register(),
+            reporter.list_for_registration(),
             listed(&[(id(2), true), (id(1), false)]),
             "last used first"
         );
-        assert_eq!(reporter.compare(vec![info(1, 1, 1), info(2, 2, 2)]), []);
-        let messages = reporter.compare(vec![info(1, 2, 1), info(3, 1, 3)]);
+        assert_eq!(reporter.record_scan(vec![info(1, 1, 1), info(2, 2, 2)]), []);
+        let messages = reporter.record_scan(vec![info(1, 2, 1), info(3, 1, 3)]);
         assert_eq!(messages, [have(&[], &[id(2)]), have(&[(id(1), true), (id(3), false)], &[])]);
     }
 
@@ -174,32 +174,32 @@ mod tests {
     fn worker_lists_its_pinned_blobs_first_when_it_registers() {
         let reporter = BlobReporter::default();
         let kept = BlobInfo { owners: vec![Owner::Lease(0)], ..info(1, 2, 1) };
-        reporter.compare(vec![info(2, 2, 2), kept, info(3, 2, 3)]);
-        assert_eq!(reporter.register(), listed(&[(id(1), true), (id(3), true), (id(2), true)]));
+        reporter.record_scan(vec![info(2, 2, 2), kept, info(3, 2, 3)]);
+        assert_eq!(reporter.list_for_registration(), listed(&[(id(1), true), (id(3), true), (id(2), true)]));
     }
 
     #[test]
     fn worker_reports_the_status_of_a_blob_on_request_even_if_it_is_unchanged() {
         let reporter = BlobReporter::default();
-        reporter.compare(vec![info(1, 1, 1)]);
+        reporter.record_scan(vec![info(1, 1, 1)]);
         reporter.report_now(id(1));
         reporter.report_now(id(2));
-        let messages = reporter.compare(vec![info(1, 1, 1)]);
+        let messages = reporter.record_scan(vec![info(1, 1, 1)]);
         assert_eq!(messages, [have(&[], &[id(2)]), have(&[(id(1), false)], &[])]);
-        assert_eq!(reporter.compare(vec![info(1, 1, 1)]), []);
+        assert_eq!(reporter.record_scan(vec![info(1, 1, 1)]), []);
     }
 
     #[test]
     fn blobs_added_or_removed_while_a_worker_registers_are_reported_afterwards() {
         let reporter = BlobReporter::default();
-        reporter.compare(vec![info(1, 1, 1), info(2, 2, 2)]);
-        reporter.register();
+        reporter.record_scan(vec![info(1, 1, 1), info(2, 2, 2)]);
+        reporter.list_for_registration();
         assert_eq!(reporter.changes_since_registration(), []);
-        reporter.compare(vec![info(2, 2, 2), info(3, 2, 3)]);
+        reporter.record_scan(vec![info(2, 2, 2), info(3, 2, 3)]);
         let messages = [have(&[], &[id(1)]), have(&[(id(3), true)], &[])];
         assert_eq!(reporter.changes_since_registration(), messages);
         assert_eq!(reporter.changes_since_registration(), messages, "by whichever leader takes it");
-        reporter.register();
+        reporter.list_for_registration();
         assert_eq!(reporter.changes_since_registration(), []);
     }
 
@@ -213,7 +213,7 @@ mod tests {
                 one
             })
             .collect();
-        let messages = reporter.compare(many);
+        let messages = reporter.record_scan(many);
         assert_eq!(messages.len(), WORKER_BLOBS_MAX / BLOB_UPDATES_MAX);
         let all = messages.iter().map(|message| match message {
             FromWorker::HaveBlobs { added, removed } => {
@@ -224,7 +224,7 @@ mod tests {
         });
         assert_eq!(all.sum::<usize>(), WORKER_BLOBS_MAX);
         assert_eq!(
-            reporter.register()[0].0.id.0[..8],
+            reporter.list_for_registration()[0].0.id.0[..8],
             (WORKER_BLOBS_MAX as u64 + 99).to_le_bytes()
         );
     }

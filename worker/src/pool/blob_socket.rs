@@ -43,9 +43,9 @@ const REQUESTS_MAX: usize = LANES_MAX as usize;
 const STREAMS_MAX: usize = 2 * WRITERS_MAX;
 
 /// Shorter waits for data are not recorded in the history.
-const RECORDED_FETCH_MIN: Duration = Duration::from_millis(10);
+const RECORDED_FETCH_TIME_MIN: Duration = Duration::from_millis(10);
 
-type Events = mpsc::Sender<(ExecutorId, ExecutorEvent)>;
+type EventSender = mpsc::Sender<(ExecutorId, ExecutorEvent)>;
 
 /// The files in place that an executor has borrowed from.
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ pub(super) struct LentFiles(RefCell<BTreeSet<FileRef>>);
 
 impl LentFiles {
     /// The path of one such file that has been modified, if any.
-    pub(super) fn changed(&self, blobs: &Blobs) -> Option<PathBuf> {
+    pub(super) fn find_modified(&self, blobs: &Blobs) -> Option<PathBuf> {
         self.0.borrow().iter().find_map(|file| blobs.path_if_changed(file))
     }
 }
@@ -66,14 +66,14 @@ pub(super) async fn serve(
     blob_socket: OwnedFd,
     blobs: Blobs,
     handle: &Rc<ExecutorHandle>,
-    events: &Events,
+    events: &EventSender,
 ) -> io::Result<()> {
     rustix::io::ioctl_fionbio(&blob_socket, true)?;
     #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
     let blob_socket = AsyncFd::with_interest(blob_socket, Interest::READABLE)?;
     let mut requests = JoinSet::new();
     let mut streams = JoinSet::new();
-    let mut store_full = blobs.store_full();
+    let mut store_full = blobs.subscribe_store_full();
     loop {
         let receiving = blob_socket.async_io(Interest::READABLE, |socket| {
             fd_passing::receive(socket, BLOB_REQUEST_BYTES_MAX)
@@ -140,20 +140,20 @@ pub(super) async fn serve(
                 BlobRequest::Deposit { task, bytes } | BlobRequest::Result { task, bytes } => {
                     let is_result = matches!(request, BlobRequest::Result { .. });
                     let keep = match is_result && handle.is_only_for_program(task) {
-                        true => Blobs::keep_for_program,
-                        false => Blobs::keep,
+                        true => Blobs::store_result_for_program,
+                        false => Blobs::store_result,
                     };
                     let keep =
                         move |(of, file)| spawn_blocking(move || keep(&blobs, of, file, bytes));
                     (
-                        reply_when_stored(check_deposit(handle.find(task), file).map(keep)).await,
+                        reply_when_stored(check_deposit(handle.find_task(task), file).map(keep)).await,
                         None,
                     )
                 }
                 BlobRequest::Stream { task } => {
-                    let stream = move |(of, file)| on_a_thread(move || blobs.stream(of, file));
+                    let stream = move |(of, file)| run_on_new_thread(move || blobs.store_from_pipe(of, file));
                     (
-                        reply_when_stored(check_deposit(handle.find(task), file).map(stream)).await,
+                        reply_when_stored(check_deposit(handle.find_task(task), file).map(stream)).await,
                         None,
                     )
                 }
@@ -172,7 +172,7 @@ async fn lend(
     content: Content,
     range: Range<u64>,
     handle: &ExecutorHandle,
-    events: &Events,
+    events: &EventSender,
 ) -> (BlobReply, Option<OwnedFd>) {
     let asked = Instant::now();
     // Fetched chunks are held until they are lent.
@@ -180,7 +180,7 @@ async fn lend(
         Ok(held) => held,
         Err(cause) => return (BlobReply::Refused(cause), None),
     };
-    if asked.elapsed() >= RECORDED_FETCH_MIN
+    if asked.elapsed() >= RECORDED_FETCH_TIME_MIN
         && let Some(load) = handle.loads.borrow().first()
     {
         let wait_us = asked.elapsed().as_micros() as u64;
@@ -190,9 +190,9 @@ async fn lend(
     }
     let lent = spawn_blocking(move || (blobs.lend(content, range), held)).await;
     match lent {
-        Ok((Ok(LentRange { start, file: FileRange { file, offset, bytes }, in_place }), _)) => {
+        Ok((Ok(LentRange { start, file: FileRange { file, offset, bytes }, client_file }), _)) => {
             let end = start + bytes;
-            (BlobReply::Lent { start, end, offset, in_place }, Some(file))
+            (BlobReply::Lent { start, end, offset, in_place: client_file }, Some(file))
         }
         Ok((Err(cause), _)) => (BlobReply::Refused(cause), None),
         Err(error) => (BlobReply::Refused(Cause::Unlent { message: error.to_string() }), None),
@@ -231,7 +231,7 @@ async fn reply_when_stored<E: Display>(
 
 /// Runs `job` on its own thread. A task decides how long it takes, so it must not occupy tokio's
 /// limited blocking pool.
-async fn on_a_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+async fn run_on_new_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (sender, receiver) = oneshot::channel();
     // Sending fails only if the executor is gone.
     let job = move || drop(sender.send(job()));
@@ -267,7 +267,7 @@ mod tests {
         let runtime = Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {
             let (mut pipe, writer) = io::pipe().unwrap();
-            let storing = tokio::spawn(on_a_thread(move || pipe.read(&mut [0])));
+            let storing = tokio::spawn(run_on_new_thread(move || pipe.read(&mut [0])));
             tokio::task::yield_now().await;
             assert_eq!(spawn_blocking(|| 7).await.unwrap(), 7);
             assert!(!storing.is_finished());

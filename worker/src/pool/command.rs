@@ -42,11 +42,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The variable by which a program asks for more seconds: a script may have to install its
 /// dependencies first.
-const START_VARIABLE: &str = "ALLHANDS_START_SECONDS";
+const START_TIMEOUT_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 
 /// How long this executor may take to reach `init()`.
 pub(super) fn start_timeout(spawn: &Spawn) -> Duration {
-    let seconds = spawn.options.env_value(START_VARIABLE).and_then(|it| it.parse::<u16>().ok());
+    let seconds = spawn.options.env_value(START_TIMEOUT_VARIABLE).and_then(|it| it.parse::<u16>().ok());
     seconds.map_or(START_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
 }
 
@@ -80,7 +80,7 @@ pub struct ExecutorCommand {
 
 impl ExecutorCommand {
     /// A command that runs this program with `args`, for the executors of an embedded cluster.
-    pub fn own(args: impl IntoIterator<Item: Into<OsString>>) -> Self {
+    pub fn for_this_program(args: impl IntoIterator<Item: Into<OsString>>) -> Self {
         let args = args.into_iter().map(Into::into).collect();
         Self {
             exe: OWN_EXECUTABLE.into(),
@@ -115,13 +115,13 @@ impl Environment {
 #[derive(Debug, Clone)]
 pub struct DaemonLaunch {
     /// The program store's directory, as an absolute path.
-    pub programs: PathBuf,
+    pub programs_dir: PathBuf,
     /// The executable whose hidden subcommand is [`helper::executor_helper`].
     pub helper: PathBuf,
     /// The Unix users that tasks run as, if the worker is root.
     pub users: Users,
     /// Whether the files of programs keep their original paths. See [`DaemonLaunch::probe`].
-    pub paths: PathMode,
+    pub path_mode: PathMode,
     /// Variables for every executor.
     pub variables: Vec<(OsString, OsString)>,
 }
@@ -155,7 +155,7 @@ impl PoolConfig {
                 command.envs(own.cache.iter().map(|cache| (spool::CACHE_VARIABLE, cache)));
                 command
             }
-            Launch::Daemon(stored) => stored.command(spawn, tmpdir),
+            Launch::Daemon(daemon) => daemon.command(spawn, tmpdir),
         };
         open_files::pass_original_limit(&mut command);
         let cpus = spawn.cpus.max(1).to_string();
@@ -188,8 +188,8 @@ impl PoolConfig {
 
     /// Gives an executor's output pipes to its user, who could not open `/dev/stderr` otherwise.
     pub(super) fn chown_pipes(&self, spawn: &Spawn, pipes: &[OwnedFd]) {
-        if let Launch::Daemon(stored) = &self.launch
-            && let Ok(Some((user, group))) = stored.users.of(&spawn.owner)
+        if let Launch::Daemon(daemon) = &self.launch
+            && let Ok(Some((user, group))) = daemon.users.for_owner(&spawn.owner)
         {
             for pipe in pipes {
                 _ = fchown(pipe, Some(user), Some(group));
@@ -200,16 +200,16 @@ impl PoolConfig {
 
 impl DaemonLaunch {
     /// The directory of the executors' workspaces.
-    pub fn workspaces(&self) -> PathBuf {
-        self.programs.with_file_name("work")
+    pub fn workspaces_dir(&self) -> PathBuf {
+        self.programs_dir.with_file_name("work")
     }
 
     /// Finds out whether executors can have a mount namespace, by starting a process that enters
     /// one. Blocks.
-    pub fn probe(&self) -> PathMode {
-        let directory = self.workspaces().join("probe");
+    pub fn probe_path_mode(&self) -> PathMode {
+        let directory = self.workspaces_dir().join("probe");
         let probe = || {
-            workspace::describe_plain_view(&directory)?;
+            workspace::write_identity_mounts(&directory)?;
             let mut command = Command::new(&self.helper);
             command.arg(helper::SUBCOMMAND).env_clear().env(MOUNT_SETUP_DIRECTORY, &directory).current_dir("/");
             if let Some((user, group)) = self.users.least_privileged() {
@@ -230,7 +230,7 @@ impl DaemonLaunch {
     }
 
     fn command(&self, Spawn { program, owner, .. }: &Spawn, tmpdir: Option<&Path>) -> Command {
-        let file = allhands_store::program::path(&self.programs, program.id);
+        let file = allhands_store::program::path(&self.programs_dir, program.id);
         let mut command = Command::new(&self.helper);
         command.args(helper::arguments(&file, &program.name));
         // What a task writes must not end up beside the worker.
@@ -244,7 +244,7 @@ impl DaemonLaunch {
         }
         // The lookup does not fail here, because creating the scratch directory has already needed
         // this user.
-        if let Some((user, group)) = self.users.of(owner).unwrap_or(Some(NOBODY)) {
+        if let Some((user, group)) = self.users.for_owner(owner).unwrap_or(Some(NOBODY)) {
             // std drops the supplementary groups first, then sets the group, then the user.
             command.uid(user).gid(group);
         }

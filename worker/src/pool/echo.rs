@@ -34,7 +34,7 @@ const LINES_PER_SECOND_MAX: u32 = 200;
 
 /// The capacity of a pipe by default, and after it was found full. Each round trip to the program
 /// carries at most that much.
-const PIPE_BYTES: [usize; 2] = [64 << 10, 1 << 20];
+const PIPE_CAPACITIES: [usize; 2] = [64 << 10, 1 << 20];
 
 /// Where the output of an executor goes.
 #[derive(Clone)]
@@ -47,7 +47,7 @@ pub(super) struct Route {
 
 impl Route {
     /// `None` if the program does not want what its tasks print.
-    pub(super) fn of(spawn: &Spawn, forwarder: Option<&Rc<OutputForwarder>>) -> Option<Self> {
+    pub(super) fn for_executor(spawn: &Spawn, forwarder: Option<&Rc<OutputForwarder>>) -> Option<Self> {
         let is_own = forwarder.is_some_and(|forwarder| forwarder.links().is_none());
         let session = spawn.options.env_value(SESSION);
         let is_wanted =
@@ -67,25 +67,25 @@ pub(super) struct Echo {
     route: Route,
     /// Whether bytes have left the pipe that are not printed yet.
     has_unprinted: Cell<bool>,
-    flushes: mpsc::Sender<oneshot::Sender<()>>,
+    flush_requests: mpsc::Sender<oneshot::Sender<()>>,
 }
 
 /// The state of [`Echo::listen`].
 pub(super) struct Listener {
-    flushes: mpsc::Receiver<oneshot::Sender<()>>,
+    flush_requests: mpsc::Receiver<oneshot::Sender<()>>,
     tail: Option<Rc<RefCell<Tail>>>,
     /// The last piece, without its bytes.
-    piece: PrintedOutput,
-    lines: Lines,
+    last_piece: PrintedOutput,
+    lines: LineSampler,
 }
 
 /// Turns a stream's lines into notes, at a limited rate.
-struct Lines {
+struct LineSampler {
     stream: Stream,
     /// The start of an incomplete line.
     partial_line: Vec<u8>,
     /// The start of the current second, and the notes in it.
-    budget: (Instant, u32),
+    rate_window: (Instant, u32),
     /// Dropped lines that have not been reported yet.
     dropped_lines: usize,
 }
@@ -101,22 +101,22 @@ impl Echo {
         rustix::io::ioctl_fionbio(&pipe, true)?;
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let pipe = AsyncFd::with_interest(pipe, Interest::READABLE)?;
-        let piece = PrintedOutput {
+        let last_piece = PrintedOutput {
             stream: u64::from_le_bytes(random::bytes()?),
             sequence: 0,
             is_stderr: stream == Stream::Err,
             is_last: false,
             bytes: Bytes::new().into(),
         };
-        let lines = Lines {
+        let lines = LineSampler {
             stream,
             partial_line: Vec::new(),
-            budget: (Instant::now(), 0),
+            rate_window: (Instant::now(), 0),
             dropped_lines: 0,
         };
-        let (flushes, asked) = mpsc::channel(1);
-        let echo = Self { pipe, handle, route, has_unprinted: Cell::new(false), flushes };
-        Ok((echo, Listener { flushes: asked, tail, piece, lines }))
+        let (flush_requests, asked) = mpsc::channel(1);
+        let echo = Self { pipe, handle, route, has_unprinted: Cell::new(false), flush_requests };
+        Ok((echo, Listener { flush_requests: asked, tail, last_piece, lines }))
     }
 
     /// Reads the stream to its end. `tell` gets the notes.
@@ -124,7 +124,7 @@ impl Echo {
         loop {
             let flush = tokio::select! {
                 biased;
-                flush = listener.flushes.recv() => flush,
+                flush = listener.flush_requests.recv() => flush,
                 ready = self.pipe.readable() => {
                     let is_empty = ioctl_fionread(&self.pipe) == Ok(0);
                     if is_empty && let Ok(mut ready) = ready {
@@ -155,7 +155,7 @@ impl Echo {
         if self.has_unprinted.get() || ioctl_fionread(&self.pipe).is_ok_and(|bytes| bytes > 0) {
             let (done, is_done) = oneshot::channel();
             // The listener signals completion by dropping `done`, also when the stream has ended.
-            _ = self.flushes.send(done).await;
+            _ = self.flush_requests.send(done).await;
             _ = is_done.await;
         }
     }
@@ -167,11 +167,11 @@ impl Echo {
     /// Takes all that the pipe has. Also returns whether the stream has ended.
     fn read(&self) -> (Vec<u8>, bool) {
         let waiting = ioctl_fionread(&self.pipe).unwrap_or(0) as usize;
-        if (PIPE_BYTES[0] / 2..=PIPE_BYTES[0]).contains(&waiting) {
+        if (PIPE_CAPACITIES[0] / 2..=PIPE_CAPACITIES[0]).contains(&waiting) {
             // This may fail, because the kernel limits the large pipes of a user.
-            _ = fcntl_setpipe_size(&self.pipe, PIPE_BYTES[1]);
+            _ = fcntl_setpipe_size(&self.pipe, PIPE_CAPACITIES[1]);
         }
-        let mut bytes = Vec::with_capacity(waiting.clamp(1, PIPE_BYTES[1]));
+        let mut bytes = Vec::with_capacity(waiting.clamp(1, PIPE_CAPACITIES[1]));
         let read = rustix::io::read(&self.pipe, spare_capacity(&mut bytes));
         (bytes, !matches!(read, Ok(1..) | Err(Errno::AGAIN | Errno::INTR)))
     }
@@ -179,7 +179,7 @@ impl Echo {
     /// Has `bytes` printed, and returns their notes.
     async fn forward(
         &self,
-        Listener { piece, lines, .. }: &mut Listener,
+        Listener { last_piece, lines, .. }: &mut Listener,
         bytes: Bytes,
         is_last: bool,
         is_flush: bool,
@@ -191,9 +191,9 @@ impl Echo {
         self.has_unprinted.set(true);
         let has_arrived = match forwarder {
             Some(forwarder) if is_news => {
-                piece.sequence += 1;
-                piece.is_last = is_last;
-                let piece = PrintedOutput { bytes: bytes.clone().into(), ..piece.clone() };
+                last_piece.sequence += 1;
+                last_piece.is_last = is_last;
+                let piece = PrintedOutput { bytes: bytes.clone().into(), ..last_piece.clone() };
                 let client = JobClient { job: self.handle.job.get(), owner: owner.clone() };
                 forwarder.print(&client, *is_detached, &piece).await
             }
@@ -208,7 +208,7 @@ impl Echo {
     }
 }
 
-impl Lines {
+impl LineSampler {
     /// The lines that `bytes` finish, as notes of `task`. `is_copy`: the program has got them
     /// already.
     fn notes(
@@ -221,8 +221,8 @@ impl Lines {
     ) -> Vec<Note> {
         let mut texts = Vec::new();
         let mut left_out = 0;
-        if self.budget.0.elapsed() >= Duration::from_secs(1) {
-            self.budget = (Instant::now(), 0);
+        if self.rate_window.0.elapsed() >= Duration::from_secs(1) {
+            self.rate_window = (Instant::now(), 0);
         }
         let is_open = bytes.last().map_or(!self.partial_line.is_empty(), |byte| *byte != b'\n');
         let end = (is_last && is_open).then_some(&b"\n"[..]);
@@ -234,9 +234,9 @@ impl Lines {
             if line.is_none() {
                 continue;
             }
-            let is_told = self.budget.1 < LINES_PER_SECOND_MAX && texts.len() < NOTES_MAX - 1;
+            let is_told = self.rate_window.1 < LINES_PER_SECOND_MAX && texts.len() < NOTES_MAX - 1;
             if is_told {
-                self.budget.1 += 1;
+                self.rate_window.1 += 1;
                 texts.push(String::from_utf8_lossy(&self.partial_line).into_owned());
             }
             left_out += usize::from(!is_told || self.partial_line.len() == LINE_BYTES_MAX);

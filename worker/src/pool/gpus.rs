@@ -4,15 +4,15 @@
 use std::ffi::{OsStr, OsString};
 
 /// The list of GPUs for CUDA. HIP reads it too, unless it has its own.
-const CUDA: &str = "CUDA_VISIBLE_DEVICES";
-const HIP: &str = "HIP_VISIBLE_DEVICES";
+const CUDA_VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
+const HIP_VARIABLE: &str = "HIP_VISIBLE_DEVICES";
 
 /// The list for the driver below HIP. The indices of the two above count within it.
-const ROCR: &str = "ROCR_VISIBLE_DEVICES";
+const ROCR_VARIABLE: &str = "ROCR_VISIBLE_DEVICES";
 
 /// The variables that hide GPUs, or decide what an index means.
 const SELECTION_VARIABLES: [&str; 6] =
-    [CUDA, HIP, ROCR, "CUDA_DEVICE_ORDER", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"];
+    [CUDA_VARIABLE, HIP_VARIABLE, ROCR_VARIABLE, "CUDA_DEVICE_ORDER", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"];
 
 /// The GPU selection variables that are set for this worker.
 pub(super) fn worker_variables() -> impl Iterator<Item = (&'static str, OsString)> {
@@ -34,7 +34,7 @@ fn restricting_variables_with(
         return Vec::new();
     }
     let [cuda, hip, rocr] =
-        [CUDA, HIP, ROCR].map(|name| variable(name).as_deref().map(parse_device_list));
+        [CUDA_VARIABLE, HIP_VARIABLE, ROCR_VARIABLE].map(|name| variable(name).as_deref().map(parse_device_list));
     let cuda = cuda.or_else(|| hip.clone()).unwrap_or_else(|| {
         let count = rocr.map_or_else(device_count, |rocr| rocr.len());
         // If no device is found, trust the number of GPUs that the worker offers.
@@ -42,7 +42,7 @@ fn restricting_variables_with(
             if count == 0 { gpus.iter().max().map_or(0, |gpu| *gpu as usize + 1) } else { count };
         (0..count).map(|index| index.to_string()).collect()
     });
-    let lists = [(CUDA, Some(cuda)), (HIP, hip)].into_iter();
+    let lists = [(CUDA_VARIABLE, Some(cuda)), (HIP_VARIABLE, hip)].into_iter();
     lists.filter_map(|(name, available)| Some((name, select_devices(gpus, &available?)))).collect()
 }
 
@@ -85,22 +85,22 @@ mod tests {
 
     #[test]
     fn gpu_indices_map_to_the_devices_visible_to_the_worker() {
-        let two = [(CUDA, "4, GPU-8932")];
+        let two = [(CUDA_VARIABLE, "4, GPU-8932")];
         assert_eq!(values(&[1], &two, 8), ["GPU-8932"]);
         assert_eq!(values(&[0, 1], &two, 8), ["4,GPU-8932"]);
         assert_eq!(values(&[], &two, 8), [""; 0]);
         assert_eq!(values(&[1], &[], 0), ["1"]);
-        assert_eq!(values(&[1], &[(HIP, "2,3")], 0), ["3", "3"]);
-        assert_eq!(values(&[3], &[(ROCR, "6,7")], 0), ["1"]);
+        assert_eq!(values(&[1], &[(HIP_VARIABLE, "2,3")], 0), ["3", "3"]);
+        assert_eq!(values(&[3], &[(ROCR_VARIABLE, "6,7")], 0), ["1"]);
     }
 
     #[test]
     fn shares_of_gpus_stay_within_the_devices_visible_to_the_worker() {
-        let of = |gpus, value| values(gpus, &[(CUDA, value)], 8).concat();
+        let of = |gpus, value| values(gpus, &[(CUDA_VARIABLE, value)], 8).concat();
         assert_eq!([&[2], &[3]].map(|gpu| of(gpu, "GPU-aa,MIG-bb")), ["GPU-aa", "MIG-bb"]);
         assert_eq!(of(&[1, 2, 3], "5,6,"), "5,6", "no device is named twice");
         assert_eq!(of(&[2], "5,-1,6"), "5");
-        assert_eq!(values(&[1], &[(CUDA, "")], 8), [""]);
+        assert_eq!(values(&[1], &[(CUDA_VARIABLE, "")], 8), [""]);
         assert_eq!(values(&[5], &[], 2), ["1"]);
     }
 }

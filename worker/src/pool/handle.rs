@@ -31,7 +31,7 @@ pub(super) struct ExecutorHandle {
     pub(super) lanes: u32,
     pub(super) outbox: Outbox,
     /// The process id while the executor lives. It is also the id of its process group.
-    pub(super) process: Cell<Option<Pid>>,
+    pub(super) pid: Cell<Option<Pid>>,
     /// When it is killed if it has not exited.
     pub(super) exit_deadline: Cell<Option<Instant>>,
     /// Wakes the supervisor to recompute its deadlines.
@@ -45,10 +45,10 @@ pub(super) struct ExecutorHandle {
     pub(super) stack_file: Mutex<Option<File>>,
     /// Whether its cluster has a history.
     has_history: bool,
-    sequence: Cell<u32>,
+    last_sequence: Cell<u32>,
     /// Batches whose common part was sent to the executor, and whether only the program reads their
     /// results.
-    batches: RefCell<BTreeMap<BatchId, bool>>,
+    known_batches: RefCell<BTreeMap<BatchId, bool>>,
 }
 
 /// A load that has not finished.
@@ -99,7 +99,7 @@ impl ExecutorHandle {
             cell,
             lanes,
             outbox: Outbox::default(),
-            process: Cell::default(),
+            pid: Cell::default(),
             exit_deadline: Cell::default(),
             changed: Notify::new(),
             kill_reason: RefCell::default(),
@@ -108,8 +108,8 @@ impl ExecutorHandle {
             lent_files: LentFiles::default(),
             stack_file: Mutex::default(),
             has_history,
-            sequence: Cell::default(),
-            batches: RefCell::default(),
+            last_sequence: Cell::default(),
+            known_batches: RefCell::default(),
         })
     }
 
@@ -121,14 +121,14 @@ impl ExecutorHandle {
         }
     }
 
-    pub(super) fn load(&self, load: Load) {
+    pub(super) fn send_load(&self, load: Load) {
         let Load { attempt, range, shared, segments, chained, inputs, earlier_tries, deadlines } =
             load;
         let batch = shared.batch;
         let timeout_ms = shared.spec.policy.timeout_ms;
         self.job.set(shared.job);
         let is_only_for_program = !shared.keeps_outcomes && shared.spec.policy.caching.is_none();
-        if self.batches.borrow_mut().insert(batch, is_only_for_program).is_none() {
+        if self.known_batches.borrow_mut().insert(batch, is_only_for_program).is_none() {
             self.send(&mut ToExecutor::Batch(executor::BatchData {
                 batch,
                 job: shared.job,
@@ -143,8 +143,8 @@ impl ExecutorHandle {
                 is_recorded: self.has_history && shared.spec.policy.records_attempts,
             }));
         }
-        let sequence = self.free_sequence();
-        self.sequence.set(sequence);
+        let sequence = self.next_free_sequence();
+        self.last_sequence.set(sequence);
         self.cell.init_load(sequence, range.len());
         let ended = RangeSet::new();
         let task_limit = Cell::new(range.len());
@@ -172,7 +172,7 @@ impl ExecutorHandle {
 
     /// The next sequence number whose slot in the cell is free. With several lanes, loads can end
     /// out of order.
-    fn free_sequence(&self) -> u32 {
+    fn next_free_sequence(&self) -> u32 {
         let loads = self.loads.borrow();
         debug_assert!(loads.len() < self.cell.slot_count(), "too many loads for {}", self.executor);
         let slot = |sequence: u32| sequence as usize % self.cell.slot_count();
@@ -187,7 +187,7 @@ impl ExecutorHandle {
         let busy = |sequence: u32| {
             loads.iter().any(|load| slot(load.sequence) == slot(sequence)) || taken(sequence)
         };
-        let mut next = self.sequence.get().wrapping_add(1);
+        let mut next = self.last_sequence.get().wrapping_add(1);
         while busy(next) {
             next = next.wrapping_add(1);
         }
@@ -214,18 +214,18 @@ impl ExecutorHandle {
     }
 
     pub(super) fn batches(&self) -> Vec<BatchId> {
-        self.batches.borrow().keys().copied().collect()
+        self.known_batches.borrow().keys().copied().collect()
     }
 
     pub(super) fn forget(&self, batch: BatchId) {
-        if self.batches.borrow_mut().remove(&batch).is_some() {
+        if self.known_batches.borrow_mut().remove(&batch).is_some() {
             self.send(&mut ToExecutor::Forget { batch });
         }
     }
 
     /// Whether it has run tasks, and has none left.
     pub(super) fn is_idle(&self) -> bool {
-        let was_used = self.sequence.get() > 0;
+        let was_used = self.last_sequence.get() > 0;
         was_used && self.loads.borrow().is_empty() && self.once_blocked.borrow().is_empty()
     }
 
@@ -262,13 +262,13 @@ impl ExecutorHandle {
 
     /// Kills the process group. Its id cannot be reused until the process has been reaped.
     pub(super) fn kill_group(&self) {
-        if let Some(process) = self.process.get() {
+        if let Some(process) = self.pid.get() {
             _ = kill_process_group(process, Signal::KILL);
         }
     }
 
     /// Looks up a started task that has not ended.
-    pub(super) fn find(&self, task: StartedTaskRef) -> Option<StartedTask> {
+    pub(super) fn find_task(&self, task: StartedTaskRef) -> Option<StartedTask> {
         if let Some(running) = self.once_blocked.borrow().get(&task) {
             return Some(*running);
         }
@@ -285,7 +285,7 @@ impl ExecutorHandle {
 
     /// Whether neither another task nor the cache will get the result of `task`.
     pub(super) fn is_only_for_program(&self, task: StartedTaskRef) -> bool {
-        self.find(task).is_some_and(|it| self.batches.borrow().get(&it.task.batch) == Some(&true))
+        self.find_task(task).is_some_and(|it| self.known_batches.borrow().get(&it.task.batch) == Some(&true))
     }
 
     /// The task that output is attributed to: a running one, or else the last one started.
@@ -298,7 +298,7 @@ impl ExecutorHandle {
             let (taken, _) = self.cell.taken_and_limit(load.sequence);
             Some(StartedTaskRef { load_sequence: load.sequence, position: taken.checked_sub(1)? })
         });
-        running.chain(last).find_map(|task| self.find(task))
+        running.chain(last).find_map(|task| self.find_task(task))
     }
 
     /// The started, unfinished tasks of an attempt.
@@ -309,14 +309,14 @@ impl ExecutorHandle {
             .map(|running| StartedTaskRef { load_sequence: running.sequence, position: running.index });
         let mut all: Vec<StartedTaskRef> = self.once_blocked.borrow().keys().copied().collect();
         all.extend(running);
-        all.retain(|task| self.find(*task).is_some_and(|entry| entry.attempt == attempt));
+        all.retain(|task| self.find_task(*task).is_some_and(|entry| entry.attempt == attempt));
         all.sort_unstable();
         all.dedup();
         all
     }
 
     /// The batch of the oldest load, which the executor is probably working on.
-    pub(super) fn batch(&self) -> Option<BatchId> {
+    pub(super) fn current_batch(&self) -> Option<BatchId> {
         self.loads.borrow().first().map(|load| load.batch)
     }
 }

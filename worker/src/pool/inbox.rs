@@ -38,7 +38,7 @@ impl Inbox {
         stream: &mut OwnedReadHalf,
     ) -> Result<Option<FromExecutor>, FrameError> {
         loop {
-            if let Some(message) = self.take()? {
+            if let Some(message) = self.take_frame()? {
                 return Ok(Some(message));
             }
             self.make_room();
@@ -70,7 +70,7 @@ impl Inbox {
     }
 
     /// Removes the next frame from the buffer, if it is complete.
-    pub(super) fn take(&mut self) -> Result<Option<FromExecutor>, FrameError> {
+    pub(super) fn take_frame(&mut self) -> Result<Option<FromExecutor>, FrameError> {
         let Some(header) = self.buffer.first_chunk() else {
             return Ok(None);
         };

@@ -29,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 const STEADY_PAUSE_MAX: Duration = Duration::from_millis(400);
 
 /// A smaller change of the executors' memory counts as none.
-const STEADY_BYTES: u64 = 1 << 20;
+const STEADY_CHANGE_BYTES_MAX: u64 = 1 << 20;
 
 /// The pause before the first sample. A program that ends sooner is never sampled.
 const FIRST_PAUSE: Duration = Duration::from_millis(25);
@@ -51,44 +51,44 @@ pub(crate) struct Meter {
     /// their program's, as joblib's do.
     is_daemon: bool,
     /// `None` before the first sample, and during one.
-    reader: Option<Reader>,
-    reading: Option<JoinHandle<(Reader, Sample)>>,
-    due: Option<Instant>,
+    sampler: Option<Sampler>,
+    pending_sample: Option<JoinHandle<(Sampler, Sample)>>,
+    next_sample_at: Option<Instant>,
 }
 
 impl Meter {
     pub(crate) const fn new(launch: &Launch) -> Self {
         Self {
             is_daemon: matches!(launch, Launch::Daemon(_)),
-            reader: None,
-            reading: None,
-            due: None,
+            sampler: None,
+            pending_sample: None,
+            next_sample_at: None,
         }
     }
 
-    pub(crate) const fn due(&self) -> Option<Instant> {
-        self.due
+    pub(crate) const fn next_sample_at(&self) -> Option<Instant> {
+        self.next_sample_at
     }
 
     /// Ends a long pause, because other tasks are about to start.
     pub(crate) fn expect_change(&mut self) {
-        if let Some(reader) = self.reader.as_mut().filter(|reader| reader.steady_samples > 0) {
+        if let Some(reader) = self.sampler.as_mut().filter(|reader| reader.steady_samples > 0) {
             reader.steady_samples = 0;
             reader.pause = reader.pause.min(PAUSE_MAX);
-            self.due = self.due.map(|due| due.min(Instant::now() + reader.pause));
+            self.next_sample_at = self.next_sample_at.map(|due| due.min(Instant::now() + reader.pause));
         }
     }
 
     /// Begins a sample if one is due, or plans one if it `is_wanted`.
     pub(crate) fn advance(&mut self, is_wanted: bool, targets: impl FnOnce() -> Vec<SampleTarget>) {
-        match self.due {
+        match self.next_sample_at {
             Some(due) if due <= Instant::now() => {
-                let reader = self.reader.take();
+                let reader = self.sampler.take();
                 let targets = targets();
                 let is_daemon = self.is_daemon;
-                self.due = None;
-                self.reading = Some(spawn_blocking(move || {
-                    let mut reader = reader.unwrap_or_else(Reader::new);
+                self.next_sample_at = None;
+                self.pending_sample = Some(spawn_blocking(move || {
+                    let mut reader = reader.unwrap_or_else(Sampler::new);
                     let sample = reader.read(&targets);
                     if is_daemon {
                         let computing = reader.cpu_bound.find(Instant::now(), &sample.executors);
@@ -101,9 +101,9 @@ impl Meter {
                     (reader, sample)
                 }));
             }
-            None if is_wanted && self.reading.is_none() => {
-                let pause = self.reader.as_ref().map_or(FIRST_PAUSE, |reader| reader.pause);
-                self.due = Some(Instant::now() + pause);
+            None if is_wanted && self.pending_sample.is_none() => {
+                let pause = self.sampler.as_ref().map_or(FIRST_PAUSE, |reader| reader.pause);
+                self.next_sample_at = Some(Instant::now() + pause);
             }
             Some(_) | None => {}
         }
@@ -111,16 +111,16 @@ impl Meter {
 
     /// Waits for the sample that has begun, if one has. Safe to cancel.
     pub(crate) async fn next(&mut self) -> Option<Sample> {
-        let read = self.reading.as_mut()?.await;
-        self.reading = None;
+        let read = self.pending_sample.as_mut()?.await;
+        self.pending_sample = None;
         let (reader, sample) = read.ok()?;
-        self.reader = Some(reader);
+        self.sampler = Some(reader);
         Some(sample).filter(|sample| sample.total_bytes > 0)
     }
 }
 
 #[derive(Debug)]
-struct Reader {
+struct Sampler {
     gauge: MemoryGauge,
     descendants: Descendants,
     cpu_bound: CpuBoundDetector,
@@ -132,7 +132,7 @@ struct Reader {
     is_memory_tight: bool,
 }
 
-impl Reader {
+impl Sampler {
     fn new() -> Self {
         Self {
             gauge: MemoryGauge::new(),
@@ -146,13 +146,13 @@ impl Reader {
     }
 
     fn read(&mut self, targets: &[SampleTarget]) -> Sample {
-        let began = thread_time();
+        let began = thread_cpu_time();
         if !targets.is_empty() && (self.is_memory_tight || self.descendants.is_search_due()) {
             self.descendants
                 .search(&targets.iter().map(|(_, id)| id.as_raw_pid()).collect::<Vec<_>>());
         }
         let executors = targets.iter().cloned().map(|(mut sample, id)| {
-            let descendants = self.descendants.of(id.as_raw_pid());
+            let descendants = self.descendants.of_executor(id.as_raw_pid());
             for process in descendants.iter().copied().chain([id.as_raw_pid()]) {
                 let own_share =
                     (!descendants.is_empty()).then(|| proportional_bytes(process)).flatten();
@@ -165,7 +165,7 @@ impl Reader {
         let room = self.gauge.read();
         let until_full = room.free_bytes / GROWTH_BYTES_PER_MS / executors.len().max(1) as u64;
         self.is_memory_tight = Duration::from_millis(until_full) < SEARCH_INTERVAL;
-        let cost = thread_time().saturating_sub(began);
+        let cost = thread_cpu_time().saturating_sub(began);
         let longest = self.longest_pause(executors.iter().map(|one| one.memory_bytes).sum());
         self.pause = Duration::from_millis(until_full).clamp(PAUSE_MIN, longest);
         self.pause = self.pause.max(cost * PAUSE_TO_COST_RATIO);
@@ -179,12 +179,12 @@ impl Reader {
     fn longest_pause(&mut self, held_bytes: u64) -> Duration {
         let change = std::mem::replace(&mut self.held_bytes, held_bytes).abs_diff(held_bytes);
         self.steady_samples =
-            if change < STEADY_BYTES { self.steady_samples.saturating_add(1) } else { 0 };
+            if change < STEADY_CHANGE_BYTES_MAX { self.steady_samples.saturating_add(1) } else { 0 };
         (PAUSE_MAX * (1 + self.steady_samples / 4)).min(STEADY_PAUSE_MAX)
     }
 }
 
-fn thread_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::try_from(time).unwrap_or_default()
 }
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn memory_usage_is_sampled_less_often_while_it_is_steady() {
-        let mut reader = Reader::new();
+        let mut reader = Sampler::new();
         let pauses: Vec<_> = (0..20).map(|_| reader.longest_pause(1 << 30)).collect();
         assert_eq!((pauses[0], pauses[19]), (PAUSE_MAX, STEADY_PAUSE_MAX));
         assert_eq!(reader.longest_pause(2 << 30), PAUSE_MAX);
@@ -216,12 +216,12 @@ mod tests {
         let executor = ExecutorId(0);
         let running = vec![Default::default()];
         let empty = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
-        let mut meter = Meter { is_daemon: true, reader: None, reading: None, due: None };
+        let mut meter = Meter { is_daemon: true, sampler: None, pending_sample: None, next_sample_at: None };
         let niceness = || rustix::process::getpriority_process(Some(id)).unwrap();
         let low = (niceness() + 10).min(19);
         let mut cpu_us = 0;
         while niceness() != low && cpu_us < 10_000_000 {
-            meter.due = Some(Instant::now());
+            meter.next_sample_at = Some(Instant::now());
             meter.advance(true, || vec![(empty.clone(), id)]);
             cpu_us = meter.next().await.unwrap().executors[0].cpu_us;
         }
@@ -240,7 +240,7 @@ mod tests {
         let executor = ExecutorId(0);
         let running = Vec::new();
         let empty = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
-        let sample = Reader::new().read(&[(empty, Pid::from_child(&shell))]);
+        let sample = Sampler::new().read(&[(empty, Pid::from_child(&shell))]);
         assert!(sample.executors[0].memory_bytes >= 8_000_000, "{sample:?}");
         shell.wait().unwrap();
     }

@@ -19,7 +19,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 
 /// The most pieces of output that may wait for a sink's thread. Each holds up to a full pipe.
-const WAITING_MAX: usize = 64;
+const SINK_CAPACITY: usize = 64;
 
 /// What is read at once, in bytes: a pipe's whole buffer.
 const READ_BYTES: usize = 64 << 10;
@@ -95,7 +95,7 @@ pub(super) async fn forward(
         if let Some(tail) = &tail {
             tail.borrow_mut().push(&buffer[before..]);
         }
-        let whole = if end { buffer.len() } else { whole_lines(&buffer) };
+        let whole = if end { buffer.len() } else { whole_lines_len(&buffer) };
         if whole > 0 {
             // Keep emptying the pipe even if the sink has ended.
             _ = sink.send(written(buffer.split_to(whole).freeze())).await;
@@ -108,7 +108,7 @@ pub(super) async fn forward(
 
 /// The length of `bytes` up to and including the last newline. The full length if the line is too
 /// long to wait for its end.
-fn whole_lines(bytes: &[u8]) -> usize {
+fn whole_lines_len(bytes: &[u8]) -> usize {
     match bytes.iter().rposition(|byte| *byte == b'\n') {
         Some(at) => at + 1,
         None if bytes.len() >= LINE_BYTES_MAX => bytes.len(),
@@ -120,9 +120,9 @@ fn whole_lines(bytes: &[u8]) -> usize {
 ///
 /// # Errors
 /// When its thread cannot be started.
-pub fn to_log() -> io::Result<mpsc::Sender<OutputLines>> {
-    let mut budget = Budget { since: Instant::now(), bytes: 0, dropped: 0 };
-    start(move |written| {
+pub fn log_sink() -> io::Result<mpsc::Sender<OutputLines>> {
+    let mut budget = Budget { window_start: Instant::now(), logged_bytes: 0, dropped_bytes: 0 };
+    start_sink(move |written| {
         let executor = written.executor;
         let stream = written.stream;
         let batch = written.batch.map(tracing::field::display);
@@ -143,33 +143,33 @@ pub fn to_log() -> io::Result<mpsc::Sender<OutputLines>> {
 
 /// What may still be logged in this second.
 struct Budget {
-    since: Instant,
-    bytes: usize,
-    dropped: usize,
+    window_start: Instant,
+    logged_bytes: usize,
+    dropped_bytes: usize,
 }
 
 impl Budget {
     /// Starts a new second if it is time. Returns the bytes dropped in the previous one, if any.
     fn renew(&mut self) -> Option<usize> {
-        if self.since.elapsed() < Duration::from_secs(1) {
+        if self.window_start.elapsed() < Duration::from_secs(1) {
             return None;
         }
-        self.since = Instant::now();
-        self.bytes = 0;
-        Some(std::mem::take(&mut self.dropped)).filter(|dropped| *dropped > 0)
+        self.window_start = Instant::now();
+        self.logged_bytes = 0;
+        Some(std::mem::take(&mut self.dropped_bytes)).filter(|dropped| *dropped > 0)
     }
 
     fn try_spend(&mut self, bytes: usize) -> bool {
-        let fits = self.bytes + bytes <= LOG_BYTES_PER_SECOND_MAX;
-        *(if fits { &mut self.bytes } else { &mut self.dropped }) += bytes;
+        let fits = self.logged_bytes + bytes <= LOG_BYTES_PER_SECOND_MAX;
+        *(if fits { &mut self.logged_bytes } else { &mut self.dropped_bytes }) += bytes;
         fits
     }
 }
 
-fn start(
+fn start_sink(
     mut write: impl FnMut(OutputLines) + Send + 'static,
 ) -> io::Result<mpsc::Sender<OutputLines>> {
-    let (sink, mut waiting) = mpsc::channel(WAITING_MAX);
+    let (sink, mut waiting) = mpsc::channel(SINK_CAPACITY);
     std::thread::Builder::new().name("allhands-output".into()).spawn(move || {
         while let Some(written) = waiting.blocking_recv() {
             write(written);
@@ -194,17 +194,17 @@ mod tests {
 
     #[test]
     fn partial_lines_are_buffered_up_to_a_limit() {
-        assert_eq!(whole_lines(b"one\ntwo\nthr"), 8);
-        assert_eq!(whole_lines(b"thr"), 0);
-        assert_eq!(whole_lines(&[b'x'; LINE_BYTES_MAX]), LINE_BYTES_MAX);
+        assert_eq!(whole_lines_len(b"one\ntwo\nthr"), 8);
+        assert_eq!(whole_lines_len(b"thr"), 0);
+        assert_eq!(whole_lines_len(&[b'x'; LINE_BYTES_MAX]), LINE_BYTES_MAX);
     }
 
     #[test]
     fn output_beyond_the_rate_limit_is_dropped_and_counted() {
-        let mut budget = Budget { since: Instant::now(), bytes: 0, dropped: 0 };
+        let mut budget = Budget { window_start: Instant::now(), logged_bytes: 0, dropped_bytes: 0 };
         assert!(budget.try_spend(LOG_BYTES_PER_SECOND_MAX));
         assert!(!budget.try_spend(1));
-        budget.since -= Duration::from_secs(2);
+        budget.window_start -= Duration::from_secs(2);
         assert_eq!(budget.renew(), Some(1));
         assert!(budget.try_spend(1));
     }

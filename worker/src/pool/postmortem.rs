@@ -18,13 +18,13 @@ type Task = (AttemptId, u32);
 
 /// The tasks that were running when the executor died, and the one that timed out, if any. Tasks
 /// whose outcome arrived do not count.
-pub(super) fn running(handle: &ExecutorHandle) -> (Vec<Task>, Option<Task>) {
+pub(super) fn running_tasks(handle: &ExecutorHandle) -> (Vec<Task>, Option<Task>) {
     let kill_reason = handle.kill_reason.borrow();
     let mut running = Vec::new();
     let mut culprit = None;
     for task in handle.cell.running_tasks(handle.lanes) {
         let begun = StartedTaskRef { load_sequence: task.sequence, position: task.index };
-        let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) = handle.find(begun)
+        let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) = handle.find_task(begun)
         else {
             continue;
         };
@@ -47,7 +47,7 @@ pub(super) fn ran_out_of_memory(status: Option<ExitStatus>, kills_before: u64) -
 
 /// Why the executor died. `status` is `None` if it never started. `changed` finds a mapped file in
 /// place that was modified.
-pub(super) fn cause(
+pub(super) fn cause_of_death(
     kill_reason: Option<KillReason>,
     status: Option<ExitStatus>,
     was_ready: bool,

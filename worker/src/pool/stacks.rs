@@ -16,7 +16,7 @@ use super::handle::ExecutorHandle;
 
 /// How long a thread may take to begin writing its stack.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(400);
-const TRIES: usize = 4;
+const CAPTURE_TRIES: usize = 4;
 
 /// How long a thread may take to resolve the names of its frames.
 const SYMBOLIZE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,27 +39,27 @@ pub(super) fn create(socket: &Path) -> io::Result<File> {
 }
 
 /// The tasks that run now.
-pub(super) fn running(handle: &ExecutorHandle) -> Vec<StartedTaskRef> {
+pub(super) fn running_tasks(handle: &ExecutorHandle) -> Vec<StartedTaskRef> {
     let running = handle.cell.running_tasks(handle.lanes).take(THREADS_MAX);
     running.map(|task| StartedTaskRef { load_sequence: task.sequence, position: task.index }).collect()
 }
 
 /// The stack of a running task, as an event. If `last` is set, the task's thread halts afterwards.
-pub(super) async fn take(
+pub(super) async fn capture(
     handle: &ExecutorHandle,
     task: StartedTaskRef,
-    last: bool,
+    is_final: bool,
 ) -> Option<ExecutorEvent> {
     let file = handle.stack_file.lock().await;
     let file = file.as_ref()?;
-    let running = handle.find(task)?;
+    let running = handle.find_task(task)?;
     let thread = || handle.cell.thread_of(handle.lanes, task.load_sequence, task.position);
-    for _ in 0..if last { 1 } else { TRIES } {
+    for _ in 0..if is_final { 1 } else { CAPTURE_TRIES } {
         file.set_len(0).ok()?;
         // Give way if the executor is being killed: the handling of a timeout needs this file.
-        let is_wanted = last || !handle.is_killed();
-        let signal = if last { FINAL_DUMP_SIGNAL } else { DUMP_SIGNAL };
-        if !is_wanted || !stack::request_dump(handle.process.get()?, thread()?, signal) {
+        let is_wanted = is_final || !handle.is_killed();
+        let signal = if is_final { FINAL_DUMP_SIGNAL } else { DUMP_SIGNAL };
+        if !is_wanted || !stack::request_dump(handle.pid.get()?, thread()?, signal) {
             return None;
         }
         if read_until(file, FIRST_BYTE_TIMEOUT, |bytes| !bytes.is_empty()).await.is_none() {
@@ -71,7 +71,7 @@ pub(super) async fn take(
             bytes.contains(&END_MARK) || bytes.len() == READ_BYTES_MAX
         })
         .await?;
-        let text = tidy(&bytes);
+        let text = clean_stack_text(&bytes);
         let attempt = running.attempt;
         let index = running.task.index;
         return (!text.is_empty()).then_some(ExecutorEvent::Stack { attempt, index, text });
@@ -97,7 +97,7 @@ async fn read_until(
 }
 
 /// The text of a stack, without Python's heading and the frames of our package's runner.
-fn tidy(bytes: &[u8]) -> String {
+fn clean_stack_text(bytes: &[u8]) -> String {
     const RUNNER_FILES: [&str; 2] = ["allhands/_runner.py", "allhands/_wrapper.py"];
     let text = bytes.split(|byte| *byte == END_MARK).next().unwrap_or_default();
     let text = String::from_utf8_lossy(text.strip_prefix(&[BEGIN_MARK]).unwrap_or(text));

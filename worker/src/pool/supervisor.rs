@@ -39,7 +39,7 @@ use super::handle::{ExecutorHandle, KillReason};
 use super::inbox::{Inbox, ReadStatus};
 use super::output::{self, OutputLines, Stream, Tail};
 use super::spawner::Spawner;
-use super::template::{Fork, TemplateRef, kind_of};
+use super::template::{ForkedProcess, TemplateRef, template_params};
 use super::timeouts::{self, TimeoutCheck};
 use super::{Launch, PoolConfig, escaped, postmortem, stacks, temporary};
 use crate::output_forwarder::OutputForwarder;
@@ -47,7 +47,7 @@ use crate::trees::{ProvidedFiles, Trees};
 use crate::workspace::Workspace;
 
 /// The name of an executor's socket in its scratch directory.
-const SOCKET: &str = "socket";
+const SOCKET_FILE_NAME: &str = "socket";
 
 /// How long an executor that has closed its socket may take to exit.
 const EXIT_GRACE: Duration = Duration::from_secs(1);
@@ -78,9 +78,9 @@ struct Process {
     /// `None` if a template has forked it.
     child: Option<Child>,
     /// Becomes readable when it exits.
-    exit: AsyncFd<OwnedFd>,
-    tail: Rc<RefCell<Tail>>,
-    stderr: Option<JoinHandle<()>>,
+    exit_fd: AsyncFd<OwnedFd>,
+    stderr_tail: Rc<RefCell<Tail>>,
+    stderr_task: Option<JoinHandle<()>>,
     _workspace: Workspace,
 }
 
@@ -98,12 +98,12 @@ enum WakeReason {
 
 impl Supervisor {
     /// Supervises the executor from start to end, then reports `Died`.
-    pub(super) async fn run(self, mut spawn: Spawn, of_job: io::Result<Option<Arc<Directory>>>) {
+    pub(super) async fn run(self, mut spawn: Spawn, job_directory: io::Result<Option<Arc<Directory>>>) {
         let scratch =
             temporary::make(format!("x{}", self.handle.executor), &spawn.owner, &self.config);
         let provided = self.provide_trees(&mut spawn).await;
         let kills_before = machine::out_of_memory_kills();
-        let (status, was_ready, stderr_tail) = match (&scratch, &of_job, &provided) {
+        let (status, was_ready, stderr_tail) = match (&scratch, &job_directory, &provided) {
             (.., None) => (None, false, String::new()),
             (Err(error), ..) | (_, Err(error), _) => {
                 self.kill_as_broken(format!(
@@ -111,23 +111,23 @@ impl Supervisor {
                 ));
                 (None, false, String::new())
             }
-            (Ok(scratch), Ok(of_job), Some(provided)) => {
-                let tmpdir = match (&self.config.launch, of_job) {
+            (Ok(scratch), Ok(job_directory), Some(provided)) => {
+                let tmpdir = match (&self.config.launch, job_directory) {
                     (Launch::Embedded(_), _) => None,
-                    (Launch::Daemon(_), of_job) => {
-                        Some(of_job.as_deref().unwrap_or(scratch).path())
+                    (Launch::Daemon(_), job_directory) => {
+                        Some(job_directory.as_deref().unwrap_or(scratch).path())
                     }
                 };
-                self.run_process(&spawn, provided, &scratch.path().join(SOCKET), tmpdir).await
+                self.run_process(&spawn, provided, &scratch.path().join(SOCKET_FILE_NAME), tmpdir).await
             }
         };
-        let (running, culprit) = postmortem::running(&self.handle);
+        let (running, culprit) = postmortem::running_tasks(&self.handle);
         let kill_reason = self.handle.kill_reason.take();
         let was_requested = kill_reason == Some(KillReason::Requested);
-        let changed = || self.handle.lent_files.changed(&self.config.blobs);
+        let changed = || self.handle.lent_files.find_modified(&self.config.blobs);
         let ran_out = kill_reason.is_none() && postmortem::ran_out_of_memory(status, kills_before);
         let cause =
-            postmortem::cause(kill_reason, status, was_ready, ran_out, stderr_tail, changed);
+            postmortem::cause_of_death(kill_reason, status, was_ready, ran_out, stderr_tail, changed);
         if ran_out {
             self.emit(ExecutorEvent::OutOfMemory).await;
         }
@@ -144,9 +144,9 @@ impl Supervisor {
         // Removing a large scratch directory takes time.
         tokio::task::spawn_blocking(move || {
             if let Ok(scratch) = scratch {
-                escaped::kill_descendants(&scratch.path().join(SOCKET));
+                escaped::kill_descendants(&scratch.path().join(SOCKET_FILE_NAME));
             }
-            drop(of_job);
+            drop(job_directory);
         });
     }
 
@@ -180,7 +180,7 @@ impl Supervisor {
         let (listener, mut process) = match self.start(spawn, provided, socket, tmpdir).await {
             Ok(started) => started,
             Err(error) => {
-                let why = explain(&error);
+                let why = explain_error(&error);
                 self.kill_as_broken(format!("cannot start {}: {why}", spawn.program.name));
                 return (None, false, String::new());
             }
@@ -193,17 +193,17 @@ impl Supervisor {
             drop(listener);
             _ = std::fs::remove_file(socket);
             _ = std::fs::remove_file(stack::dump_path(socket));
-            was_ready = self.serve(&mut stream, &process.exit).await;
+            was_ready = self.serve(&mut stream, &process.exit_fd).await;
         }
         self.handle.kill_group();
-        _ = process.exit.readable().await;
+        _ = process.exit_fd.readable().await;
         let status = self.reap(process.child.take()).await;
         _ = timeout(OUTPUT_WAIT_MAX, self.wait_for_output()).await;
         self.flush_output().await;
-        if let Some(stderr) = process.stderr.take() {
+        if let Some(stderr) = process.stderr_task.take() {
             _ = timeout(STDERR_WAIT_MAX, stderr).await;
         }
-        let stderr_tail = process.tail.borrow().text();
+        let stderr_tail = process.stderr_tail.borrow().text();
         (status, was_ready, stderr_tail)
     }
 
@@ -215,7 +215,7 @@ impl Supervisor {
         socket: &Path,
         tmpdir: Option<&Path>,
     ) -> io::Result<(UnixListener, Process)> {
-        let workspace = self.workspace(spawn, provided, "x").await?;
+        let workspace = self.create_workspace(spawn, provided, "x").await?;
         let listener = UnixListener::bind(socket)?;
         // The directory's permissions restrict who can connect, and the peer's process id decides
         // who is accepted.
@@ -234,11 +234,11 @@ impl Supervisor {
                     (Some(child), (id, [out.into(), err.into()]))
                 }
             };
-        self.handle.process.set(Some(id));
+        self.handle.pid.set(Some(id));
         self.config.chown_pipes(spawn, &output);
-        match self.watch((id, output), Route::of(spawn, self.forwarder.as_ref())) {
-            Ok((exit, tail, stderr)) => {
-                Ok((listener, Process { child, exit, tail, stderr, _workspace: workspace }))
+        match self.watch((id, output), Route::for_executor(spawn, self.forwarder.as_ref())) {
+            Ok((exit_fd, stderr_tail, stderr_task)) => {
+                Ok((listener, Process { child, exit_fd, stderr_tail, stderr_task, _workspace: workspace }))
             }
             Err(error) => {
                 // No descriptor is left to watch the process with. Kill and reap it, or it would
@@ -251,17 +251,17 @@ impl Supervisor {
     }
 
     /// Makes a workspace, whose name begins with `letter`.
-    async fn workspace(
+    async fn create_workspace(
         &self,
         spawn: &Spawn,
         provided: &ProvidedFiles,
         letter: &str,
     ) -> io::Result<Workspace> {
         let Launch::Daemon(stored) = &self.config.launch else { return Ok(Workspace::default()) };
-        let directory = stored.workspaces().join(format!("{letter}{}", self.handle.executor));
-        let own = [&stored.programs, &self.config.directory].map(Clone::clone);
-        let user = stored.users.of(&spawn.owner)?;
-        Workspace::make(directory, spawn, provided, user, &stored.paths, own).await
+        let directory = stored.workspaces_dir().join(format!("{letter}{}", self.handle.executor));
+        let own = [&stored.programs_dir, &self.config.directory].map(Clone::clone);
+        let user = stored.users.for_owner(&spawn.owner)?;
+        Workspace::make(directory, spawn, provided, user, &stored.path_mode, own).await
     }
 
     /// Forks the process from the template of its kind. Returns `None` if a template is not
@@ -273,13 +273,13 @@ impl Supervisor {
         workspace: &Workspace,
         socket: &Path,
         tmpdir: Option<&Path>,
-    ) -> Option<Fork> {
+    ) -> Option<ForkedProcess> {
         let TemplateRef { template, .. } = self.template.as_ref().filter(|kin| kin.should_fork)?;
         let command = async |mark: &Path| {
-            let workspace = self.workspace(spawn, provided, "t").await?;
-            Ok((self.config.command(&kind_of(spawn), &workspace, mark, tmpdir), workspace))
+            let workspace = self.create_workspace(spawn, provided, "t").await?;
+            Ok((self.config.command(&template_params(spawn), &workspace, mark, tmpdir), workspace))
         };
-        let ready = template.ready(&self.spawner, command, socket.with_file_name("template"));
+        let ready = template.ensure_ready(&self.spawner, command, socket.with_file_name("template"));
         tokio::select! {
             ready = timeout(start_timeout(spawn), ready) => ready.ok()?,
             () = self.wait_until_killed() => return None,
@@ -289,28 +289,28 @@ impl Supervisor {
 
     /// The status of the process, which has ended or was killed.
     async fn reap(&self, child: Option<Child>) -> Option<ExitStatus> {
-        let id = self.handle.process.take()?;
+        let id = self.handle.pid.take()?;
         match child {
             Some(mut child) => match child.try_wait() {
                 Ok(None) => tokio::task::spawn_blocking(move || child.wait().ok()).await.ok()?,
                 ended => ended.ok()?,
             },
-            None => self.template.as_ref()?.template.wait(id).await,
+            None => self.template.as_ref()?.template.reap(id).await,
         }
     }
 
     /// Opens a pidfd for the process's exit, and starts forwarding its output.
-    fn watch(&self, (id, [out, err]): Fork, route: Option<Route>) -> io::Result<ProcessWatch> {
+    fn watch(&self, (id, [out, err]): ForkedProcess, route: Option<Route>) -> io::Result<ProcessWatch> {
         let exit = pidfd_open(id, PidfdFlags::empty())?;
         let tail = Rc::new(RefCell::new(Tail::default()));
-        self.forward(out, Stream::Out, None, route.clone())?;
-        let stderr = Some(self.forward(err, Stream::Err, Some(Rc::clone(&tail)), route)?);
+        self.forward_output(out, Stream::Out, None, route.clone())?;
+        let stderr = Some(self.forward_output(err, Stream::Err, Some(Rc::clone(&tail)), route)?);
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let exit = AsyncFd::with_interest(exit, Interest::READABLE)?;
         Ok((exit, tail, stderr))
     }
 
-    fn forward(
+    fn forward_output(
         &self,
         pipe: OwnedFd,
         stream: Stream,
@@ -332,7 +332,7 @@ impl Supervisor {
         let pipe = pipe::Receiver::from_owned_fd(pipe)?;
         let written = move |lines| {
             let executor = handle.executor;
-            let batch = handle.batch();
+            let batch = handle.current_batch();
             OutputLines { executor, batch, stream, lines }
         };
         let sink = self.config.output.clone();
@@ -366,7 +366,7 @@ impl Supervisor {
         let arrival = async {
             loop {
                 match listener.accept().await {
-                    Ok((stream, _)) if self.is_ours(&stream) => return Ok(stream),
+                    Ok((stream, _)) if self.is_from_executor(&stream) => return Ok(stream),
                     Ok(_) => tracing::warn!(
                         "rejected an unknown process that connected to the socket meant for an \
                          executor process"
@@ -378,21 +378,21 @@ impl Supervisor {
         let arrived = tokio::select! {
             biased;
             arrived = timeout(start_timeout, arrival) => arrived,
-            _ = process.exit.readable() => return None,
+            _ = process.exit_fd.readable() => return None,
         };
         let refused = match arrived {
-            Ok(Ok(stream)) => match self.welcome(&stream) {
+            Ok(Ok(stream)) => match self.send_welcome(&stream) {
                 Ok(()) => {
                     let (reading, writing) = stream.into_split();
                     self.handle.outbox.connect(writing);
                     return Some(reading);
                 }
                 Err(error) => {
-                    format!("cannot send the welcome message to the executor: {}", explain(&error))
+                    format!("cannot send the welcome message to the executor: {}", explain_error(&error))
                 }
             },
             Ok(Err(error)) => {
-                format!("cannot accept the executor's connection: {}", explain(&error))
+                format!("cannot accept the executor's connection: {}", explain_error(&error))
             }
             Err(_) => format!(
                 "the program did not reach allhands::init() within {} s: its machine is \
@@ -404,14 +404,14 @@ impl Supervisor {
         None
     }
 
-    fn is_ours(&self, stream: &UnixStream) -> bool {
+    fn is_from_executor(&self, stream: &UnixStream) -> bool {
         let peer = stream.peer_cred().ok().and_then(|peer| peer.pid()).and_then(Pid::from_raw);
-        peer.is_some() && peer == self.handle.process.get()
+        peer.is_some() && peer == self.handle.pid.get()
     }
 
     /// Sends the first frame, with the descriptors of the cell and the blob socket, and starts
     /// serving the blob socket. A fresh socket accepts the whole frame.
-    fn welcome(&self, stream: &UnixStream) -> io::Result<()> {
+    fn send_welcome(&self, stream: &UnixStream) -> io::Result<()> {
         let mut head = Vec::new();
         let mut bulk = Vec::new();
         let worker = self.config.worker;
@@ -509,7 +509,7 @@ impl Supervisor {
         self.handle.mark_killed(kill_reason);
         let stack = match culprit {
             Some((load_sequence, position)) => {
-                stacks::take(&self.handle, StartedTaskRef { load_sequence, position }, true).await
+                stacks::capture(&self.handle, StartedTaskRef { load_sequence, position }, true).await
             }
             None => None,
         };
@@ -522,7 +522,7 @@ impl Supervisor {
     /// Handles the complete frames that a dead executor left in its socket.
     async fn read_remaining(&self, inbox: &mut Inbox, stream: &OwnedReadHalf, ready: &mut bool) {
         loop {
-            while let Ok(Some(message)) = inbox.take() {
+            while let Ok(Some(message)) = inbox.take_frame() {
                 if self.receive(message, ready).await.is_err() {
                     return;
                 }
@@ -563,6 +563,6 @@ async fn send_notes(
 }
 
 /// An error with its causes, and with advice if too many files are open.
-pub(super) fn explain(error: &(dyn std::error::Error + 'static)) -> String {
+pub(super) fn explain_error(error: &(dyn std::error::Error + 'static)) -> String {
     chain(error) + &open_files::advice_for_error(error)
 }

@@ -62,14 +62,14 @@ pub(super) struct Template(Mutex<State>);
 enum State {
     #[default]
     Unstarted,
-    Running(Server),
+    Running(TemplateProcess),
     /// The template has failed. Executors are started without it, and report the cause if they fail
     /// too.
     Failed,
 }
 
 #[derive(Debug)]
-struct Server {
+struct TemplateProcess {
     child: Option<Child>,
     socket: AsyncFd<OwnedFd>,
     is_ready: bool,
@@ -82,14 +82,14 @@ struct Server {
 }
 
 /// A process that a template has forked, with its standard output and error.
-pub(super) type Fork = (Pid, [OwnedFd; 2]);
+pub(super) type ForkedProcess = (Pid, [OwnedFd; 2]);
 
 impl Templates {
     /// `None` if the program cannot be a template.
-    pub(super) fn of(&mut self, spawn: &Spawn) -> Option<TemplateRef> {
+    pub(super) fn get_or_create(&mut self, spawn: &Spawn) -> Option<TemplateRef> {
         spawn.options.env_value(TEMPLATE_VARIABLE)?;
         self.0.retain(|(_, template)| template.strong_count() > 0);
-        let kind = kind_of(spawn);
+        let kind = template_params(spawn);
         let existing = self.0.iter().find(|(other, _)| *other == kind);
         if let Some(template) = existing.and_then(|(_, template)| template.upgrade()) {
             return Some(TemplateRef { template, should_fork: true });
@@ -101,21 +101,21 @@ impl Templates {
 }
 
 /// The variables that an executor gets after the fork, and those that its template has.
-fn variables(spawn: &Spawn) -> (Variables, Variables) {
+fn split_variables(spawn: &Spawn) -> (Variables, Variables) {
     let list = spawn.options.env_value(TEMPLATE_VARIABLE).unwrap_or_default();
     spawn.options.env.iter().cloned().partition(|(name, _)| list.split(',').any(|own| own == name))
 }
 
 /// What an executor has in common with its template.
-pub(super) fn kind_of(spawn: &Spawn) -> Spawn {
-    let options = BatchOptions { env: variables(spawn).1, ..spawn.options.clone() };
+pub(super) fn template_params(spawn: &Spawn) -> Spawn {
+    let options = BatchOptions { env: split_variables(spawn).1, ..spawn.options.clone() };
     Spawn { executor: ExecutorId(0), options, ..spawn.clone() }
 }
 
 impl Template {
     /// Starts the template with `command` unless it runs, and waits until it is ready. May be
     /// cancelled.
-    pub(super) async fn ready(
+    pub(super) async fn ensure_ready(
         &self,
         spawner: &Spawner,
         command: impl AsyncFnOnce(&Path) -> io::Result<(Command, Workspace)>,
@@ -123,10 +123,10 @@ impl Template {
     ) {
         let mut state = self.0.lock().await;
         if let State::Unstarted = *state {
-            let started = async { Server::start(spawner, command(&mark).await?, mark).await }.await;
+            let started = async { TemplateProcess::start(spawner, command(&mark).await?, mark).await }.await;
             *state = started.map_or(State::Failed, State::Running);
         }
-        if let State::Running(server @ Server { is_ready: false, .. }) = &mut *state {
+        if let State::Running(server @ TemplateProcess { is_ready: false, .. }) = &mut *state {
             match server.read_response().await {
                 Ok(_) => server.is_ready = true,
                 Err(_) => *state = State::Failed,
@@ -141,11 +141,11 @@ impl Template {
         spawn: &Spawn,
         workspace: &Workspace,
         socket: &Path,
-    ) -> Option<Fork> {
+    ) -> Option<ForkedProcess> {
         let (out, their_out) = io::pipe().ok()?;
         let (err, their_err) = io::pipe().ok()?;
         let mut request = [b"f", socket.as_os_str().as_bytes()].concat();
-        for (name, value) in variables(spawn).0.iter().chain(workspace.variables()) {
+        for (name, value) in split_variables(spawn).0.iter().chain(workspace.variables()) {
             request.extend(format!("\0{name}={value}").bytes());
         }
         let (fork, parent) =
@@ -156,7 +156,7 @@ impl Template {
     }
 
     /// Reaps a fork that has ended.
-    pub(super) async fn wait(&self, fork: Pid) -> Option<ExitStatus> {
+    pub(super) async fn reap(&self, fork: Pid) -> Option<ExitStatus> {
         let (status, _) = self.request(format!("w{fork}").as_bytes(), &[]).await?;
         Some(ExitStatus::from_raw(status))
     }
@@ -164,7 +164,7 @@ impl Template {
     /// Sends a request. Returns the response and the template's process id.
     async fn request(&self, request: &[u8], files: &[BorrowedFd<'_>]) -> Option<(i32, u32)> {
         let mut state = self.0.lock().await;
-        let State::Running(server @ Server { is_ready: true, .. }) = &*state else { return None };
+        let State::Running(server @ TemplateProcess { is_ready: true, .. }) = &*state else { return None };
         let process = server.child.as_ref()?.id();
         let response = match fd_passing::try_send(&server.socket, request, files) {
             Ok(_) => {
@@ -179,7 +179,7 @@ impl Template {
     }
 }
 
-impl Server {
+impl TemplateProcess {
     async fn start(
         spawner: &Spawner,
         (mut command, _workspace): (Command, Workspace),
@@ -210,7 +210,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for TemplateProcess {
     fn drop(&mut self) {
         let (Some(mut child), mark) = (self.child.take(), self.marker_socket.clone()) else {
             return;

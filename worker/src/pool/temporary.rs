@@ -25,7 +25,7 @@ pub(super) struct JobDirectories(BTreeMap<JobId, Arc<Directory>>);
 impl JobDirectories {
     /// The directory of `job`, which is made and named after the executor if need be. `None`
     /// without a cluster.
-    pub(super) fn of(
+    pub(super) fn get_or_create(
         &mut self,
         job: JobId,
         Spawn { executor, owner, .. }: &Spawn,
@@ -54,7 +54,7 @@ impl JobDirectories {
 }
 
 /// Makes the pool's directory and its parent again, if a cleaner of old files has removed them.
-fn restore(directory: &Path) -> io::Result<()> {
+fn recreate_pool_directory(directory: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     for path in directory.ancestors().take(2) {
         // Meanwhile another user may have taken the name.
@@ -68,11 +68,11 @@ fn restore(directory: &Path) -> io::Result<()> {
 /// Makes a directory in the pool's own, for the user who runs the tasks of `owner`.
 pub(super) fn make(name: String, owner: &str, config: &PoolConfig) -> io::Result<Directory> {
     if matches!(config.launch, Launch::Embedded(_)) {
-        restore(&config.directory)?;
+        recreate_pool_directory(&config.directory)?;
     }
     let directory = Directory::create(config.directory.join(name))?;
     if let Launch::Daemon(stored) = &config.launch
-        && let Some((user, group)) = stored.users.of(owner)?
+        && let Some((user, group)) = stored.users.for_owner(owner)?
     {
         std::os::unix::fs::chown(directory.path(), Some(user), Some(group))?;
     }

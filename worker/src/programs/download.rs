@@ -18,12 +18,12 @@ use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::task::spawn_blocking;
 
-use super::Step;
+use super::ProgramStep;
 use super::reachability::{Holders, Reachability};
 use crate::fetch::{Fetcher, ProgramFetch};
 
 /// How many holders in a row may deliver nothing before the leader is asked for the chunks.
-const FAILURES_MAX: u32 = 3;
+const HOLDER_FAILURES_MAX: u32 = 3;
 
 /// What the leader says about a program.
 #[derive(Debug)]
@@ -50,24 +50,24 @@ pub(super) enum DownloadError {
 pub(super) struct Download {
     pub(super) id: ProgramId,
     /// The program's announced length.
-    pub(super) bytes: u64,
+    pub(super) program_bytes: u64,
     pub(super) directory: PathBuf,
     pub(super) fetcher: Option<Fetcher>,
     pub(super) reachability: Reachability,
-    pub(super) steps: UnboundedSender<Step>,
+    pub(super) steps: UnboundedSender<ProgramStep>,
     pub(super) from_leader: UnboundedReceiver<LeaderMessage>,
 }
 
 impl Download {
     pub(super) async fn run(mut self) -> Result<(), DownloadError> {
         let id = self.id;
-        let bytes = self.bytes;
+        let bytes = self.program_bytes;
         let directory = self.directory.clone();
         let begin = move |manifest: Bytes| Assembly::begin(&directory, id, &manifest, bytes);
         let (assembly, holders) = self.fetch_piece(Piece::Manifest, begin).await?;
         let assembly = Arc::new(assembly);
         // Keep this until the end, so that chunks from the leader are served to other workers too.
-        let fetch = self.fetcher.as_ref().and_then(|fetcher| fetcher.program(&assembly));
+        let fetch = self.fetcher.as_ref().and_then(|fetcher| fetcher.begin_program_fetch(&assembly));
         if let Some(fetch) = &fetch {
             self.fetch_from_holders(fetch, &assembly, holders).await?;
         }
@@ -77,8 +77,8 @@ impl Download {
             self.fetch_piece(Piece::Chunk(chunk), move |bytes| assembly.add_chunk(chunk, bytes))
                 .await?;
         }
-        self.log("the leader", missing.len());
-        Ok(blocking(move || Ok(assembly.finish().map(drop)?)).await?)
+        self.log_progress("the leader", missing.len());
+        Ok(run_blocking(move || Ok(assembly.finish().map(drop)?)).await?)
     }
 
     /// Fetches from one holder after the other, until the program is complete or none is left to
@@ -92,14 +92,14 @@ impl Download {
         let mut missing = assembly.missing_chunks().len();
         let mut failures = 0;
         while missing > 0
-            && failures < FAILURES_MAX
+            && failures < HOLDER_FAILURES_MAX
             && let Some(holder) = self.reachability.choose(holders, Instant::now())
         {
             let node = holder.node.clone();
             let fetched = fetch.fetch_from(holder).await;
             let came = missing - assembly.missing_chunks().len();
             missing -= came;
-            self.log(&node.name, came);
+            self.log_progress(&node.name, came);
             let Err(error) = fetched else { break };
             let cause = chain(&error);
             tracing::info!(program = %self.id, %node, cause, "cannot fetch a program from a peer");
@@ -113,7 +113,7 @@ impl Download {
         Ok(())
     }
 
-    fn log(&self, from: &str, chunks: usize) {
+    fn log_progress(&self, from: &str, chunks: usize) {
         if chunks > 0 {
             tracing::info!(program = %self.id, chunks, from, "downloaded parts of a program's executable");
         }
@@ -130,7 +130,7 @@ impl Download {
         loop {
             let (bytes, holders) = self.request_piece(piece).await?;
             let keep = keep.clone();
-            match blocking(move || keep(bytes)).await {
+            match run_blocking(move || keep(bytes)).await {
                 Err(AssemblyError::WrongManifest | AssemblyError::Damaged { .. }) if may_repeat => {
                     may_repeat = false;
                 }
@@ -144,7 +144,7 @@ impl Download {
         // Discard the responses to earlier requests.
         while self.from_leader.try_recv().is_ok() {}
         loop {
-            self.steps.send(Step::Want(self.id, piece)).map_err(|_| DownloadError::Stopped)?;
+            self.steps.send(ProgramStep::RequestPiece(self.id, piece)).map_err(|_| DownloadError::Stopped)?;
             let mut holders = Holders::default();
             loop {
                 match self.from_leader.recv().await.ok_or(DownloadError::Stopped)? {
@@ -162,7 +162,7 @@ impl Download {
     }
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, AssemblyError> + Send + 'static,
 ) -> Result<T, AssemblyError> {
     spawn_blocking(work).await.map_err(io::Error::other)?

@@ -34,13 +34,13 @@ async fn fetch_from(
     programs: &mut Programs,
     wanted: Program,
     mut give: impl FnMut(Piece) -> Bytes,
-) -> (Step, Vec<Piece>) {
+) -> (ProgramStep, Vec<Piece>) {
     let mut step = programs.fetch(wanted);
     let mut asked = Vec::new();
     loop {
         match step {
-            Step::Nothing => {}
-            Step::Want(id, piece) => {
+            ProgramStep::Nothing => {}
+            ProgramStep::RequestPiece(id, piece) => {
                 asked.push(piece);
                 programs.deliver(id, LeaderMessage::Piece(piece, give(piece)));
             }
@@ -50,13 +50,13 @@ async fn fetch_from(
     }
 }
 
-async fn fetch(programs: &mut Programs, bytes: &[u8]) -> (Step, Vec<Piece>) {
+async fn fetch(programs: &mut Programs, bytes: &[u8]) -> (ProgramStep, Vec<Piece>) {
     fetch_from(programs, program(bytes), |piece| piece_of(bytes, piece)).await
 }
 
 async fn request(programs: &mut Programs) -> Piece {
     match programs.next().await {
-        Step::Want(_, piece) => piece,
+        ProgramStep::RequestPiece(_, piece) => piece,
         other => panic!("{other:?}"),
     }
 }
@@ -75,13 +75,13 @@ async fn worker_downloads_a_program_once_and_only_its_changed_chunks_after_a_reb
     let directory = tempfile::tempdir().unwrap();
     let mut bytes = large();
     let (step, asked) = fetch(&mut store(directory.path()), &bytes).await;
-    assert!(matches!(step, Step::Ready(id) if id == program(&bytes).id));
+    assert!(matches!(step, ProgramStep::Ready(id) if id == program(&bytes).id));
     assert_eq!((asked[0], asked.len()), (Piece::Manifest, 11));
     let (_, asked) = fetch(&mut store(directory.path()), &bytes).await;
     assert_eq!(asked, []);
     bytes[7 * CHUNK] = 0;
     let (step, asked) = fetch(&mut store(directory.path()), &bytes).await;
-    assert!(matches!(step, Step::Ready(_)));
+    assert!(matches!(step, ProgramStep::Ready(_)));
     assert_eq!(asked, [Piece::Manifest, Piece::Chunk(7)]);
 }
 
@@ -99,7 +99,7 @@ async fn partial_download_resumes_after_a_restart() {
     assert_eq!(request(&mut before).await, Piece::Chunk(1));
     drop(before);
     let (step, asked) = fetch(&mut store(directory.path()), bytes).await;
-    assert!(matches!(step, Step::Ready(_)));
+    assert!(matches!(step, ProgramStep::Ready(_)));
     assert_eq!(asked, [Piece::Manifest, Piece::Chunk(1), Piece::Chunk(2)]);
 }
 
@@ -120,8 +120,8 @@ async fn damaged_part_of_a_program_is_requested_once_more_before_the_download_fa
                 .await;
             assert_eq!(asked.iter().filter(|piece| **piece == damaged).count(), 2);
             match step {
-                Step::Ready(_) => assert_eq!(times, 1),
-                Step::Failed(_, Cause::Program { message }) => {
+                ProgramStep::Ready(_) => assert_eq!(times, 1),
+                ProgramStep::Failed(_, Cause::Program { message }) => {
                     assert_eq!(times, 2);
                     let cause = if damaged == Piece::Manifest { "damaged" } else { "checksum" };
                     assert!(message.contains("app") && message.contains(cause), "{message}");
@@ -139,18 +139,18 @@ async fn oversized_or_wrong_platform_programs_are_refused() {
     let mut programs = store(directory.path());
     let shorter = Program { bytes: 3, ..program(b"0123") };
     let (step, _) = fetch_from(&mut programs, shorter, |piece| piece_of(b"0123", piece)).await;
-    let Step::Failed(_, Cause::Program { message }) = step else { panic!("{step:?}") };
+    let ProgramStep::Failed(_, Cause::Program { message }) = step else { panic!("{step:?}") };
     assert!(message.contains("declared only 3"), "{message}");
     let mut newer = program(b"xyz");
     newer.platform.glibc = Some((2, 99));
-    let Step::Failed(_, Cause::Program { message }) = programs.fetch(newer) else { panic!() };
+    let ProgramStep::Failed(_, Cause::Program { message }) = programs.fetch(newer) else { panic!() };
     assert!(message.contains("2.99"), "{message}");
 }
 
 #[tokio::test]
 async fn worker_running_inside_the_program_needs_no_program_download() {
     let mut programs = Programs::open(None, here(), None).unwrap();
-    assert!(matches!(programs.fetch(program(b"x")), Step::Ready(_)));
+    assert!(matches!(programs.fetch(program(b"x")), ProgramStep::Ready(_)));
 }
 
 #[tokio::test]
@@ -168,6 +168,6 @@ async fn program_download_asks_a_new_leader_again_and_fails_if_it_lacks_the_prog
     programs.resend_requests();
     assert_eq!(request(&mut programs).await, Piece::Chunk(0));
     programs.deliver(wanted.id, LeaderMessage::Unknown);
-    let Step::Failed(_, Cause::Program { message }) = programs.next().await else { panic!() };
+    let ProgramStep::Failed(_, Cause::Program { message }) = programs.next().await else { panic!() };
     assert!(message.contains("no coordinator has the program"), "{message}");
 }

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 
 use allhands_common::id::{CoordinatorId, Term};
 
-use super::Peer;
+use super::LinkId;
 
 /// Tracks the links and the leader. No I/O: events go in, leader changes come out.
 #[derive(Debug, Default)]
 pub(super) struct LeaderTracker {
     /// Connected links and their coordinators. `None` in an embedded cluster, whose only
     /// coordinator is the leader.
-    connected: BTreeMap<Peer, Option<CoordinatorId>>,
+    connected: BTreeMap<LinkId, Option<CoordinatorId>>,
     /// The leader of the highest term seen.
     leader: Option<(Term, CoordinatorId)>,
     /// The link and term of the worker's registration.
-    current: Option<(Peer, Term)>,
+    leader_link: Option<(LinkId, Term)>,
 }
 
 /// A change of leader.
@@ -29,27 +29,27 @@ pub(crate) enum LeaderChange {
 
 impl LeaderTracker {
     /// The link to the leader.
-    pub(super) fn current(&self) -> Option<Peer> {
-        self.current.map(|(peer, _)| peer)
+    pub(super) fn leader_link(&self) -> Option<LinkId> {
+        self.leader_link.map(|(peer, _)| peer)
     }
 
     pub(super) fn link_up(
         &mut self,
-        peer: Peer,
+        peer: LinkId,
         coordinator: Option<CoordinatorId>,
     ) -> Option<LeaderChange> {
         self.connected.insert(peer, coordinator);
         // A link that came up again is another link: the registration went with the old one.
-        self.current = self.current.filter(|(current, _)| *current != peer);
-        self.choose()
+        self.leader_link = self.leader_link.filter(|(current, _)| *current != peer);
+        self.update_leader_link()
     }
 
-    pub(super) fn link_down(&mut self, peer: Peer) -> Option<LeaderChange> {
+    pub(super) fn link_down(&mut self, peer: LinkId) -> Option<LeaderChange> {
         self.connected.remove(&peer);
-        if self.current() != Some(peer) {
+        if self.leader_link() != Some(peer) {
             return None;
         }
-        self.current = None;
+        self.leader_link = None;
         Some(LeaderChange::Disconnected)
     }
 
@@ -58,18 +58,18 @@ impl LeaderTracker {
             return None;
         }
         self.leader = Some((term, leader));
-        self.choose()
+        self.update_leader_link()
     }
 
-    fn choose(&mut self) -> Option<LeaderChange> {
+    fn update_leader_link(&mut self) -> Option<LeaderChange> {
         let (term, leader) = self.leader?;
         let is_it = |coordinator: &Option<CoordinatorId>| coordinator.is_none_or(|id| id == leader);
         let chosen = self.connected.iter().find(|(_, coordinator)| is_it(coordinator));
         let chosen = chosen.map(|(peer, _)| (*peer, term));
-        if chosen == self.current {
+        if chosen == self.leader_link {
             return None;
         }
-        let had = std::mem::replace(&mut self.current, chosen);
+        let had = std::mem::replace(&mut self.leader_link, chosen);
         match chosen {
             Some(_) => Some(LeaderChange::Connected(term)),
             None => had.map(|_| LeaderChange::Disconnected),
@@ -88,12 +88,12 @@ mod tests {
     #[test]
     fn worker_registers_with_the_leader_of_the_highest_term() {
         let mut tracker = LeaderTracker::default();
-        assert_eq!(tracker.link_up(Peer(0), Some(id(1))), None);
+        assert_eq!(tracker.link_up(LinkId(0), Some(id(1))), None);
         assert_eq!(tracker.set_leader(Term(3), id(2)), None, "no link to it yet");
-        assert_eq!(tracker.link_up(Peer(1), Some(id(2))), Some(LeaderChange::Connected(Term(3))));
+        assert_eq!(tracker.link_up(LinkId(1), Some(id(2))), Some(LeaderChange::Connected(Term(3))));
         assert_eq!(tracker.set_leader(Term(2), id(1)), None, "old news");
         assert_eq!(tracker.set_leader(Term(4), id(1)), Some(LeaderChange::Connected(Term(4))));
-        assert_eq!(tracker.current(), Some(Peer(0)));
+        assert_eq!(tracker.leader_link(), Some(LinkId(0)));
         assert_eq!(
             tracker.set_leader(Term(5), id(1)),
             Some(LeaderChange::Connected(Term(5))),
@@ -104,15 +104,15 @@ mod tests {
     #[test]
     fn worker_notices_a_lost_leader_connection_and_registers_again_on_reconnect() {
         let mut tracker = LeaderTracker::default();
-        tracker.link_up(Peer(0), Some(id(1)));
-        tracker.link_up(Peer(1), Some(id(2)));
+        tracker.link_up(LinkId(0), Some(id(1)));
+        tracker.link_up(LinkId(1), Some(id(2)));
         tracker.set_leader(Term(1), id(1));
-        assert_eq!(tracker.link_down(Peer(1)), None);
-        assert_eq!(tracker.link_down(Peer(0)), Some(LeaderChange::Disconnected));
-        assert_eq!(tracker.current(), None);
-        assert_eq!(tracker.link_up(Peer(0), Some(id(1))), Some(LeaderChange::Connected(Term(1))));
+        assert_eq!(tracker.link_down(LinkId(1)), None);
+        assert_eq!(tracker.link_down(LinkId(0)), Some(LeaderChange::Disconnected));
+        assert_eq!(tracker.leader_link(), None);
+        assert_eq!(tracker.link_up(LinkId(0), Some(id(1))), Some(LeaderChange::Connected(Term(1))));
         assert_eq!(
-            tracker.link_up(Peer(0), Some(id(1))),
+            tracker.link_up(LinkId(0), Some(id(1))),
             Some(LeaderChange::Connected(Term(1))),
             "again"
         );
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn worker_disconnects_from_a_replaced_leader_even_if_the_new_one_is_unreachable() {
         let mut tracker = LeaderTracker::default();
-        tracker.link_up(Peer(0), Some(id(1)));
+        tracker.link_up(LinkId(0), Some(id(1)));
         tracker.set_leader(Term(1), id(1));
         assert_eq!(tracker.set_leader(Term(2), id(2)), Some(LeaderChange::Disconnected));
     }
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn in_process_coordinator_is_always_treated_as_the_leader() {
         let mut tracker = LeaderTracker::default();
-        tracker.link_up(Peer(0), None);
+        tracker.link_up(LinkId(0), None);
         assert_eq!(tracker.set_leader(Term(1), id(1)), Some(LeaderChange::Connected(Term(1))));
     }
 }

@@ -9,17 +9,17 @@ use allhands_common::net::host_port::HostPort;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use tokio::sync::mpsc;
 
-use super::Peer;
+use super::LinkId;
 
 /// Release of this worker, for the coordinator's log.
 pub(crate) const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// An event and the link that it happened on.
-pub(crate) type LinkEvent = (Peer, Event<FromWorker, ToWorker>);
+pub(crate) type LinkEvent = (LinkId, Event<FromWorker, ToWorker>);
 
 /// Keeps a link to the coordinator at `address`.
 pub(super) async fn maintain(
-    peer: Peer,
+    peer: LinkId,
     endpoint: Endpoint,
     address: HostPort,
     events: mpsc::Sender<LinkEvent>,
@@ -30,7 +30,7 @@ pub(super) async fn maintain(
 
 /// Serves the embedded cluster's channel until it ends. It never reconnects.
 pub(super) async fn serve(
-    peer: Peer,
+    peer: LinkId,
     channel: Channel<FromWorker, ToWorker>,
     events: mpsc::Sender<LinkEvent>,
 ) {
@@ -43,7 +43,7 @@ pub(super) async fn serve(
 /// Passes an event to the worker's loop. Returns `false` if the loop has ended.
 async fn send_event(
     events: &mpsc::Sender<LinkEvent>,
-    peer: Peer,
+    peer: LinkId,
     event: Event<FromWorker, ToWorker>,
 ) -> bool {
     events.send((peer, event)).await.is_ok()

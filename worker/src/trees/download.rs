@@ -18,14 +18,14 @@ use tokio::sync::broadcast;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::{TreeError, Trees, blocking};
+use super::{TreeError, Trees, run_blocking};
 use crate::fetch::Fetcher;
 
 /// The first and the longest pause between requests.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+const REQUEST_PAUSE_BOUNDS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
 /// The limit on packs in flight. Packs are usually small, and each takes several round trips.
-const PACKS_MAX: usize = 32;
+const PACKS_IN_FLIGHT_MAX: usize = 32;
 
 /// The limit on packs in one request, which every worker sends repeatedly.
 const PACKS_PER_REQUEST_MAX: usize = 256;
@@ -49,44 +49,44 @@ impl<'a> Download<'a> {
         let responses = trees.responses.subscribe();
         let blobs = BTreeMap::new();
         let next_request_at = Instant::now();
-        let pause = PAUSES.0;
+        let pause = REQUEST_PAUSE_BOUNDS.0;
         Self { trees, owner, job, tree, responses, blobs, next_request_at, pause }
     }
 
     /// The tree's listing. `kept` is its blob, if the cluster keeps the tree for a detached job.
-    pub(super) async fn listing(&mut self, kept: Option<BlobRef>) -> Result<Listing, TreeError> {
+    pub(super) async fn fetch_listing(&mut self, kept: Option<BlobRef>) -> Result<Listing, TreeError> {
         self.blobs.extend(kept.map(|blob| (LISTING_PACK_ID, blob)));
         while !self.blobs.contains_key(&LISTING_PACK_ID) {
             self.poll_program(vec![LISTING_PACK_ID], 0).await?;
         }
         let fetcher = self.trees.fetcher.clone();
-        let (listing, blobs) = read(fetcher, self.blobs[&LISTING_PACK_ID], pack::decode_listing).await?;
+        let (listing, blobs) = fetch_and_read(fetcher, self.blobs[&LISTING_PACK_ID], pack::decode_listing).await?;
         self.blobs.extend(listing.packs.iter().map(|pack| pack.id).zip(blobs));
         Ok(listing)
     }
 
     /// All packs of the listing, unpacked.
-    pub(super) async fn packs(&mut self, listing: &Listing) -> Result<Vec<Arc<ShelfItem>>, TreeError> {
+    pub(super) async fn fetch_packs(&mut self, listing: &Listing) -> Result<Vec<Arc<ShelfItem>>, TreeError> {
         let shelf = Arc::clone(&self.trees.shelf);
-        let all: Vec<_> = listing.packs.iter().map(|pack| (*pack, self.key(pack))).collect();
+        let all: Vec<_> = listing.packs.iter().map(|pack| (*pack, self.pack_key(pack))).collect();
         let find = move |(pack, key): (ListedPack, Key)| shelf.get(&key).ok_or(pack);
-        let found: Vec<_> = blocking(move || all.into_iter().map(find).collect()).await;
+        let found: Vec<_> = run_blocking(move || all.into_iter().map(find).collect()).await;
         let mut unknown: Vec<ListedPack> =
             found.iter().filter_map(|one| one.clone().err()).collect();
         let mut here: Vec<Arc<ShelfItem>> = found.into_iter().flatten().collect();
         let mut missing_bytes: u64 = unknown.iter().map(|pack| pack.disk_bytes).sum();
         let store = self.trees.store.clone();
-        let room = blocking(move || store.claim(missing_bytes)).await;
+        let room = run_blocking(move || store.claim(missing_bytes)).await;
         let mut room = room.map_err(|error| TreeError::Unusable(chain(&error)))?;
         tracing::info!(packs = unknown.len(), bytes = missing_bytes, "fetching a program's files");
         let mut known = VecDeque::new();
         let mut running = JoinSet::new();
         let is_kept = unknown.iter().all(|pack| self.blobs.contains_key(&pack.id));
         self.next_request_at = Instant::now();
-        self.pause = PAUSES.0;
+        self.pause = REQUEST_PAUSE_BOUNDS.0;
         loop {
             known.extend(unknown.extract_if(.., |pack| self.blobs.contains_key(&pack.id)));
-            while running.len() < PACKS_MAX
+            while running.len() < PACKS_IN_FLIGHT_MAX
                 && let Some(pack) = known.pop_front()
             {
                 running.spawn_local(self.unpack(pack, room.split_off(pack.disk_bytes)));
@@ -111,7 +111,7 @@ impl<'a> Download<'a> {
         }
     }
 
-    fn key(&self, pack: &ListedPack) -> Key {
+    fn pack_key(&self, pack: &ListedPack) -> Key {
         digest(&(self.owner, pack.id))
     }
 
@@ -121,11 +121,11 @@ impl<'a> Download<'a> {
         room: Claim,
     ) -> impl Future<Output = Result<(Arc<ShelfItem>, u64), TreeError>> + use<> {
         let shelf = Arc::clone(&self.trees.shelf);
-        let key = self.key(&pack);
+        let key = self.pack_key(&pack);
         let store = self.trees.store.clone();
         let unpack =
             move |blob: &[u8]| Ok((shelf.unpack(key, pack, blob, room, &store)?, pack.disk_bytes));
-        read(self.trees.fetcher.clone(), self.blobs[&pack.id], unpack)
+        fetch_and_read(self.trees.fetcher.clone(), self.blobs[&pack.id], unpack)
     }
 
     /// Handles the next response, or requests `packs` if that is due first. Cancel-safe.
@@ -139,7 +139,7 @@ impl<'a> Download<'a> {
             () = sleep_until(self.next_request_at) => {
                 self.send_request(packs, missing_bytes).await;
                 self.next_request_at = Instant::now() + self.pause;
-                self.pause = PAUSES.1.min(self.pause * 5 / 4);
+                self.pause = REQUEST_PAUSE_BOUNDS.1.min(self.pause * 5 / 4);
                 None
             }
         };
@@ -168,7 +168,7 @@ impl<'a> Download<'a> {
 }
 
 /// Fetches a blob, and calls `take` with its bytes on a blocking thread.
-async fn read<T: Send + 'static>(
+async fn fetch_and_read<T: Send + 'static>(
     fetcher: Fetcher,
     blob: BlobRef,
     take: impl FnOnce(&[u8]) -> io::Result<T> + Send + 'static,
@@ -180,5 +180,5 @@ async fn read<T: Send + 'static>(
         let stored = fetcher.store().get_partial(&blob.id).ok_or(io::ErrorKind::NotFound)?;
         take(&stored.map(0..blob.bytes).map_err(|error| io::Error::other(chain(&error)))?)
     };
-    Ok(blocking(take).await?)
+    Ok(run_blocking(take).await?)
 }

@@ -37,9 +37,9 @@ pub(super) struct Layout<'a> {
     /// The mounts of the view, from the top down.
     pub(super) binds: Vec<Bind>,
     /// The opened directories that stand for directories of the program.
-    pub(super) private: Vec<PathBuf>,
+    pub(super) private_directories: Vec<PathBuf>,
     /// The worker's own entries in the private directories.
-    pub(super) foreign: Vec<PathBuf>,
+    pub(super) worker_entries: Vec<PathBuf>,
 }
 
 /// The file or directory that is visible at a path.
@@ -47,17 +47,17 @@ struct Source {
     path: PathBuf,
     stat: Metadata,
     /// Whether it is the worker's own. Otherwise it is in a tree.
-    is_own: bool,
+    is_from_worker: bool,
 }
 
 impl Source {
-    fn at(path: PathBuf, is_own: bool) -> Option<Self> {
-        Some(Self { stat: path.symlink_metadata().ok()?, path, is_own })
+    fn at(path: PathBuf, is_from_worker: bool) -> Option<Self> {
+        Some(Self { stat: path.symlink_metadata().ok()?, path, is_from_worker })
     }
 
     /// Whether this is a directory, or one of the worker's symbolic links to a directory.
     fn is_directory(&self) -> bool {
-        self.stat.is_dir() || self.is_own && self.path.is_dir()
+        self.stat.is_dir() || self.is_from_worker && self.path.is_dir()
     }
 }
 
@@ -74,8 +74,8 @@ impl<'a> Layout<'a> {
             user,
             relocates,
             binds: Vec::new(),
-            private: Vec::new(),
-            foreign: Vec::new(),
+            private_directories: Vec::new(),
+            worker_entries: Vec::new(),
         }
     }
 
@@ -87,7 +87,7 @@ impl<'a> Layout<'a> {
     /// has there, and `is_in_opened` says whether the parent was opened.
     fn expose(&mut self, path: &Path, below: Option<Source>, is_in_opened: bool) -> io::Result<()> {
         let want = self.requirements.get(path);
-        let names = self.requirements.names_in(path);
+        let names = self.requirements.required_names_in(path);
         let is_output = self.requirements.is_output(path);
         let is_shown = !is_in_opened && path.parent().is_some();
         let (source, is_shown) = match want {
@@ -95,65 +95,65 @@ impl<'a> Layout<'a> {
             Some(Requirement::Link(_)) => return Ok(()),
             Some(Requirement::Copy(from)) => (Source::at(from.clone(), false), false),
             Some(Requirement::WorkerDirectory) => {
-                (Source::at(path.into(), true), is_shown && below.is_some_and(|it| it.is_own))
+                (Source::at(path.into(), true), is_shown && below.is_some_and(|it| it.is_from_worker))
             }
-            _ => (below.filter(|below| !(below.is_own && is_output)), is_shown),
+            _ => (below.filter(|below| !(below.is_from_worker && is_output)), is_shown),
         };
         let is_needed = !names.is_empty() || want == Some(&Requirement::Directory);
         let source = match source.filter(|source| !is_needed || source.is_directory()) {
-            None if is_needed => return self.open(path, None, is_in_opened),
+            None if is_needed => return self.recreate_directory(path, None, is_in_opened),
             None => return Ok(()),
             Some(source) => source,
         };
         let is_private = self.requirements.is_private(path)
             || is_output && want != Some(&Requirement::WorkerDirectory);
         let fits = |name: &&OsStr| self.can_mount_on(&source.path.join(name), &path.join(name));
-        let is_passable = || !source.is_own || may_enter(self.user, &source.path);
+        let is_passable = || !source.is_from_worker || may_enter(self.user, &source.path);
         let opens = is_private
-            || self.relocates && (is_needed || !source.is_own)
+            || self.relocates && (is_needed || !source.is_from_worker)
             || is_needed && !(source.stat.is_dir() && is_passable() && names.iter().all(fits));
         if opens && (is_needed || source.stat.is_dir()) {
-            return self.open(path, Some(source), is_in_opened);
+            return self.recreate_directory(path, Some(source), is_in_opened);
         }
         if !is_shown {
             self.expose_whole(path, &source, is_in_opened)?;
         }
         names.into_iter().try_for_each(|name| {
-            self.expose(&path.join(name), Source::at(source.path.join(name), source.is_own), false)
+            self.expose(&path.join(name), Source::at(source.path.join(name), source.is_from_worker), false)
         })
     }
 
     /// Whether what is wanted at `path` can be mounted on `there`, or is there already.
-    fn can_mount_on(&self, there: &Path, path: &Path) -> bool {
-        there.symlink_metadata().is_ok_and(|stat| match self.requirements.get(path) {
-            Some(Requirement::Link(target)) => there.read_link().is_ok_and(|its| its == *target),
+    fn can_mount_on(&self, mount_point: &Path, path: &Path) -> bool {
+        mount_point.symlink_metadata().is_ok_and(|stat| match self.requirements.get(path) {
+            Some(Requirement::Link(target)) => mount_point.read_link().is_ok_and(|its| its == *target),
             Some(Requirement::Copy(from)) => !stat.is_symlink() && stat.is_dir() == from.is_dir(),
             _ => stat.is_dir(),
         })
     }
 
-    fn open(&mut self, path: &Path, source: Option<Source>, is_in_opened: bool) -> io::Result<()> {
+    fn recreate_directory(&mut self, path: &Path, source: Option<Source>, is_in_opened: bool) -> io::Result<()> {
         let place = under_root(self.root, path);
         make_directories(&place)?;
         self.chown_to_user(&place)?;
         if !is_in_opened {
             self.binds.push(Bind { kind: Kind::Writable, from: place, to: path.into() });
         }
-        if self.requirements.is_private(path) || source.as_ref().is_none_or(|source| !source.is_own)
+        if self.requirements.is_private(path) || source.as_ref().is_none_or(|source| !source.is_from_worker)
         {
-            self.private.push(path.into());
+            self.private_directories.push(path.into());
         }
-        let source = source.filter(|source| !source.is_own || may_enter(self.user, &source.path));
+        let source = source.filter(|source| !source.is_from_worker || may_enter(self.user, &source.path));
         let entries = source.iter().filter_map(|source| fs::read_dir(&source.path).ok());
         let had = entries.flatten().flatten().map(|entry| entry.file_name());
-        let wanted = self.requirements.names_in(path).into_iter().map(OsString::from);
+        let wanted = self.requirements.required_names_in(path).into_iter().map(OsString::from);
         had.chain(wanted).collect::<BTreeSet<_>>().into_iter().try_for_each(|name| {
-            let below = source.as_ref().and_then(|it| Source::at(it.path.join(&name), it.is_own));
+            let below = source.as_ref().and_then(|it| Source::at(it.path.join(&name), it.is_from_worker));
             let entry = path.join(name);
             if self.requirements.is_private(path)
-                && below.as_ref().is_some_and(|below| below.is_own)
+                && below.as_ref().is_some_and(|below| below.is_from_worker)
             {
-                self.foreign.push(entry.clone());
+                self.worker_entries.push(entry.clone());
             }
             self.expose(&entry, below, true)
         })
@@ -161,12 +161,12 @@ impl<'a> Layout<'a> {
 
     /// Makes all of `source` visible at `path`.
     fn expose_whole(&mut self, path: &Path, source: &Source, is_in_opened: bool) -> io::Result<()> {
-        let Source { path: from, stat, is_own } = source;
+        let Source { path: from, stat, is_from_worker } = source;
         let place = under_root(self.root, path);
         if is_in_opened {
             let is_root = self.user.map_or_else(|| geteuid().is_root(), |(user, _)| user == 0);
-            let is_copied = !is_own && stat.is_file();
-            if *is_own && self.relocates {
+            let is_copied = !is_from_worker && stat.is_file();
+            if *is_from_worker && self.relocates {
                 return symlink(from, place);
             } else if stat.is_symlink() {
                 // A link of the worker may have been removed meanwhile.
@@ -183,7 +183,7 @@ impl<'a> Layout<'a> {
                 File::create_new(place)?;
             }
         }
-        let kind = match is_own {
+        let kind = match is_from_worker {
             true if is_in_opened => Kind::Optional,
             true => Kind::Writable,
             false => Kind::ReadOnly,
@@ -201,11 +201,11 @@ impl<'a> Layout<'a> {
     }
 
     /// Copies a file with its time, and with `more` bits in its mode.
-    fn copy(&self, Source { path, stat, .. }: &Source, place: &Path, more: u32) -> io::Result<()> {
+    fn copy(&self, Source { path, stat, .. }: &Source, place: &Path, extra_mode: u32) -> io::Result<()> {
         let mut copy = File::create_new(place)?;
         io::copy(&mut File::open(path)?, &mut copy)?;
         copy.set_modified(stat.modified()?)?;
-        copy.set_permissions(Permissions::from_mode(stat.mode() & 0o777 | more))?;
+        copy.set_permissions(Permissions::from_mode(stat.mode() & 0o777 | extra_mode))?;
         self.chown_to_user(place)
     }
 

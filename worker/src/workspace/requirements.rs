@@ -37,7 +37,7 @@ pub(super) enum Requirement {
 pub(super) struct Requirements {
     by_path: BTreeMap<PathBuf, Requirement>,
     /// The directories in which tasks make files for themselves.
-    private: BTreeSet<PathBuf>,
+    private_directories: BTreeSet<PathBuf>,
     outputs: BTreeSet<PathBuf>,
 }
 
@@ -47,7 +47,7 @@ impl Requirements {
     }
 
     /// The names in `directory` at or below which something is required.
-    pub(super) fn names_in(&self, directory: &Path) -> BTreeSet<&OsStr> {
+    pub(super) fn required_names_in(&self, directory: &Path) -> BTreeSet<&OsStr> {
         let below = self.by_path.range(directory.to_owned()..);
         let below = below.map_while(|(path, _)| path.strip_prefix(directory).ok());
         below.filter_map(|rest| rest.iter().next()).collect()
@@ -61,7 +61,7 @@ impl Requirements {
     }
 
     pub(super) fn is_private(&self, path: &Path) -> bool {
-        self.private.contains(path)
+        self.private_directories.contains(path)
     }
 
     /// Whether `path` is an output, or lies in one.
@@ -85,7 +85,7 @@ impl Requirements {
     }
 
     pub(super) fn add_private(&mut self, directory: &Path) -> io::Result<()> {
-        self.private.insert(directory.to_owned());
+        self.private_directories.insert(directory.to_owned());
         self.add(directory, Requirement::Directory)
     }
 
@@ -131,11 +131,11 @@ impl Requirements {
                 self.add(link, Requirement::Link(links[link].clone()))?;
             }
         }
-        self.add_rest(&root, "/".as_ref(), &copied_roots)
+        self.add_remaining_entries(&root, "/".as_ref(), &copied_roots)
     }
 
     /// Requires what the tree at `root` has in `directory`, other than its `copied_roots`.
-    fn add_rest(
+    fn add_remaining_entries(
         &mut self,
         root: &Path,
         directory: &Path,
@@ -154,7 +154,7 @@ impl Requirements {
             if is_system_path(&path) {
                 continue;
             } else if kind.is_dir() {
-                self.add_rest(root, &path, copied_roots)?;
+                self.add_remaining_entries(root, &path, copied_roots)?;
             } else if kind.is_symlink() {
                 self.add(&path, Requirement::Link(fs::read_link(entry.path())?))?;
             } else {

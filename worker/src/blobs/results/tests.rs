@@ -51,10 +51,10 @@ fn is_there(blobs: &Blobs, id: &BlobId) -> bool {
 fn worker_deletes_stored_results_when_their_batch_is_released() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
-    let kept = blobs.keep(of(0), sealed(b"a result"), 8).unwrap();
+    let kept = blobs.store_result(of(0), sealed(b"a result"), 8).unwrap();
     let other = BatchId([2; 16]);
     blobs
-        .keep(Producer { task: TaskId { batch: other, index: 0 }, ..of(0) }, sealed(b"another"), 7)
+        .store_result(Producer { task: TaskId { batch: other, index: 0 }, ..of(0) }, sealed(b"another"), 7)
         .unwrap();
     assert_eq!(blobs.batches(), [BATCH, other]);
     assert!(is_there(&blobs, &kept.id));
@@ -64,7 +64,7 @@ fn worker_deletes_stored_results_when_their_batch_is_released() {
     assert!(!is_there(&blobs, &kept.id));
     assert!(blobs.claim(BATCH, 0, &kept.id).is_none());
     // A task that was cancelled comes to its end.
-    let late = blobs.keep(of(0), sealed(b"late"), 4).unwrap();
+    let late = blobs.store_result(of(0), sealed(b"late"), 4).unwrap();
     assert_eq!(blobs.batches(), [other], "nobody will ask for it");
     assert!(!is_there(&blobs, &late.id));
 }
@@ -74,11 +74,11 @@ fn result_is_deleted_once_fetched_without_waiting_for_the_rest_of_its_batch() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let [a, b, c] = [b"a", b"b", b"c"].map(|text| sealed(text));
-    let a = blobs.keep(of(3), a, 1).unwrap();
-    let b = blobs.keep(of(4), b, 1).unwrap();
-    let c = blobs.keep(of(9), c, 1).unwrap();
+    let a = blobs.store_result(of(3), a, 1).unwrap();
+    let b = blobs.store_result(of(4), b, 1).unwrap();
+    let c = blobs.store_result(of(9), c, 1).unwrap();
     // The same again, of another task.
-    blobs.keep(of(5), sealed(b"b"), 1).unwrap();
+    blobs.store_result(of(5), sealed(b"b"), 1).unwrap();
     let there = |blobs: &Blobs| [a.id, b.id, c.id].map(|id| is_there(blobs, &id));
     blobs.release_tasks(BATCH, &[TaskRange::new(0, 5), TaskRange::new(9, 10)]);
     assert_eq!(there(&blobs), [false, true, false]);
@@ -91,7 +91,7 @@ fn result_is_deleted_once_fetched_without_waiting_for_the_rest_of_its_batch() {
 fn result_outlives_its_batch_while_a_handle_on_it_exists() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
-    let kept = blobs.keep(of(0), sealed(b"a result"), 8).unwrap();
+    let kept = blobs.store_result(of(0), sealed(b"a result"), 8).unwrap();
     let claimed = blobs.claim(BATCH, 0, &kept.id).unwrap();
     assert!(!blobs.has_blobs_to_serve());
     blobs.forget(BATCH);
@@ -104,7 +104,7 @@ fn result_outlives_its_batch_while_a_handle_on_it_exists() {
 fn identical_results_are_retained_separately_for_each_task() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
-    let kept = [0, 1, 2].map(|task| blobs.keep(of(task), sealed(b"the same"), 8).unwrap())[0];
+    let kept = [0, 1, 2].map(|task| blobs.store_result(of(task), sealed(b"the same"), 8).unwrap())[0];
     let first = blobs.claim(BATCH, 0, &kept.id).unwrap();
     // That the client has it is said later, and takes nothing from the others.
     drop(first);
@@ -123,7 +123,7 @@ fn read_only_result_file_is_stored_without_a_copy() {
         let flags = OFlags::TMPFILE | OFlags::RDWR;
         let mut file = File::from(rustix::fs::open(blobs.dir(), flags, Mode::RUSR).unwrap());
         file.write_all(b"a result").unwrap();
-        let kept = blobs.keep(of(task), file.try_clone().unwrap().into(), 8).unwrap();
+        let kept = blobs.store_result(of(task), file.try_clone().unwrap().into(), 8).unwrap();
         assert_eq!(*store.get(&kept.id).unwrap().map(0..8).unwrap(), *b"a result");
         fstat(&file).unwrap().st_nlink
     };
@@ -135,7 +135,7 @@ fn writable_file_is_rejected_as_a_result() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     for seals in [SealFlags::empty(), SealFlags::WRITE, SealFlags::SHRINK] {
-        let cause = blobs.keep(of(0), memory(b"a result", seals), 8).unwrap_err();
+        let cause = blobs.store_result(of(0), memory(b"a result", seals), 8).unwrap_err();
         assert!(matches!(cause, Cause::BadResult { .. }), "{cause:?}");
     }
     assert_eq!(blobs.batches(), []);
@@ -149,7 +149,7 @@ fn streamed_array_is_stored_only_if_its_stream_is_complete() {
     let streamed = |finish: bool| {
         let (reader, writer) = std::io::pipe().unwrap();
         std::thread::scope(|scope| {
-            let streamed = scope.spawn(|| blobs.stream(of(1), reader.into()));
+            let streamed = scope.spawn(|| blobs.store_from_pipe(of(1), reader.into()));
             let mut writer = PiecesWriter::new(writer);
             for some in bytes.chunks(777_777) {
                 writer.push(some).unwrap();
@@ -180,7 +180,7 @@ fn streamed_array_is_refused_as_soon_as_the_store_is_full() {
     let blobs = blobs(&dir);
     let (reader, writer) = std::io::pipe().unwrap();
     std::thread::scope(|scope| {
-        let streamed = scope.spawn(|| blobs.stream(of(1), reader.into()));
+        let streamed = scope.spawn(|| blobs.store_from_pipe(of(1), reader.into()));
         let mut writer = PiecesWriter::new(writer);
         let some = vec![7; 1 << 20];
         let refused = (0..200).find_map(|_| writer.push(&some).err());
@@ -209,7 +209,7 @@ fn outcome(large: Option<BlobRef>, arrays: &[BlobRef]) -> Segment {
 fn arrays_that_a_task_did_not_return_are_deleted_once_its_result_is_committed() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
-    let put = |of, text: &[u8]| blobs.keep(of, sealed(text), text.len() as u64).unwrap();
+    let put = |of, text: &[u8]| blobs.store_result(of, sealed(text), text.len() as u64).unwrap();
     let for_a_call = put(of(3), b"a");
     let array = put(of(3), b"b");
     let long = put(of(3), b"c");
@@ -229,7 +229,7 @@ fn array_from_a_child_task_outlives_the_child_if_the_parent_returns_it() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let called = Producer { task: TaskId { batch: BatchId([2; 16]), index: 0 }, ..of(0) };
-    let array = blobs.keep(called, sealed(b"a"), 1).unwrap();
+    let array = blobs.store_result(called, sealed(b"a"), 1).unwrap();
     blobs.mark_ended(ATTEMPT, called.task, &outcome(None, &[array]));
     blobs.mark_ended(ATTEMPT, of(7).task, &outcome(None, &[array]));
     blobs.release_unreferenced(ATTEMPT, TaskRange::new(0, 8));

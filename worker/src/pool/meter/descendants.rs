@@ -19,7 +19,7 @@ pub(super) const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 const PROBES_MAX: i32 = 4096;
 
 /// After a longer pause the ids may have wrapped around unnoticed.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const SEARCH_AGE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct Descendants {
@@ -32,16 +32,16 @@ pub(super) struct Descendants {
     searched_at: Option<Instant>,
     /// The newest ids at the last two searches. An id is probed twice, because it is taken before
     /// its process appears.
-    probed: Option<[i32; 2]>,
+    newest_pids: Option<[i32; 2]>,
 }
 
 impl Descendants {
     pub(super) fn new() -> Self {
-        let (ancestors, by_executor, searched_at, probed) = Default::default();
-        Self { has_pid_counter: has_pid_counter(), ancestors, by_executor, searched_at, probed }
+        let (ancestors, by_executor, searched_at, newest_pids) = Default::default();
+        Self { has_pid_counter: has_pid_counter(), ancestors, by_executor, searched_at, newest_pids }
     }
 
-    pub(super) fn of(&self, executor: i32) -> &[i32] {
+    pub(super) fn of_executor(&self, executor: i32) -> &[i32] {
         self.by_executor.get(&executor).map_or(&[], Vec::as_slice)
     }
 
@@ -50,10 +50,10 @@ impl Descendants {
     }
 
     pub(super) fn search(&mut self, executors: &[i32]) {
-        let probed = self.probed;
+        let probed = self.newest_pids;
         let Some(processes) = self.probe(executors).or_else(processes) else {
             // No descriptor is free. The next search covers these ids too.
-            self.probed = probed;
+            self.newest_pids = probed;
             return;
         };
         self.searched_at = Some(Instant::now());
@@ -79,12 +79,12 @@ impl Descendants {
     /// tell.
     fn probe(&mut self, executors: &[i32]) -> Option<Vec<i32>> {
         let newest = self.has_pid_counter.then(last_pid)??;
-        let [from, last] = match self.probed {
+        let [from, last] = match self.newest_pids {
             Some(probed) => probed,
             None => [*executors.iter().min()?, *executors.iter().max()?],
         };
-        self.probed = Some([last, newest]);
-        let is_recent = self.searched_at.is_none_or(|at| at.elapsed() < PAUSE_MAX);
+        self.newest_pids = Some([last, newest]);
+        let is_recent = self.searched_at.is_none_or(|at| at.elapsed() < SEARCH_AGE_MAX);
         if !is_recent || ![from, last, newest].is_sorted() || newest - from > PROBES_MAX {
             return None;
         }
@@ -138,7 +138,7 @@ mod tests {
                 Descendants { has_pid_counter: has_counter, ..Descendants::new() };
             let mut search = || {
                 descendants.search(&[executor]);
-                descendants.of(executor).to_vec()
+                descendants.of_executor(executor).to_vec()
             };
             assert!(search().is_empty());
             let child = step();
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn wrapped_ids_cause_a_listing() {
-        let mut descendants = Descendants { probed: Some([i32::MAX; 2]), ..Descendants::new() };
+        let mut descendants = Descendants { newest_pids: Some([i32::MAX; 2]), ..Descendants::new() };
         assert_eq!([descendants.probe(&[1]), descendants.probe(&[1])], [None, None]);
     }
 }

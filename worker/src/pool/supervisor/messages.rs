@@ -60,7 +60,7 @@ impl Supervisor {
                 }
             }
             FromExecutor::Blocked { task, awaited, run_us } => {
-                let event = self.block(task, awaited, run_us)?;
+                let event = self.handle_blocked(task, awaited, run_us)?;
                 self.emit(event).await;
             }
             FromExecutor::Resumed { task } => {
@@ -90,7 +90,7 @@ impl Supervisor {
                 };
                 let messages = messages.into_iter().filter(|(_, one)| fits(one));
                 let notes = messages.filter_map(|(task, one)| {
-                    let StartedTask { attempt, task, .. } = self.handle.find(task)?;
+                    let StartedTask { attempt, task, .. } = self.handle.find_task(task)?;
                     Some(Note { task, attempt, said: one })
                 });
                 send_notes(&self.events, self.handle.executor, notes.take(NOTES_MAX).collect())
@@ -106,19 +106,19 @@ impl Supervisor {
                 }
                 // The watch of a task that has ended is ignored.
                 if let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) =
-                    self.handle.find(task)
+                    self.handle.find_task(task)
                 {
                     self.emit(ExecutorEvent::Watches { attempt, index, of: awaited }).await;
                 }
             }
             FromExecutor::TaskStarted { task, text } => {
-                if let Some(StartedTask { attempt, task, .. }) = self.handle.find(task) {
+                if let Some(StartedTask { attempt, task, .. }) = self.handle.find_task(task) {
                     let call = Observation::Call { task, text: truncate_text(&text) };
                     self.emit(ExecutorEvent::Observed(attempt, call)).await;
                 }
             }
             FromExecutor::Reserve { task, is_needed } => {
-                if let Some(StartedTask { attempt, task, .. }) = self.handle.find(task) {
+                if let Some(StartedTask { attempt, task, .. }) = self.handle.find_task(task) {
                     self.emit(ExecutorEvent::ReservesProcess {
                         attempt,
                         index: task.index,
@@ -131,7 +131,7 @@ impl Supervisor {
             FromExecutor::Poll { awaited } => self.emit(ExecutorEvent::Polls { of: awaited }).await,
             FromExecutor::CancelJob { requester, group, reason } => {
                 // A thread left behind by an ended task may send this. Its job is then unknown.
-                if let Some(StartedTask { attempt, .. }) = self.handle.find(requester) {
+                if let Some(StartedTask { attempt, .. }) = self.handle.find_task(requester) {
                     self.emit(ExecutorEvent::CancelsJob { attempt, group, reason }).await;
                 }
             }
@@ -150,7 +150,7 @@ impl Supervisor {
                     dependencies,
                     arrays,
                 } = *submitted;
-                let StartedTask { attempt, task: parent, .. } = self.handle.find(parent).ok_or(
+                let StartedTask { attempt, task: parent, .. } = self.handle.find_task(parent).ok_or(
                     "the executor process submitted a call on behalf of a task that it is not \
                      running; this is a bug in allhands",
                 )?;
@@ -163,7 +163,7 @@ impl Supervisor {
                 }
                 let spec = Arc::new(spec);
                 let blobs = &self.config.blobs;
-                let arrays = arrays.into_iter().map(|blob| (blob, blobs.has(&blob.id))).collect();
+                let arrays = arrays.into_iter().map(|blob| (blob, blobs.has_whole_blob(&blob.id))).collect();
                 let child = ChildCall {
                     parent,
                     attempt,
@@ -183,7 +183,7 @@ impl Supervisor {
     }
 
     /// Moves a blocked task out of its load. No more tasks of that load start.
-    fn block(
+    fn handle_blocked(
         &self,
         task: StartedTaskRef,
         on: Vec<Awaited>,
@@ -203,7 +203,7 @@ impl Supervisor {
                 task.position
             )
         };
-        let running = self.handle.find(task).ok_or_else(why)?;
+        let running = self.handle.find_task(task).ok_or_else(why)?;
         let StartedTask { attempt, task: TaskId { index, .. }, .. } = running;
         let mut returned = TaskRange::default();
         if self.handle.once_blocked.borrow_mut().insert(task, running).is_none() {

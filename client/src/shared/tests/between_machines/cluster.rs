@@ -229,15 +229,15 @@ impl TestCluster {
                     endpoint,
                     addresses,
                     store: kept.clone(),
-                    programs: None,
-                    scratch: None,
+                    programs_dir: None,
+                    scratch_dir: None,
                 };
                 let (fetcher, plane) = fetch::start(bulk);
                 let blobs = blobs::Blobs::for_daemon(kept, fetcher.clone());
                 begun.send(fetcher).unwrap();
                 let config = config(&name, &dir, blobs, plane);
                 let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();
-                let coordinators = Coordinators::Remote { endpoint, places };
+                let coordinators = Coordinators::Remote { endpoint, addresses: places };
                 let told = async {
                     if drains.await.is_err() {
                         std::future::pending().await;
@@ -296,11 +296,11 @@ fn config(
             platform: platform::of_this_machine(),
         },
         launch: Launch::Daemon(DaemonLaunch {
-            programs: dir.join("programs"),
+            programs_dir: dir.join("programs"),
             helper: "/proc/self/exe".into(),
             users: allhands_worker::users::Users::Single(None),
             variables: Vec::new(),
-            paths: allhands_common::wire::measurement::PathMode::Same,
+            path_mode: allhands_common::wire::measurement::PathMode::Same,
         }),
         scratch: dir.join("scratch").join("x"),
         output: tokio::sync::mpsc::channel(1).0,
@@ -309,7 +309,7 @@ fn config(
         leaderless_timeout: Duration::ZERO,
         idle_timeout: None,
         status_requests: tokio::sync::mpsc::channel(1).1,
-        slots: None,
+        slot_updates: None,
     }
 }
 
