@@ -4,7 +4,7 @@
 
 use allhands::__private::parts;
 use allhands::delayed;
-use allhands_agent::{ExecutorEvent, Load, Spawn};
+use allhands_agent::{ExecutorEvent, Load, SpawnParams};
 use allhands_common::bulk::Bulk;
 use allhands_common::id::{AttemptId, BatchId, ClusterId, ExecutorId, JobId, WorkerId};
 use allhands_common::policy::{BatchSpec, Function, Policy};
@@ -79,7 +79,7 @@ async fn stored_programs_run_as_they_should() {
     let owner = String::new();
     let threads = 1;
     let cpus = 1;
-    pool.spawn(Spawn {
+    pool.spawn(SpawnParams {
         first_job: Default::default(),
         executor,
         program: program.clone(),
@@ -115,7 +115,7 @@ async fn stored_programs_run_as_they_should() {
     let load = Load {
         attempt: AttemptId::default(),
         range: TaskRange::new(0, 1),
-        shared: WorkerBatch {
+        batch_data: WorkerBatch {
             batch,
             job,
             owner,

@@ -41,7 +41,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use allhands_agent::{ExecutorEvent, ExecutorSample, Load, Share, Spawn};
+use allhands_agent::{ExecutorEvent, ExecutorSample, Load, TakeBackAmount, SpawnParams};
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
@@ -132,7 +132,7 @@ impl Pool {
     }
 
     /// Starts an executor. `Ready` follows, or `Died`.
-    pub fn spawn(&mut self, spawn: Spawn) {
+    pub fn spawn(&mut self, spawn: SpawnParams) {
         let executor = spawn.executor;
         let has_history = match &self.config.launch {
             Launch::Daemon(_) => true,
@@ -194,7 +194,7 @@ impl Pool {
         &mut self,
         executor: ExecutorId,
         attempt: AttemptId,
-        share: Share,
+        share: TakeBackAmount,
     ) -> ExecutorEvent {
         let handle = self.handles.get(&executor);
         let range = handle.and_then(|handle| handle.take_back(attempt, share)).unwrap_or_default();

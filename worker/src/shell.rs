@@ -454,8 +454,8 @@ impl Shell {
     /// Carries out one action. Returns the event that results at once, if any.
     fn execute_action(&mut self, action: AgentAction) -> Option<AgentEvent> {
         match action {
-            AgentAction::Send(message) => self.send(message),
-            AgentAction::Direct { client, message } => {
+            AgentAction::SendToLeader(message) => self.send(message),
+            AgentAction::SendToClient { client, message } => {
                 if let Some(links) = &self.direct_links {
                     links.send_to_client(&client, message);
                 }
@@ -478,19 +478,19 @@ impl Shell {
                 self.pool.spawn(*spawn);
             }
             AgentAction::Load { executor, load } => self.pool.send_load(executor, load),
-            AgentAction::TakeBack { executor, attempt, share } => {
+            AgentAction::TakeBack { executor, attempt, amount } => {
                 return Some(AgentEvent::Executor(
                     executor,
-                    self.pool.take_back(executor, attempt, share),
+                    self.pool.take_back(executor, attempt, amount),
                 ));
             }
             AgentAction::Kill { executor } => self.pool.kill(executor),
             AgentAction::Stop { executor } => self.pool.stop(executor),
-            AgentAction::DeliverOutcome { executor, given } => {
-                self.pool.deliver_outcome(executor, given);
+            AgentAction::DeliverOutcome { executor, reply } => {
+                self.pool.deliver_outcome(executor, reply);
             }
-            AgentAction::OutcomeNotReady { executor, of } => {
-                self.pool.notify_not_ready(executor, of);
+            AgentAction::OutcomeNotReady { executor, awaited } => {
+                self.pool.notify_not_ready(executor, awaited);
             }
             AgentAction::CallsCommitted { executor, batches } => {
                 self.pool.notify_calls_committed(executor, batches);
@@ -499,7 +499,7 @@ impl Shell {
             AgentAction::ReleaseBlobs { attempt, range } => {
                 self.blobs.release_unreferenced(attempt, range);
             }
-            AgentAction::TakeStacks { executor } => self.pool.capture_stacks(executor),
+            AgentAction::CaptureStacks { executor } => self.pool.capture_stacks(executor),
             AgentAction::Warn(text) => {
                 tracing::warn!("{text}");
                 // A program that has asked for more slots learns that memory does not allow them.

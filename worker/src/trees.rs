@@ -19,7 +19,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_agent::{AgentConfig, Spawn};
+use allhands_agent::{AgentConfig, SpawnParams};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
@@ -178,7 +178,7 @@ impl Trees {
     ///
     /// # Errors
     /// Why the executor cannot start.
-    pub(crate) async fn provide(&self, spawn: &mut Spawn) -> Result<ProvidedFiles, Cause> {
+    pub(crate) async fn provide(&self, spawn: &mut SpawnParams) -> Result<ProvidedFiles, Cause> {
         let mut provided =
             ProvidedFiles { directory: self.program_directory(spawn).await, ..ProvidedFiles::default() };
         let options::Trees { python, files, libraries } = spawn.options.trees.clone();
@@ -224,7 +224,7 @@ impl Trees {
         Ok(provided)
     }
 
-    async fn program_directory(&self, spawn: &Spawn) -> Option<ProgramDirectory> {
+    async fn program_directory(&self, spawn: &SpawnParams) -> Option<ProgramDirectory> {
         let variable = |name| spawn.options.env_value(name);
         let in_hex = || hex::decode_paths(variable(WORKING_DIRECTORY_HEX)?).pop();
         let path = variable(WORKING_DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
@@ -269,7 +269,7 @@ impl Trees {
 
     async fn locate(
         &self,
-        spawn: &Spawn,
+        spawn: &SpawnParams,
         kept: Option<BlobRef>,
         stamp: String,
         style: PathStyle,

@@ -24,7 +24,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
-use allhands_agent::Spawn;
+use allhands_agent::SpawnParams;
 use allhands_common::options::environment::{
     SUBPROCESS_LIBRARY_PATH, SHADOWED_PACKAGES, MODULE_DIRECTORIES, RELOCATION_REASON, MOUNT_SETUP_DIRECTORY, WORKSPACE,
     COPIED_FILES_LIST, WORKER_FILES_LIST, PRIVATE_DIRECTORIES_LIST, WORKSPACE_ROOT,
@@ -66,7 +66,7 @@ impl Workspace {
     /// `worker_directories` must stay visible.
     pub(crate) async fn make(
         workspace_dir: PathBuf,
-        spawn: &Spawn,
+        spawn: &SpawnParams,
         ProvidedFiles { directory, copies, .. }: &ProvidedFiles,
         user: Option<User>,
         paths: &PathMode,

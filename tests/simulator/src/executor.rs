@@ -9,7 +9,7 @@ mod outcome;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use allhands_agent::{AgentEvent, ExecutorEvent, Load, Share, Spawn};
+use allhands_agent::{AgentEvent, ExecutorEvent, Load, TakeBackAmount, SpawnParams};
 use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
@@ -54,7 +54,7 @@ pub(crate) enum Moment {
 /// A process that runs a program.
 #[derive(Debug)]
 pub(crate) struct Executor {
-    spawn: Spawn,
+    spawn: SpawnParams,
     ready: bool,
     /// Lanes beyond the number of threads are added for tasks that resume.
     pub(crate) lanes: Vec<Option<Running>>,
@@ -167,12 +167,12 @@ impl Loaded {
     }
 
     fn flush_each(&self) -> bool {
-        !self.load.shared.spec.policy.idempotent
+        !self.load.batch_data.spec.policy.idempotent
     }
 }
 
 impl World {
-    pub(crate) fn spawn(&mut self, number: usize, spawn: Spawn) {
+    pub(crate) fn spawn(&mut self, number: usize, spawn: SpawnParams) {
         self.stats.count("executors");
         let id = spawn.executor;
         let lanes = vec![None; usize::from(spawn.threads)];
@@ -289,7 +289,7 @@ impl World {
             let is_dropped = segment.codec() == DROPPED_CODEC;
             if is_dropped {
                 self.stats.count("tasks whose arguments the client has dropped");
-                self.check_unneeded(load.shared.batch, TaskRange::new(first, first + tasks))?;
+                self.check_unneeded(load.batch_data.batch, TaskRange::new(first, first + tasks))?;
             }
             arguments.push((first, (!is_dropped).then_some(segment)));
             first += tasks;
@@ -333,7 +333,7 @@ impl World {
             };
             let index = loaded.next;
             loaded.next += 1;
-            let batch = loaded.load.shared.batch;
+            let batch = loaded.load.batch_data.batch;
             let attempt = loaded.load.attempt;
             if let Some(strings) = loaded.strings(index)
                 && strings.get(..8) != Some(&argument(batch, index).to_le_bytes()[..])
@@ -341,7 +341,7 @@ impl World {
                 let what = format!("task {batch}:{index} got {strings:?}");
                 return Err(Violation { rule: "a task gets its own argument", what });
             }
-            let shared = loaded.load.shared.clone();
+            let shared = loaded.load.batch_data.clone();
             let handed = loaded.last.clone();
             let is_sick = number == 0 && self.now < self.climate.faults_end;
             let sickness = self.climate.sickness.filter(|_| is_sick);
@@ -504,15 +504,15 @@ impl World {
         }
     }
 
-    pub(crate) fn take(&mut self, number: usize, id: ExecutorId, attempt: AttemptId, share: Share) {
+    pub(crate) fn take(&mut self, number: usize, id: ExecutorId, attempt: AttemptId, share: TakeBackAmount) {
         self.stats.count("takes");
         let Some(executor) = self.workers[number].executors.get_mut(&id) else { return };
         let mut range = TaskRange::default();
         if let Some(loaded) = executor.loads.iter_mut().find(|l| l.load.attempt == attempt) {
             let left = loaded.limit - loaded.next;
             let tasks = match share {
-                Share::All => left,
-                Share::Half => left.div_ceil(2),
+                TakeBackAmount::All => left,
+                TakeBackAmount::Half => left.div_ceil(2),
             };
             range = TaskRange::new(loaded.limit - tasks, loaded.limit);
             loaded.limit -= tasks;

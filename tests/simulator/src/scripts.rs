@@ -146,8 +146,8 @@ impl World {
         self.stats.count("tasks that looked");
         let executor = self.workers[number].executors.get(&id);
         let act = executor.and_then(|executor| executor.acts.get(&execution));
-        for of in act.map(|act| act.waiting.clone()).unwrap_or_default() {
-            self.news(number, id, ExecutorEvent::Polls { of });
+        for awaited in act.map(|act| act.waiting.clone()).unwrap_or_default() {
+            self.news(number, id, ExecutorEvent::Polls { awaited });
         }
     }
 
@@ -197,12 +197,12 @@ impl World {
         if !running.late {
             returned = executor.give_up_rest(attempt);
         }
-        let on = executor.acts.get(&execution).map(|act| act.waiting.clone()).unwrap_or_default();
+        let awaited = executor.acts.get(&execution).map(|act| act.waiting.clone()).unwrap_or_default();
         executor.suspended.push(Running { late: true, ..running });
         self.news(
             number,
             id,
-            ExecutorEvent::Blocked { attempt, index, on, returned, run_us: None },
+            ExecutorEvent::Blocked { attempt, index, awaited, returned, run_us: None },
         );
         self.take_tasks(number, id)
     }

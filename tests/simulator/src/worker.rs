@@ -164,7 +164,7 @@ impl World {
         let Some(agent) = &mut worker.agent else { return Ok(()) };
         let mut out = Vec::new();
         agent.handle(Instant(now), [event], &mut out);
-        let checked = agent.check();
+        let checked = agent.check_invariants();
         self.trace.mix(&[now, number as u64, out.len() as u64]);
         for action in out {
             self.do_for(number, action)?;
@@ -177,7 +177,7 @@ impl World {
     fn do_for(&mut self, number: usize, action: AgentAction) -> Result<(), Violation> {
         self.trace.say(self.now, format_args!("worker {} does {action:?}", number + 1));
         match action {
-            AgentAction::Send(mut message) => {
+            AgentAction::SendToLeader(mut message) => {
                 if let FromWorker::Register(registration) = &mut message
                     && self.has_arrays
                 {
@@ -185,7 +185,7 @@ impl World {
                 }
                 self.say_to_leader(number, message);
             }
-            AgentAction::Direct { client, message } => self.say_to_client(number, &client, message),
+            AgentAction::SendToClient { client, message } => self.say_to_client(number, &client, message),
             AgentAction::DialReplica { worker, .. } => self.dial_replica(number, worker),
             AgentAction::SendToReplica { worker, message } => {
                 self.ask_replica(number, worker, message);
@@ -202,8 +202,8 @@ impl World {
             }
             AgentAction::Spawn(spawn) => self.spawn(number, *spawn),
             AgentAction::Load { executor, load } => return self.load(number, executor, load),
-            AgentAction::TakeBack { executor, attempt, share } => {
-                self.take(number, executor, attempt, share);
+            AgentAction::TakeBack { executor, attempt, amount } => {
+                self.take(number, executor, attempt, amount);
             }
             AgentAction::Kill { executor } => self.kill(
                 number,
@@ -225,13 +225,13 @@ impl World {
             }
             // Simulated tasks ignore the response to a poll.
             AgentAction::OutcomeNotReady { .. } => {}
-            AgentAction::DeliverOutcome { executor, given } => {
-                return self.give(number, executor, &given);
+            AgentAction::DeliverOutcome { executor, reply } => {
+                return self.give(number, executor, &reply);
             }
             AgentAction::Warn(text) if text.ends_with("runs again") => {
                 self.stats.count("evictions");
             }
-            AgentAction::Warn(_) | AgentAction::TakeStacks { .. } => {}
+            AgentAction::Warn(_) | AgentAction::CaptureStacks { .. } => {}
             AgentAction::Exit => {
                 self.stats.count("workers drained");
                 self.end_process(number, 500 * MS);

@@ -75,7 +75,7 @@ fn executor_runs_a_range_of_tasks_whose_arguments_are_split_across_two_buffers()
                 executor,
                 Load {
                     attempt: attempt(1),
-                    shared: Arc::clone(&first.shared),
+                    batch_data: Arc::clone(&first.shared),
                     range: TaskRange::new(100, 130),
                     segments: vec![first.segment, second.segment],
                     chained: false,

@@ -1,7 +1,7 @@
 //! Tasks are taken back while their executor runs, and each still runs exactly once.
 
 use allhands::delayed;
-use allhands_agent::{ExecutorEvent, Share};
+use allhands_agent::{ExecutorEvent, TakeBackAmount};
 use allhands_common::range::TaskRange;
 
 use crate::support::{Outcomes, attempt, calls, note, waits_for, with_pool};
@@ -32,7 +32,7 @@ fn every_task_runs_once_while_work_is_stolen_between_executors() {
                         continue;
                     };
                     let taken =
-                        rig.pool.take_back(executors[1 - idle], attempt(number), Share::Half);
+                        rig.pool.take_back(executors[1 - idle], attempt(number), TakeBackAmount::Half);
                     let ExecutorEvent::TakenBack { range: returned, .. } = taken else {
                         continue;
                     };
@@ -71,12 +71,12 @@ fn worker_can_withdraw_all_tasks_that_have_not_started() {
         rig.load(executor, 1, &calls([delayed(waits_for)(Some(gate.clone()))]));
         rig.load(executor, 2, &calls((0..1000).map(delayed(spin))));
         let taken = |range| ExecutorEvent::TakenBack { attempt: attempt(2), range };
-        let all = rig.pool.take_back(executor, attempt(2), Share::All);
+        let all = rig.pool.take_back(executor, attempt(2), TakeBackAmount::All);
         assert_eq!(all, taken(TaskRange::new(0, 1000)));
         std::fs::write(gate, "").unwrap();
         assert_eq!(rig.finish(1).await.len(), 1);
         assert!(rig.finish(2).await.is_empty());
-        let nothing = rig.pool.take_back(executor, attempt(2), Share::All);
+        let nothing = rig.pool.take_back(executor, attempt(2), TakeBackAmount::All);
         assert_eq!(nothing, taken(TaskRange::default()));
     });
 }

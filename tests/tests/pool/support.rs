@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use allhands::__private::parts;
 use allhands::Delayed;
-use allhands_agent::{ExecutorEvent, Load, Spawn};
+use allhands_agent::{ExecutorEvent, Load, SpawnParams};
 use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, ClusterId, ExecutorId, JobId, Term, WorkerId};
@@ -103,7 +103,7 @@ impl Rig {
         let env = vec![("ALLHANDS_TEST_VARIABLE".to_owned(), "here".to_owned())];
         let program = program();
         let owner = String::new();
-        self.pool.spawn(Spawn {
+        self.pool.spawn(SpawnParams {
             first_job: Default::default(),
             executor,
             program,
@@ -138,7 +138,7 @@ impl Rig {
         let segment = Segment::parse(calls.segment.clone()).unwrap().slice(range).unwrap();
         let load = Load {
             attempt: attempt(number),
-            shared: Arc::clone(&calls.shared),
+            batch_data: Arc::clone(&calls.shared),
             range,
             segments: vec![segment],
             chained: false,

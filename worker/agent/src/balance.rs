@@ -7,7 +7,7 @@ use allhands_common::id::{AttemptId, ExecutorId};
 use allhands_common::time::Instant;
 
 use super::executors::LoadedPiece;
-use super::{Agent, AgentAction, Share};
+use super::{Agent, AgentAction, TakeBackAmount};
 
 /// Remaining run time below which a running piece is not worth splitting.
 const STEAL_NS_MIN: u64 = 1_000_000;
@@ -21,14 +21,14 @@ impl Agent {
     pub(crate) fn record_task_time(&mut self, attempt: AttemptId, tasks: u32, run_us: u64) {
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         if let Some(batch) = self.batches.get_mut(&batch).filter(|_| tasks > 0) {
-            batch.task_ns = Some((run_us * 1000 / u64::from(tasks)).max(1));
+            batch.ns_per_task = Some((run_us * 1000 / u64::from(tasks)).max(1));
         }
     }
 
     /// If a slot is free and no piece waits, takes unstarted tasks back from a busy executor.
-    pub(crate) fn balance(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
+    pub(crate) fn steal_work(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let is_busy = || self.executors.values().any(|executor| executor.is_busy());
-        if !self.waiting.is_empty()
+        if !self.waiting_pieces.is_empty()
             || !is_busy()
             || self.free.cpus == 0
             || self.is_reserving_slots()
@@ -36,7 +36,7 @@ impl Agent {
             return;
         }
         let mut check_again = false;
-        let mut best: Option<(u64, ExecutorId, AttemptId, Share)> = None;
+        let mut best: Option<(u64, ExecutorId, AttemptId, TakeBackAmount)> = None;
         for (id, executor) in self.executors.iter().filter(|(_, executor)| executor.is_ready()) {
             if executor.kind.threads > 1 || !executor.required.fits(&self.free) {
                 continue;
@@ -45,11 +45,11 @@ impl Agent {
                 check_again = true;
                 continue;
             }
-            for (place, LoadedPiece { piece, open, .. }) in executor.loads().iter().enumerate() {
+            for (place, LoadedPiece { piece, unfinished, .. }) in executor.pieces().iter().enumerate() {
                 let Some(attempt) = self.attempts.get(&piece.attempt) else { continue };
                 let is_queued = place > 0;
                 let fixed = self.must_move_whole(piece.attempt);
-                let left = u64::from(open.len());
+                let left = u64::from(unfinished.len());
                 if self.needs_single_executor(piece.attempt) && !is_queued {
                     continue;
                 }
@@ -59,7 +59,7 @@ impl Agent {
                 {
                     continue;
                 }
-                let rest_ns = match self.task_ns(attempt) {
+                let rest_ns = match self.ns_per_task(attempt) {
                     Some(task_ns) => left * task_ns,
                     None => u64::MAX,
                 };
@@ -68,28 +68,28 @@ impl Agent {
                 }
                 // A short queued piece starts soon, unless the one before it takes unexpectedly
                 // long.
-                if executor.changed_at + STEAL_DELAY > now && (!is_queued || rest_ns < STEAL_NS_MIN)
+                if executor.work_changed_at + STEAL_DELAY > now && (!is_queued || rest_ns < STEAL_NS_MIN)
                 {
                     check_again = true;
                     continue;
                 }
-                let share = if is_queued { Share::All } else { Share::Half };
+                let share = if is_queued { TakeBackAmount::All } else { TakeBackAmount::Half };
                 let rank = if is_queued { u64::MAX } else { rest_ns };
                 if best.as_ref().is_none_or(|best| best.0 < rank) {
                     best = Some((rank, *id, piece.attempt, share));
                 }
             }
         }
-        if let Some((_, executor, attempt, share)) = best {
+        if let Some((_, executor, attempt, amount)) = best {
             // One steal at a time: the response comes at once and triggers the next.
-            out.push(AgentAction::TakeBack { executor, attempt, share });
+            out.push(AgentAction::TakeBack { executor, attempt, amount });
             if let Some(executor_state) = self.executors.get_mut(&executor) {
-                executor_state.changed_at = now;
+                executor_state.work_changed_at = now;
             }
             check_again = true;
         }
         if check_again {
-            self.next_balance = Some(now + STEAL_DELAY);
+            self.next_steal_at = Some(now + STEAL_DELAY);
         }
     }
 }

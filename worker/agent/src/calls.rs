@@ -29,21 +29,21 @@ const RESEND_HEARTBEATS: u64 = 4;
 const CANCEL_HEARTBEATS: u64 = 8;
 
 /// The most calls in one message. Each takes some 200 bytes of the head, besides its specification.
-const CALLS_MAX: usize = 256;
+const CALLS_PER_MESSAGE_MAX: usize = 256;
 
 /// Bytes that a call's head counts towards the size of a message.
-const CALL_BYTES: usize = 1024;
+const CALL_OVERHEAD_BYTES: usize = 1024;
 
 /// Calls that are not known to be committed.
 #[derive(Debug, Default)]
-pub(crate) struct Calls {
-    all: SortedMap<CallId, Call>,
+pub(crate) struct UncommittedCalls {
+    by_id: SortedMap<CallId, Call>,
     /// The number of these calls per calling task.
-    by_task: SortedMap<(AttemptId, u32), u32>,
+    count_by_task: SortedMap<(AttemptId, u32), u32>,
     /// Calls to send, in the order in which they were made.
     unsent: Vec<CallId>,
     /// The number of calls made so far.
-    next_number: u64,
+    next_sequence_number: u64,
 }
 
 type CallId = (BatchId, AttemptId);
@@ -61,7 +61,7 @@ pub(crate) struct PendingCancel {
 #[derive(Debug)]
 struct Call {
     /// Position in the order in which calls were made.
-    number: u64,
+    sequence_number: u64,
     child: ChildCall,
     executor: ExecutorId,
     /// The heartbeat count when it was sent in this registration.
@@ -73,56 +73,56 @@ struct Call {
     has_dropped_response: bool,
 }
 
-impl Calls {
+impl UncommittedCalls {
     fn insert(&mut self, executor: ExecutorId, child: ChildCall) {
         let id = (child.batch, child.attempt);
         let by = (child.attempt, child.parent.index);
         self.unsent.push(id);
-        let number = self.next_number;
-        self.next_number += 1;
+        let sequence_number = self.next_sequence_number;
+        self.next_sequence_number += 1;
         let call = Call {
-            number,
+            sequence_number,
             child,
             executor,
             sent_at_heartbeat: None,
             cancelled_by: None,
             has_dropped_response: false,
         };
-        if self.all.insert(id, call).is_none() {
-            *self.by_task.entry(by).or_insert(0) += 1;
+        if self.by_id.insert(id, call).is_none() {
+            *self.count_by_task.entry(by).or_insert(0) += 1;
         }
     }
 
     /// The uncommitted call that opens `batch`, if there is one.
     fn find(&mut self, batch: BatchId) -> Option<&mut Call> {
-        let (&id, _) = self.all.range((batch, AttemptId::default())..).next()?;
-        self.all.get_mut(&id).filter(|_| id.0 == batch)
+        let (&id, _) = self.by_id.range((batch, AttemptId::default())..).next()?;
+        self.by_id.get_mut(&id).filter(|_| id.0 == batch)
     }
 
     fn remove(&mut self, id: CallId) -> Option<Call> {
-        let call = self.all.remove(&id)?;
+        let call = self.by_id.remove(&id)?;
         let by = (call.child.attempt, call.child.parent.index);
-        if let Some(count) = self.by_task.get_mut(&by) {
+        if let Some(count) = self.count_by_task.get_mut(&by) {
             *count -= 1;
             if *count == 0 {
-                self.by_task.remove(&by);
+                self.count_by_task.remove(&by);
             }
         }
         Some(call)
     }
 
     /// Whether any task in `range` of an attempt has an uncommitted call.
-    pub(crate) fn has_any_of(&self, attempt: AttemptId, range: TaskRange) -> bool {
-        self.by_task.range((attempt, range.start)..(attempt, range.end)).next().is_some()
+    pub(crate) fn has_calls_from(&self, attempt: AttemptId, range: TaskRange) -> bool {
+        self.count_by_task.range((attempt, range.start)..(attempt, range.end)).next().is_some()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.by_id.is_empty()
     }
 
     /// Whether the counts in `by_task` add up to the number of calls.
     pub(crate) fn is_consistent(&self) -> bool {
-        self.by_task.values().sum::<u32>() as usize == self.all.len()
+        self.count_by_task.values().sum::<u32>() as usize == self.by_id.len()
     }
 }
 
@@ -130,7 +130,7 @@ impl Agent {
     /// Queues a call that a task has made.
     pub(crate) fn queue_call(&mut self, executor: ExecutorId, child: ChildCall) {
         if self.attempts.contains_key(&child.attempt) {
-            self.calls.insert(executor, child);
+            self.uncommitted_calls.insert(executor, child);
         }
     }
 
@@ -140,33 +140,33 @@ impl Agent {
     }
 
     /// Sends the unsent calls whose number is below `made`.
-    fn flush_calls_before(&mut self, made: u64, out: &mut Vec<AgentAction>) {
+    fn flush_calls_before(&mut self, limit: u64, out: &mut Vec<AgentAction>) {
         if !self.registration.is_accepted() {
             return;
         }
-        let Calls { all, unsent, .. } = &mut self.calls;
-        let later = |id: &CallId| all.get(id).is_some_and(|call| call.number >= made);
+        let UncommittedCalls { by_id, unsent, .. } = &mut self.uncommitted_calls;
+        let later = |id: &CallId| by_id.get(id).is_some_and(|call| call.sequence_number >= limit);
         let due = unsent.iter().position(later).unwrap_or(unsent.len());
         let rest = unsent.split_off(due);
         let mut children = Vec::new();
         let mut bytes = 0;
         for id in core::mem::replace(unsent, rest) {
-            let call = self.calls.all.get_mut(&id).filter(|call| call.sent_at_heartbeat.is_none());
+            let call = self.uncommitted_calls.by_id.get_mut(&id).filter(|call| call.sent_at_heartbeat.is_none());
             let Some(call) = call else { continue };
             call.sent_at_heartbeat = Some(self.heartbeats.count());
-            let named = 4 * call.child.reference_bytes();
+            let reference_bytes = 4 * call.child.reference_bytes();
             let ChildCall { context, segment, .. } = &call.child;
-            let more = context.bytes.len() + segment.bytes.len() + named + CALL_BYTES;
-            if bytes + more > BUNDLE_BYTES_MAX && bytes > 0 || children.len() >= CALLS_MAX {
+            let more = context.bytes.len() + segment.bytes.len() + reference_bytes + CALL_OVERHEAD_BYTES;
+            if bytes + more > BUNDLE_BYTES_MAX && bytes > 0 || children.len() >= CALLS_PER_MESSAGE_MAX {
                 let children = core::mem::take(&mut children);
-                out.push(AgentAction::Send(FromWorker::Submit(children)));
+                out.push(AgentAction::SendToLeader(FromWorker::Submit(children)));
                 bytes = 0;
             }
             bytes += more;
             children.push(call.child.clone());
         }
         if !children.is_empty() {
-            out.push(AgentAction::Send(FromWorker::Submit(children)));
+            out.push(AgentAction::SendToLeader(FromWorker::Submit(children)));
         }
     }
 
@@ -174,14 +174,14 @@ impl Agent {
     pub(crate) fn requeue_calls(&mut self, all: bool) {
         let now = self.heartbeats.count();
         let late = |sent: u64| all || sent + RESEND_HEARTBEATS <= now;
-        let Calls { all, unsent, .. } = &mut self.calls;
+        let UncommittedCalls { by_id, unsent, .. } = &mut self.uncommitted_calls;
         for (id, call) in
-            all.iter_mut().filter(|(_, call)| call.sent_at_heartbeat.is_some_and(late))
+            by_id.iter_mut().filter(|(_, call)| call.sent_at_heartbeat.is_some_and(late))
         {
             call.sent_at_heartbeat = None;
             unsent.push(*id);
         }
-        unsent.sort_unstable_by_key(|id| all.get(id).map(|call| call.number));
+        unsent.sort_unstable_by_key(|id| by_id.get(id).map(|call| call.sequence_number));
     }
 
     /// Handles a task's request to cancel other tasks.
@@ -197,7 +197,7 @@ impl Agent {
         else {
             return;
         };
-        match self.calls.find(batch) {
+        match self.uncommitted_calls.find(batch) {
             Some(call) => call.cancelled_by = Some(owner),
             None => self.send_cancel(FromWorker::Cancel { owner, batch, tasks }, out),
         }
@@ -209,37 +209,37 @@ impl Agent {
         if self.registration.is_accepted() {
             // Earlier calls go first, so that the cancel covers them.
             self.flush_calls(out);
-            out.push(AgentAction::Send(cancel.clone()));
+            out.push(AgentAction::SendToLeader(cancel.clone()));
             if is_group_cancel(&cancel) {
                 return;
             }
         }
         let sent_at_heartbeat = self.registration.is_accepted().then_some(self.heartbeats.count());
-        self.cancels.push_back(PendingCancel {
-            calls_before: self.calls.next_number,
+        self.pending_cancels.push_back(PendingCancel {
+            calls_before: self.uncommitted_calls.next_sequence_number,
             sent_at_heartbeat,
             message: cancel,
         });
     }
 
     /// Drops the cancels that the leader must have committed by now.
-    pub(crate) fn forget_cancels(&mut self) {
+    pub(crate) fn expire_cancels(&mut self) {
         let now = self.heartbeats.count();
         let is_old = |cancel: &mut PendingCancel| {
             cancel.sent_at_heartbeat.is_some_and(|sent| sent + CANCEL_HEARTBEATS <= now)
         };
-        while self.cancels.pop_front_if(is_old).is_some() {}
+        while self.pending_cancels.pop_front_if(is_old).is_some() {}
     }
 
     /// Resends the cancels to a new leader; cancelling an ended task has no effect. Calls and
     /// cancels keep their order, so that a cancel covers earlier calls and no later ones.
     pub(crate) fn resend_cancels(&mut self, out: &mut Vec<AgentAction>) {
-        for PendingCancel { calls_before, message, .. } in core::mem::take(&mut self.cancels) {
+        for PendingCancel { calls_before, message, .. } in core::mem::take(&mut self.pending_cancels) {
             self.flush_calls_before(calls_before, out);
-            out.push(AgentAction::Send(message.clone()));
+            out.push(AgentAction::SendToLeader(message.clone()));
             if !is_group_cancel(&message) {
                 let sent_at_heartbeat = Some(self.heartbeats.count());
-                self.cancels.push_back(PendingCancel { calls_before, sent_at_heartbeat, message });
+                self.pending_cancels.push_back(PendingCancel { calls_before, sent_at_heartbeat, message });
             }
         }
     }
@@ -247,7 +247,7 @@ impl Agent {
     /// Handles the leader's response that a call is committed, or never can be.
     pub(crate) fn handle_call_opened(&mut self, call: CallId, out: &mut Vec<AgentAction>) {
         let Some(Call { child, executor, cancelled_by, has_dropped_response, .. }) =
-            self.calls.remove(call)
+            self.uncommitted_calls.remove(call)
         else {
             return;
         };
@@ -267,11 +267,11 @@ impl Agent {
         let is_parent_open = self
             .attempts
             .get(&attempt)
-            .is_some_and(|attempt_state| attempt_state.open.contains(index));
-        if !is_parent_open && !self.calls.has_any_of(attempt, one) {
-            self.abandoned.push((attempt, one));
+            .is_some_and(|attempt_state| attempt_state.unfinished.contains(index));
+        if !is_parent_open && !self.uncommitted_calls.has_calls_from(attempt, one) {
+            self.abandoned_ranges.push((attempt, one));
         }
-        let waits = self.deferred.range(..=(attempt, index)).next_back();
+        let waits = self.deferred_outcomes.range(..=(attempt, index)).next_back();
         let of_it = |(id, outcomes): (AttemptId, &UnacknowledgedOutcomes)| {
             id == attempt && outcomes.range.contains(index)
         };
@@ -280,7 +280,7 @@ impl Agent {
         };
         let mut next = Some(*key);
         while let Some(key) = next
-            && let Some(outcomes) = self.deferred.remove(&key)
+            && let Some(outcomes) = self.deferred_outcomes.remove(&key)
         {
             self.complete_or_defer(
                 key.0,
@@ -290,8 +290,8 @@ impl Agent {
                 outcomes.dependencies,
             );
             // Also release the later outcomes of a chain that waited only for this one.
-            let behind = !self.deferred.contains_key(&key) && self.is_chained(attempt);
-            let rest = self.deferred.range(key..=(attempt, u32::MAX)).next();
+            let behind = !self.deferred_outcomes.contains_key(&key) && self.is_chained(attempt);
+            let rest = self.deferred_outcomes.range(key..=(attempt, u32::MAX)).next();
             next = rest.filter(|_| behind).map(|(key, _)| *key);
         }
     }
@@ -303,8 +303,8 @@ impl Agent {
     /// Whether the outcomes of `range` must wait: for the tasks' uncommitted calls or, in a chain,
     /// for earlier outcomes, without which the leader rejects them.
     pub(crate) fn is_held_back(&self, id: AttemptId, range: TaskRange) -> bool {
-        let mut before = self.deferred.range((id, 0)..(id, range.start));
-        self.calls.has_any_of(id, range) || self.is_chained(id) && before.next().is_some()
+        let mut before = self.deferred_outcomes.range((id, 0)..(id, range.start));
+        self.uncommitted_calls.has_calls_from(id, range) || self.is_chained(id) && before.next().is_some()
     }
 
     /// Reports the outcomes of `range`, or defers them while they are [held
@@ -321,7 +321,7 @@ impl Agent {
         let outcomes =
             UnacknowledgedOutcomes { batch: attempt.batch, range, segment, run_us, dependencies };
         if self.is_held_back(id, range) {
-            self.deferred.insert((id, range.start), outcomes);
+            self.deferred_outcomes.insert((id, range.start), outcomes);
         } else {
             self.complete_range(id, outcomes);
         }
@@ -329,7 +329,7 @@ impl Agent {
 
     /// Suspends a task that waits for others, which frees its slot. The unstarted rest of its range
     /// returns to the leader, to run after the awaited tasks.
-    pub(crate) fn block(
+    pub(crate) fn suspend_task(
         &mut self,
         executor: ExecutorId,
         task: TaskKey,
@@ -344,7 +344,7 @@ impl Agent {
             .attempts
             .get(&attempt)
             .and_then(|attempt_state| self.batches.get(&attempt_state.batch));
-        let runs_once = batch.is_some_and(|batch| !batch.shared.spec.policy.idempotent);
+        let runs_once = batch.is_some_and(|batch| !batch.data.spec.policy.idempotent);
         let Some(executor_state) = self.executors.get_mut(&executor) else { return };
         executor_state.remove_range(attempt, one);
         executor_state.remove_range(attempt, returned);
@@ -363,19 +363,19 @@ impl Agent {
         });
         // The blocked task keeps the range's resources, so unstarted pieces would run without any.
         let parts = if self.needs_single_executor(attempt) {
-            self.take_waiting(attempt)
+            self.take_waiting_pieces(attempt)
         } else {
             Vec::new()
         };
         let cancelled = self.attempts.get(&attempt).is_some_and(|attempt| attempt.cancelled);
         for range in parts.into_iter().chain([returned]).filter(|range| !range.is_empty()) {
             let how = if cancelled { RangeEnd::Cancelled } else { RangeEnd::Returned };
-            self.end_range(attempt, range, how);
+            self.end_without_outcome(attempt, range, how);
         }
     }
 
     /// Resumes a blocked task, even if no resources are free.
-    pub(crate) fn resume(&mut self, executor: ExecutorId, attempt: AttemptId, index: u32) {
+    pub(crate) fn resume_task(&mut self, executor: ExecutorId, attempt: AttemptId, index: u32) {
         let Some(executor_state) = self.executors.get_mut(&executor) else { return };
         if !executor_state.suspended.remove((attempt, index)) {
             return;
@@ -401,7 +401,7 @@ impl Agent {
         given: &OutcomeReply,
         out: &mut Vec<AgentAction>,
     ) {
-        if let Some(call) = self.calls.find(given.awaited.task.batch) {
+        if let Some(call) = self.uncommitted_calls.find(given.awaited.task.batch) {
             // This response says "unknown task", and is about an earlier try of the same call. The
             // next inventory makes the leader respond again.
             call.has_dropped_response = true;
@@ -415,9 +415,9 @@ impl Agent {
             self.executors.iter_mut().filter(|(_, executor_state)| may_have(executor_state))
         {
             let is_awaited = executor_state.suspended.mark_arrived(given.awaited);
-            let is_watched = executor_state.watching.mark_arrived(given.awaited);
+            let is_watched = executor_state.watches.mark_arrived(given.awaited);
             if polls.remove(executor).is_some() || is_awaited || is_watched {
-                out.push(AgentAction::DeliverOutcome { executor: *executor, given: given.clone() });
+                out.push(AgentAction::DeliverOutcome { executor: *executor, reply: given.clone() });
             }
         }
         if !polls.is_empty() {
@@ -428,10 +428,10 @@ impl Agent {
     /// The blocked tasks of an attempt, with the outcomes that they wait for.
     pub(crate) fn blocked_tasks(&self, now: Instant, id: AttemptId) -> Vec<Blocked> {
         let suspended =
-            self.executors.values().flat_map(|executor| executor.suspended.of_attempt(id));
-        let blocked = suspended.map(|(index, Wait { on, since })| Blocked {
+            self.executors.values().flat_map(|executor| executor.suspended.tasks_of_attempt(id));
+        let blocked = suspended.map(|(index, Wait { awaited, since })| Blocked {
             index,
-            awaited: on.iter().copied().collect(),
+            awaited: awaited.iter().copied().collect(),
             waited_us: now.since(*since).as_micros() as u64,
         });
         blocked.collect()

@@ -18,12 +18,12 @@ impl Agent {
     ///
     /// # Errors
     /// Returns the first invariant that does not hold.
-    pub fn check(&self) -> Result<(), Violation> {
+    pub fn check_invariants(&self) -> Result<(), Violation> {
         let mut sum = self.free.clone();
         for executor in self.executors.values() {
             sum.add(&executor.allocated);
         }
-        if sum != self.with_all_names(&self.config.resources) {
+        if sum != self.with_all_custom_resources(&self.config.resources) {
             let what = format!("{sum:?} of {:?}", self.config.resources);
             return violation("what is free and what is occupied is what there is", what);
         }
@@ -35,7 +35,7 @@ impl Agent {
             if executor.phase.lends_slots() && executor.allocated.cpus > 0 {
                 return violation("a slow start holds no slot", format!("{id}"));
             }
-            let loads = executor.loads().len();
+            let loads = executor.pieces().len();
             if loads > executor.kind.pieces_max() {
                 return violation(
                     "an executor has a slot for each piece",
@@ -45,8 +45,8 @@ impl Agent {
             if !executor.suspended.is_consistent() {
                 return violation("who waits for an outcome is listed", format!("{id}"));
             }
-            let sum = executor.recompute_expected_ns();
-            let expected = executor.expected_ns();
+            let sum = executor.recompute_expected_run_ns();
+            let expected = executor.expected_run_ns();
             if sum != expected {
                 let what = format!("{id}: {sum} ns, books say {expected}");
                 return violation("an executor's expected time is that of its pieces", what);
@@ -54,8 +54,8 @@ impl Agent {
         }
         for (id, batch) in &self.batches {
             let theirs = self.attempts.values().filter(|attempt| attempt.batch == *id).count();
-            if theirs != batch.attempts || batch.can_be_dropped() {
-                let what = format!("{id}: {theirs} attempts, books say {}", batch.attempts);
+            if theirs != batch.attempt_count || batch.can_be_dropped() {
+                let what = format!("{id}: {theirs} attempts, books say {}", batch.attempt_count);
                 return violation("a batch stays for its attempts, and they are counted", what);
             }
         }
@@ -66,18 +66,18 @@ impl Agent {
     /// Checks that deferred outcomes are really held back, and that tasks with an unacknowledged
     /// outcome are not open.
     fn check_calls(&self) -> Result<(), Violation> {
-        if !self.calls.is_consistent() {
-            return violation("calls are counted by who made them", format!("{:?}", self.calls));
+        if !self.uncommitted_calls.is_consistent() {
+            return violation("calls are counted by who made them", format!("{:?}", self.uncommitted_calls));
         }
-        for ((id, _), outcomes) in &self.deferred {
+        for ((id, _), outcomes) in &self.deferred_outcomes {
             if !self.is_held_back(*id, outcomes.range) {
                 let what = format!("{} of attempt {id}", outcomes.range);
                 return violation("an outcome is held back for a call", what);
             }
         }
-        self.reports.check()?;
+        self.reports.check_invariants()?;
         for (id, outcomes) in self.all_unacknowledged() {
-            let open = self.attempts.get(&id).map(|attempt| &attempt.open);
+            let open = self.attempts.get(&id).map(|attempt| &attempt.unfinished);
             if open.is_some_and(|open| open.intersection(outcomes.range).next().is_some()) {
                 let what = format!("{} of attempt {id}", outcomes.range);
                 return violation("what is owed is not open", what);
@@ -89,10 +89,10 @@ impl Agent {
     /// Each open task of an attempt is in exactly one piece.
     fn check_pieces(&self) -> Result<(), Violation> {
         for (id, attempt) in &self.attempts {
-            let waiting = self.waiting.iter().filter(|piece| piece.attempt == *id);
+            let waiting = self.waiting_pieces.iter().filter(|piece| piece.attempt == *id);
             let placed = self.executors.values().flat_map(|executor| {
-                let theirs = executor.loads().iter().filter(|loaded| loaded.piece.attempt == *id);
-                theirs.flat_map(|loaded| loaded.open.iter())
+                let theirs = executor.pieces().iter().filter(|loaded| loaded.piece.attempt == *id);
+                theirs.flat_map(|loaded| loaded.unfinished.iter())
             });
             let mut seen = RangeSet::new();
             let begun = self.executors.values().flat_map(|executor| {
@@ -101,7 +101,7 @@ impl Agent {
                 theirs.map(|(_, index)| TaskRange::new(*index, *index + 1))
             });
             let deferred =
-                self.deferred.range((*id, 0)..=(*id, u32::MAX)).map(|(_, outcomes)| outcomes.range);
+                self.deferred_outcomes.range((*id, 0)..=(*id, u32::MAX)).map(|(_, outcomes)| outcomes.range);
             let placed = placed.chain(begun).chain(deferred);
             for range in waiting.map(|piece| piece.range).chain(placed) {
                 if seen.intersection(range).next().is_some() {
@@ -109,8 +109,8 @@ impl Agent {
                 }
                 seen.insert(range);
             }
-            if seen != attempt.open {
-                let what = format!("attempt {id}: open {:?}, in pieces {seen:?}", attempt.open);
+            if seen != attempt.unfinished {
+                let what = format!("attempt {id}: open {:?}, in pieces {seen:?}", attempt.unfinished);
                 return violation("what is open is in a piece", what);
             }
         }
@@ -118,7 +118,7 @@ impl Agent {
     }
 
     /// `resources`, with a zero entry for each custom resource that only `free` names.
-    fn with_all_names(&self, resources: &Resources) -> Resources {
+    fn with_all_custom_resources(&self, resources: &Resources) -> Resources {
         let mut all = resources.clone();
         for name in self.free.custom.keys() {
             all.custom.entry(name.clone()).or_insert(0);

@@ -70,18 +70,18 @@ struct Link {
     /// Until when work waits for the client to dial. Only the first request is waited for.
     dial_deadline: Option<Instant>,
     /// Attempts that wait for arguments.
-    arguments: SortedMap<AttemptId, ArgumentRequest>,
-    outcomes: SortedMap<(AttemptId, u32), Delivery>,
+    argument_requests: SortedMap<AttemptId, ArgumentRequest>,
+    deliveries: SortedMap<(AttemptId, u32), Delivery>,
 }
 
 /// How an attempt has asked for its arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ArgumentRequest {
     Unsent,
-    OnLink,
+    SentOnLink,
     /// Through the leader, which drops the request while the client is away.
-    ViaLeader {
-        at: Instant,
+    SentViaLeader {
+        sent_at: Instant,
         resend_delay: Duration,
     },
 }
@@ -97,8 +97,8 @@ struct Delivery {
 
 impl DirectLinks {
     /// The outcomes that are not reported yet, with their attempts.
-    pub(crate) fn delivering(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
-        let all = self.links.values().flat_map(|link| &link.outcomes);
+    pub(crate) fn pending_deliveries(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
+        let all = self.links.values().flat_map(|link| &link.deliveries);
         all.map(|((attempt, _), delivery)| (*attempt, &delivery.outcomes))
     }
 
@@ -109,14 +109,14 @@ impl DirectLinks {
     /// Drops outcomes that the leader does not want.
     pub(crate) fn discard_outcomes(&mut self, attempt: AttemptId, range: TaskRange) {
         for link in self.links.values_mut() {
-            link.outcomes
+            link.deliveries
                 .retain(|(of, _), one| *of != attempt || !range.covers(one.outcomes.range));
         }
     }
 
-    pub(crate) fn drop_outcomes(&mut self) {
+    pub(crate) fn discard_all_outcomes(&mut self) {
         for link in self.links.values_mut() {
-            link.outcomes.clear();
+            link.deliveries.clear();
         }
     }
 
@@ -137,33 +137,33 @@ impl DirectLinks {
 
 impl Link {
     fn has_work(&self) -> bool {
-        !self.arguments.is_empty() || !self.outcomes.is_empty()
+        !self.argument_requests.is_empty() || !self.deliveries.is_empty()
     }
 }
 
 impl Agent {
     /// The link to the client of a batch, if the batch may use one.
     fn link_of(&mut self, batch: BatchId) -> Option<&mut Link> {
-        let shared = &self.batches.get(&batch).filter(|_| self.direct.is_allowed)?.shared;
+        let shared = &self.batches.get(&batch).filter(|_| self.direct_links.is_allowed)?.data;
         if !shared.spec.policy.may_bypass_log() {
             return None;
         }
         let client = JobClient { job: shared.job, owner: shared.owner.clone() };
-        Some(self.direct.links.entry(client).or_default())
+        Some(self.direct_links.links.entry(client).or_default())
     }
 
     /// Makes a new attempt wait for its arguments, if they are with the client.
     pub(crate) fn fetch_arguments(&mut self, id: AttemptId) {
         let Some(attempt) = self.attempts.get(&id) else { return };
-        let stubs: Vec<_> = attempt.stubs().collect();
+        let stubs: Vec<_> = attempt.stub_ranges().collect();
         // A stub shows that the log accepts them, even if no leader has said so here.
-        self.direct.is_allowed |= !stubs.is_empty();
+        self.direct_links.is_allowed |= !stubs.is_empty();
         if !stubs.is_empty()
             && let Some(link) = self.link_of(attempt.batch)
         {
-            link.arguments.insert(id, ArgumentRequest::Unsent);
+            link.argument_requests.insert(id, ArgumentRequest::Unsent);
             if let Some(attempt) = self.attempts.get_mut(&id) {
-                attempt.fetching = stubs;
+                attempt.awaiting_arguments = stubs;
             }
         }
     }
@@ -186,14 +186,14 @@ impl Agent {
         {
             *stub = real;
         }
-        attempt.fetching.retain(|range| range.start != request.range.start);
+        attempt.awaiting_arguments.retain(|range| range.start != request.range.start);
     }
 
     /// The requests for the arguments that an attempt still lacks.
     fn argument_requests(&self, attempt: AttemptId) -> impl Iterator<Item = WantArguments> + '_ {
         self.attempts.get(&attempt).into_iter().flat_map(
-            move |Attempt { batch, fetching, .. }| {
-                fetching.iter().map(move |range| WantArguments {
+            move |Attempt { batch, awaiting_arguments, .. }| {
+                awaiting_arguments.iter().map(move |range| WantArguments {
                     attempt,
                     batch: *batch,
                     range: *range,
@@ -207,28 +207,28 @@ impl Agent {
     pub(crate) fn deliver_or_report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         // The client is not the only reader of a kept batch's outcomes.
         let is_for_client =
-            || self.batches.get(&outcomes.batch).is_some_and(|it| !it.shared.keeps_outcomes);
+            || self.batches.get(&outcomes.batch).is_some_and(|it| !it.data.keeps_outcomes);
         let is_large = outcomes.segment.len() >= DIRECT_BYTES_MIN && is_for_client();
         let Some(link) = is_large.then(|| self.link_of(outcomes.batch)).flatten() else {
-            return self.report(id, outcomes);
+            return self.report_outcomes(id, outcomes);
         };
         let Ok(segment) = Segment::parse(outcomes.segment.clone()) else {
-            return self.report(id, outcomes);
+            return self.report_outcomes(id, outcomes);
         };
         let start = outcomes.range.start;
         let mut rest = RangeSet::from_range(outcomes.range);
         for (_, rows) in segment.tag_ranges().filter(|(tag, _)| *tag == DONE) {
             let values = TaskRange::new(start + rows.start, start + rows.end);
-            if let Some(outcomes) = outcomes.part(&segment, values)
+            if let Some(outcomes) = outcomes.slice(&segment, values)
                 && outcomes.segment.len() >= DIRECT_BYTES_MIN
             {
                 rest.remove(values);
                 let delivery = Delivery { outcomes, is_sent: false, is_announced: false };
-                link.outcomes.insert((id, values.start), delivery);
+                link.deliveries.insert((id, values.start), delivery);
             }
         }
-        for part in rest.iter().filter_map(|range| outcomes.part(&segment, range)) {
-            self.report(id, part);
+        for part in rest.iter().filter_map(|range| outcomes.slice(&segment, range)) {
+            self.report_outcomes(id, part);
         }
     }
 
@@ -238,7 +238,7 @@ impl Agent {
         event: ClientEvent,
         out: &mut Vec<AgentAction>,
     ) {
-        let link = self.direct.links.entry(client.clone()).or_default();
+        let link = self.direct_links.links.entry(client.clone()).or_default();
         match event {
             ClientEvent::Received(ClientToWorker::Resident(request)) => {
                 self.serve_client(&client, request, out);
@@ -246,10 +246,10 @@ impl Agent {
             ClientEvent::Up => {
                 link.is_up = true;
                 link.dial_deadline = None;
-                for asked in link.arguments.values_mut() {
+                for asked in link.argument_requests.values_mut() {
                     *asked = ArgumentRequest::Unsent;
                 }
-                for delivery in link.outcomes.values_mut() {
+                for delivery in link.deliveries.values_mut() {
                     delivery.is_sent = false;
                 }
             }
@@ -262,7 +262,7 @@ impl Agent {
                 | ClientToWorker::Printed { .. },
             ) => {}
             ClientEvent::Received(ClientToWorker::Received { attempt, first_task, is_kept }) => {
-                let Some(Delivery { mut outcomes, .. }) = link.outcomes.remove(&(attempt, first_task))
+                let Some(Delivery { mut outcomes, .. }) = link.deliveries.remove(&(attempt, first_task))
                 else {
                     return;
                 };
@@ -271,11 +271,11 @@ impl Agent {
                     outcomes.segment =
                         Stub::build_segment(origin, outcomes.range, outcomes.segment.len());
                 }
-                self.report(attempt, outcomes);
+                self.report_outcomes(attempt, outcomes);
             }
             ClientEvent::Received(ClientToWorker::Arguments(arguments)) => {
                 // A client supplies only the attempts of its own job.
-                if link.arguments.contains_key(&arguments.request.attempt) {
+                if link.argument_requests.contains_key(&arguments.request.attempt) {
                     self.receive_arguments(arguments);
                 }
             }
@@ -285,34 +285,34 @@ impl Agent {
     /// Sends the pending work of each link that is up. If a link does not come up, its work goes
     /// through the leader.
     pub(crate) fn flush_links(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
-        let mut links = core::mem::take(&mut self.direct.links);
+        let mut links = core::mem::take(&mut self.direct_links.links);
         for (client, link) in links.iter_mut() {
             link.dial_deadline.take_if(|until| *until <= now);
-            link.arguments.retain(|id, _| {
-                self.attempts.get(id).is_some_and(|attempt| !attempt.fetching.is_empty())
+            link.argument_requests.retain(|id, _| {
+                self.attempts.get(id).is_some_and(|attempt| !attempt.awaiting_arguments.is_empty())
             });
             if link.is_up {
-                self.send_requests(client, link, out);
+                self.send_pending(client, link, out);
             } else if link.has_work() {
                 self.request_link(now, client.job, link, out);
                 self.fall_back_to_leader(now, link, out);
             }
             self.announce_deliveries(link);
         }
-        self.direct.links = links;
+        self.direct_links.links = links;
     }
 
-    fn send_requests(&self, client: &JobClient, link: &mut Link, out: &mut Vec<AgentAction>) {
-        let mut send = |message| out.push(AgentAction::Direct { client: client.clone(), message });
+    fn send_pending(&self, client: &JobClient, link: &mut Link, out: &mut Vec<AgentAction>) {
+        let mut send = |message| out.push(AgentAction::SendToClient { client: client.clone(), message });
         for (id, asked) in
-            link.arguments.iter_mut().filter(|(_, asked)| **asked != ArgumentRequest::OnLink)
+            link.argument_requests.iter_mut().filter(|(_, asked)| **asked != ArgumentRequest::SentOnLink)
         {
-            *asked = ArgumentRequest::OnLink;
+            *asked = ArgumentRequest::SentOnLink;
             for message in self.argument_requests(*id).map(WorkerToClient::WantArguments) {
                 send(message);
             }
         }
-        for ((attempt, _), delivery) in link.outcomes.iter_mut().filter(|(_, one)| !one.is_sent) {
+        for ((attempt, _), delivery) in link.deliveries.iter_mut().filter(|(_, one)| !one.is_sent) {
             delivery.is_sent = true;
             let UnacknowledgedOutcomes { batch, range, ref segment, .. } = delivery.outcomes;
             let attempt = *attempt;
@@ -330,34 +330,34 @@ impl Agent {
         if link.dial_requested_at.replace(now).is_none() {
             link.dial_deadline = Some(now + Duration::from_millis(LINK_TIMEOUT_MS));
         }
-        out.push(AgentAction::Send(FromWorker::WantLink { job }));
+        out.push(AgentAction::SendToLeader(FromWorker::WantLink { job }));
     }
 
     /// Reports outcomes to the leader, and asks it for arguments, unless they should wait for the
     /// link.
     fn fall_back_to_leader(&mut self, now: Instant, link: &mut Link, out: &mut Vec<AgentAction>) {
         let is_awaited = link.dial_deadline.is_some();
-        link.outcomes.retain(|(attempt, _), delivery| {
+        link.deliveries.retain(|(attempt, _), delivery| {
             let waits = is_awaited && delivery.outcomes.segment.len() >= LINK_WAIT_BYTES_MIN;
             if !waits {
-                self.report(*attempt, delivery.outcomes.clone());
+                self.report_outcomes(*attempt, delivery.outcomes.clone());
             }
             waits
         });
         if is_awaited || !self.registration.is_accepted() {
             return;
         }
-        for (id, asked) in link.arguments.iter_mut() {
+        for (id, asked) in link.argument_requests.iter_mut() {
             let resend_delay = match *asked {
-                ArgumentRequest::Unsent | ArgumentRequest::OnLink => RESEND_DELAY,
-                ArgumentRequest::ViaLeader { at, resend_delay } if at + resend_delay <= now => {
+                ArgumentRequest::Unsent | ArgumentRequest::SentOnLink => RESEND_DELAY,
+                ArgumentRequest::SentViaLeader { sent_at, resend_delay } if sent_at + resend_delay <= now => {
                     (2 * resend_delay).min(RESEND_DELAY_MAX)
                 }
-                ArgumentRequest::ViaLeader { .. } => continue,
+                ArgumentRequest::SentViaLeader { .. } => continue,
             };
-            *asked = ArgumentRequest::ViaLeader { at: now, resend_delay };
+            *asked = ArgumentRequest::SentViaLeader { sent_at: now, resend_delay };
             out.extend(
-                self.argument_requests(*id).map(FromWorker::WantArguments).map(AgentAction::Send),
+                self.argument_requests(*id).map(FromWorker::WantArguments).map(AgentAction::SendToLeader),
             );
         }
     }
@@ -365,11 +365,11 @@ impl Agent {
     /// Frees the slots of attempts that have only their delivery left, so that no slot waits for a
     /// round trip.
     fn announce_deliveries(&mut self, link: &mut Link) {
-        let bytes: usize = link.outcomes.values().map(|one| one.outcomes.segment.len()).sum();
+        let bytes: usize = link.deliveries.values().map(|one| one.outcomes.segment.len()).sum();
         if bytes > DELIVERING_BYTES_MAX {
             return;
         }
-        for ((attempt, _), delivery) in link.outcomes.iter_mut() {
+        for ((attempt, _), delivery) in link.deliveries.iter_mut() {
             if !delivery.is_announced && !self.attempts.contains_key(attempt) {
                 delivery.is_announced = true;
                 let attempt = *attempt;

@@ -18,14 +18,14 @@ const BLOCKED_GRACE: Duration = Duration::from_secs(10);
 
 /// How far the worker is on its way out of the cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Draining {
+pub(crate) struct DrainState {
     is_active: bool,
     leaving: Option<bool>,
     /// Since when all remaining tasks have been blocked.
     blocked_since: Option<Instant>,
 }
 
-impl Draining {
+impl DrainState {
     /// Whether the worker was told to stop, and so accepts no tasks.
     pub(crate) const fn is_active(&self) -> bool {
         self.is_active
@@ -74,11 +74,11 @@ impl Agent {
         }
         self.draining.start();
         if self.registration.is_accepted() {
-            out.push(AgentAction::Send(FromWorker::Draining));
+            out.push(AgentAction::SendToLeader(FromWorker::Draining));
         }
         let all: Vec<AttemptId> = self.attempts.keys().copied().collect();
         for id in all {
-            self.give_back(id, ALL_TASKS, out);
+            self.return_unstarted_tasks(id, ALL_TASKS, out);
         }
     }
 
@@ -88,18 +88,18 @@ impl Agent {
             .all_unacknowledged()
             .map(|(_, unacknowledged)| u64::from(unacknowledged.range.len()))
             .sum();
-        let open = self.attempts.values().map(|attempt| u64::from(attempt.open.len())).sum();
+        let open = self.attempts.values().map(|attempt| u64::from(attempt.unfinished.len())).sum();
         (unacknowledged, open)
     }
 
     /// Kills the executors of a draining worker whose remaining tasks have all been blocked for too
     /// long.
-    pub(crate) fn drain_blocked(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
+    pub(crate) fn kill_blocked_if_draining(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let busy = self.executors.values().any(|executor| executor.is_busy());
         let idle = self.draining.is_active()
             && !busy
-            && self.waiting.is_empty()
-            && self.deferred.is_empty();
+            && self.waiting_pieces.is_empty()
+            && self.deferred_outcomes.is_empty();
         let executors = if idle { self.restartable_blocked_executors() } else { Vec::new() };
         if self.draining.poll_blocked(now, !executors.is_empty()) {
             out.extend(executors.into_iter().map(|executor| AgentAction::Kill { executor }));
@@ -110,7 +110,7 @@ impl Agent {
     fn restartable_blocked_executors(&self) -> Vec<ExecutorId> {
         let is_idempotent = |id: &AttemptId| {
             let batch = self.attempts.get(id).and_then(|a| self.batches.get(&a.batch));
-            batch.is_some_and(|batch| batch.shared.spec.policy.idempotent)
+            batch.is_some_and(|batch| batch.data.spec.policy.idempotent)
         };
         let blocked = self.executors.iter().filter(|(_, executor)| {
             let mut tasks = executor.suspended.tasks();
@@ -124,7 +124,7 @@ impl Agent {
         if self.draining.is_active() {
             let all: Vec<AttemptId> = self.attempts.keys().copied().collect();
             for id in all {
-                self.give_back_waiting(id);
+                self.return_waiting_pieces(id);
             }
         }
     }

@@ -34,7 +34,7 @@ const SURPLUS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The most executors that blocked tasks may reserve because their threads make calls. Each takes
 /// some MiB and six file descriptors.
-const RESERVED_MAX: usize = 256;
+const RESERVED_EXECUTORS_MAX: usize = 256;
 
 /// A process that runs a program.
 #[derive(Debug)]
@@ -43,19 +43,19 @@ pub(crate) struct Executor {
     pub(crate) phase: Phase,
     /// Whether its tasks are notified of cancellation: always with several threads, otherwise once
     /// a task has blocked or asked.
-    pub(crate) is_notified: bool,
+    pub(crate) gets_cancel_notices: bool,
     /// Indices of the GPUs that it sees.
     pub(crate) gpus: Vec<u32>,
     /// The current piece, then the queued ones.
-    loads: VecDeque<LoadedPiece>,
+    pieces: VecDeque<LoadedPiece>,
     /// Expected run time of all its pieces.
-    expected_ns: u64,
+    expected_run_ns: u64,
     /// Started tasks that are blocked.
     pub(crate) suspended: SuspendedTasks,
     /// The task that has the process to itself until it ends.
     pub(crate) reserved_by: Option<TaskKey>,
     /// Outcomes that tasks watch without blocking.
-    pub(crate) watching: SuspendedTasks,
+    pub(crate) watches: SuspendedTasks,
     /// The last watched outcome that was requested again from the leader.
     pub(crate) last_resent_watch: Option<Awaited>,
     /// Tasks that were blocked and run again.
@@ -68,9 +68,9 @@ pub(crate) struct Executor {
     pub(crate) allocated: Resources,
     pub(crate) footprint: Footprint,
     /// What samples have shown of its running tasks.
-    pub(crate) sampled: SampledTasks,
+    pub(crate) task_samples: SampledTasks,
     /// When its work last changed, or it became idle.
-    pub(crate) changed_at: Instant,
+    pub(crate) work_changed_at: Instant,
     /// Nothing is stolen from it before this time, because the last steal got nothing.
     pub(crate) no_steal_until: Instant,
     /// Whether it was told to stop.
@@ -87,9 +87,9 @@ pub(crate) struct Executor {
 pub(crate) struct LoadedPiece {
     pub(crate) piece: Piece,
     /// The piece's tasks that have no outcome yet.
-    pub(crate) open: RangeSet,
+    pub(crate) unfinished: RangeSet,
     /// Expected run time when it was loaded. At most [`EXPECTED_NS_MAX`], so that sums are exact.
-    expected_ns: u64,
+    expected_run_ns: u64,
 }
 
 /// A task of an attempt, by its index in the batch.
@@ -111,7 +111,7 @@ struct Death<'a> {
     running: &'a [TaskKey],
     blame: Blame,
     cause: &'a Cause,
-    sampled: &'a SampledTasks,
+    task_samples: &'a SampledTasks,
 }
 
 /// Stands for a long or unknown run time.
@@ -153,21 +153,21 @@ impl Executor {
     ) -> Self {
         Self {
             phase,
-            is_notified: kind.threads > 1,
+            gets_cancel_notices: kind.threads > 1,
             kind,
             gpus,
-            loads: VecDeque::new(),
-            expected_ns: 0,
+            pieces: VecDeque::new(),
+            expected_run_ns: 0,
             suspended: SuspendedTasks::default(),
             reserved_by: None,
-            watching: SuspendedTasks::default(),
+            watches: SuspendedTasks::default(),
             last_resent_watch: None,
             resumed: SortedSet::new(),
             required: Resources::cpus(0),
             allocated: Resources::cpus(0),
             footprint: Footprint::default(),
-            sampled: SampledTasks::default(),
-            changed_at: now,
+            task_samples: SampledTasks::default(),
+            work_changed_at: now,
             no_steal_until: now,
             is_stopping: false,
             first_job,
@@ -175,38 +175,38 @@ impl Executor {
         }
     }
 
-    pub(crate) const fn loads(&self) -> &VecDeque<LoadedPiece> {
-        &self.loads
+    pub(crate) const fn pieces(&self) -> &VecDeque<LoadedPiece> {
+        &self.pieces
     }
 
-    pub(crate) const fn expected_ns(&self) -> u64 {
-        self.expected_ns
+    pub(crate) const fn expected_run_ns(&self) -> u64 {
+        self.expected_run_ns
     }
 
-    pub(crate) fn works_on(&self, attempt: AttemptId) -> bool {
-        self.load_index(attempt).is_some()
+    pub(crate) fn has_piece_of(&self, attempt: AttemptId) -> bool {
+        self.piece_index(attempt).is_some()
     }
 
     /// Whether it has queued, running or blocked tasks of an attempt.
     pub(crate) fn has_tasks_of(&self, attempt: AttemptId) -> bool {
-        self.works_on(attempt) || self.has_blocked_or_resumed(attempt)
+        self.has_piece_of(attempt) || self.has_blocked_or_resumed(attempt)
     }
 
     /// Whether it has started an attempt. It runs its loads in order, so only the first counts as
     /// started.
-    pub(crate) fn has_begun(&self, attempt: AttemptId) -> bool {
-        self.loads.front().is_some_and(|loaded| loaded.piece.attempt == attempt)
+    pub(crate) fn has_started_attempt(&self, attempt: AttemptId) -> bool {
+        self.pieces.front().is_some_and(|loaded| loaded.piece.attempt == attempt)
             || self.has_blocked_or_resumed(attempt)
     }
 
     fn has_blocked_or_resumed(&self, attempt: AttemptId) -> bool {
-        self.suspended.of_attempt(attempt).next().is_some()
+        self.suspended.tasks_of_attempt(attempt).next().is_some()
             || self.resumed.range((attempt, 0)..=(attempt, u32::MAX)).next().is_some()
     }
 
     /// Whether it has a load or a resumed task.
     pub(crate) fn is_busy(&self) -> bool {
-        !self.loads.is_empty() || !self.resumed.is_empty()
+        !self.pieces.is_empty() || !self.resumed.is_empty()
     }
 
     /// Whether it is free for new work. While it holds custom resources, it is reserved for the
@@ -219,7 +219,7 @@ impl Executor {
     }
 
     /// Whether it can be stopped without losing a task.
-    pub(crate) fn is_spare(&self) -> bool {
+    pub(crate) fn can_be_stopped(&self) -> bool {
         self.is_idle() && self.suspended.is_empty()
     }
 
@@ -235,26 +235,26 @@ impl Executor {
 
     /// When the executor is stopped if it gets no work, given the timeout `idle`.
     fn stops_at(&self, idle: Duration) -> Option<Instant> {
-        let may_stop = self.is_spare() && !self.keeps_state();
-        may_stop.then(|| if self.has_job_ended { self.changed_at } else { self.changed_at + idle })
+        let may_stop = self.can_be_stopped() && !self.keeps_state();
+        may_stop.then(|| if self.has_job_ended { self.work_changed_at } else { self.work_changed_at + idle })
     }
 
-    fn load_index(&self, attempt: AttemptId) -> Option<usize> {
-        self.loads.iter().position(|loaded| loaded.piece.attempt == attempt)
+    fn piece_index(&self, attempt: AttemptId) -> Option<usize> {
+        self.pieces.iter().position(|loaded| loaded.piece.attempt == attempt)
     }
 
     /// Queues a piece, with its expected run time if that is known.
-    pub(crate) fn push(&mut self, piece: Piece, expected_ns: Option<u64>) {
-        let expected_ns = expected_ns.map_or(EXPECTED_NS_MAX, |ns| ns.min(EXPECTED_NS_MAX));
-        self.expected_ns += expected_ns;
-        self.loads.push_back(LoadedPiece { piece, open: RangeSet::from_range(piece.range), expected_ns });
+    pub(crate) fn push_piece(&mut self, piece: Piece, expected_ns: Option<u64>) {
+        let expected_run_ns = expected_ns.map_or(EXPECTED_NS_MAX, |ns| ns.min(EXPECTED_NS_MAX));
+        self.expected_run_ns += expected_run_ns;
+        self.pieces.push_back(LoadedPiece { piece, unfinished: RangeSet::from_range(piece.range), expected_run_ns });
     }
 
     /// Removes `range` from its piece of an attempt.
     pub(crate) fn remove_range(&mut self, attempt: AttemptId, range: TaskRange) {
-        for LoadedPiece { piece, open, .. } in &mut self.loads {
+        for LoadedPiece { piece, unfinished, .. } in &mut self.pieces {
             if piece.attempt == attempt {
-                open.remove(range);
+                unfinished.remove(range);
                 if range.end == piece.range.end
                     && range.start >= piece.range.start
                     && !range.is_empty()
@@ -266,15 +266,15 @@ impl Executor {
     }
 
     /// Removes its piece of an attempt.
-    fn pop(&mut self, attempt: AttemptId) -> Option<Piece> {
-        let gone = self.loads.remove(self.load_index(attempt)?)?;
-        self.expected_ns -= gone.expected_ns;
+    fn remove_piece(&mut self, attempt: AttemptId) -> Option<Piece> {
+        let gone = self.pieces.remove(self.piece_index(attempt)?)?;
+        self.expected_run_ns -= gone.expected_run_ns;
         Some(gone.piece)
     }
 
     /// Recomputes `expected_ns`, for the invariant check.
-    pub(crate) fn recompute_expected_ns(&self) -> u64 {
-        self.loads.iter().map(|loaded| loaded.expected_ns).sum()
+    pub(crate) fn recompute_expected_run_ns(&self) -> u64 {
+        self.pieces.iter().map(|loaded| loaded.expected_run_ns).sum()
     }
 }
 
@@ -290,21 +290,21 @@ impl Agent {
             ExecutorEvent::Ready => self.handle_executor_started(now, id, out),
             ExecutorEvent::SubscribedToCancel => {
                 if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.is_notified = true;
+                    executor.gets_cancel_notices = true;
                 }
             }
             ExecutorEvent::Outcomes { attempt, range, segment, run_us, dependencies } => {
                 if let Some(executor) = self.executors.get_mut(&id) {
-                    let theirs = executor.loads.iter_mut().filter(|l| l.piece.attempt == attempt);
+                    let theirs = executor.pieces.iter_mut().filter(|l| l.piece.attempt == attempt);
                     for loaded in theirs {
-                        loaded.open.remove(range);
+                        loaded.unfinished.remove(range);
                     }
-                    executor.changed_at = now;
+                    executor.work_changed_at = now;
                     let theirs = (attempt, range.start)..(attempt, range.end);
                     executor.reserved_by.take_if(|task| theirs.contains(task));
                     executor.resumed.remove_range(theirs);
-                    executor.suspended.remove_all(attempt, range);
-                    executor.watching.remove_all(attempt, range);
+                    executor.suspended.remove_range(attempt, range);
+                    executor.watches.remove_range(attempt, range);
                 }
                 self.release_if_idle(id);
                 self.record_task_time(attempt, range.len(), run_us);
@@ -315,14 +315,14 @@ impl Agent {
                 }
                 self.complete_or_defer(attempt, range, segment, run_us, dependencies);
             }
-            ExecutorEvent::Blocked { attempt, index, on, returned, run_us } => {
+            ExecutorEvent::Blocked { attempt, index, awaited, returned, run_us } => {
                 if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.is_notified = true;
+                    executor.gets_cancel_notices = true;
                 }
-                self.block(id, (attempt, index), on, run_us, returned, now);
+                self.suspend_task(id, (attempt, index), awaited, run_us, returned, now);
             }
-            ExecutorEvent::ReservesProcess { attempt, index, is_needed } => {
-                let most = if is_needed { RESERVED_MAX } else { self.executors_max() };
+            ExecutorEvent::ReservesProcess { attempt, index, has_calling_threads } => {
+                let most = if has_calling_threads { RESERVED_EXECUTORS_MAX } else { self.executors_max() };
                 let reserved = self
                     .executors
                     .iter()
@@ -332,35 +332,35 @@ impl Agent {
                     executor.reserved_by = Some((attempt, index));
                 }
             }
-            ExecutorEvent::Resumed { attempt, index } => self.resume(id, attempt, index),
+            ExecutorEvent::Resumed { attempt, index } => self.resume_task(id, attempt, index),
             ExecutorEvent::Called(child) => self.queue_call(id, child),
             ExecutorEvent::Notes(notes) => self.report_notes(notes, out),
             ExecutorEvent::Stack { attempt, index, text } => {
-                self.note_stack(now, id, (attempt, index), text);
+                self.record_stack(now, id, (attempt, index), text);
             }
             ExecutorEvent::Observed(attempt, what) => {
                 if let Observation::Call { task, text } = &what
                     && let Some(executor) = self.executors.get_mut(&id)
                 {
-                    executor.sampled.note_call((attempt, task.index), text);
+                    executor.task_samples.record_call_text((attempt, task.index), text);
                 }
                 self.report_observation(attempt, what, out);
             }
-            ExecutorEvent::Watches { attempt, index, of } => {
-                self.watch(id, (attempt, index), of, now, out);
+            ExecutorEvent::Watches { attempt, index, awaited } => {
+                self.watch(id, (attempt, index), awaited, now, out);
             }
-            ExecutorEvent::Polls { of } => self.forward_poll(id, of, out),
+            ExecutorEvent::Polls { awaited } => self.forward_poll(id, awaited, out),
             ExecutorEvent::Cancels { batch, tasks } => {
                 self.cancel_tasks(id, batch, tasks, out);
             }
             ExecutorEvent::CancelsJob { attempt, group, reason } => {
                 let batch = self.attempts.get(&attempt).map(|attempt| attempt.batch);
                 if let Some(batch_state) = batch.and_then(|batch| self.batches.get(&batch)) {
-                    let job = batch_state.shared.job;
+                    let job = batch_state.data.job;
                     self.send_cancel(FromWorker::CancelJob { job, group, reason }, out);
                 }
             }
-            ExecutorEvent::Finished { attempt } => self.handle_load_finished(now, id, attempt),
+            ExecutorEvent::Finished { attempt } => self.handle_piece_finished(now, id, attempt),
             ExecutorEvent::TakenBack { attempt, range } => {
                 self.handle_tasks_taken_back(now, id, attempt, range);
             }
@@ -379,12 +379,12 @@ impl Agent {
     }
 
     /// Removes a finished load from its executor.
-    fn handle_load_finished(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId) {
+    fn handle_piece_finished(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
-        if executor.pop(attempt).is_none() {
+        if executor.remove_piece(attempt).is_none() {
             return;
         }
-        executor.changed_at = now;
+        executor.work_changed_at = now;
         self.release_if_idle(id);
     }
 
@@ -420,22 +420,22 @@ impl Agent {
             return self.end_retraction(attempt);
         }
         if let Some(executor) = self.executors.get_mut(&id) {
-            for LoadedPiece { piece, open, .. } in &mut executor.loads {
+            for LoadedPiece { piece, unfinished, .. } in &mut executor.pieces {
                 if piece.attempt == attempt && piece.range.covers(range) {
                     piece.range.end = range.start;
-                    open.remove(range);
+                    unfinished.remove(range);
                 }
             }
         }
         match self.attempts.get(&attempt) {
             Some(attempt_state) if attempt_state.cancelled => {
-                self.end_range(attempt, range, RangeEnd::Cancelled);
+                self.end_without_outcome(attempt, range, RangeEnd::Cancelled);
             }
             Some(attempt_state) => {
                 let wanted = attempt_state.tasks_to_return > 0;
-                self.waiting.push_front(Piece { attempt, range });
+                self.waiting_pieces.push_front(Piece { attempt, range });
                 if wanted {
-                    self.give_back_waiting(attempt);
+                    self.return_waiting_pieces(attempt);
                     self.end_retraction(attempt);
                 }
             }
@@ -457,13 +457,13 @@ impl Agent {
         self.free.add(&executor.allocated);
         // If the executor has no tasks of its first job, that job may have ended before sending its
         // files. The failed start then does not count against other jobs.
-        let mut batches = executor.loads.iter().filter_map(|one| self.batch_of(one.piece.attempt));
-        let has_first_job = batches.any(|batch| batch.shared.job == executor.first_job);
+        let mut batches = executor.pieces.iter().filter_map(|one| self.batch_of(one.piece.attempt));
+        let has_first_job = batches.any(|batch| batch.data.job == executor.first_job);
         if !executor.phase.has_started() && !executor.is_stopping && has_first_job {
             // The files of these calls are missing. Other calls of the program may have others.
             if matches!(cause, Cause::Unlent { .. }) {
-                for LoadedPiece { piece, .. } in &executor.loads {
-                    self.end_range(
+                for LoadedPiece { piece, .. } in &executor.pieces {
+                    self.end_without_outcome(
                         piece.attempt,
                         piece.range,
                         RangeEnd::Refused { cause: cause.clone() },
@@ -471,13 +471,13 @@ impl Agent {
                 }
                 return;
             }
-            if self.programs.count_failed_start(executor.kind.program) {
-                self.waiting.extend(executor.loads.iter().map(|loaded| loaded.piece));
+            if self.programs.record_failed_start(executor.kind.program) {
+                self.waiting_pieces.extend(executor.pieces.iter().map(|loaded| loaded.piece));
                 let message = match cause {
                     Cause::Program { message } => message.clone(),
                     _ => alloc::format!("the program does not start on this worker: {cause}"),
                 };
-                return self.program_failed(executor.kind.program, &Cause::Program { message });
+                return self.handle_program_failure(executor.kind.program, &Cause::Program { message });
             }
         }
         // If the executor was killed to stop a cancelled task, no other task is to blame.
@@ -497,26 +497,26 @@ impl Agent {
             (None, _) => Blame::Unknown,
         };
         let cause = verdict.as_ref().and_then(Option::as_ref).unwrap_or(cause);
-        let death = Death { running, blame, cause, sampled: &executor.sampled };
-        for LoadedPiece { piece, open, .. } in &executor.loads {
-            self.salvage(piece.attempt, open, death, false);
+        let death = Death { running, blame, cause, task_samples: &executor.task_samples };
+        for LoadedPiece { piece, unfinished, .. } in &executor.pieces {
+            self.recover_unfinished_tasks(piece.attempt, unfinished, death, false);
         }
         // Resumed and blocked tasks are in no load.
         let begun = executor.resumed.iter().chain(executor.suspended.tasks());
         for (attempt, index) in begun {
             let open = RangeSet::from_range(TaskRange::new(*index, *index + 1));
-            self.salvage(*attempt, &open, death, true);
+            self.recover_unfinished_tasks(*attempt, &open, death, true);
         }
         self.return_pieces_if_draining();
     }
 
     /// Reports or requeues the tasks of a dead executor's piece that have no outcome.
-    fn salvage(&mut self, id: AttemptId, open: &RangeSet, death: Death<'_>, waited: bool) {
-        let Death { running, blame, cause, sampled } = death;
+    fn recover_unfinished_tasks(&mut self, id: AttemptId, open: &RangeSet, death: Death<'_>, waited: bool) {
+        let Death { running, blame, cause, task_samples } = death;
         let Some(attempt) = self.attempts.get(&id) else { return };
         let cancelled = attempt.cancelled;
         let batch = self.batches.get(&attempt.batch);
-        let idempotent = batch.is_none_or(|batch| batch.shared.spec.policy.idempotent);
+        let idempotent = batch.is_none_or(|batch| batch.data.spec.policy.idempotent);
         let mut rest = open.clone();
         let begun = running.iter().filter(|(of, _)| *of == id).map(|(_, index)| *index + 1).max();
         for (_, index) in running.iter().filter(|(of, index)| *of == id && open.contains(*index)) {
@@ -530,7 +530,7 @@ impl Agent {
             if let Cause::TimedOut { limit_ms } = cause
                 && is_culprit
                 && !cancelled
-                && let Some(outcome) = self.timeout_outcome_with_stack(sampled, (id, *index), cause)
+                && let Some(outcome) = self.timeout_outcome_with_stack(task_samples, (id, *index), cause)
             {
                 self.complete_or_defer(id, one, outcome, limit_ms.saturating_mul(1000), Vec::new());
                 continue;
@@ -540,11 +540,11 @@ impl Agent {
                 true => RangeEnd::Killed { cause: cause.clone() },
                 false => RangeEnd::Bystander,
             };
-            self.end_range(id, one, how);
+            self.end_without_outcome(id, one, how);
         }
         for range in rest.iter() {
             if cancelled {
-                self.end_range(id, range, RangeEnd::Cancelled);
+                self.end_without_outcome(id, range, RangeEnd::Cancelled);
                 continue;
             }
             let begun = if waited { range.end } else { begun.unwrap_or(0) };
@@ -552,11 +552,11 @@ impl Agent {
             let begun = TaskRange::new(range.start, cut);
             let unbegun = TaskRange::new(cut, range.end);
             if !unbegun.is_empty() {
-                self.waiting.push_front(Piece { attempt: id, range: unbegun });
+                self.waiting_pieces.push_front(Piece { attempt: id, range: unbegun });
             }
             // The next try is a new attempt, which the leader must number.
             if !begun.is_empty() {
-                self.end_range(
+                self.end_without_outcome(
                     id,
                     begun,
                     if idempotent { RangeEnd::Interrupted } else { RangeEnd::Bystander },
@@ -566,13 +566,13 @@ impl Agent {
     }
 
     /// Moves an attempt's pieces from executors that are not ready back to the waiting queue.
-    pub(crate) fn unload(&mut self, id: AttemptId) {
+    pub(crate) fn requeue_from_unready_executors(&mut self, id: AttemptId) {
         let mut unready = Vec::new();
         for (number, executor) in
             self.executors.iter_mut().filter(|(_, executor_state)| !executor_state.is_ready())
         {
-            while let Some(piece) = executor.pop(id) {
-                self.waiting.push_back(piece);
+            while let Some(piece) = executor.remove_piece(id) {
+                self.waiting_pieces.push_back(piece);
                 unready.push(*number);
             }
         }
@@ -595,7 +595,7 @@ impl Agent {
     }
 
     /// Marks for stopping the executors that serve only a job that is not in `jobs`.
-    pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
+    pub(crate) fn mark_ended_jobs(&mut self, jobs: &[JobId]) {
         for executor in self.executors.values_mut() {
             executor.has_job_ended |= executor.kind.job.is_some_and(|job| !jobs.contains(&job));
         }

@@ -10,11 +10,11 @@ use super::executors::Executor;
 use super::{Agent, AgentAction};
 
 /// The custom resource that counts GPUs.
-const GPU: &str = "gpu";
+const GPU_RESOURCE: &str = "gpu";
 
 /// How many GPUs are among `resources`.
 pub(crate) fn count(resources: &Resources) -> u32 {
-    resources.custom.get(GPU).copied().unwrap_or(0)
+    resources.custom.get(GPU_RESOURCE).copied().unwrap_or(0)
 }
 
 impl Agent {
@@ -36,8 +36,8 @@ impl Agent {
         if free.len() + ending.count() < wanted as usize {
             let spare = self.executors.iter_mut();
             let spare =
-                spare.filter(|(_, executor)| executor.is_spare() && !executor.gpus.is_empty());
-            let (id, executor) = spare.min_by_key(|(_, executor)| executor.changed_at)?;
+                spare.filter(|(_, executor)| executor.can_be_stopped() && !executor.gpus.is_empty());
+            let (id, executor) = spare.min_by_key(|(_, executor)| executor.work_changed_at)?;
             executor.is_stopping = true;
             out.push(AgentAction::Stop { executor: *id });
         }

@@ -68,18 +68,18 @@ impl Heartbeats {
 impl Agent {
     pub(crate) fn send_heartbeat(&self, now: Instant, out: &mut Vec<AgentAction>) {
         let number = self.heartbeats.count();
-        let last_processed_orders = self.registration.processed();
+        let last_processed_orders = self.registration.last_processed();
         let blocked: usize = self.executors.values().map(|it| it.suspended.len()).sum();
         let is_in_sync =
             !self.heartbeats.is_inventory_required() && self.leader_supports_residents();
         let heartbeat = if is_in_sync && blocked > BLOCKED_LISTED_MAX {
-            let loads = self.executors.values().filter_map(|executor| executor.loads().front());
+            let loads = self.executors.values().filter_map(|executor| executor.pieces().front());
             let running =
                 loads.map(|it| it.piece.attempt).filter(|id| self.attempts.contains_key(id));
             FromWorker::ShortHeartbeat { number, last_processed_orders, running: running.collect() }
         } else {
             FromWorker::Heartbeat { number, last_processed_orders, inventory: self.send_inventory(now, out) }
         };
-        out.push(AgentAction::Send(heartbeat));
+        out.push(AgentAction::SendToLeader(heartbeat));
     }
 }

@@ -15,7 +15,7 @@ use allhands_common::wire::worker::{
 };
 use bytes::Bytes;
 
-use super::memory::Grants;
+use super::memory::MemoryGrants;
 use super::{Agent, AgentAction};
 
 /// Bytes of inventory in one message, so that a heartbeat does not delay later messages for long.
@@ -25,19 +25,19 @@ const INVENTORY_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct Batch {
     /// The data common to all its tasks.
-    pub(crate) shared: Arc<WorkerBatch>,
+    pub(crate) data: Arc<WorkerBatch>,
     /// How many attempts of it are here.
-    pub(crate) attempts: usize,
+    pub(crate) attempt_count: usize,
     /// Whether no more ranges will come. The batch is then dropped with its last attempt.
     pub(crate) is_closed: bool,
     /// The last measured time per task, in nanoseconds.
-    pub(crate) task_ns: Option<u64>,
-    pub(crate) memory_grants: Grants,
+    pub(crate) ns_per_task: Option<u64>,
+    pub(crate) memory_grants: MemoryGrants,
 }
 
 impl Batch {
     pub(crate) const fn can_be_dropped(&self) -> bool {
-        self.is_closed && self.attempts == 0
+        self.is_closed && self.attempt_count == 0
     }
 }
 
@@ -47,11 +47,11 @@ pub(crate) struct Attempt {
     pub(crate) batch: BatchId,
     pub(crate) range: TaskRange,
     /// Tasks without an outcome that were not given back.
-    pub(crate) open: RangeSet,
+    pub(crate) unfinished: RangeSet,
     /// Argument segments, each with the index of its first task.
     pub(crate) arguments: Vec<(u32, Segment)>,
     /// The tasks of each stub whose arguments it still waits for.
-    pub(crate) fetching: Vec<TaskRange>,
+    pub(crate) awaiting_arguments: Vec<TaskRange>,
     pub(crate) threads: u16,
     /// Number of slots that it is meant for.
     pub(crate) slots: u32,
@@ -64,11 +64,11 @@ pub(crate) struct Attempt {
     pub(crate) had_cancel_grace: bool,
     /// Whether it was already considered for the longer grace period that protects other tasks in
     /// its process.
-    pub(crate) had_long_grace: bool,
+    pub(crate) had_shared_process_grace: bool,
     /// How many tasks the leader still wants back.
     pub(crate) tasks_to_return: u32,
     /// The leader's estimate of the time per task, in nanoseconds.
-    pub(crate) task_ns: Option<u64>,
+    pub(crate) estimated_ns_per_task: Option<u64>,
     /// Outcomes of other tasks that the arguments refer to.
     pub(crate) inputs: Vec<OutcomeReply>,
     /// What tasks must know of their earlier tries.
@@ -98,7 +98,7 @@ pub(crate) struct UnacknowledgedOutcomes {
 
 impl UnacknowledgedOutcomes {
     /// The outcomes of only the tasks in `range`. `segment` is `self.segment`, parsed.
-    pub(crate) fn part(&self, segment: &Segment, range: TaskRange) -> Option<Self> {
+    pub(crate) fn slice(&self, segment: &Segment, range: TaskRange) -> Option<Self> {
         let rows = TaskRange::new(range.start - self.range.start, range.end - self.range.start);
         Some(Self {
             batch: self.batch,
@@ -109,7 +109,7 @@ impl UnacknowledgedOutcomes {
         })
     }
 
-    pub(crate) fn report(&self, attempt: AttemptId) -> RangeReport {
+    pub(crate) fn to_report(&self, attempt: AttemptId) -> RangeReport {
         let segment = self.segment.clone().into();
         let dependencies = self.dependencies.clone();
         let end = RangeEnd::Ran { segment, run_us: self.run_us, dependencies };
@@ -130,7 +130,7 @@ impl Agent {
         for held in self.inventory(now) {
             let more = held.max_encoded_bytes();
             if bytes + more > INVENTORY_BYTES_MAX && !part.is_empty() {
-                out.push(AgentAction::Send(FromWorker::InventoryPart(core::mem::take(&mut part))));
+                out.push(AgentAction::SendToLeader(FromWorker::InventoryPart(core::mem::take(&mut part))));
                 bytes = 0;
             }
             bytes += more;
@@ -143,11 +143,11 @@ impl Agent {
     fn inventory(&self, now: Instant) -> Vec<InventoryEntry> {
         let mut held: Vec<InventoryEntry> = Vec::new();
         for (id, attempt) in &self.attempts {
-            let running = self.executors.values().any(|executor| executor.has_begun(*id));
+            let running = self.executors.values().any(|executor| executor.has_started_attempt(*id));
             held.push(InventoryEntry {
                 attempt: *id,
                 batch: attempt.batch,
-                unfinished: attempt.open.iter().collect(),
+                unfinished: attempt.unfinished.iter().collect(),
                 running,
                 unacknowledged: Vec::new(),
                 blocked: self.blocked_tasks(now, *id),
@@ -183,20 +183,20 @@ impl Agent {
     ) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
         self.reports
             .outcomes()
-            .chain(self.direct.delivering())
-            .chain(self.residents.copies.waiting())
+            .chain(self.direct_links.pending_deliveries())
+            .chain(self.residents.copies.pending_outcomes())
     }
 
     /// Closes tasks of an attempt that have ended without an outcome or are returned, and queues
     /// their report.
-    pub(crate) fn end_range(&mut self, id: AttemptId, range: TaskRange, end: RangeEnd) {
+    pub(crate) fn end_without_outcome(&mut self, id: AttemptId, range: TaskRange, end: RangeEnd) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let batch = attempt.batch;
-        attempt.open.remove(range);
+        attempt.unfinished.remove(range);
         let may_have_stored_blobs = !matches!(end, RangeEnd::Returned | RangeEnd::Refused { .. });
         self.reports.push(RangeReport { attempt: id, batch, range, end });
-        if may_have_stored_blobs && !self.calls.has_any_of(id, range) {
-            self.abandoned.push((id, range));
+        if may_have_stored_blobs && !self.uncommitted_calls.has_calls_from(id, range) {
+            self.abandoned_ranges.push((id, range));
         }
         self.forget_if_finished(id);
     }
@@ -204,7 +204,7 @@ impl Agent {
     /// Closes tasks that have an outcome, and keeps it until it is committed.
     pub(crate) fn complete_range(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
-        attempt.open.remove(outcomes.range);
+        attempt.unfinished.remove(outcomes.range);
         if let Some(outcomes) = self.queue_for_copying(id, outcomes) {
             self.deliver_or_report(id, outcomes);
         }
@@ -213,53 +213,53 @@ impl Agent {
 
     /// Drops the outcomes that the leader has acknowledged.
     pub(crate) fn acknowledge(&mut self, id: AttemptId, range: TaskRange) {
-        self.direct.discard_outcomes(id, range);
+        self.direct_links.discard_outcomes(id, range);
         self.reports.acknowledge(id, range);
     }
 
     /// Forgets an attempt that has no open task.
     pub(crate) fn forget_if_finished(&mut self, id: AttemptId) {
-        if !self.attempts.get(&id).is_some_and(|attempt| attempt.open.is_empty()) {
+        if !self.attempts.get(&id).is_some_and(|attempt| attempt.unfinished.is_empty()) {
             return;
         }
         let batch = self.attempts.remove(&id).map(|attempt| attempt.batch);
         let Some(batch_state) = batch.and_then(|batch| self.batches.get_mut(&batch)) else {
             return;
         };
-        batch_state.attempts -= 1;
+        batch_state.attempt_count -= 1;
         if batch_state.can_be_dropped() {
             batch.map(|batch| self.batches.remove(&batch));
         }
     }
 
     /// Refuses the waiting pieces of a program that cannot run here.
-    pub(crate) fn program_failed(
+    pub(crate) fn handle_program_failure(
         &mut self,
         program: allhands_common::program::ProgramId,
         cause: &Cause,
     ) {
         self.programs.mark_failed(program);
         let needs = |agent: &Self, batch: &BatchId| {
-            agent.batches.get(batch).is_some_and(|batch| batch.shared.program.id == program)
+            agent.batches.get(batch).is_some_and(|batch| batch.data.program.id == program)
         };
         let refused: Vec<Piece> = self
-            .waiting
+            .waiting_pieces
             .iter()
             .filter(|piece| {
                 self.attempts.get(&piece.attempt).is_some_and(|a| needs(self, &a.batch))
             })
             .copied()
             .collect();
-        self.waiting.retain(|piece| !refused.contains(piece));
+        self.waiting_pieces.retain(|piece| !refused.contains(piece));
         for piece in refused {
-            self.end_range(piece.attempt, piece.range, RangeEnd::Refused { cause: cause.clone() });
+            self.end_without_outcome(piece.attempt, piece.range, RangeEnd::Refused { cause: cause.clone() });
         }
     }
 }
 
 impl Attempt {
     /// The tasks of each argument segment that is a stub.
-    pub(crate) fn stubs(&self) -> impl Iterator<Item = TaskRange> + '_ {
+    pub(crate) fn stub_ranges(&self) -> impl Iterator<Item = TaskRange> + '_ {
         let stubs =
             self.arguments.iter().filter(|(_, segment)| Stub::from_segment(segment).is_some());
         stubs.map(|(first, segment)| TaskRange::new(*first, first + segment.task_count()))
@@ -296,7 +296,7 @@ impl Attempt {
     }
 
     /// The argument segments of just `range`, in order.
-    pub(crate) fn slice(&self, range: TaskRange) -> Vec<Bytes> {
+    pub(crate) fn arguments_of(&self, range: TaskRange) -> Vec<Bytes> {
         let mut parts = Vec::new();
         for (first, segment) in &self.arguments {
             let tasks = TaskRange::new(*first, first + segment.task_count());

@@ -61,17 +61,17 @@ use allhands_common::wire::resident::{FromReplica, ToReplica};
 use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, ToWorker, WorkerBatch};
 use bytes::Bytes;
 
-use calls::{Calls, PendingCancel};
+use calls::{UncommittedCalls, PendingCancel};
 use direct::DirectLinks;
-use drain::Draining;
+use drain::DrainState;
 use executors::Executor;
 use heartbeat::Heartbeats;
 use holdings::{Attempt, Batch, Piece, UnacknowledgedOutcomes};
-use memory::Memory;
+use memory::MemoryTracker;
 use programs::Programs;
 use registration::RegistrationState;
 use reports::Reports;
-use resident::Residents;
+use resident::ResidentValues;
 use samples::UnreportedUsage;
 
 use allhands_common::hash_map::HashMap;
@@ -159,7 +159,7 @@ pub enum ExecutorEvent {
         attempt: AttemptId,
         index: u32,
         /// The outcomes that it waits for.
-        on: Vec<Awaited>,
+        awaited: Vec<Awaited>,
         /// The unstarted rest of the load, which the executor gives up. May be empty.
         returned: TaskRange,
         /// How long the task ran before it blocked, in microseconds, if known.
@@ -172,7 +172,7 @@ pub enum ExecutorEvent {
         index: u32,
         /// Whether the task's threads have already made calls. If not, a lower limit on reserved
         /// processes applies.
-        is_needed: bool,
+        has_calling_threads: bool,
     },
     /// A blocked task goes on. Its outcome comes as `Outcomes`.
     Resumed { attempt: AttemptId, index: u32 },
@@ -183,9 +183,9 @@ pub enum ExecutorEvent {
     /// An observation for the history.
     Observed(AttemptId, Observation),
     /// A task wants these outcomes delivered when they exist, without blocking.
-    Watches { attempt: AttemptId, index: u32, of: Vec<Awaited> },
+    Watches { attempt: AttemptId, index: u32, awaited: Vec<Awaited> },
     /// A task polls for an outcome without waiting for it to exist.
-    Polls { of: Awaited },
+    Polls { awaited: Awaited },
     /// A task cancels other tasks, on any worker.
     Cancels { batch: BatchId, tasks: TaskRange },
     /// A task cancels its job, or one group of it.
@@ -216,9 +216,9 @@ pub enum ExecutorEvent {
 #[derive(Debug, Clone, PartialEq)]
 pub enum AgentAction {
     /// Send a message to the leader.
-    Send(FromWorker),
+    SendToLeader(FromWorker),
     /// Send a request over a direct link.
-    Direct { client: JobClient, message: WorkerToClient },
+    SendToClient { client: JobClient, message: WorkerToClient },
     /// Open a link to a replica of values, unless there is one. Respond with `Up` or `Down`.
     DialReplica { worker: WorkerId, address: Holder },
     /// Send a request over the link to a replica.
@@ -228,7 +228,7 @@ pub enum AgentAction {
     /// Fetch this program into the store. Respond with `ProgramReady` or `ProgramFailed`.
     FetchProgram(Program),
     /// Start an executor.
-    Spawn(Box<Spawn>),
+    Spawn(Box<SpawnParams>),
     /// Give an executor a load, to run now or after its current ones.
     Load { executor: ExecutorId, load: Load },
     /// Take unstarted tasks back from the end of a load. Respond with `TakenBack`.
@@ -237,16 +237,16 @@ pub enum AgentAction {
         /// Identifies the load.
         attempt: AttemptId,
         /// How many of the unstarted tasks to take.
-        share: Share,
+        amount: TakeBackAmount,
     },
     /// Kill an executor and all its descendants now. Respond with `Died`.
     Kill { executor: ExecutorId },
     /// Ask an idle executor to exit.
     Stop { executor: ExecutorId },
     /// Give an executor an outcome that its tasks wait for.
-    DeliverOutcome { executor: ExecutorId, given: OutcomeReply },
+    DeliverOutcome { executor: ExecutorId, reply: OutcomeReply },
     /// Tell an executor that an outcome which its tasks polled for does not exist yet.
-    OutcomeNotReady { executor: ExecutorId, of: Awaited },
+    OutcomeNotReady { executor: ExecutorId, awaited: Awaited },
     /// Tell an executor that this many more of the batches called by its tasks are committed.
     CallsCommitted { executor: ExecutorId, batches: u32 },
     /// Notify the started tasks of an attempt that they were cancelled.
@@ -256,7 +256,7 @@ pub enum AgentAction {
     ReleaseBlobs { attempt: AttemptId, range: TaskRange },
     /// Capture the stacks of an executor's running tasks. Respond with `Stack` for each that was
     /// captured.
-    TakeStacks { executor: ExecutorId },
+    CaptureStacks { executor: ExecutorId },
     /// Write a warning into the worker's log.
     Warn(String),
     /// The worker has drained: the daemon can exit.
@@ -265,7 +265,7 @@ pub enum AgentAction {
 
 /// How many of an executor's unstarted tasks to take back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Share {
+pub enum TakeBackAmount {
     All,
     /// The later half, rounded up.
     Half,
@@ -273,7 +273,7 @@ pub enum Share {
 
 /// The parameters for starting an executor.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Spawn {
+pub struct SpawnParams {
     pub executor: ExecutorId,
     pub program: Program,
     /// The job that it is started for. That job's program has the trees that `options` name.
@@ -298,7 +298,7 @@ pub struct Load {
     pub attempt: AttemptId,
     pub range: TaskRange,
     /// The data common to all tasks of the batch.
-    pub shared: Arc<WorkerBatch>,
+    pub batch_data: Arc<WorkerBatch>,
     /// Argument segments that together hold just these tasks, in order.
     pub segments: Vec<Bytes>,
     /// Whether each of its tasks but the first takes the value of the one before it.
@@ -318,7 +318,7 @@ pub struct Agent {
     registration: RegistrationState,
     heartbeats: Heartbeats,
     reports: Reports,
-    draining: Draining,
+    draining: DrainState,
     /// The last [`AgentEvent::Slots`], until it has taken effect.
     wanted_slots: Option<u32>,
     /// The last [`AgentEvent::Disk`]. Each heartbeat repeats it.
@@ -329,28 +329,28 @@ pub struct Agent {
     /// Cancelled attempts, and when to kill the executors that still run them.
     kill_deadlines: SortedMap<AttemptId, Instant>,
     /// Pieces not yet given to an executor.
-    waiting: VecDeque<Piece>,
+    waiting_pieces: VecDeque<Piece>,
     executors: SortedMap<ExecutorId, Executor>,
     next_executor: ExecutorId,
     /// Resources that no executor occupies.
     free: Resources,
-    memory: Memory,
-    unreported: UnreportedUsage,
-    direct: DirectLinks,
-    residents: Residents,
+    memory: MemoryTracker,
+    unreported_usage: UnreportedUsage,
+    direct_links: DirectLinks,
+    residents: ResidentValues,
     /// Calls made by tasks here that are not known to be committed.
-    calls: Calls,
+    uncommitted_calls: UncommittedCalls,
     /// For each polled outcome: the executors that poll, and the heartbeat count when the leader
     /// was asked.
     polls: SortedMap<Awaited, SortedMap<ExecutorId, u64>>,
     /// Recent cancels by tasks here, kept in case the leader fails before it commits them.
-    cancels: VecDeque<PendingCancel>,
+    pending_cancels: VecDeque<PendingCancel>,
     /// Outcomes held back until their tasks' calls are committed.
-    deferred: SortedMap<(AttemptId, u32), UnacknowledgedOutcomes>,
+    deferred_outcomes: SortedMap<(AttemptId, u32), UnacknowledgedOutcomes>,
     /// When idle executors next try to steal work.
-    next_balance: Option<Instant>,
+    next_steal_at: Option<Instant>,
     /// Tasks that ended without an outcome in the current step, and have no uncommitted call.
-    abandoned: Vec<(AttemptId, TaskRange)>,
+    abandoned_ranges: Vec<(AttemptId, TaskRange)>,
 }
 
 impl Agent {
@@ -358,30 +358,30 @@ impl Agent {
     pub fn new(config: AgentConfig, now: Instant) -> Self {
         Self {
             free: config.resources.clone(),
-            residents: Residents::new(config.resources.memory_bytes),
+            residents: ResidentValues::new(config.resources.memory_bytes),
             config,
-            memory: Memory::default(),
-            unreported: UnreportedUsage::default(),
+            memory: MemoryTracker::default(),
+            unreported_usage: UnreportedUsage::default(),
             registration: RegistrationState::new(now),
             wanted_slots: None,
             heartbeats: Heartbeats::new(now),
-            draining: Draining::default(),
+            draining: DrainState::default(),
             disk_fault: None,
             batches: HashMap::default(),
             programs: Programs::default(),
             attempts: SortedMap::new(),
             kill_deadlines: SortedMap::new(),
-            waiting: VecDeque::new(),
+            waiting_pieces: VecDeque::new(),
             executors: SortedMap::new(),
             next_executor: ExecutorId(0),
-            direct: DirectLinks::default(),
-            calls: Calls::default(),
+            direct_links: DirectLinks::default(),
+            uncommitted_calls: UncommittedCalls::default(),
             polls: SortedMap::new(),
-            cancels: VecDeque::new(),
-            deferred: SortedMap::new(),
-            next_balance: None,
+            pending_cancels: VecDeque::new(),
+            deferred_outcomes: SortedMap::new(),
+            next_steal_at: None,
             reports: Reports::default(),
-            abandoned: Vec::new(),
+            abandoned_ranges: Vec::new(),
         }
     }
 
@@ -400,17 +400,17 @@ impl Agent {
         self.advance_starts(now, out);
         self.fire_timers(now, out);
         self.flush_links(now, out);
-        self.resize(out);
+        self.apply_slot_change(out);
         self.flush_residents(now, out);
         self.schedule(now, out);
-        self.drain_blocked(now, out);
+        self.kill_blocked_if_draining(now, out);
         self.flush_calls(out);
         let is_sending = out[earlier..].iter().any(|action| match action {
-            AgentAction::Send(message) => !matches!(message, FromWorker::Observed(..)),
+            AgentAction::SendToLeader(message) => !matches!(message, FromWorker::Observed(..)),
             _ => false,
         });
         self.flush_reports(is_sending, out);
-        let abandoned = self.abandoned.drain(..);
+        let abandoned = self.abandoned_ranges.drain(..);
         out.extend(abandoned.map(|(attempt, range)| AgentAction::ReleaseBlobs { attempt, range }));
         let has_drained =
             self.draining.is_active() && self.attempts.is_empty() && self.is_all_acknowledged();
@@ -426,7 +426,7 @@ impl Agent {
             AgentEvent::Disconnected => self.registration.disconnect(now),
             AgentEvent::Leader(message) => self.handle_leader_message(now, message, out),
             AgentEvent::ProgramReady(program) => self.programs.mark_ready(program),
-            AgentEvent::ProgramFailed(program, cause) => self.program_failed(program, &cause),
+            AgentEvent::ProgramFailed(program, cause) => self.handle_program_failure(program, &cause),
             AgentEvent::Executor(executor, event) => {
                 self.handle_executor_event(now, executor, event, out);
             }
@@ -451,9 +451,9 @@ impl Agent {
         let cancels = self.kill_deadlines.iter().filter(|(id, _)| self.attempts.contains_key(id));
         let cancels = cancels.map(|(_, at)| *at).min();
         let drained = self.draining.deadline();
-        let links = self.direct.next_deadline();
-        let starts = self.start_deadline();
-        let moments = [heartbeat, orphan, self.next_balance, cancels, idle, drained, links, starts];
+        let links = self.direct_links.next_deadline();
+        let starts = self.next_phase_deadline();
+        let moments = [heartbeat, orphan, self.next_steal_at, cancels, idle, drained, links, starts];
         moments.into_iter().flatten().chain(self.residents.fetcher.next_deadline()).min()
     }
 
@@ -463,8 +463,8 @@ impl Agent {
             |executor: &Executor| !executor.suspended.is_empty() || !executor.resumed.is_empty();
         self.attempts.is_empty()
             && self.is_all_acknowledged()
-            && self.calls.is_empty()
-            && self.deferred.is_empty()
+            && self.uncommitted_calls.is_empty()
+            && self.deferred_outcomes.is_empty()
             && !self.executors.values().any(begun)
     }
 
@@ -478,7 +478,7 @@ impl Agent {
         }
         self.residents.begin_registration();
         let inventory = self.send_inventory(now, out);
-        out.push(AgentAction::Send(FromWorker::Register(Registration {
+        out.push(AgentAction::SendToLeader(FromWorker::Register(Registration {
             worker: self.config.worker,
             boot: self.config.boot,
             name: self.config.name.clone(),
@@ -494,7 +494,7 @@ impl Agent {
     fn fire_timers(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         if self.registration.is_accepted() && self.heartbeats.deadline() <= now {
             self.heartbeats.advance(now);
-            self.forget_cancels();
+            self.expire_cancels();
             self.requeue_calls(false);
             self.flush_calls(out);
             self.flush_reports(true, out);
@@ -504,19 +504,19 @@ impl Agent {
             self.resend_watches(false, out);
             self.resend_polls(false, out);
         }
-        if self.registration.expire(now) {
+        if self.registration.poll_orphan_deadline(now) {
             self.abandon_all_work(out);
         }
         self.kill_overdue(now, out);
         self.stop_idle(now, out);
-        if self.next_balance.is_some_and(|at| at <= now) {
-            self.next_balance = None;
+        if self.next_steal_at.is_some_and(|at| at <= now) {
+            self.next_steal_at = None;
         }
     }
 
     /// Applies a requested change of the number of slots. A decrease waits until no task can depend
     /// on the removed slots.
-    fn resize(&mut self, out: &mut Vec<AgentAction>) {
+    fn apply_slot_change(&mut self, out: &mut Vec<AgentAction>) {
         let Some(slots) = self.wanted_slots.filter(|_| self.registration.is_accepted()) else {
             return;
         };
@@ -526,7 +526,7 @@ impl Agent {
             self.config.resources.cpus = slots;
             self.free.cpus = slots - taken;
             let news = core::iter::once(Measurement::Slots(slots)).collect();
-            out.push(AgentAction::Send(FromWorker::Measured(news)));
+            out.push(AgentAction::SendToLeader(FromWorker::Measured(news)));
         }
     }
 
@@ -541,7 +541,7 @@ impl Agent {
             .flatten()
             .collect();
         if self.registration.may_send_measurements() && !all.is_empty() {
-            out.push(AgentAction::Send(FromWorker::Measured(all.into_iter().collect())));
+            out.push(AgentAction::SendToLeader(FromWorker::Measured(all.into_iter().collect())));
         }
     }
 }

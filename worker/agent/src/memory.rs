@@ -30,17 +30,17 @@ const RESERVE_BYTES_MAX: u64 = 2 << 30;
 const LEAK_DIVISOR: u64 = 16;
 
 /// The most functions whose memory need is remembered.
-const FUNCTIONS_MAX: usize = 256;
+const TRACKED_FUNCTIONS_MAX: usize = 256;
 
 /// What a worker knows of its memory.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryTracker {
     /// The limit of the machine or control group; 0 before the first sample.
     total_bytes: u64,
     /// What all executors together may hold.
     budget_bytes: u64,
     /// What a task adds to its executor: the recent peak, by job and function.
-    needs: Vec<(JobId, String, u64)>,
+    function_needs: Vec<(JobId, String, u64)>,
     /// Whether the warning that tasks wait for memory was logged since the worker was last idle.
     has_warned: bool,
 }
@@ -49,7 +49,7 @@ pub(crate) struct Memory {
 #[derive(Debug, Default)]
 pub(crate) struct Footprint {
     /// What it held at the last sample.
-    pub(crate) bytes: u64,
+    pub(crate) current_bytes: u64,
     /// The most that it held since its last outcome.
     pub(crate) peak_bytes: u64,
     /// The least memory that the executor has held since it began `batch`. This is attributed to
@@ -76,39 +76,39 @@ pub(crate) enum KillReason {
 }
 
 /// For each evicted task of a batch, the memory that it gets at its next start.
-pub(crate) type Grants = SortedMap<u32, u64>;
+pub(crate) type MemoryGrants = SortedMap<u32, u64>;
 
-impl Memory {
+impl MemoryTracker {
     pub(crate) fn reserve_bytes(&self) -> u64 {
         (self.total_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX)
     }
 
     fn need_index(&self, batch: &Batch) -> Option<usize> {
-        let shared = &batch.shared;
-        self.needs.iter().position(|(job, of, _)| *job == shared.job && of == shared.spec.label())
+        let shared = &batch.data;
+        self.function_needs.iter().position(|(job, of, _)| *job == shared.job && of == shared.spec.label())
     }
 
     pub(crate) fn need_of(&self, batch: &Batch) -> u64 {
-        self.need_index(batch).map_or(0, |at| self.needs[at].2)
+        self.need_index(batch).map_or(0, |at| self.function_needs[at].2)
     }
 
     pub(crate) fn largest_need(&self) -> u64 {
-        self.needs.iter().map(|(.., bytes)| *bytes).max().unwrap_or(0)
+        self.function_needs.iter().map(|(.., bytes)| *bytes).max().unwrap_or(0)
     }
 
     fn raise_need(&mut self, batch: &Batch, bytes: u64) {
         if let Some(at) = self.need_index(batch) {
-            self.needs[at].2 = self.needs[at].2.max(bytes);
+            self.function_needs[at].2 = self.function_needs[at].2.max(bytes);
             return;
         }
-        if self.needs.len() == FUNCTIONS_MAX {
-            self.needs.remove(0);
+        if self.function_needs.len() == TRACKED_FUNCTIONS_MAX {
+            self.function_needs.remove(0);
         }
-        self.needs.push((batch.shared.job, batch.shared.spec.label().into(), bytes));
+        self.function_needs.push((batch.data.job, batch.data.spec.label().into(), bytes));
     }
 
     pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
-        self.needs.retain(|(job, ..)| jobs.contains(job));
+        self.function_needs.retain(|(job, ..)| jobs.contains(job));
     }
 }
 
@@ -126,19 +126,19 @@ impl Footprint {
 impl Executor {
     /// The memory that the executor holds, or will hold soon. A spare executor counts as 0, because
     /// it can be stopped at any time.
-    fn claim_bytes(&self) -> u64 {
-        let Footprint { bytes, base_bytes, need_bytes, .. } = self.footprint;
+    fn projected_bytes(&self) -> u64 {
+        let Footprint { current_bytes, base_bytes, need_bytes, .. } = self.footprint;
         match self.is_busy() {
-            true => bytes.max(base_bytes.saturating_add(need_bytes)),
-            false if self.is_spare() && !self.keeps_state() => 0,
-            false => bytes,
+            true => current_bytes.max(base_bytes.saturating_add(need_bytes)),
+            false if self.can_be_stopped() && !self.keeps_state() => 0,
+            false => current_bytes,
         }
     }
 
     /// The attempts of its queued, running and blocked tasks.
     fn attempts(&self) -> impl Iterator<Item = AttemptId> + '_ {
         let waited = self.resumed.iter().chain(self.suspended.tasks()).map(|(id, _)| *id);
-        self.loads().iter().map(|loaded| loaded.piece.attempt).chain(waited)
+        self.pieces().iter().map(|loaded| loaded.piece.attempt).chain(waited)
     }
 }
 
@@ -148,11 +148,11 @@ impl Agent {
     }
 
     fn may_run_again(&self, attempt: AttemptId) -> bool {
-        self.batch_of(attempt).is_none_or(|batch| batch.shared.spec.policy.idempotent)
+        self.batch_of(attempt).is_none_or(|batch| batch.data.spec.policy.idempotent)
     }
 
     /// The largest grant among the tasks of `piece`.
-    pub(crate) fn grant_of(&self, piece: Piece) -> Option<u64> {
+    pub(crate) fn memory_grant_of(&self, piece: Piece) -> Option<u64> {
         let grants =
             self.batch_of(piece.attempt)?.memory_grants.range(piece.range.start..piece.range.end);
         grants.map(|(_, bytes)| *bytes).max()
@@ -160,7 +160,7 @@ impl Agent {
 
     pub(crate) fn memory_need(&self, piece: Piece) -> u64 {
         let learned = self.batch_of(piece.attempt).map_or(0, |batch| self.memory.need_of(batch));
-        learned.max(self.grant_of(piece).unwrap_or(0))
+        learned.max(self.memory_grant_of(piece).unwrap_or(0))
     }
 
     /// Whether there is memory for `piece`. There always is if nothing runs, so that every task
@@ -170,17 +170,17 @@ impl Agent {
             return true;
         }
         let claimed =
-            self.executors.values().map(Executor::claim_bytes).fold(0, u64::saturating_add);
+            self.executors.values().map(Executor::projected_bytes).fold(0, u64::saturating_add);
         let need = self.memory_need(piece);
         let room = self.memory.budget_bytes;
         // If other programs have filled the memory, holding back small tasks does not help.
         let reserve = self.memory.reserve_bytes();
-        let is_small = claimed.saturating_add(need) < reserve.min(self.offered_bytes());
-        let margin = reserve.min(self.offered_bytes() / RESERVE_DIVISOR);
+        let is_small = claimed.saturating_add(need) < reserve.min(self.configured_memory_bytes());
+        let margin = reserve.min(self.configured_memory_bytes() / RESERVE_DIVISOR);
         let fits = is_small || claimed.saturating_add(need.max(margin)) <= room;
         // Do not warn if the piece would have to wait for a slot anyway.
         if !fits && self.free.cpus > 0 && !core::mem::replace(&mut self.memory.has_warned, true) {
-            let function = self.batch_of(piece.attempt).map_or("", |it| it.shared.spec.label());
+            let function = self.batch_of(piece.attempt).map_or("", |it| it.data.spec.label());
             out.push(AgentAction::Warn(format!(
                 "memory is short, so fewer tasks run at once: {} is available in total, and a \
                  task of {function} needs {} or more",
@@ -191,7 +191,7 @@ impl Agent {
         fits
     }
 
-    fn offered_bytes(&self) -> u64 {
+    fn configured_memory_bytes(&self) -> u64 {
         Some(self.config.resources.memory_bytes).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
     }
 
@@ -201,15 +201,15 @@ impl Agent {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         let growth = executor.footprint.growth_bytes();
         executor.footprint.peak_bytes = 0;
-        executor.footprint.leftover_bytes = executor.footprint.bytes;
+        executor.footprint.leftover_bytes = executor.footprint.current_bytes;
         if let Some(at) = self.batch_of(attempt).and_then(|batch| self.memory.need_index(batch)) {
-            let need = &mut self.memory.needs[at].2;
+            let need = &mut self.memory.function_needs[at].2;
             *need = growth.max(*need - *need / 4);
         }
     }
 
     /// Learns needs from a sample, and ends executors if memory is past its limit.
-    pub(crate) fn watch_memory(
+    pub(crate) fn enforce_memory_limit(
         &mut self,
         now: Instant,
         sample: &Sample,
@@ -233,8 +233,8 @@ impl Agent {
             return;
         }
         let physical = (held + sample.free_bytes).saturating_sub(reserve);
-        self.memory.budget_bytes = physical.min(self.offered_bytes());
-        if held < reserve.min(self.offered_bytes()) {
+        self.memory.budget_bytes = physical.min(self.configured_memory_bytes());
+        if held < reserve.min(self.configured_memory_bytes()) {
             return;
         }
         let mut excess = held.saturating_sub(self.memory.budget_bytes);
@@ -244,13 +244,13 @@ impl Agent {
         {
             excess = excess.saturating_sub(self.kill_for_memory(victim, KillReason::Evicted, out));
         }
-        self.evict_idle(excess, |it| it.footprint.bytes >= reserve, out);
+        self.evict_idle(excess, |it| it.footprint.current_bytes >= reserve, out);
         // Kill first, because the kernel may kill the whole control group. With swap the task may
         // still finish, so it is spared.
         if sample.free_bytes < reserve / 2 && !sample.may_swap {
             let fills = |(_, it): &(&ExecutorId, &Executor)| {
                 !it.is_stopping
-                    && self.fills_worker(it)
+                    && self.uses_most_memory(it)
                     && it.attempts().all(|id| self.may_run_again(id))
             };
             let filler = self.executors.iter().find(fills).map(|(id, _)| *id);
@@ -264,15 +264,15 @@ impl Agent {
         let Some(executor) = self.executors.get(&id) else { return };
         let attempt = executor.attempts().next().filter(|_| executor.is_busy());
         let batch = attempt.and_then(|id| self.batches.get(&self.attempts.get(&id)?.batch));
-        let pieces = executor.loads().iter().map(|loaded| self.memory_need(loaded.piece));
+        let pieces = executor.pieces().iter().map(|loaded| self.memory_need(loaded.piece));
         let need_bytes = pieces.max().unwrap_or(0);
         let Some(executor) = self.executors.get_mut(&id) else { return };
         let footprint = &mut executor.footprint;
-        if let Some(batch) = batch.filter(|batch| footprint.batch != Some(batch.shared.batch)) {
-            footprint.batch = Some(batch.shared.batch);
-            footprint.base_bytes = footprint.bytes;
+        if let Some(batch) = batch.filter(|batch| footprint.batch != Some(batch.data.batch)) {
+            footprint.batch = Some(batch.data.batch);
+            footprint.base_bytes = footprint.current_bytes;
         }
-        footprint.bytes = bytes;
+        footprint.current_bytes = bytes;
         footprint.need_bytes = need_bytes;
         if footprint.kill_reason.is_none() {
             footprint.others_hold_memory = others_hold_memory;
@@ -296,8 +296,8 @@ impl Agent {
         let mut freed = 0;
         let mut ended = 0;
         while freed < excess {
-            let spare = self.executors.iter().filter(|(_, it)| it.is_spare() && may_evict(it));
-            let Some((&id, _)) = spare.max_by_key(|(_, it)| it.footprint.bytes) else { break };
+            let spare = self.executors.iter().filter(|(_, it)| it.can_be_stopped() && may_evict(it));
+            let Some((&id, _)) = spare.max_by_key(|(_, it)| it.footprint.current_bytes) else { break };
             freed += self.kill_for_memory(id, KillReason::Evicted, out);
             ended += 1;
         }
@@ -314,7 +314,7 @@ impl Agent {
     /// The executor with the youngest tasks that may run again. The last one that runs is spared,
     /// so that work goes on.
     fn eviction_victim(&self, now: Instant) -> Option<ExecutorId> {
-        let staying = || self.executors.iter().filter(|(_, it)| !it.is_stopping && !it.is_spare());
+        let staying = || self.executors.iter().filter(|(_, it)| !it.is_stopping && !it.can_be_stopped());
         let busy = || staying().filter(|(_, it)| it.is_busy()).map(|(_, it)| it);
         let are_several = busy().count() > 1;
         let is_crowded = busy().any(|it| it.footprint.others_hold_memory);
@@ -323,8 +323,8 @@ impl Agent {
             is_of_use && it.attempts().all(|id| self.may_run_again(id))
         });
         let youngest = candidates.max_by_key(|(_, it)| {
-            let began = it.sampled.oldest_start().unwrap_or(now);
-            (!it.keeps_state(), it.is_busy(), began, Reverse(it.footprint.bytes))
+            let began = it.task_samples.oldest_start().unwrap_or(now);
+            (!it.keeps_state(), it.is_busy(), began, Reverse(it.footprint.current_bytes))
         });
         youngest.map(|(id, _)| *id)
     }
@@ -340,11 +340,11 @@ impl Agent {
         executor.is_stopping = true;
         executor.footprint.kill_reason = Some(reason);
         out.push(AgentAction::Kill { executor: id });
-        executor.footprint.bytes
+        executor.footprint.current_bytes
     }
 
     /// Whether an executor has most of the worker's memory, and the others have almost none.
-    fn fills_worker(&self, executor: &Executor) -> bool {
+    fn uses_most_memory(&self, executor: &Executor) -> bool {
         let Footprint { others_hold_memory, peak_bytes, .. } = executor.footprint;
         !others_hold_memory && peak_bytes >= self.memory.total_bytes / 4 * 3
     }
@@ -366,9 +366,9 @@ impl Agent {
         let is_clean = executor.footprint.leftover_bytes <= self.memory.total_bytes / LEAK_DIVISOR;
         let has_run_out =
             executor.footprint.kill_reason == Some(KillReason::OutOfMemory) && is_clean;
-        let fills = has_run_out && self.fills_worker(executor) && executor.suspended.is_empty();
+        let fills = has_run_out && self.uses_most_memory(executor) && executor.suspended.is_empty();
         let had_all = has_run_out && granted.is_some_and(|bytes| bytes >= self.memory.budget_bytes);
-        let failure = if fills && running.len() == 1 && executor.sampled.has(running[0]) {
+        let failure = if fills && running.len() == 1 && executor.task_samples.contains(running[0]) {
             let name = &self.config.name;
             Some(Cause::Unplaceable {
                 message: format!(
@@ -388,8 +388,8 @@ impl Agent {
             let batch_id = self.attempts.get(&attempt).map(|attempt_state| attempt_state.batch);
             let Some(batch) = batch_id.and_then(|id| self.batches.get_mut(&id)) else { continue };
             batch.memory_grants.insert(index, next);
-            let task = TaskId { batch: batch.shared.batch, index };
-            let task = format!("task {task} of {}", batch.shared.spec.label());
+            let task = TaskId { batch: batch.data.batch, index };
+            let task = format!("task {task} of {}", batch.data.spec.label());
             out.push(AgentAction::Warn(match failure {
                 Some(_) => {
                     format!("memory ran out: {task} was killed while using {took} of {total}")

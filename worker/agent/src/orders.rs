@@ -12,10 +12,10 @@ use allhands_common::sorted::SortedSet;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{ALL_TASKS, Order, RangeEnd, RangeReport, Run, ToWorker};
 
-use super::calls::Calls;
+use super::calls::UncommittedCalls;
 use super::executors::{Executor, LoadedPiece};
 use super::holdings::{Attempt, Batch, Piece};
-use super::{Agent, AgentAction, Share};
+use super::{Agent, AgentAction, TakeBackAmount};
 
 /// Grace period of a cancelled task that is not notified. Short tasks end within it, which saves
 /// their executor.
@@ -49,7 +49,7 @@ impl Agent {
                 // The leader resends every batch that it uses in this registration.
                 let batch_ids: SortedSet<BatchId> = self.batches.keys().copied().collect();
                 for batch in batch_ids {
-                    self.forget_batch(batch);
+                    self.close_batch(batch);
                 }
             }
             // Overtaken messages count as lost, and duplicates are ignored. The inventory tells the
@@ -57,7 +57,7 @@ impl Agent {
             ToWorker::Orders { term, number, orders }
                 if self.registration.is_new_message(term, number) =>
             {
-                if number > self.registration.processed() + 1 {
+                if number > self.registration.last_processed() + 1 {
                     self.heartbeats.require_inventory();
                 }
                 self.registration.mark_processed(number);
@@ -67,16 +67,16 @@ impl Agent {
             }
             ToWorker::Jobs(jobs) => {
                 self.registration.allow_measurements();
-                self.retain_jobs(&jobs);
+                self.mark_ended_jobs(&jobs);
                 self.memory.retain_jobs(&jobs);
-                self.direct.retain_jobs(&jobs);
-                self.reports.keep_jobs(&jobs);
+                self.direct_links.retain_jobs(&jobs);
+                self.reports.retain_jobs(&jobs);
                 self.residents.copies.retain_jobs(&jobs);
             }
-            ToWorker::CaptureStacks(job) => self.take_stacks(job, out),
+            ToWorker::CaptureStacks(job) => self.request_stacks(job, out),
             ToWorker::Arguments(arguments) => self.receive_arguments(arguments),
-            ToWorker::AllowDirect => self.direct.is_allowed = true,
-            ToWorker::NoLink { job } => self.direct.handle_dial_refused(job),
+            ToWorker::AllowDirect => self.direct_links.is_allowed = true,
+            ToWorker::NoLink { job } => self.direct_links.handle_dial_refused(job),
             ToWorker::Reader(message) => self.handle_reader_message(now, message, out),
             ToWorker::Partner(job, worker) => self.residents.copies.set_partner(now, job, worker),
             ToWorker::WantValues(ids) => self.serve_leader(ids, out),
@@ -103,18 +103,18 @@ impl Agent {
         match order {
             Order::Batch(shared) => {
                 let batch = shared.batch;
-                let shared = Arc::from(shared);
+                let data = Arc::from(shared);
                 let batch_state = self.batches.remove(&batch);
-                let attempts = batch_state.as_ref().map_or(0, |batch_state| batch_state.attempts);
-                let (task_ns, memory_grants) =
-                    batch_state.map(|it| (it.task_ns, it.memory_grants)).unwrap_or_default();
+                let attempt_count = batch_state.as_ref().map_or(0, |batch_state| batch_state.attempt_count);
+                let (ns_per_task, memory_grants) =
+                    batch_state.map(|it| (it.ns_per_task, it.memory_grants)).unwrap_or_default();
                 let batch_state =
-                    Batch { shared, attempts, is_closed: false, task_ns, memory_grants };
+                    Batch { data, attempt_count, is_closed: false, ns_per_task, memory_grants };
                 self.batches.insert(batch, batch_state);
             }
-            Order::Run(run) => self.accept_run(now, run, out),
-            Order::Retract { attempt, tasks } => self.give_back(attempt, tasks, out),
-            Order::Spread { attempt, slots } => self.spread(attempt, slots),
+            Order::Run(run) => self.accept_attempt(now, run, out),
+            Order::Retract { attempt, tasks } => self.return_unstarted_tasks(attempt, tasks, out),
+            Order::Spread { attempt, slots } => self.spread_over_slots(attempt, slots),
             Order::Cancel { attempt } => self.cancel(now, attempt, out),
             Order::Committed { attempt, range } => self.acknowledge(attempt, range),
             Order::AwaitedOutcome { owner, reply } => self.supply_requesters(owner, reply, out),
@@ -124,7 +124,7 @@ impl Agent {
                 out.extend(
                     polls
                         .keys()
-                        .map(|&executor| AgentAction::OutcomeNotReady { executor, of: awaited }),
+                        .map(|&executor| AgentAction::OutcomeNotReady { executor, awaited: awaited }),
                 );
             }
             Order::SubmitAcknowledged { batch, attempt } => {
@@ -132,7 +132,7 @@ impl Agent {
             }
             Order::Forget { batch } => {
                 self.residents.store.remove(batch, TaskRange::new(0, u32::MAX));
-                self.forget_batch(batch);
+                self.close_batch(batch);
             }
             Order::Fetched { batch, tasks } => {
                 for tasks in tasks {
@@ -145,7 +145,7 @@ impl Agent {
     }
 
     /// Notes that no more ranges of a batch will come. The batch is dropped with its last attempt.
-    pub(crate) fn forget_batch(&mut self, batch: BatchId) {
+    pub(crate) fn close_batch(&mut self, batch: BatchId) {
         if let Some(batch_state) = self.batches.get_mut(&batch) {
             batch_state.is_closed = true;
             if batch_state.can_be_dropped() {
@@ -154,7 +154,7 @@ impl Agent {
         }
     }
 
-    fn accept_run(&mut self, now: Instant, run: Run, out: &mut Vec<AgentAction>) {
+    fn accept_attempt(&mut self, now: Instant, run: Run, out: &mut Vec<AgentAction>) {
         let Run {
             attempt: id,
             batch,
@@ -198,70 +198,70 @@ impl Agent {
             return refuse(self, RangeEnd::Returned);
         }
         if let Some(batch_state) = self.batches.get_mut(&batch) {
-            batch_state.attempts += 1;
+            batch_state.attempt_count += 1;
         }
-        let open = RangeSet::from_range(range);
+        let unfinished = RangeSet::from_range(range);
         self.attempts.insert(
             id,
             Attempt {
                 batch,
                 range,
-                open,
+                unfinished,
                 arguments,
-                fetching: Vec::new(),
+                awaiting_arguments: Vec::new(),
                 slots: 1,
                 threads,
                 runs_alone: is_isolated,
                 chained,
                 cancelled: false,
                 had_cancel_grace: false,
-                had_long_grace: false,
+                had_shared_process_grace: false,
                 tasks_to_return: 0,
-                task_ns: estimated_task_ns,
+                estimated_ns_per_task: estimated_task_ns,
                 inputs: Vec::new(),
                 earlier_tries: previous_tries,
                 deadlines,
                 arrived_at: now,
             },
         );
-        self.waiting.push_back(Piece { attempt: id, range });
+        self.waiting_pieces.push_back(Piece { attempt: id, range });
         self.fetch_arguments(id);
-        self.supply_attempt(id, input_outcomes, out);
+        self.supply_attempt_inputs(id, input_outcomes, out);
     }
 
     /// Cuts a new attempt into a piece for each of its slots.
-    fn spread(&mut self, id: AttemptId, slots: u32) {
+    fn spread_over_slots(&mut self, id: AttemptId, slots: u32) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         attempt.slots = slots.max(1);
-        let Some(Piece { mut range, .. }) = self.waiting.pop_back_if(|it| it.attempt == id) else {
+        let Some(Piece { mut range, .. }) = self.waiting_pieces.pop_back_if(|it| it.attempt == id) else {
             return;
         };
         for left in (1..=attempt.slots.min(range.len())).rev() {
             let piece = TaskRange::new(range.start, range.start + range.len() / left);
-            self.waiting.push_back(Piece { attempt: id, range: piece });
+            self.waiting_pieces.push_back(Piece { attempt: id, range: piece });
             range.start = piece.end;
         }
     }
 
     /// Returns up to `tasks` unstarted tasks of an attempt to the leader.
-    pub(crate) fn give_back(&mut self, id: AttemptId, tasks: u32, out: &mut Vec<AgentAction>) {
+    pub(crate) fn return_unstarted_tasks(&mut self, id: AttemptId, tasks: u32, out: &mut Vec<AgentAction>) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         attempt.tasks_to_return = tasks;
-        self.unload(id);
-        self.give_back_waiting(id);
+        self.requeue_from_unready_executors(id);
+        self.return_waiting_pieces(id);
         let wanted = self.attempts.get(&id).map_or(0, |attempt| attempt.tasks_to_return);
         let all = tasks == ALL_TASKS;
         let fixed = self.must_move_whole(id);
         let mut asked = false;
         for (executor, executor_state) in self.executors.iter().filter(|_| wanted > 0) {
-            for (place, LoadedPiece { piece, .. }) in executor_state.loads().iter().enumerate() {
+            for (place, LoadedPiece { piece, .. }) in executor_state.pieces().iter().enumerate() {
                 let is_queued = place > 0;
                 if piece.attempt != id || fixed && !is_queued && !all {
                     continue;
                 }
                 let whole = all || is_queued && wanted >= piece.range.len();
-                let share = if whole { Share::All } else { Share::Half };
-                out.push(AgentAction::TakeBack { executor: *executor, attempt: id, share });
+                let amount = if whole { TakeBackAmount::All } else { TakeBackAmount::Half };
+                out.push(AgentAction::TakeBack { executor: *executor, attempt: id, amount });
                 asked = true;
             }
         }
@@ -271,13 +271,13 @@ impl Agent {
     }
 
     /// Returns waiting pieces of an attempt, last first, until `tasks_to_return` is met.
-    pub(crate) fn give_back_waiting(&mut self, id: AttemptId) {
+    pub(crate) fn return_waiting_pieces(&mut self, id: AttemptId) {
         let fixed = self.must_move_whole(id);
         while let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.tasks_to_return > 0) {
-            let Some(at) = self.waiting.iter().rposition(|piece| piece.attempt == id) else {
+            let Some(at) = self.waiting_pieces.iter().rposition(|piece| piece.attempt == id) else {
                 return;
             };
-            let piece = &mut self.waiting[at];
+            let piece = &mut self.waiting_pieces[at];
             let all = attempt.tasks_to_return == ALL_TASKS;
             let tasks = attempt.tasks_to_return.min(piece.range.len());
             // A range of fixed length returns whole: otherwise the leader would cut the rest
@@ -291,9 +291,9 @@ impl Agent {
             }
             piece.range.end = back.start;
             if piece.range.is_empty() {
-                self.waiting.remove(at);
+                self.waiting_pieces.remove(at);
             }
-            self.end_range(id, back, RangeEnd::Returned);
+            self.end_without_outcome(id, back, RangeEnd::Returned);
         }
     }
 
@@ -311,7 +311,7 @@ impl Agent {
         let Some(attempt) = self.attempts.get(&id) else { return false };
         let batch = self.batches.get(&attempt.batch);
         attempt.chained
-            || batch.is_some_and(|batch_state| batch_state.shared.spec.policy.batch_size.is_some())
+            || batch.is_some_and(|batch_state| batch_state.data.spec.policy.batch_size.is_some())
     }
 
     /// Cancels an attempt.
@@ -321,14 +321,14 @@ impl Agent {
         };
         attempt.cancelled = true;
         self.kill_deadlines.insert(id, now + UNNOTIFIED_GRACE);
-        self.unload(id);
-        for range in self.take_waiting(id) {
-            self.end_range(id, range, RangeEnd::Cancelled);
+        self.requeue_from_unready_executors(id);
+        for range in self.take_waiting_pieces(id) {
+            self.end_without_outcome(id, range, RangeEnd::Cancelled);
         }
         for (executor, executor_state) in &self.executors {
             let executor = *executor;
-            if executor_state.works_on(id) {
-                out.push(AgentAction::TakeBack { executor, attempt: id, share: Share::All });
+            if executor_state.has_piece_of(id) {
+                out.push(AgentAction::TakeBack { executor, attempt: id, amount: TakeBackAmount::All });
             }
             if executor_state.has_tasks_of(id) {
                 out.push(AgentAction::Cancel { executor, attempt: id });
@@ -337,10 +337,10 @@ impl Agent {
     }
 
     /// Removes an attempt's pieces from the waiting queue, and returns their ranges.
-    pub(crate) fn take_waiting(&mut self, id: AttemptId) -> Vec<TaskRange> {
-        let theirs = self.waiting.iter().filter(|piece| piece.attempt == id);
+    pub(crate) fn take_waiting_pieces(&mut self, id: AttemptId) -> Vec<TaskRange> {
+        let theirs = self.waiting_pieces.iter().filter(|piece| piece.attempt == id);
         let ranges = theirs.map(|piece| piece.range).collect();
-        self.waiting.retain(|piece| piece.attempt != id);
+        self.waiting_pieces.retain(|piece| piece.attempt != id);
         ranges
     }
 
@@ -352,14 +352,14 @@ impl Agent {
             self.kill_deadlines.remove(&id);
             let Some(attempt) = self.attempts.get_mut(&id) else { continue };
             let is_notified = |executor_state: &Executor| {
-                executor_state.is_notified && executor_state.has_tasks_of(id)
+                executor_state.gets_cancel_notices && executor_state.has_tasks_of(id)
             };
             if !attempt.had_cancel_grace && self.executors.values().any(is_notified) {
                 attempt.had_cancel_grace = true;
                 self.kill_deadlines.insert(id, now + (CANCEL_GRACE - UNNOTIFIED_GRACE));
                 continue;
             }
-            let had_long_grace = core::mem::replace(&mut attempt.had_long_grace, true);
+            let had_long_grace = core::mem::replace(&mut attempt.had_shared_process_grace, true);
             let beside_others = |executor_state: &Executor| {
                 executor_state.has_tasks_of(id) && self.has_uncancelled_tasks(executor_state)
             };
@@ -375,7 +375,7 @@ impl Agent {
 
     /// Whether `executor` has started tasks that are not cancelled.
     fn has_uncancelled_tasks(&self, executor: &Executor) -> bool {
-        let run = executor.loads().iter().take(executor.kind.threads.into());
+        let run = executor.pieces().iter().take(executor.kind.threads.into());
         let waited = executor.suspended.tasks().chain(&executor.resumed).map(|(id, _)| *id);
         let mut begun = run.map(|loaded| loaded.piece.attempt).chain(waited);
         begun.any(|id| self.attempts.get(&id).is_some_and(|attempt| !attempt.cancelled))
@@ -383,15 +383,15 @@ impl Agent {
 
     /// Drops all work and kills all executors, after too long without a leader.
     pub(crate) fn abandon_all_work(&mut self, out: &mut Vec<AgentAction>) {
-        self.waiting.clear();
+        self.waiting_pieces.clear();
         self.attempts.clear();
         self.batches.clear();
         self.kill_deadlines.clear();
         self.reports.drop_outcomes();
-        self.direct.drop_outcomes();
+        self.direct_links.discard_all_outcomes();
         self.residents.copies.clear();
-        self.calls = Calls::default();
-        self.deferred.clear();
+        self.uncommitted_calls = UncommittedCalls::default();
+        self.deferred_outcomes.clear();
         out.extend(self.executors.keys().map(|executor| AgentAction::Kill { executor: *executor }));
     }
 }

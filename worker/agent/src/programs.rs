@@ -48,7 +48,7 @@ impl Programs {
 
     /// Counts an executor that died before it was ready. At the limit, returns `true` and resets
     /// the count.
-    pub(crate) fn count_failed_start(&mut self, program: ProgramId) -> bool {
+    pub(crate) fn record_failed_start(&mut self, program: ProgramId) -> bool {
         let failed = self.failed_starts.entry(program).or_insert(0);
         *failed += 1;
         let is_at_limit = *failed >= FAILED_STARTS_MAX;

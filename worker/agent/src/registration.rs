@@ -16,7 +16,7 @@ pub(crate) struct RegistrationState {
     may_send_measurements: bool,
     /// Since when the worker has had no leader.
     leaderless_since: Option<Instant>,
-    processed: u64,
+    last_processed: u64,
 }
 
 impl RegistrationState {
@@ -26,7 +26,7 @@ impl RegistrationState {
             is_accepted: false,
             may_send_measurements: false,
             leaderless_since: Some(now),
-            processed: 0,
+            last_processed: 0,
         }
     }
 
@@ -46,8 +46,8 @@ impl RegistrationState {
     }
 
     /// The number of the last message of orders that was processed.
-    pub(crate) const fn processed(&self) -> u64 {
-        self.processed
+    pub(crate) const fn last_processed(&self) -> u64 {
+        self.last_processed
     }
 
     /// Starts to register with the leader of `term`. Returns `false` if a later term is known.
@@ -64,7 +64,7 @@ impl RegistrationState {
     pub(crate) const fn accept(&mut self) {
         self.is_accepted = true;
         self.leaderless_since = None;
-        self.processed = 0;
+        self.last_processed = 0;
     }
 
     pub(crate) const fn allow_measurements(&mut self) {
@@ -78,11 +78,11 @@ impl RegistrationState {
 
     /// Whether a message of orders is from the current leader, and newer than all processed ones.
     pub(crate) fn is_new_message(&self, term: Term, number: u64) -> bool {
-        term == self.term && self.is_accepted && number > self.processed
+        term == self.term && self.is_accepted && number > self.last_processed
     }
 
     pub(crate) const fn mark_processed(&mut self, number: u64) {
-        self.processed = number;
+        self.last_processed = number;
     }
 
     /// When the worker drops its tasks, unless a leader accepts it first.
@@ -91,7 +91,7 @@ impl RegistrationState {
     }
 
     /// Returns `true`, once, when the [deadline](Self::orphan_deadline) has passed.
-    pub(crate) fn expire(&mut self, now: Instant) -> bool {
+    pub(crate) fn poll_orphan_deadline(&mut self, now: Instant) -> bool {
         self.leaderless_since.take_if(|since| *since + ORPHAN_GRACE <= now).is_some()
     }
 }

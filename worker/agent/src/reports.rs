@@ -20,7 +20,7 @@ use super::{Agent, AgentAction};
 
 impl Agent {
     /// Queues the report of outcomes.
-    pub(crate) fn report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
+    pub(crate) fn report_outcomes(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         let waits =
             |attempt: &&Attempt| self.reports.is_gathering(id) || self.may_delay_report(attempt);
         let attempt =
@@ -49,7 +49,7 @@ impl Agent {
                     self.reports.push_observation(id, what);
                 }
             }
-            _ => out.push(AgentAction::Send(FromWorker::Observed(id, what))),
+            _ => out.push(AgentAction::SendToLeader(FromWorker::Observed(id, what))),
         }
     }
 
@@ -57,22 +57,22 @@ impl Agent {
     pub(crate) fn report_notes(&mut self, notes: Vec<Note>, out: &mut Vec<AgentAction>) {
         for note in notes.iter().filter(|note| note.is_finding()) {
             if let Some(batch) = self.batches.get(&note.task.batch) {
-                self.reports.keep_finding(batch.shared.job, note.clone());
+                self.reports.keep_finding(batch.data.job, note.clone());
             }
         }
         if self.registration.is_accepted() {
-            out.push(AgentAction::Send(FromWorker::Notes(notes)));
+            out.push(AgentAction::SendToLeader(FromWorker::Notes(notes)));
         }
     }
 
     /// Whether the values of an attempt may wait for the next message. They may not if other tasks
     /// could wait for them, or if they have a deadline.
     fn may_delay_report(&self, attempt: &Attempt) -> bool {
-        let run_ns = attempt.task_ns.unwrap_or(0).saturating_mul(attempt.range.len().into());
+        let run_ns = attempt.estimated_ns_per_task.unwrap_or(0).saturating_mul(attempt.range.len().into());
         (run_ns > RANGE_TARGET_MS * 1_000_000 || attempt.slots > 1)
-            && !attempt.open.is_empty()
+            && !attempt.unfinished.is_empty()
             && attempt.deadlines.is_empty()
-            && self.batches.get(&attempt.batch).is_some_and(|batch| !batch.shared.keeps_outcomes)
+            && self.batches.get(&attempt.batch).is_some_and(|batch| !batch.data.keeps_outcomes)
     }
 
     /// Sends the queued reports. Gathered outcomes go with another report of their attempt, at its

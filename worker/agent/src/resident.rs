@@ -24,8 +24,8 @@ use allhands_common::wire::direct::WorkerToClient;
 use allhands_common::wire::resident::{FromReader, FromReplica, ToReader, ToReplica, Value};
 use allhands_common::wire::worker::FromWorker;
 
-use self::copies::Copies;
-use self::inputs::Inputs;
+use self::copies::CopyQueues;
+use self::inputs::PendingInputs;
 use self::value_store::ValueStore;
 use crate::{Agent, AgentAction, JobClient};
 
@@ -43,18 +43,18 @@ pub enum ReplicaEvent {
 }
 
 #[derive(Debug)]
-pub(crate) struct Residents {
+pub(crate) struct ResidentValues {
     /// Whether the leader of this registration has allowed resident values.
     is_allowed: bool,
     /// Whether a leader has said that nobody needs the values of this draining worker.
     pub(crate) may_leave: bool,
     pub(crate) store: ValueStore,
-    pub(crate) copies: Copies,
-    pub(crate) inputs: Inputs,
+    pub(crate) copies: CopyQueues,
+    pub(crate) inputs: PendingInputs,
     pub(crate) fetcher: Fetcher,
 }
 
-impl Residents {
+impl ResidentValues {
     pub(crate) fn new(memory_bytes: u64) -> Self {
         let (copies, inputs, fetcher) = Default::default();
         let store = ValueStore::new(memory_bytes);
@@ -69,14 +69,14 @@ impl Residents {
 
     /// Whether a worker that has drained must stay for its values.
     pub(crate) fn are_needed(&self) -> bool {
-        !self.may_leave && self.store.keeps_any()
+        !self.may_leave && self.store.has_replicas()
     }
 }
 
 impl Agent {
     /// The bytes of resident values that this worker has in memory.
     pub const fn resident_bytes(&self) -> usize {
-        self.residents.store.bytes()
+        self.residents.store.used_bytes()
     }
 
     /// Whether the worker is registered with a leader that understands the messages about resident
@@ -95,7 +95,7 @@ impl Agent {
             ToReader::Allow => {
                 self.residents.is_allowed = true;
                 self.residents.fetcher.on_leader_changed();
-                self.residents.store.leader_changed();
+                self.residents.store.mark_all_unreported();
             }
             ToReader::Address(worker, _) if self.residents.fetcher.is_link_up(worker) => {}
             ToReader::Address(worker, Some(address)) => {
@@ -113,7 +113,7 @@ impl Agent {
         event: ReplicaEvent,
         out: &mut Vec<AgentAction>,
     ) {
-        let Residents { fetcher, copies, .. } = &mut self.residents;
+        let ResidentValues { fetcher, copies, .. } = &mut self.residents;
         match event {
             ReplicaEvent::Up => fetcher.on_link_up(worker),
             ReplicaEvent::Down => {
@@ -140,7 +140,7 @@ impl Agent {
         let respond = |message| AgentAction::RespondToPeer { link, message };
         match request {
             ToReplica::Want(ids) => {
-                out.extend(self.values(ids, None).map(FromReplica::Value).map(respond));
+                out.extend(self.requested_values(ids, None).map(FromReplica::Value).map(respond));
             }
             ToReplica::Keep { owner, value } => {
                 // Refuse a value from a newer term: this worker's leader may not know its batch,
@@ -150,7 +150,7 @@ impl Agent {
                 let store = &mut self.residents.store;
                 let bytes = value.bytes().filter(|bytes| may_keep && store.has_room(bytes.len()));
                 let replica = bytes.map(|bytes| {
-                    store.keep(value.id, &owner, bytes);
+                    store.add_replica(value.id, &owner, bytes);
                     self.config.boot
                 });
                 out.push(respond(FromReplica::Kept { id: value.id, replica }));
@@ -166,18 +166,18 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         let ToReplica::Want(ids) = request else { return };
-        out.extend(self.values(ids, Some(&client.owner)).map(|value| AgentAction::Direct {
+        out.extend(self.requested_values(ids, Some(&client.owner)).map(|value| AgentAction::SendToClient {
             client: client.clone(),
             message: WorkerToClient::Resident(FromReplica::Value(value)),
         }));
     }
 
     pub(crate) fn serve_leader(&self, ids: Vec<ValueId>, out: &mut Vec<AgentAction>) {
-        out.extend(self.values(ids, None).map(FromWorker::Value).map(AgentAction::Send));
+        out.extend(self.requested_values(ids, None).map(FromWorker::Value).map(AgentAction::SendToLeader));
     }
 
-    fn values(&self, ids: Vec<ValueId>, owner: Option<&str>) -> impl Iterator<Item = Value> {
-        ids.into_iter().map(move |id| Value::new(id, self.residents.store.get_kept(&id, owner)))
+    fn requested_values(&self, ids: Vec<ValueId>, owner: Option<&str>) -> impl Iterator<Item = Value> {
+        ids.into_iter().map(move |id| Value::new(id, self.residents.store.get_replica(&id, owner)))
     }
 
     /// Sends the requests and the copies that are due.
@@ -187,7 +187,7 @@ impl Agent {
         self.flush_copies(now, &mut requests, out);
         let to_leader = |message| {
             self.leader_supports_residents()
-                .then_some(AgentAction::Send(FromWorker::Reader(message)))
+                .then_some(AgentAction::SendToLeader(FromWorker::Reader(message)))
         };
         out.extend(requests.into_iter().filter_map(|request| match request {
             FetchAction::DialWorker(worker) => to_leader(FromReader::WantAddress(worker)),
@@ -206,7 +206,7 @@ impl Agent {
             let messages = batches
                 .chunks(WORKER_RESULT_BATCHES_MAX)
                 .map(|some| FromWorker::HoldsResults(some.to_vec()));
-            out.extend(messages.map(AgentAction::Send));
+            out.extend(messages.map(AgentAction::SendToLeader));
         }
     }
 }

@@ -20,7 +20,7 @@ use super::executors::{Executor, TaskKey};
 use super::{Agent, AgentAction};
 
 /// Memory needs below this do not affect placement, and are not sent to the leader.
-const NEED_BYTES_MIN: u64 = 32 << 20;
+const REPORTED_MEMORY_BYTES_MIN: u64 = 32 << 20;
 
 /// The interval over which an executor's CPU usage is averaged, and at which running tasks are
 /// reported.
@@ -30,7 +30,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const STACK_RETENTION: Duration = Duration::from_secs(10);
 
 /// Descriptions of calls that an executor may collect between two samples.
-const CALLS_MAX: usize = 512;
+const CALL_TEXTS_MAX: usize = 512;
 
 /// A worker's machine and executors at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub struct ExecutorSample {
 /// What the leader has not been told yet.
 #[derive(Debug, Default)]
 pub(crate) struct UnreportedUsage {
-    used: SortedMap<(JobId, String), FunctionUsage>,
+    by_function: SortedMap<(JobId, String), FunctionUsage>,
     /// When the running tasks are listed next.
     next_task_list_at: Instant,
 }
@@ -79,7 +79,7 @@ pub(crate) struct SampledTasks {
 }
 
 impl SampledTasks {
-    pub(crate) fn has(&self, task: TaskKey) -> bool {
+    pub(crate) fn contains(&self, task: TaskKey) -> bool {
         self.tasks.contains_key(&task)
     }
 
@@ -88,8 +88,8 @@ impl SampledTasks {
         self.tasks.values().min().copied()
     }
 
-    pub(crate) fn note_call(&mut self, task: TaskKey, text: &str) {
-        if self.call_texts.len() == CALLS_MAX {
+    pub(crate) fn record_call_text(&mut self, task: TaskKey, text: &str) {
+        if self.call_texts.len() == CALL_TEXTS_MAX {
             self.call_texts.pop_first();
         }
         self.call_texts.insert(task, text.into());
@@ -120,10 +120,10 @@ impl SampledTasks {
 }
 
 impl Executor {
-    fn load(&self) -> Load {
+    fn current_usage(&self) -> Load {
         Load {
-            cpu_percent: self.sampled.cpu_percent.unwrap_or(0),
-            memory_bytes: self.footprint.bytes,
+            cpu_percent: self.task_samples.cpu_percent.unwrap_or(0),
+            memory_bytes: self.footprint.current_bytes,
         }
     }
 }
@@ -147,35 +147,35 @@ impl Agent {
             else {
                 continue;
             };
-            let used = executor.sampled.update(now, one);
+            let used = executor.task_samples.update(now, one);
             let is_open = |(id, index): &TaskKey| {
-                self.attempts.get(id).is_some_and(|attempt| attempt.open.contains(*index))
+                self.attempts.get(id).is_some_and(|attempt| attempt.unfinished.contains(*index))
             };
-            executor.sampled.call_texts.retain(|task, _| is_open(task));
+            executor.task_samples.call_texts.retain(|task, _| is_open(task));
             let batch = one.running.first().and_then(|(attempt, _)| self.batch_of(*attempt));
             if let Some(batch) = batch.filter(|_| {
                 self.registration.may_send_measurements() && self.registration.is_accepted()
             }) {
-                let function = (batch.shared.job, batch.shared.spec.label().into());
-                self.unreported.used.entry(function).or_default().add(used);
+                let function = (batch.data.job, batch.data.spec.label().into());
+                self.unreported_usage.by_function.entry(function).or_default().add(used);
             }
         }
-        self.watch_memory(now, sample, out);
+        self.enforce_memory_limit(now, sample, out);
     }
 
     /// Asks the executors that run tasks of `job` for their stacks.
-    pub(crate) fn take_stacks(&self, job: JobId, out: &mut Vec<AgentAction>) {
-        let is_of_job = |id| self.batch_of(id).is_some_and(|batch| batch.shared.job == job);
+    pub(crate) fn request_stacks(&self, job: JobId, out: &mut Vec<AgentAction>) {
+        let is_of_job = |id| self.batch_of(id).is_some_and(|batch| batch.data.job == job);
         let theirs = self.executors.iter().filter(|(_, executor)| {
-            executor.sampled.tasks.keys().any(|(attempt, _)| is_of_job(*attempt))
+            executor.task_samples.tasks.keys().any(|(attempt, _)| is_of_job(*attempt))
         });
-        out.extend(theirs.map(|(id, _)| AgentAction::TakeStacks { executor: *id }));
+        out.extend(theirs.map(|(id, _)| AgentAction::CaptureStacks { executor: *id }));
     }
 
-    pub(crate) fn note_stack(&mut self, now: Instant, id: ExecutorId, task: TaskKey, text: String) {
+    pub(crate) fn record_stack(&mut self, now: Instant, id: ExecutorId, task: TaskKey, text: String) {
         if let Some(executor) = self.executors.get_mut(&id) {
-            executor.sampled.stacks.insert(task, (now, text));
-            self.unreported.next_task_list_at = now;
+            executor.task_samples.stacks.insert(task, (now, text));
+            self.unreported_usage.next_task_list_at = now;
         }
     }
 
@@ -201,25 +201,25 @@ impl Agent {
     }
 
     fn call_text<'a>(&'a self, sampled: &'a SampledTasks, task: TaskKey) -> Option<&'a str> {
-        let function = self.batch_of(task.0)?.shared.spec.label();
+        let function = self.batch_of(task.0)?.data.spec.label();
         Some(sampled.call_texts.get(&task).map_or(function, String::as_str))
     }
 
     /// What the samples have shown since the last heartbeat.
     pub(crate) fn take_measurements(&mut self, now: Instant) -> [Option<Measurement>; 3] {
-        let used = core::mem::take(&mut self.unreported.used).into_iter();
+        let used = core::mem::take(&mut self.unreported_usage.by_function).into_iter();
         let used: Vec<_> = used.map(|((job, function), used)| (job, function, used)).collect();
         let running =
-            (self.unreported.next_task_list_at <= now).then(|| self.running_tasks(now)).flatten();
+            (self.unreported_usage.next_task_list_at <= now).then(|| self.running_tasks(now)).flatten();
         if running.is_some() {
-            self.unreported.next_task_list_at = now + REPORT_INTERVAL;
+            self.unreported_usage.next_task_list_at = now + REPORT_INTERVAL;
         }
         [self.memory_needs(), (!used.is_empty()).then_some(Measurement::ResourcesUsed(used)), running]
     }
 
     /// The memory needs of the batches here that are large enough to report.
     fn memory_needs(&self) -> Option<Measurement> {
-        let least = NEED_BYTES_MIN.min(self.memory.reserve_bytes());
+        let least = REPORTED_MEMORY_BYTES_MIN.min(self.memory.reserve_bytes());
         // Return early, to avoid looking up thousands of blocked attempts at each heartbeat.
         if self.memory.largest_need() <= least {
             return None;
@@ -238,9 +238,9 @@ impl Agent {
         let mut tasks = Vec::new();
         let age_ms = |at: Instant| now.since(at).as_millis() as u64;
         for executor in self.executors.values() {
-            let sampled = &executor.sampled;
-            load.cpu_percent += executor.load().cpu_percent;
-            load.memory_bytes += executor.load().memory_bytes;
+            let sampled = &executor.task_samples;
+            load.cpu_percent += executor.current_usage().cpu_percent;
+            load.memory_bytes += executor.current_usage().memory_bytes;
             tasks.extend(sampled.tasks.iter().filter_map(|(&(attempt, index), since)| {
                 let stack = sampled.stacks.get(&(attempt, index));
                 Some(TaskSample {
@@ -248,7 +248,7 @@ impl Agent {
                     attempt,
                     call: self.call_text(sampled, (attempt, index))?.into(),
                     age_ms: age_ms(*since),
-                    load: executor.load(),
+                    load: executor.current_usage(),
                     stack: stack.map(|(at, text)| (age_ms(*at), text.clone())),
                 })
             }));

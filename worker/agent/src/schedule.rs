@@ -13,7 +13,7 @@ use allhands_common::wire::worker::{RangeEnd, WorkerBatch};
 
 use super::executors::{Executor, ExecutorKind};
 use super::holdings::{Attempt, Piece};
-use super::{Agent, AgentAction, Load, Spawn, gpus};
+use super::{Agent, AgentAction, Load, SpawnParams, gpus};
 
 /// Pieces queue at one executor up to this expected run time, which is about the cost of a few
 /// messages.
@@ -33,43 +33,43 @@ impl Agent {
         // A task that waits for much memory would never get it if the rest of its batch kept
         // starting.
         let mut held_up = None;
-        while let Some(piece) = self.waiting.pop_front() {
+        while let Some(piece) = self.waiting_pieces.pop_front() {
             let batch = self.attempts.get(&piece.attempt).map(|attempt| attempt.batch);
             if self
                 .attempts
                 .get(&piece.attempt)
                 .is_some_and(|attempt| attempt.starts_mid_chain(piece.range))
             {
-                self.end_range(piece.attempt, piece.range, RangeEnd::Returned);
+                self.end_without_outcome(piece.attempt, piece.range, RangeEnd::Returned);
             } else if held_up.is_some() && held_up == batch {
                 kept.push_back(piece);
             } else if !self.has_memory_for(piece, out) {
-                held_up = held_up.or_else(|| self.grant_of(piece).and(batch));
+                held_up = held_up.or_else(|| self.memory_grant_of(piece).and(batch));
                 kept.push_back(piece);
-            } else if !self.place(now, piece, out) {
+            } else if !self.try_place(now, piece, out) {
                 kept.push_back(piece);
             }
         }
-        self.waiting = kept;
-        self.balance(now, out);
+        self.waiting_pieces = kept;
+        self.steal_work(now, out);
     }
 
     /// Gives `piece` to an executor, to run now or next. Returns `false` if none can take it.
-    fn place(&mut self, now: Instant, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
-        let Some((kind, need)) = self.kind_of(piece) else { return false };
+    fn try_place(&mut self, now: Instant, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
+        let Some((kind, need)) = self.requirements_of(piece) else { return false };
         let is_fetching = self
             .attempts
             .get(&piece.attempt)
-            .is_some_and(|attempt_state| !attempt_state.fetching.is_empty())
+            .is_some_and(|attempt_state| !attempt_state.awaiting_arguments.is_empty())
             || self.residents.inputs.are_missing(piece.attempt);
-        if !self.has_program(piece, out)
+        if !self.ensure_program(piece, out)
             || is_fetching
             || self.reports.unacknowledged_bytes() > UNACKNOWLEDGED_BYTES_MAX
         {
             return false;
         }
         if self.needs_single_executor(piece.attempt)
-            && self.executors.values().any(|e| e.works_on(piece.attempt))
+            && self.executors.values().any(|e| e.has_piece_of(piece.attempt))
         {
             return false;
         }
@@ -77,12 +77,12 @@ impl Agent {
         if need.fits(&self.free) && !self.is_reserving_slots() {
             // A task with custom resources gets an executor to itself, so that it alone keeps them
             // while it is blocked.
-            let is_free = |e: &Executor| if custom { e.is_spare() } else { e.is_idle() };
+            let is_free = |e: &Executor| if custom { e.can_be_stopped() } else { e.is_idle() };
             let idle = self.executors.iter().filter(|(_, e)| is_free(e) && e.kind == kind);
             let idle = idle.min_by_key(|(_, e)| (e.phase.lends_slots(), !e.suspended.is_empty()));
             // A timeout kills the process with all its blocked tasks. Any task may also crash
             // beside one that must not run twice.
-            let may_be_killed = self.may_be_killed(piece);
+            let may_be_killed = self.has_time_limit(piece);
             let spares = |e: &Executor| {
                 let is_at_risk =
                     may_be_killed && !e.suspended.is_empty() || e.suspended.has_non_idempotent();
@@ -98,7 +98,7 @@ impl Agent {
                         if executor.phase.lends_slots() { need.kept() } else { need.clone() };
                     self.free.subtract(&executor.allocated);
                 }
-                self.load(now, id, piece, need, out);
+                self.assign_piece(now, id, piece, need, out);
                 return true;
             }
         }
@@ -106,53 +106,53 @@ impl Agent {
             return false;
         }
         // An executor that always has a next piece never gives its slots back.
-        let slots_are_wanted = self.executors.values().any(Executor::is_parked);
+        let slots_are_wanted = self.executors.values().any(Executor::is_awaiting_slots);
         let busy = self.executors.iter().filter(|(_, e)| {
             !e.is_stopping
                 && !e.is_reserved()
                 && (e.phase.lends_slots() || e.allocated.cpus > 0 && !slots_are_wanted)
                 && e.kind == kind
                 && e.required == need
-                && !e.works_on(piece.attempt)
-                && self.has_room(e, piece)
+                && !e.has_piece_of(piece.attempt)
+                && self.can_queue_piece(e, piece)
         });
-        let Some((id, _)) = busy.min_by_key(|(_, e)| e.loads().len()) else { return false };
-        self.load(now, *id, piece, need, out);
+        let Some((id, _)) = busy.min_by_key(|(_, e)| e.pieces().len()) else { return false };
+        self.assign_piece(now, *id, piece, need, out);
         true
     }
 
     /// Whether a busy executor can queue `piece`. A second piece always fits; more only if all
     /// together are very short.
-    fn has_room(&self, executor: &Executor, piece: Piece) -> bool {
-        match executor.loads().len() {
+    fn can_queue_piece(&self, executor: &Executor, piece: Piece) -> bool {
+        match executor.pieces().len() {
             1 => true,
             loads if loads == 0 || loads >= executor.kind.pieces_max() => false,
             // The leader sends more only for idle threads.
             _ if executor.kind.threads > 1 => true,
             _ => self
-                .expected_ns(piece)
-                .is_some_and(|ns| executor.expected_ns().saturating_add(ns) <= QUEUED_NS_MAX),
+                .expected_run_ns(piece)
+                .is_some_and(|ns| executor.expected_run_ns().saturating_add(ns) <= QUEUED_NS_MAX),
         }
     }
 
     /// The expected run time of a piece.
-    pub(crate) fn expected_ns(&self, piece: Piece) -> Option<u64> {
+    pub(crate) fn expected_run_ns(&self, piece: Piece) -> Option<u64> {
         let attempt = self.attempts.get(&piece.attempt)?;
-        let task_ns = self.task_ns(attempt)?;
+        let task_ns = self.ns_per_task(attempt)?;
         Some(task_ns.saturating_mul(piece.range.len().into()))
     }
 
     /// The time per task of an attempt, in nanoseconds: as measured here, or else as the leader
     /// estimates.
-    pub(crate) fn task_ns(&self, attempt: &Attempt) -> Option<u64> {
-        let measured = self.batches.get(&attempt.batch).and_then(|batch| batch.task_ns);
-        measured.or(attempt.task_ns)
+    pub(crate) fn ns_per_task(&self, attempt: &Attempt) -> Option<u64> {
+        let measured = self.batches.get(&attempt.batch).and_then(|batch| batch.ns_per_task);
+        measured.or(attempt.estimated_ns_per_task)
     }
 
     /// The data common to all tasks of a piece's batch.
     fn batch_data_of(&self, piece: Piece) -> Option<&Arc<WorkerBatch>> {
         let attempt = self.attempts.get(&piece.attempt)?;
-        self.batches.get(&attempt.batch).map(|batch| &batch.shared)
+        self.batches.get(&attempt.batch).map(|batch| &batch.data)
     }
 
     /// Whether only one executor at a time may work on an attempt. This holds if the call limits
@@ -163,13 +163,13 @@ impl Agent {
             .get(&attempt)
             .and_then(|attempt_state| self.batches.get(&attempt_state.batch));
         batch.is_some_and(|batch| {
-            let policy = &batch.shared.spec.policy;
+            let policy = &batch.data.spec.policy;
             policy.n_jobs != -1 || !policy.resources.is_plain()
         })
     }
 
     /// The kind of executor that a piece needs, and the resources that it occupies.
-    pub(crate) fn kind_of(&self, piece: Piece) -> Option<(ExecutorKind, Resources)> {
+    pub(crate) fn requirements_of(&self, piece: Piece) -> Option<(ExecutorKind, Resources)> {
         let attempt = self.attempts.get(&piece.attempt)?;
         let shared = self.batch_data_of(piece)?;
         let policy = &shared.spec.policy;
@@ -196,7 +196,7 @@ impl Agent {
     }
 
     /// Whether the piece's program is in the store. If not, starts fetching it.
-    fn has_program(&mut self, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
+    fn ensure_program(&mut self, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
         let Some(program) = self.batch_data_of(piece).map(|shared| &shared.program) else {
             return false;
         };
@@ -212,7 +212,7 @@ impl Agent {
 
     /// Whether the piece's tasks have a timeout or deadline, which is enforced by killing their
     /// process.
-    fn may_be_killed(&self, piece: Piece) -> bool {
+    fn has_time_limit(&self, piece: Piece) -> bool {
         self.batch_data_of(piece).is_some_and(|shared| {
             let policy = &shared.spec.policy;
             policy.timeout_ms.or(policy.task_deadline_ms).is_some()
@@ -244,8 +244,8 @@ impl Agent {
             // Without a spare executor to stop, the limit may be exceeded in two cases: blocked
             // tasks may be waiting for this piece, or a slow start has lent it the slots.
             let is_in_the_way = |e: &Executor| !e.suspended.is_empty() || e.phase.lends_slots();
-            let oldest = self.executors.iter_mut().filter(|(_, e)| e.is_spare());
-            if let Some((id, executor)) = oldest.min_by_key(|(_, executor)| executor.changed_at) {
+            let oldest = self.executors.iter_mut().filter(|(_, e)| e.can_be_stopped());
+            if let Some((id, executor)) = oldest.min_by_key(|(_, executor)| executor.work_changed_at) {
                 executor.is_stopping = true;
                 out.push(AgentAction::Stop { executor: *id });
             } else if !self.executors.values().any(is_in_the_way) {
@@ -255,7 +255,7 @@ impl Agent {
         let gpus = self.pick_free_gpus(kind.gpus, out)?;
         let id = self.next_executor;
         self.next_executor.0 += 1;
-        out.push(AgentAction::Spawn(Box::new(Spawn {
+        out.push(AgentAction::Spawn(Box::new(SpawnParams {
             executor: id,
             program,
             first_job,
@@ -271,7 +271,7 @@ impl Agent {
         Some(id)
     }
 
-    fn load(
+    fn assign_piece(
         &mut self,
         now: Instant,
         id: ExecutorId,
@@ -279,15 +279,15 @@ impl Agent {
         need: Resources,
         out: &mut Vec<AgentAction>,
     ) {
-        let expected_ns = self.expected_ns(piece);
+        let expected_ns = self.expected_run_ns(piece);
         let memory_need = self.memory_need(piece);
         let Some(executor) = self.executors.get_mut(&id) else { return };
         executor.footprint.add_piece(memory_need, !executor.is_busy());
         if !executor.is_busy() {
-            executor.changed_at = now;
+            executor.work_changed_at = now;
         }
         executor.required = need;
-        executor.push(piece, expected_ns);
+        executor.push_piece(piece, expected_ns);
         if executor.is_ready() {
             self.send_load(now, id, piece, out);
         }
@@ -305,8 +305,8 @@ impl Agent {
         let load = Load {
             attempt: piece.attempt,
             range: piece.range,
-            shared: shared.clone(),
-            segments: attempt.slice(piece.range),
+            batch_data: shared.clone(),
+            segments: attempt.arguments_of(piece.range),
             chained: attempt.chained,
             inputs: attempt.inputs.clone(),
             earlier_tries: attempt.earlier_tries_of(piece.range),

@@ -19,12 +19,12 @@ use super::{Agent, AgentAction};
 
 /// A starting executor holds its slots for this long. An ordinary start is over by then, and has
 /// used their cores.
-const START_SLOT_HOLD: Duration = Duration::from_millis(500);
+const SLOT_LENDING_DELAY: Duration = Duration::from_millis(500);
 
 /// How long a starting executor holds its slots if the worker also has executors of another
 /// identity. Their calls could keep a lent slot for hours, although this executor has waited its
 /// turn.
-const SHARED_START_SLOT_HOLD: Duration = Duration::from_secs(3);
+const MULTI_USER_LENDING_DELAY: Duration = Duration::from_secs(3);
 
 /// How long free slots are reserved for an executor that needs several. The time is limited,
 /// because the tasks on the other slots may poll for a task that has yet to begin.
@@ -43,7 +43,7 @@ pub(crate) enum Phase {
     StartingSlowly,
     /// The executor has started, and waits for slots. Free ones are reserved for it until this
     /// time, if there is one.
-    Parked(Option<Instant>),
+    AwaitingSlots(Option<Instant>),
     /// It runs the pieces that it is given.
     Ready,
 }
@@ -51,11 +51,11 @@ pub(crate) enum Phase {
 impl Phase {
     /// Whether the executor holds no slots, even if it has pieces.
     pub(crate) const fn lends_slots(self) -> bool {
-        matches!(self, Self::StartingSlowly | Self::Parked(_))
+        matches!(self, Self::StartingSlowly | Self::AwaitingSlots(_))
     }
 
     pub(crate) const fn has_started(self) -> bool {
-        matches!(self, Self::Parked(_) | Self::Ready)
+        matches!(self, Self::AwaitingSlots(_) | Self::Ready)
     }
 }
 
@@ -63,7 +63,7 @@ impl Agent {
     /// The phase in which a new executor begins.
     pub(crate) fn first_phase(&self, now: Instant, kind: &ExecutorKind) -> Phase {
         let is_shared = self.executors.values().any(|other| other.kind.owner != kind.owner);
-        Phase::Starting(now + if is_shared { SHARED_START_SLOT_HOLD } else { START_SLOT_HOLD })
+        Phase::Starting(now + if is_shared { MULTI_USER_LENDING_DELAY } else { SLOT_LENDING_DELAY })
     }
 
     /// Handles the end of an executor's handshake.
@@ -78,16 +78,16 @@ impl Agent {
         match executor.phase {
             Phase::Starting(_) => self.make_ready(now, id, out),
             Phase::StartingSlowly => {
-                executor.phase = Phase::Parked(Some(now + SLOT_RESERVATION_TIMEOUT));
+                executor.phase = Phase::AwaitingSlots(Some(now + SLOT_RESERVATION_TIMEOUT));
             }
-            Phase::Parked(_) | Phase::Ready => {}
+            Phase::AwaitingSlots(_) | Phase::Ready => {}
         }
     }
 
     fn make_ready(&mut self, now: Instant, id: ExecutorId, out: &mut Vec<AgentAction>) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         executor.phase = Phase::Ready;
-        let pieces: Vec<Piece> = executor.loads().iter().map(|loaded| loaded.piece).collect();
+        let pieces: Vec<Piece> = executor.pieces().iter().map(|loaded| loaded.piece).collect();
         for piece in pieces {
             self.send_load(now, id, piece, out);
         }
@@ -102,13 +102,13 @@ impl Agent {
                     executor.phase = Phase::StartingSlowly;
                     self.free.cpus += core::mem::take(&mut executor.allocated.cpus);
                 }
-                Phase::Parked(Some(until)) if until <= now => executor.phase = Phase::Parked(None),
-                Phase::Starting(_) | Phase::StartingSlowly | Phase::Parked(_) | Phase::Ready => {}
+                Phase::AwaitingSlots(Some(until)) if until <= now => executor.phase = Phase::AwaitingSlots(None),
+                Phase::Starting(_) | Phase::StartingSlowly | Phase::AwaitingSlots(_) | Phase::Ready => {}
             }
         }
         loop {
             let mut parked =
-                self.executors.iter_mut().filter(|(_, executor_state)| executor_state.is_parked());
+                self.executors.iter_mut().filter(|(_, executor_state)| executor_state.is_awaiting_slots());
             let fits =
                 parked.find(|(_, executor_state)| executor_state.lent_slots() <= self.free.cpus);
             let Some((&id, executor)) = fits else { return };
@@ -119,17 +119,17 @@ impl Agent {
         }
     }
 
-    pub(crate) fn start_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_phase_deadline(&self) -> Option<Instant> {
         let ends = self.executors.values().filter_map(|executor| match executor.phase {
-            Phase::Starting(until) | Phase::Parked(Some(until)) => Some(until),
-            Phase::StartingSlowly | Phase::Parked(None) | Phase::Ready => None,
+            Phase::Starting(until) | Phase::AwaitingSlots(Some(until)) => Some(until),
+            Phase::StartingSlowly | Phase::AwaitingSlots(None) | Phase::Ready => None,
         });
         ends.min()
     }
 
     /// Whether free slots are kept for an executor that has started.
     pub(crate) fn is_reserving_slots(&self) -> bool {
-        self.executors.values().any(|executor| matches!(executor.phase, Phase::Parked(Some(_))))
+        self.executors.values().any(|executor| matches!(executor.phase, Phase::AwaitingSlots(Some(_))))
     }
 
     /// Whether another executor of `kind` may start. A kind does not use the slots that it has lent
@@ -147,11 +147,11 @@ impl Agent {
         let slow =
             || self.executors.values().filter(|executor| executor.phase == Phase::StartingSlowly);
         let is_slow = |kind: &ExecutorKind| slow().any(|executor| executor.kind == *kind);
-        let waiting = self.waiting.iter().copied().filter(|piece| {
-            self.kind_of(*piece)
+        let waiting = self.waiting_pieces.iter().copied().filter(|piece| {
+            self.requirements_of(*piece)
                 .is_some_and(|(kind, _)| self.programs.is_fetching(kind.program) || is_slow(&kind))
         });
-        let loaded = slow().flat_map(Executor::loads).map(|loaded| loaded.piece);
+        let loaded = slow().flat_map(Executor::pieces).map(|loaded| loaded.piece);
         let all: SortedSet<AttemptId> = waiting.chain(loaded).map(|piece| piece.attempt).collect();
         let others =
             || self.executors.values().filter(|executor| executor.phase != Phase::StartingSlowly);
@@ -164,8 +164,8 @@ impl Executor {
         self.phase == Phase::Ready
     }
 
-    pub(crate) const fn is_parked(&self) -> bool {
-        matches!(self.phase, Phase::Parked(_))
+    pub(crate) const fn is_awaiting_slots(&self) -> bool {
+        matches!(self.phase, Phase::AwaitingSlots(_))
     }
 
     /// The slots that its pieces need, and that it does not hold.

@@ -27,21 +27,21 @@ pub(crate) struct SuspendedTasks {
 #[derive(Debug)]
 pub(crate) struct Wait {
     /// The outcomes that have not arrived yet.
-    pub(crate) on: SortedSet<Awaited>,
+    pub(crate) awaited: SortedSet<Awaited>,
     pub(crate) since: Instant,
 }
 
 impl SuspendedTasks {
     pub(crate) fn insert(&mut self, task: TaskKey, on: &[Awaited], since: Instant) {
         self.remove(task);
-        self.add(task, on, since);
+        self.add_awaited(task, on, since);
     }
 
     /// Adds outcomes to those that a task waits for.
-    pub(crate) fn add(&mut self, task: TaskKey, on: &[Awaited], since: Instant) {
+    pub(crate) fn add_awaited(&mut self, task: TaskKey, on: &[Awaited], since: Instant) {
         self.by_outcome.extend(on.iter().map(|awaited| (*awaited, task)));
-        let wait = self.tasks.entry(task).or_insert_with(|| Wait { on: SortedSet::new(), since });
-        wait.on.extend(on.iter().copied());
+        let wait = self.tasks.entry(task).or_insert_with(|| Wait { awaited: SortedSet::new(), since });
+        wait.awaited.extend(on.iter().copied());
     }
 
     /// Marks a blocked task as one that must not run twice.
@@ -58,14 +58,14 @@ impl SuspendedTasks {
     pub(crate) fn remove(&mut self, task: TaskKey) -> bool {
         self.non_idempotent.remove(&task);
         let Some(wait) = self.tasks.remove(&task) else { return false };
-        for awaited in &wait.on {
+        for awaited in &wait.awaited {
             self.by_outcome.remove(&(*awaited, task));
         }
         true
     }
 
     /// Removes the tasks in `range` of an attempt.
-    pub(crate) fn remove_all(&mut self, attempt: AttemptId, range: TaskRange) {
+    pub(crate) fn remove_range(&mut self, attempt: AttemptId, range: TaskRange) {
         let theirs = self.tasks.range((attempt, range.start)..(attempt, range.end));
         let theirs: Vec<TaskKey> = theirs.map(|(task, _)| *task).collect();
         for task in theirs {
@@ -81,7 +81,7 @@ impl SuspendedTasks {
         for task in &theirs {
             self.by_outcome.remove(&(of, *task));
             if let Some(wait) = self.tasks.get_mut(task) {
-                wait.on.remove(&of);
+                wait.awaited.remove(&of);
             }
         }
         !theirs.is_empty()
@@ -110,7 +110,7 @@ impl SuspendedTasks {
     }
 
     /// The blocked tasks of an attempt.
-    pub(crate) fn of_attempt(&self, attempt: AttemptId) -> impl Iterator<Item = (u32, &Wait)> {
+    pub(crate) fn tasks_of_attempt(&self, attempt: AttemptId) -> impl Iterator<Item = (u32, &Wait)> {
         let theirs = self.tasks.range((attempt, 0)..=(attempt, u32::MAX));
         theirs.map(|((_, index), wait)| (*index, wait))
     }
@@ -118,7 +118,7 @@ impl SuspendedTasks {
     /// Whether the index `by_outcome` agrees with `tasks`.
     pub(crate) fn is_consistent(&self) -> bool {
         let awaited =
-            self.tasks.iter().flat_map(|(task, wait)| wait.on.iter().map(|of| (*of, *task)));
+            self.tasks.iter().flat_map(|(task, wait)| wait.awaited.iter().map(|of| (*of, *task)));
         awaited.collect::<SortedSet<_>>() == self.by_outcome
     }
 }

@@ -50,7 +50,7 @@ fn one(bytes: usize) -> Bytes {
 fn step(agent: &mut Agent, event: AgentEvent) -> Vec<AgentAction> {
     let mut out = Vec::new();
     agent.handle(Instant(0), [event], &mut out);
-    agent.check().unwrap();
+    agent.check_invariants().unwrap();
     out
 }
 
@@ -58,7 +58,7 @@ fn step(agent: &mut Agent, event: AgentEvent) -> Vec<AgentAction> {
 /// bundle.
 fn reports(actions: Vec<AgentAction>) -> Vec<Vec<RangeReport>> {
     let sent = actions.into_iter().filter_map(|action| match action {
-        AgentAction::Send(message @ FromWorker::Report { .. }) => Some(message),
+        AgentAction::SendToLeader(message @ FromWorker::Report { .. }) => Some(message),
         _ => None,
     });
     sent.map(|mut message| {
@@ -125,7 +125,7 @@ fn owing(outcomes: &[usize]) -> (Agent, Vec<AgentAction>) {
     while !events.is_empty() {
         // All that has come is one step: its outcomes are reported together.
         agent.handle(Instant(0), events.drain(..), &mut out);
-        agent.check().unwrap();
+        agent.check_invariants().unwrap();
         for action in out.drain(..) {
             match action {
                 AgentAction::Spawn(spawn) => {

@@ -32,7 +32,7 @@ impl Agent {
         self.polls.entry(awaited).or_default().insert(id, self.heartbeats.count());
         if self.registration.is_accepted() {
             let owner = executor.kind.owner.clone();
-            out.push(AgentAction::Send(FromWorker::Poll { owner, awaited }));
+            out.push(AgentAction::SendToLeader(FromWorker::Poll { owner, awaited }));
         }
     }
 
@@ -48,7 +48,7 @@ impl Agent {
                     *sent = now;
                     let owner = executor.kind.owner.clone();
                     let awaited = *of;
-                    out.push(AgentAction::Send(FromWorker::Poll { owner, awaited }));
+                    out.push(AgentAction::SendToLeader(FromWorker::Poll { owner, awaited }));
                 }
             }
         }
@@ -65,28 +65,28 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         let Some(executor_state) = self.executors.get_mut(&executor) else { return };
-        executor_state.watching.add(task, &awaited, now);
+        executor_state.watches.add_awaited(task, &awaited, now);
         if self.registration.is_accepted() {
             let owner = executor_state.kind.owner.clone();
-            out.push(AgentAction::Send(FromWorker::Watch { owner, awaited }));
+            out.push(AgentAction::SendToLeader(FromWorker::Watch { owner, awaited }));
         }
     }
 
     /// Repeats the next few watches, or all watches if the leader is new.
     pub(crate) fn resend_watches(&mut self, is_new_leader: bool, out: &mut Vec<AgentAction>) {
-        for executor in self.executors.values_mut().filter(|executor| !executor.watching.is_empty())
+        for executor in self.executors.values_mut().filter(|executor| !executor.watches.is_empty())
         {
             let (most, last) = match is_new_leader {
                 true => (usize::MAX, None),
                 false => (RESENT_WATCHES_MAX, executor.last_resent_watch),
             };
-            let of: Vec<Awaited> = executor.watching.awaited_after(last).take(most).collect();
+            let of: Vec<Awaited> = executor.watches.awaited_after(last).take(most).collect();
             // After the last watch, start again from the first.
             executor.last_resent_watch = of.last().copied().filter(|_| !is_new_leader);
             let owner = &executor.kind.owner;
             let watch =
                 |of: &[Awaited]| FromWorker::Watch { owner: owner.clone(), awaited: of.into() };
-            out.extend(of.chunks(WATCHED_OUTCOMES_MAX).map(watch).map(AgentAction::Send));
+            out.extend(of.chunks(WATCHED_OUTCOMES_MAX).map(watch).map(AgentAction::SendToLeader));
         }
     }
 }

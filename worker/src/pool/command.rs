@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use allhands_agent::Spawn;
+use allhands_agent::SpawnParams;
 use allhands_common::options::environment::MOUNT_SETUP_DIRECTORY;
 use allhands_common::options::variables::Variables;
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
@@ -45,7 +45,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const START_TIMEOUT_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 
 /// How long this executor may take to reach `init()`.
-pub(super) fn start_timeout(spawn: &Spawn) -> Duration {
+pub(super) fn start_timeout(spawn: &SpawnParams) -> Duration {
     let seconds = spawn.options.env_value(START_TIMEOUT_VARIABLE).and_then(|it| it.parse::<u16>().ok());
     seconds.map_or(START_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
 }
@@ -131,7 +131,7 @@ impl PoolConfig {
     /// `tmpdir`, or else where this process does.
     pub(super) fn command(
         &self,
-        spawn: &Spawn,
+        spawn: &SpawnParams,
         workspace: &Workspace,
         socket: &Path,
         tmpdir: Option<&Path>,
@@ -187,7 +187,7 @@ impl PoolConfig {
     }
 
     /// Gives an executor's output pipes to its user, who could not open `/dev/stderr` otherwise.
-    pub(super) fn chown_pipes(&self, spawn: &Spawn, pipes: &[OwnedFd]) {
+    pub(super) fn chown_pipes(&self, spawn: &SpawnParams, pipes: &[OwnedFd]) {
         if let Launch::Daemon(daemon) = &self.launch
             && let Ok(Some((user, group))) = daemon.users.for_owner(&spawn.owner)
         {
@@ -229,7 +229,7 @@ impl DaemonLaunch {
         }
     }
 
-    fn command(&self, Spawn { program, owner, .. }: &Spawn, tmpdir: Option<&Path>) -> Command {
+    fn command(&self, SpawnParams { program, owner, .. }: &SpawnParams, tmpdir: Option<&Path>) -> Command {
         let file = allhands_store::program::path(&self.programs_dir, program.id);
         let mut command = Command::new(&self.helper);
         command.args(helper::arguments(&file, &program.name));

@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use allhands_agent::{JobClient, Spawn};
+use allhands_agent::{JobClient, SpawnParams};
 use allhands_common::net::random;
 use allhands_common::options::environment::{DETACHED_SUFFIX, SESSION};
 use allhands_common::wire::direct::PrintedOutput;
@@ -47,7 +47,7 @@ pub(super) struct Route {
 
 impl Route {
     /// `None` if the program does not want what its tasks print.
-    pub(super) fn for_executor(spawn: &Spawn, forwarder: Option<&Rc<OutputForwarder>>) -> Option<Self> {
+    pub(super) fn for_executor(spawn: &SpawnParams, forwarder: Option<&Rc<OutputForwarder>>) -> Option<Self> {
         let is_own = forwarder.is_some_and(|forwarder| forwarder.links().is_none());
         let session = spawn.options.env_value(SESSION);
         let is_wanted =

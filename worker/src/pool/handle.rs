@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::time::Duration;
 
-use allhands_agent::{Load, Share, Spawn};
+use allhands_agent::{Load, TakeBackAmount, SpawnParams};
 use allhands_common::bulk::Bulk;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, TaskId};
@@ -87,7 +87,7 @@ pub(super) enum KillReason {
 }
 
 impl ExecutorHandle {
-    pub(super) fn new(spawn: &Spawn, has_history: bool) -> Result<Self, CellError> {
+    pub(super) fn new(spawn: &SpawnParams, has_history: bool) -> Result<Self, CellError> {
         let cell = match spawn.options.executor_ranges_max(spawn.threads.into()) {
             EXECUTOR_RANGES_MAX => allhands_os::cell::Cell::create()?,
             _ => allhands_os::cell::Cell::create_wide()?,
@@ -122,25 +122,25 @@ impl ExecutorHandle {
     }
 
     pub(super) fn send_load(&self, load: Load) {
-        let Load { attempt, range, shared, segments, chained, inputs, earlier_tries, deadlines } =
+        let Load { attempt, range, batch_data, segments, chained, inputs, earlier_tries, deadlines } =
             load;
-        let batch = shared.batch;
-        let timeout_ms = shared.spec.policy.timeout_ms;
-        self.job.set(shared.job);
-        let is_only_for_program = !shared.keeps_outcomes && shared.spec.policy.caching.is_none();
+        let batch = batch_data.batch;
+        let timeout_ms = batch_data.spec.policy.timeout_ms;
+        self.job.set(batch_data.job);
+        let is_only_for_program = !batch_data.keeps_outcomes && batch_data.spec.policy.caching.is_none();
         if self.known_batches.borrow_mut().insert(batch, is_only_for_program).is_none() {
             self.send(&mut ToExecutor::Batch(executor::BatchData {
                 batch,
-                job: shared.job,
+                job: batch_data.job,
                 timeout_ms,
-                functions: shared.spec.functions.clone(),
-                retry_when: shared.spec.policy.retry_when,
-                recurs: shared.spec.policy.repeat_until,
-                idempotent: shared.spec.policy.idempotent,
-                context: shared.context.clone(),
-                keeps_outcomes: shared.keeps_outcomes,
-                env: shared.spec.options.for_executors().into(),
-                is_recorded: self.has_history && shared.spec.policy.records_attempts,
+                functions: batch_data.spec.functions.clone(),
+                retry_when: batch_data.spec.policy.retry_when,
+                recurs: batch_data.spec.policy.repeat_until,
+                idempotent: batch_data.spec.policy.idempotent,
+                context: batch_data.context.clone(),
+                keeps_outcomes: batch_data.keeps_outcomes,
+                env: batch_data.spec.options.for_executors().into(),
+                is_recorded: self.has_history && batch_data.spec.policy.records_attempts,
             }));
         }
         let sequence = self.next_free_sequence();
@@ -196,13 +196,13 @@ impl ExecutorHandle {
 
     /// Takes back unstarted tasks of `attempt`. With several loads of that attempt, the latest goes
     /// first: it would start last.
-    pub(super) fn take_back(&self, attempt: AttemptId, share: Share) -> Option<TaskRange> {
+    pub(super) fn take_back(&self, attempt: AttemptId, share: TakeBackAmount) -> Option<TaskRange> {
         let loads = self.loads.borrow();
         let theirs = loads.iter().rev().filter(|load| load.attempt == attempt);
         let mut taken = theirs.map(|load| {
             let (from, to) = self.cell.lower_limit(load.sequence, |next, limit| match share {
-                Share::All => next,
-                Share::Half => next + limit.saturating_sub(next) / 2,
+                TakeBackAmount::All => next,
+                TakeBackAmount::Half => next + limit.saturating_sub(next) / 2,
             });
             // If the executor closed the load itself, it reports the returned tasks itself.
             if from < to {

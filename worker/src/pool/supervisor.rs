@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_agent::{ExecutorEvent, Spawn};
+use allhands_agent::{ExecutorEvent, SpawnParams};
 use allhands_common::chain::chain;
 use allhands_common::id::ExecutorId;
 use allhands_common::wire::executor::{
@@ -98,7 +98,7 @@ enum WakeReason {
 
 impl Supervisor {
     /// Supervises the executor from start to end, then reports `Died`.
-    pub(super) async fn run(self, mut spawn: Spawn, job_directory: io::Result<Option<Arc<Directory>>>) {
+    pub(super) async fn run(self, mut spawn: SpawnParams, job_directory: io::Result<Option<Arc<Directory>>>) {
         let scratch =
             temporary::make(format!("x{}", self.handle.executor), &spawn.owner, &self.config);
         let provided = self.provide_trees(&mut spawn).await;
@@ -151,7 +151,7 @@ impl Supervisor {
     }
 
     /// Returns `None` if the executor has ended before it could start.
-    async fn provide_trees(&self, spawn: &mut Spawn) -> Option<ProvidedFiles> {
+    async fn provide_trees(&self, spawn: &mut SpawnParams) -> Option<ProvidedFiles> {
         let Some(trees) = &self.trees else { return Some(ProvidedFiles::default()) };
         let ended = async {
             while !self.handle.is_killed() && self.handle.exit_deadline.get().is_none() {
@@ -172,7 +172,7 @@ impl Supervisor {
 
     async fn run_process(
         &self,
-        spawn: &Spawn,
+        spawn: &SpawnParams,
         provided: &ProvidedFiles,
         socket: &Path,
         tmpdir: Option<&Path>,
@@ -210,7 +210,7 @@ impl Supervisor {
     /// Starts the process.
     async fn start(
         &self,
-        spawn: &Spawn,
+        spawn: &SpawnParams,
         provided: &ProvidedFiles,
         socket: &Path,
         tmpdir: Option<&Path>,
@@ -253,7 +253,7 @@ impl Supervisor {
     /// Makes a workspace, whose name begins with `letter`.
     async fn create_workspace(
         &self,
-        spawn: &Spawn,
+        spawn: &SpawnParams,
         provided: &ProvidedFiles,
         letter: &str,
     ) -> io::Result<Workspace> {
@@ -268,7 +268,7 @@ impl Supervisor {
     /// worthwhile or has failed.
     async fn fork(
         &self,
-        spawn: &Spawn,
+        spawn: &SpawnParams,
         provided: &ProvidedFiles,
         workspace: &Workspace,
         socket: &Path,

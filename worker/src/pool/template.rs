@@ -18,7 +18,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use allhands_agent::Spawn;
+use allhands_agent::SpawnParams;
 use allhands_common::id::ExecutorId;
 use allhands_common::options::BatchOptions;
 use allhands_common::options::variables::Variables;
@@ -44,7 +44,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The templates of a pool. Each lives as long as an executor of its kind does.
 #[derive(Debug, Default)]
-pub(super) struct Templates(Vec<(Spawn, Weak<Template>)>);
+pub(super) struct Templates(Vec<(SpawnParams, Weak<Template>)>);
 
 /// An executor's reference to the template of its kind, which keeps that alive.
 #[derive(Debug)]
@@ -86,7 +86,7 @@ pub(super) type ForkedProcess = (Pid, [OwnedFd; 2]);
 
 impl Templates {
     /// `None` if the program cannot be a template.
-    pub(super) fn get_or_create(&mut self, spawn: &Spawn) -> Option<TemplateRef> {
+    pub(super) fn get_or_create(&mut self, spawn: &SpawnParams) -> Option<TemplateRef> {
         spawn.options.env_value(TEMPLATE_VARIABLE)?;
         self.0.retain(|(_, template)| template.strong_count() > 0);
         let kind = template_params(spawn);
@@ -101,15 +101,15 @@ impl Templates {
 }
 
 /// The variables that an executor gets after the fork, and those that its template has.
-fn split_variables(spawn: &Spawn) -> (Variables, Variables) {
+fn split_variables(spawn: &SpawnParams) -> (Variables, Variables) {
     let list = spawn.options.env_value(TEMPLATE_VARIABLE).unwrap_or_default();
     spawn.options.env.iter().cloned().partition(|(name, _)| list.split(',').any(|own| own == name))
 }
 
 /// What an executor has in common with its template.
-pub(super) fn template_params(spawn: &Spawn) -> Spawn {
+pub(super) fn template_params(spawn: &SpawnParams) -> SpawnParams {
     let options = BatchOptions { env: split_variables(spawn).1, ..spawn.options.clone() };
-    Spawn { executor: ExecutorId(0), options, ..spawn.clone() }
+    SpawnParams { executor: ExecutorId(0), options, ..spawn.clone() }
 }
 
 impl Template {
@@ -138,7 +138,7 @@ impl Template {
     /// has failed.
     pub(super) async fn fork(
         &self,
-        spawn: &Spawn,
+        spawn: &SpawnParams,
         workspace: &Workspace,
         socket: &Path,
     ) -> Option<ForkedProcess> {

@@ -11,7 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use allhands_agent::Spawn;
+use allhands_agent::SpawnParams;
 use allhands_common::id::JobId;
 use allhands_store::scratch::Directory;
 use rustix::process::geteuid;
@@ -28,7 +28,7 @@ impl JobDirectories {
     pub(super) fn get_or_create(
         &mut self,
         job: JobId,
-        Spawn { executor, owner, .. }: &Spawn,
+        SpawnParams { executor, owner, .. }: &SpawnParams,
         config: &PoolConfig,
     ) -> io::Result<Option<Arc<Directory>>> {
         if matches!(config.launch, Launch::Embedded(_)) {

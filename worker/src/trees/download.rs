@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_agent::Spawn;
+use allhands_agent::SpawnParams;
 use allhands_common::blob::BlobRef;
 use allhands_common::chain::chain;
 use allhands_common::id::{JobId, PackId, TreeId};
@@ -43,7 +43,7 @@ pub(super) struct Download<'a> {
 }
 
 impl<'a> Download<'a> {
-    pub(super) fn new(trees: &'a Trees, spawn: &'a Spawn, tree: TreeId) -> Self {
+    pub(super) fn new(trees: &'a Trees, spawn: &'a SpawnParams, tree: TreeId) -> Self {
         let owner = &*spawn.owner;
         let job = spawn.first_job;
         let responses = trees.responses.subscribe();

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant as Clock};
 
-use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent, Share};
+use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent, TakeBackAmount};
 use allhands_common::id::{AttemptId, BootId, ExecutorId, WorkerId};
 use allhands_common::limit::RANGE_TARGET_MS;
 use allhands_common::range::TaskRange;
@@ -168,7 +168,7 @@ impl Worker {
         send: impl FnOnce(FromWorker),
     ) -> Option<AgentEvent> {
         match action {
-            AgentAction::Send(message) => send(message),
+            AgentAction::SendToLeader(message) => send(message),
             AgentAction::FetchProgram(program) => {
                 return Some(AgentEvent::ProgramReady(program.id));
             }
@@ -184,8 +184,8 @@ impl Worker {
                 }
                 executor.loads.push_back((load.attempt, load.range));
             }
-            AgentAction::TakeBack { executor, attempt, share } => {
-                let range = self.executors.get_mut(&executor)?.take(now, attempt, share);
+            AgentAction::TakeBack { executor, attempt, amount } => {
+                let range = self.executors.get_mut(&executor)?.take(now, attempt, amount);
                 let taken = ExecutorEvent::TakenBack { attempt, range: range.unwrap_or_default() };
                 return Some(AgentEvent::Executor(executor, taken));
             }
@@ -229,12 +229,12 @@ impl Executor {
     }
 
     /// Gives back tasks that have not begun.
-    fn take(&mut self, now: Instant, attempt: AttemptId, share: Share) -> Option<TaskRange> {
+    fn take(&mut self, now: Instant, attempt: AttemptId, share: TakeBackAmount) -> Option<TaskRange> {
         let place = self.loads.iter().rposition(|(id, _)| *id == attempt)?;
         let begun = now.since(self.since).div_duration_f64(self.task) as u32 + 1;
         let left = &mut self.loads[place].1;
         let unstarted = left.len().saturating_sub(if place == 0 { begun } else { 0 });
-        let taken = if share == Share::All { unstarted } else { unstarted.div_ceil(2) };
+        let taken = if share == TakeBackAmount::All { unstarted } else { unstarted.div_ceil(2) };
         left.end -= taken;
         Some(TaskRange::new(left.end, left.end + taken))
     }

@@ -78,7 +78,7 @@ fn run(number: u64, sequence: u32, range: TaskRange) -> Order {
 
 fn hear(worker: &mut TestWorker, event: ExecutorEvent) {
     worker.step(Instant(0), AgentEvent::Executor(EXECUTOR, event));
-    worker.agent.check().unwrap();
+    worker.agent.check_invariants().unwrap();
 }
 
 fn outcome(index: u32) -> ExecutorEvent {
@@ -92,9 +92,9 @@ fn outcome(index: u32) -> ExecutorEvent {
 /// A task waits for its first call; what is behind it in its range comes back.
 fn block(worker: &mut TestWorker, parent: TaskId) {
     let returned = range(parent.index + 1, 4);
-    let on = vec![of(child(parent, 0))];
+    let awaited = vec![of(child(parent, 0))];
     let index = parent.index;
-    hear(worker, ExecutorEvent::Blocked { attempt: attempt(0), index, on, returned, run_us: None });
+    hear(worker, ExecutorEvent::Blocked { attempt: attempt(0), index, awaited, returned, run_us: None });
     hear(worker, ExecutorEvent::Finished { attempt: attempt(0) });
 }
 
@@ -186,10 +186,10 @@ fn worker_reports_the_results_of_a_sequence_of_dependent_tasks_in_order() {
     };
     order(&mut worker, 1, 2, vec![opened(2)]);
     assert_eq!(ended(&mut worker), []);
-    worker.agent.check().unwrap();
+    worker.agent.check_invariants().unwrap();
     order(&mut worker, 1, 3, vec![opened(1)]);
     assert_eq!(ended(&mut worker), [range(1, 2), range(2, 3), range(3, 4)]);
-    worker.agent.check().unwrap();
+    worker.agent.check_invariants().unwrap();
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn blocked_task_lets_other_tasks_use_its_process_and_later_resumes() {
     order(&mut worker, 1, 4, vec![give("eve", &response)]);
     assert_eq!(worker.other, [], "nobody here may have that");
     order(&mut worker, 1, 5, vec![give("ann", &response)]);
-    let expected = AgentAction::DeliverOutcome { executor: EXECUTOR, given: response };
+    let expected = AgentAction::DeliverOutcome { executor: EXECUTOR, reply: response };
     assert_eq!(worker.other, [expected]);
     hear(&mut worker, ExecutorEvent::Resumed { attempt: attempt(0), index: 0 });
     hear(&mut worker, outcome(0));
@@ -284,9 +284,9 @@ fn heartbeat_that_lists_many_tasks_is_split_and_reassembled() {
         order(&mut worker, 1, number + 2, vec![run(number, 0, range(index, index + 1))]);
         let (executor, _) = worker.loads.pop_back().unwrap();
         let attempt = attempt(number);
-        let on = on.clone();
+        let awaited = on.clone();
         let returned = TaskRange::default();
-        let blocked = ExecutorEvent::Blocked { attempt, index, on, returned, run_us: None };
+        let blocked = ExecutorEvent::Blocked { attempt, index, awaited, returned, run_us: None };
         for event in [blocked, ExecutorEvent::Finished { attempt }] {
             worker.step(Instant(0), AgentEvent::Executor(executor, event));
         }
@@ -314,7 +314,7 @@ fn blocked_task_is_reported_as_interrupted_when_its_process_dies() {
     let interrupted = ended(attempt(0), batch(0), range(0, 1), RangeEnd::Interrupted);
     assert_eq!(reported(&mut worker), [interrupted], "its leader names the next");
     assert!(worker.loads.is_empty());
-    worker.agent.check().unwrap();
+    worker.agent.check_invariants().unwrap();
 }
 
 #[test]
@@ -410,7 +410,7 @@ fn large_reports_and_calls_are_split_into_several_messages() {
     let mut out = Vec::new();
     worker.agent.handle(Instant(0), events.collect::<Vec<_>>(), &mut out);
     let sent = out.into_iter().filter_map(|action| match action {
-        AgentAction::Send(message) => Some(message),
+        AgentAction::SendToLeader(message) => Some(message),
         _ => None,
     });
     worker.sent.extend(sent);
@@ -436,17 +436,17 @@ fn worker_keeps_requesting_results_for_a_task_until_they_arrive_or_the_task_ends
     let all: Vec<Awaited> = (0..3 * WATCHED_OUTCOMES_MAX as u32).map(|index| of(task(9, index))).collect();
     for of in all.chunks(WATCHED_OUTCOMES_MAX) {
         let attempt = attempt(0);
-        let of = of.to_vec();
-        hear(&mut worker, ExecutorEvent::Watches { attempt, index: 0, of });
+        let awaited = of.to_vec();
+        hear(&mut worker, ExecutorEvent::Watches { attempt, index: 0, awaited });
     }
     assert_eq!(watched(&mut worker), all);
     worker.step(Instant(0), AgentEvent::Connected { term: Term(2) });
     worker.step(Instant(0), AgentEvent::Leader(ToWorker::Registered { term: Term(2) }));
     assert_eq!(watched(&mut worker), all, "a new leader knows nothing of it");
-    let given = OutcomeReply { awaited: all[1], first_task_index: 1, outcome: Bytes::new().into() };
+    let reply = OutcomeReply { awaited: all[1], first_task_index: 1, outcome: Bytes::new().into() };
     worker.other.clear();
-    order(&mut worker, 2, 1, vec![give("ann", &given)]);
-    assert_eq!(worker.other, [AgentAction::DeliverOutcome { executor: EXECUTOR, given }]);
+    order(&mut worker, 2, 1, vec![give("ann", &reply)]);
+    assert_eq!(worker.other, [AgentAction::DeliverOutcome { executor: EXECUTOR, reply }]);
     worker.step(Instant(1_000_000), AgentEvent::Tick);
     let few = watched(&mut worker);
     assert!(few.len() < WATCHED_OUTCOMES_MAX && few[..2] == [all[0], all[2]], "{}", few.len());
@@ -490,7 +490,7 @@ fn worker_ignores_results_for_a_child_call_until_the_leader_has_confirmed_the_ca
     let opened = Order::SubmitAcknowledged { batch: child(parent, 0).batch, attempt: attempt(0) };
     order(&mut worker, 1, 3, vec![opened, give("ann", &response)]);
     assert!(
-        worker.other.contains(&AgentAction::DeliverOutcome { executor: EXECUTOR, given: response })
+        worker.other.contains(&AgentAction::DeliverOutcome { executor: EXECUTOR, reply: response })
     );
 }
 
@@ -569,7 +569,7 @@ fn worker_repeats_a_poll_for_a_result_until_a_leader_answers() {
         sent.filter(is_poll).count()
     };
     worker.step(Instant(0), AgentEvent::Disconnected);
-    hear(&mut worker, ExecutorEvent::Polls { of: of(other) });
+    hear(&mut worker, ExecutorEvent::Polls { awaited: of(other) });
     assert_eq!(polls(&mut worker), 0, "nobody leads");
     let term = Term(2);
     worker.step(Instant(0), AgentEvent::Connected { term });
@@ -625,8 +625,8 @@ fn heartbeats_list_many_blocked_tasks_only_when_the_leader_may_not_know_them() {
         let returned = range(index + 1, index + 1);
         order(&mut worker, 1, number + 2, vec![run(number, 0, range(index, index + 1))]);
         let attempt = attempt(number);
-        let on = vec![of(task(1, 0))];
-        hear(&mut worker, ExecutorEvent::Blocked { attempt, index, on, returned, run_us: None });
+        let awaited = vec![of(task(1, 0))];
+        hear(&mut worker, ExecutorEvent::Blocked { attempt, index, awaited, returned, run_us: None });
         hear(&mut worker, ExecutorEvent::Finished { attempt });
     }
     for seconds in 1..20 {

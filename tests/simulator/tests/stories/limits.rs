@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use allhands_agent::{AgentAction, AgentEvent, ExecutorEvent, Share};
+use allhands_agent::{AgentAction, AgentEvent, ExecutorEvent, TakeBackAmount};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, ExecutorId, JobId, Term, WorkerId};
 use allhands_common::policy::{Policy, Prefer};
@@ -321,7 +321,7 @@ fn worker_hands_back_all_unstarted_tasks_at_their_queue_timeout() {
     let take = |number| AgentAction::TakeBack {
         executor: ExecutorId(0),
         attempt: attempt(number),
-        share: Share::All,
+        amount: TakeBackAmount::All,
     };
     assert_eq!(takes, [take(0), take(1)], "a fixed length counts no more");
     let taken = |number, range| {

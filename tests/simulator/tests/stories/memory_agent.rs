@@ -45,7 +45,7 @@ impl Host {
     pub(crate) fn step(&mut self, event: AgentEvent) {
         self.now.0 += 1000;
         self.worker.step(self.now, event);
-        self.worker.agent.check().unwrap();
+        self.worker.agent.check_invariants().unwrap();
     }
 
     fn order(&mut self, number: u64, order: Order) {

@@ -62,12 +62,12 @@ impl Machine {
         let mut out = Vec::new();
         let mut did = Did::default();
         self.agent.handle(self.now, [event], &mut out);
-        self.agent.check().unwrap();
+        self.agent.check_invariants().unwrap();
         for action in out {
             match action {
                 AgentAction::Spawn(spawn) => did.spawned.push(spawn.executor),
                 AgentAction::Load { load, .. } => did.loaded.push(load.attempt.number),
-                AgentAction::Send(message) => did.sent.push(message),
+                AgentAction::SendToLeader(message) => did.sent.push(message),
                 _ => {}
             }
         }

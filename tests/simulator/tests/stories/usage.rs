@@ -57,7 +57,7 @@ fn stack_traces_are_taken_only_of_the_requested_job() {
     let mut host = host();
     host.step(AgentEvent::Leader(ToWorker::CaptureStacks(JobId(1))));
     host.step(AgentEvent::Leader(ToWorker::CaptureStacks(JobId(0))));
-    assert_eq!(host.worker.other, [AgentAction::TakeStacks { executor: EXECUTOR }]);
+    assert_eq!(host.worker.other, [AgentAction::CaptureStacks { executor: EXECUTOR }]);
     host.step(stack());
     host.now.0 += 250_000;
     host.step(AgentEvent::Tick);

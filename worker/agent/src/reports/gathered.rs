@@ -11,37 +11,37 @@ use crate::holdings::{Attempt, UnacknowledgedOutcomes};
 
 /// The slots of a spread range leave gaps between their outcomes until it ends. So those wait for
 /// up to this many heartbeats.
-const SPREAD_HEARTBEATS: u64 = 5;
+const SPREAD_DELAY_HEARTBEATS: u64 = 5;
 
 /// The outcomes of one attempt that wait to be joined.
 #[derive(Debug)]
-pub(super) struct Gathered {
+pub(super) struct GatheredOutcomes {
     /// By first task.
     parts: SortedMap<u32, UnacknowledgedOutcomes>,
     /// From this heartbeat on they go with any message.
-    due: u64,
+    due_heartbeat: u64,
     /// The slots of the attempt.
-    width: u32,
+    slots: u32,
     /// A part that has run for so long is not joined, so that a slow task keeps its own time in the
     /// history.
-    slow_us: u64,
+    slow_threshold_us: u64,
 }
 
-impl Gathered {
+impl GatheredOutcomes {
     /// Starts to gather the outcomes of `attempt`, at the heartbeat with this number.
     pub(super) fn new(attempt: &Attempt, heartbeat: u64) -> Self {
         let is_spread = attempt.slots > 1;
-        let usual_us = if is_spread { attempt.task_ns.unwrap_or(0) / 1000 } else { 0 };
+        let usual_us = if is_spread { attempt.estimated_ns_per_task.unwrap_or(0) / 1000 } else { 0 };
         Self {
             parts: SortedMap::new(),
-            due: if is_spread { heartbeat + SPREAD_HEARTBEATS } else { heartbeat },
-            width: attempt.slots,
-            slow_us: 2 * usual_us.max(HEARTBEAT_MS * 1000),
+            due_heartbeat: if is_spread { heartbeat + SPREAD_DELAY_HEARTBEATS } else { heartbeat },
+            slots: attempt.slots,
+            slow_threshold_us: 2 * usual_us.max(HEARTBEAT_MS * 1000),
         }
     }
 
-    pub(super) const fn due(&self) -> u64 {
-        self.due
+    pub(super) const fn due_heartbeat(&self) -> u64 {
+        self.due_heartbeat
     }
 
     pub(super) fn insert(&mut self, outcomes: UnacknowledgedOutcomes) {
@@ -53,15 +53,15 @@ impl Gathered {
     }
 
     /// Its outcomes, with neighbours joined.
-    pub(super) fn joined(self) -> Vec<UnacknowledgedOutcomes> {
+    pub(super) fn into_joined(self) -> Vec<UnacknowledgedOutcomes> {
         let parts: Vec<UnacknowledgedOutcomes> =
             self.parts.into_iter().map(|(_, unacknowledged)| unacknowledged).collect();
-        let bytes_max = (DIRECT_BYTES_MIN * self.width as usize).min(SEGMENT_BYTES_TARGET);
+        let bytes_max = (DIRECT_BYTES_MIN * self.slots as usize).min(SEGMENT_BYTES_TARGET);
         let mut bytes = 0;
         let neighbours = parts.chunk_by(|earlier, later| {
             bytes += earlier.segment.len();
             let may_join = earlier.range.end == later.range.start
-                && earlier.run_us.max(later.run_us) < self.slow_us
+                && earlier.run_us.max(later.run_us) < self.slow_threshold_us
                 && bytes + later.segment.len() < bytes_max;
             bytes *= usize::from(may_join);
             may_join

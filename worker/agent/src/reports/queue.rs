@@ -14,21 +14,21 @@ use allhands_common::wire::history::Observation;
 use allhands_common::wire::note::Note;
 use allhands_common::wire::worker::{FromWorker, RangeReport};
 
-use super::gathered::Gathered;
+use super::gathered::GatheredOutcomes;
 use crate::AgentAction;
 use crate::holdings::{Attempt, UnacknowledgedOutcomes};
 use crate::registration::RegistrationState;
 
 /// Entries of one report. Each takes some 100 bytes of a 1 MiB head, or 4 KiB if it carries an
 /// executor's stderr tail.
-const REPORT_ENDS_MAX: usize = 200;
+const RANGES_PER_REPORT_MAX: usize = 200;
 
 /// What the worker has yet to tell the leader, or may have to tell the next one.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     unsent: Vec<RangeReport>,
     /// Outcomes that wait to be joined before they are reported.
-    gathered: SortedMap<AttemptId, Gathered>,
+    gathered: SortedMap<AttemptId, GatheredOutcomes>,
     /// Outcomes that were reported, by attempt and first task.
     unacknowledged: SortedMap<(AttemptId, u32), UnacknowledgedOutcomes>,
     unacknowledged_bytes: usize,
@@ -44,7 +44,7 @@ impl Reports {
     }
 
     pub(super) fn push_outcomes(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
-        self.unsent.push(outcomes.report(id));
+        self.unsent.push(outcomes.to_report(id));
         self.keep_until_acknowledged(id, outcomes);
     }
 
@@ -58,7 +58,7 @@ impl Reports {
     }
 
     /// Forgets the findings of all other jobs.
-    pub(crate) fn keep_jobs(&mut self, jobs: &[JobId]) {
+    pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
         self.findings.retain(|job, _| jobs.contains(job));
     }
 
@@ -76,7 +76,7 @@ impl Reports {
     ) {
         self.gathered
             .entry(id)
-            .or_insert_with(|| Gathered::new(attempt, heartbeat))
+            .or_insert_with(|| GatheredOutcomes::new(attempt, heartbeat))
             .insert(outcomes);
     }
 
@@ -87,10 +87,10 @@ impl Reports {
         let due = self
             .gathered
             .iter()
-            .filter(|&(&id, gathered)| is_due(id, gathered.due()) || has_report(id));
+            .filter(|&(&id, gathered)| is_due(id, gathered.due_heartbeat()) || has_report(id));
         for id in due.map(|(id, _)| *id).rev().collect::<Vec<_>>() {
-            let joined = self.gathered.remove(&id).map(Gathered::joined).unwrap_or_default();
-            self.unsent.splice(..0, joined.iter().map(|outcomes| outcomes.report(id)));
+            let joined = self.gathered.remove(&id).map(GatheredOutcomes::into_joined).unwrap_or_default();
+            self.unsent.splice(..0, joined.iter().map(|outcomes| outcomes.to_report(id)));
             for outcomes in joined {
                 self.keep_until_acknowledged(id, outcomes);
             }
@@ -109,28 +109,28 @@ impl Reports {
         // These go first: the leader forgets an attempt with its last report.
         if all || !reports.is_empty() {
             let observations = self.observations.drain(..).filter(|_| registration.is_accepted());
-            let send = |(id, what)| AgentAction::Send(FromWorker::Observed(id, what));
+            let send = |(id, what)| AgentAction::SendToLeader(FromWorker::Observed(id, what));
             out.extend(observations.map(send));
         }
         if reports.is_empty() || !registration.is_accepted() {
             return;
         }
-        let last_processed_orders = registration.processed();
+        let last_processed_orders = registration.last_processed();
         let mut ranges = Vec::new();
         let mut bytes = 0;
         for report in reports {
             let more = report.weighted_bytes();
             if bytes + more > BUNDLE_BYTES_MAX && !ranges.is_empty()
-                || ranges.len() >= REPORT_ENDS_MAX
+                || ranges.len() >= RANGES_PER_REPORT_MAX
             {
                 let ranges = core::mem::take(&mut ranges);
-                out.push(AgentAction::Send(FromWorker::Report { last_processed_orders, ranges }));
+                out.push(AgentAction::SendToLeader(FromWorker::Report { last_processed_orders, ranges }));
                 bytes = 0;
             }
             bytes += more;
             ranges.push(report);
         }
-        out.push(AgentAction::Send(FromWorker::Report { last_processed_orders, ranges }));
+        out.push(AgentAction::SendToLeader(FromWorker::Report { last_processed_orders, ranges }));
     }
 
     /// Empties the queue for a new registration, and repeats the findings.
@@ -139,13 +139,13 @@ impl Reports {
         // The unacknowledged outcomes and the inventory cover all unsent reports.
         self.unsent.clear();
         let messages = self.findings.values().flat_map(Findings::split_for_messages);
-        out.extend(messages.map(|notes| AgentAction::Send(FromWorker::Notes(notes))));
+        out.extend(messages.map(|notes| AgentAction::SendToLeader(FromWorker::Notes(notes))));
     }
 
     /// Queues all reported outcomes again, for a new leader.
     pub(crate) fn resend_unacknowledged(&mut self) {
         for ((id, _), outcomes) in &self.unacknowledged {
-            self.unsent.push(outcomes.report(*id));
+            self.unsent.push(outcomes.to_report(*id));
         }
     }
 
@@ -169,7 +169,7 @@ impl Reports {
             // A retried task is acknowledged alone, so the rest of its segment must stay.
             let Ok(segment) = Segment::parse(outcomes.segment.clone()) else { continue };
             for gap in RangeSet::from_range(range).gaps(outcomes.range) {
-                if let Some(rest) = outcomes.part(&segment, gap) {
+                if let Some(rest) = outcomes.slice(&segment, gap) {
                     self.keep_until_acknowledged(id, rest);
                 }
             }
@@ -197,7 +197,7 @@ impl Reports {
     }
 
     /// Checks the count of unacknowledged bytes.
-    pub(crate) fn check(&self) -> Result<(), Violation> {
+    pub(crate) fn check_invariants(&self) -> Result<(), Violation> {
         let bytes: usize =
             self.unacknowledged.values().map(|outcomes| outcomes.segment.len()).sum();
         if bytes != self.unacknowledged_bytes {

@@ -27,18 +27,18 @@ const PARTNER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The outcomes that wait for copies, by job.
 #[derive(Debug, Default)]
-pub(crate) struct Copies(SortedMap<JobClient, Queue>);
+pub(crate) struct CopyQueues(SortedMap<JobClient, CopyQueue>);
 
 /// Outcomes are reported in order, because the leader rejects those of a chain without the earlier
 /// ones.
 #[derive(Debug, Default)]
-struct Queue {
-    partner: Partner,
+struct CopyQueue {
+    partner: PartnerState,
     waiting: VecDeque<PendingCopy>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Partner {
+enum PartnerState {
     #[default]
     Unknown,
     Requested,
@@ -56,10 +56,10 @@ struct PendingCopy {
     pending_responses: usize,
 }
 
-impl Copies {
+impl CopyQueues {
     /// The outcomes that are not reported yet, with their attempts.
-    pub(crate) fn waiting(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
-        self.0.values().flat_map(|queue| &queue.waiting).map(|one| (one.attempt, &one.outcomes))
+    pub(crate) fn pending_outcomes(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
+        self.0.values().flat_map(|queue| &queue.waiting).map(|pending| (pending.attempt, &pending.outcomes))
     }
 
     pub(crate) fn clear(&mut self) {
@@ -68,19 +68,19 @@ impl Copies {
 
     /// Forgets the partners of jobs that are not in `jobs` and have no waiting outcomes.
     pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
-        self.0.retain(|of, queue| !queue.waiting.is_empty() || jobs.contains(&of.job));
+        self.0.retain(|client, queue| !queue.waiting.is_empty() || jobs.contains(&client.job));
     }
 
     pub(super) fn forget_partners(&mut self) {
         for queue in self.0.values_mut() {
-            queue.partner = Partner::Unknown;
+            queue.partner = PartnerState::Unknown;
         }
     }
 
     pub(crate) fn set_partner(&mut self, now: Instant, job: JobId, worker: Option<WorkerId>) {
-        for (_, queue) in self.0.iter_mut().filter(|(of, _)| of.job == job) {
+        for (_, queue) in self.0.iter_mut().filter(|(client, _)| client.job == job) {
             queue.partner = worker
-                .map_or(Partner::UnavailableUntil(now + PARTNER_RETRY_INTERVAL), Partner::Assigned);
+                .map_or(PartnerState::UnavailableUntil(now + PARTNER_RETRY_INTERVAL), PartnerState::Assigned);
         }
     }
 
@@ -92,13 +92,13 @@ impl Copies {
         id: ValueId,
         by: Option<BootId>,
     ) {
-        for Queue { partner, waiting } in self.0.values_mut() {
-            for one in waiting.iter_mut().filter(|one| one.sent_to == Some(worker)) {
-                if let Some((_, replica)) = one.values.get_mut(&id) {
+        for CopyQueue { partner, waiting } in self.0.values_mut() {
+            for pending in waiting.iter_mut().filter(|pending| pending.sent_to == Some(worker)) {
+                if let Some((_, replica)) = pending.values.get_mut(&id) {
                     *replica = by.map(|boot| Replica { worker, boot });
-                    one.pending_responses = one.pending_responses.saturating_sub(1);
+                    pending.pending_responses = pending.pending_responses.saturating_sub(1);
                     if by.is_none() {
-                        *partner = Partner::UnavailableUntil(now + PARTNER_RETRY_INTERVAL);
+                        *partner = PartnerState::UnavailableUntil(now + PARTNER_RETRY_INTERVAL);
                     }
                     return;
                 }
@@ -109,8 +109,8 @@ impl Copies {
     /// Stops waiting for the responses of a partner.
     pub(super) fn give_up_on(&mut self, worker: WorkerId) {
         let all = self.0.values_mut().flat_map(|queue| &mut queue.waiting);
-        for one in all.filter(|one| one.sent_to == Some(worker)) {
-            one.pending_responses = 0;
+        for pending in all.filter(|pending| pending.sent_to == Some(worker)) {
+            pending.pending_responses = 0;
         }
     }
 }
@@ -123,7 +123,7 @@ impl Agent {
         attempt: AttemptId,
         outcomes: UnacknowledgedOutcomes,
     ) -> Option<UnacknowledgedOutcomes> {
-        let shared = self.batches.get(&outcomes.batch).map(|batch| &batch.shared);
+        let shared = self.batches.get(&outcomes.batch).map(|batch| &batch.data);
         let Some(shared) = shared.filter(|it| it.keeps_outcomes && it.spec.policy.may_bypass_log())
         else {
             return Some(outcomes);
@@ -131,10 +131,10 @@ impl Agent {
         let may_copy = self.residents.is_allowed && outcomes.segment.len() >= DIRECT_BYTES_MIN;
         let values = if may_copy { large_values(attempt, &outcomes) } else { SortedMap::new() };
         let copies = &mut self.residents.copies;
-        if values.is_empty() && copies.waiting().all(|(earlier, _)| earlier != attempt) {
+        if values.is_empty() && copies.pending_outcomes().all(|(earlier, _)| earlier != attempt) {
             return Some(outcomes);
         }
-        let of = JobClient { job: shared.job, owner: shared.owner.clone() };
+        let client = JobClient { job: shared.job, owner: shared.owner.clone() };
         let waiting = PendingCopy {
             attempt,
             outcomes,
@@ -142,7 +142,7 @@ impl Agent {
             values,
             sent_to: None,
         };
-        copies.0.entry(of).or_default().waiting.push_back(waiting);
+        copies.0.entry(client).or_default().waiting.push_back(waiting);
         None
     }
 
@@ -155,54 +155,54 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         let mut all = core::mem::take(&mut self.residents.copies);
-        for (of, Queue { partner, waiting }) in all.0.iter_mut() {
+        for (client, CopyQueue { partner, waiting }) in all.0.iter_mut() {
             let mut ahead_bytes = 0;
-            for one in waiting.iter_mut().filter(|one| one.pending_responses > 0) {
-                ahead_bytes += one.outcomes.segment.len();
+            for pending in waiting.iter_mut().filter(|pending| pending.pending_responses > 0) {
+                ahead_bytes += pending.outcomes.segment.len();
                 let has_room =
                     !self.draining.is_active() && self.residents.store.has_room(ahead_bytes);
-                let reach = match one.sent_to {
+                let reach = match pending.sent_to {
                     Some(worker) if self.residents.fetcher.is_link_up(worker) => continue,
-                    None if has_room => self.reach_partner(now, of.job, partner, requests, out),
+                    None if has_room => self.connect_to_partner(now, client.job, partner, requests, out),
                     Some(_) | None => Reachability::Unreachable,
                 };
                 match (reach, *partner) {
-                    (Reachability::Connected, Partner::Assigned(worker)) => {
-                        self.send_copies(now, worker, &of.owner, one, out);
+                    (Reachability::Connected, PartnerState::Assigned(worker)) => {
+                        self.send_copies(now, worker, &client.owner, pending, out);
                     }
-                    (Reachability::Unreachable, _) => one.pending_responses = 0,
+                    (Reachability::Unreachable, _) => pending.pending_responses = 0,
                     (Reachability::Connected | Reachability::Connecting, _) => {}
                 }
             }
-            while let Some(one) = waiting.pop_front_if(|one| one.pending_responses == 0) {
-                self.report_copied(&of.owner, one);
+            while let Some(pending) = waiting.pop_front_if(|pending| pending.pending_responses == 0) {
+                self.report_copied(&client.owner, pending);
             }
         }
         self.residents.copies = all;
     }
 
-    fn reach_partner(
+    fn connect_to_partner(
         &mut self,
         now: Instant,
         job: JobId,
-        partner: &mut Partner,
+        partner: &mut PartnerState,
         requests: &mut Vec<FetchAction>,
         out: &mut Vec<AgentAction>,
     ) -> Reachability {
         match *partner {
-            Partner::Assigned(worker) => {
+            PartnerState::Assigned(worker) => {
                 let reach = self.residents.fetcher.ensure_link(now, worker, requests);
                 if reach == Reachability::Unreachable {
-                    *partner = Partner::UnavailableUntil(now + PARTNER_RETRY_INTERVAL);
+                    *partner = PartnerState::UnavailableUntil(now + PARTNER_RETRY_INTERVAL);
                 }
                 reach
             }
-            Partner::UnavailableUntil(until) if now < until => Reachability::Unreachable,
+            PartnerState::UnavailableUntil(until) if now < until => Reachability::Unreachable,
             _ if !self.leader_supports_residents() => Reachability::Unreachable,
-            Partner::Requested => Reachability::Connecting,
-            Partner::Unknown | Partner::UnavailableUntil(_) => {
-                *partner = Partner::Requested;
-                out.push(AgentAction::Send(FromWorker::WantPartner(job)));
+            PartnerState::Requested => Reachability::Connecting,
+            PartnerState::Unknown | PartnerState::UnavailableUntil(_) => {
+                *partner = PartnerState::Requested;
+                out.push(AgentAction::SendToLeader(FromWorker::WantPartner(job)));
                 Reachability::Connecting
             }
         }
@@ -213,12 +213,12 @@ impl Agent {
         now: Instant,
         worker: WorkerId,
         owner: &str,
-        one: &mut PendingCopy,
+        pending: &mut PendingCopy,
         out: &mut Vec<AgentAction>,
     ) {
-        one.sent_to = Some(worker);
-        self.residents.fetcher.expect_responses(now, worker, one.values.len());
-        for (id, (bytes, _)) in &one.values {
+        pending.sent_to = Some(worker);
+        self.residents.fetcher.expect_responses(now, worker, pending.values.len());
+        for (id, (bytes, _)) in &pending.values {
             let value = Value::new(*id, Some(bytes.clone()));
             let message = ToReplica::Keep { owner: owner.into(), value };
             out.push(AgentAction::SendToReplica { worker, message });
@@ -235,7 +235,7 @@ impl Agent {
         if !values.is_empty() {
             let own = Replica { worker: self.config.worker, boot: self.config.boot };
             outcomes.segment = rewrite_outcomes(&outcomes.segment, |row, _, string| {
-                let id = id_of(attempt, &outcomes, row);
+                let id = value_id(attempt, &outcomes, row);
                 let value_bytes = u32::try_from(string.len()).ok()?;
                 let replicas = [own, values.get(&id)?.1?];
                 Some((RESIDENT, ResidentRef { id, value_bytes, replicas }.to_bytes().into()))
@@ -243,13 +243,13 @@ impl Agent {
         }
         for (id, (bytes, _)) in values {
             // Copy the bytes, because a slice would keep the executor's whole message in memory.
-            self.residents.store.keep(id, owner, Bytes::copy_from_slice(&bytes));
+            self.residents.store.add_replica(id, owner, Bytes::copy_from_slice(&bytes));
         }
-        self.report(attempt, outcomes);
+        self.report_outcomes(attempt, outcomes);
     }
 }
 
-const fn id_of(attempt: AttemptId, outcomes: &UnacknowledgedOutcomes, row: u32) -> ValueId {
+const fn value_id(attempt: AttemptId, outcomes: &UnacknowledgedOutcomes, row: u32) -> ValueId {
     ValueId { task: TaskId { batch: outcomes.batch, index: outcomes.range.start + row }, attempt }
 }
 
@@ -265,7 +265,7 @@ fn large_values(
         let is_large =
             segment.row(row, &mut value)? == (DONE, 1) && value[0].len() >= DIRECT_BYTES_MIN;
         is_large
-            .then(|| (id_of(attempt, outcomes, row), (outcomes.segment.slice_ref(value[0]), None)))
+            .then(|| (value_id(attempt, outcomes, row), (outcomes.segment.slice_ref(value[0]), None)))
     });
     large.collect()
 }

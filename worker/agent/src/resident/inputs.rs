@@ -11,18 +11,18 @@ use allhands_common::resident::{ResidentRef, ValueId, inline_values};
 use allhands_common::wire::resident::Value;
 use bytes::Bytes;
 
-use super::Residents;
+use super::ResidentValues;
 use crate::{Agent, AgentAction};
 
 /// The outcomes that wait for values.
 #[derive(Debug, Default)]
-pub(crate) struct Inputs {
-    incomplete: BTreeMap<Receiver, IncompleteOutcomes>,
-    receivers: BTreeMap<ValueId, Vec<Receiver>>,
+pub(crate) struct PendingInputs {
+    incomplete: BTreeMap<Recipient, IncompleteOutcomes>,
+    recipients_by_value: BTreeMap<ValueId, Vec<Recipient>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Receiver {
+enum Recipient {
     /// A range that has not started.
     Attempt(AttemptId),
     /// The tasks of this owner that have asked for an outcome.
@@ -32,26 +32,26 @@ enum Receiver {
 #[derive(Debug)]
 struct IncompleteOutcomes {
     outcomes: Vec<OutcomeReply>,
-    found: BTreeMap<ValueId, Bytes>,
-    missing: usize,
+    received_values: BTreeMap<ValueId, Bytes>,
+    missing_count: usize,
 }
 
-impl Inputs {
+impl PendingInputs {
     pub(crate) fn are_missing(&self, attempt: AttemptId) -> bool {
-        self.incomplete.contains_key(&Receiver::Attempt(attempt))
+        self.incomplete.contains_key(&Recipient::Attempt(attempt))
     }
 }
 
 impl Agent {
     /// Gives a new attempt the outcomes that have come with it. It does not start until it has
     /// them.
-    pub(crate) fn supply_attempt(
+    pub(crate) fn supply_attempt_inputs(
         &mut self,
         attempt: AttemptId,
         given: Vec<OutcomeReply>,
         out: &mut Vec<AgentAction>,
     ) {
-        self.supply(Receiver::Attempt(attempt), given, out);
+        self.fetch_and_deliver(Recipient::Attempt(attempt), given, out);
     }
 
     /// Gives an outcome to the tasks that have asked for it.
@@ -61,36 +61,36 @@ impl Agent {
         given: OutcomeReply,
         out: &mut Vec<AgentAction>,
     ) {
-        self.supply(Receiver::Requesters(given.awaited, owner), alloc::vec![given], out);
+        self.fetch_and_deliver(Recipient::Requesters(given.awaited, owner), alloc::vec![given], out);
     }
 
-    fn supply(
+    fn fetch_and_deliver(
         &mut self,
-        receiver: Receiver,
+        recipient: Recipient,
         outcomes: Vec<OutcomeReply>,
         out: &mut Vec<AgentAction>,
     ) {
         let all = outcomes.iter().flat_map(|given| ResidentRef::all_in_segment(&given.outcome.bytes));
         let residents: Vec<ResidentRef> = all.collect();
         if residents.is_empty() {
-            return self.deliver_inputs(receiver, outcomes, out);
+            return self.deliver_inputs(recipient, outcomes, out);
         }
-        let Residents { inputs, store, fetcher, .. } = &mut self.residents;
+        let ResidentValues { inputs, store, fetcher, .. } = &mut self.residents;
         // The leader repeats its response as long as a task waits.
-        if inputs.incomplete.contains_key(&receiver) {
+        if inputs.incomplete.contains_key(&recipient) {
             return;
         }
-        let mut incomplete = IncompleteOutcomes { outcomes, found: BTreeMap::new(), missing: 0 };
+        let mut incomplete = IncompleteOutcomes { outcomes, received_values: BTreeMap::new(), missing_count: 0 };
         for resident in residents {
             if let Some(bytes) = store.get(&resident.id) {
-                incomplete.found.insert(resident.id, bytes);
+                incomplete.received_values.insert(resident.id, bytes);
             } else {
-                incomplete.missing += 1;
-                inputs.receivers.entry(resident.id).or_default().push(receiver.clone());
+                incomplete.missing_count += 1;
+                inputs.recipients_by_value.entry(resident.id).or_default().push(recipient.clone());
                 fetcher.enqueue(resident, false);
             }
         }
-        self.complete_or_wait(receiver, incomplete, out);
+        self.complete_or_wait(recipient, incomplete, out);
     }
 
     /// Handles a value that a replica or the leader has sent.
@@ -108,45 +108,45 @@ impl Agent {
         if let Some(bytes) = value.bytes() {
             self.residents.store.add_fetched(id, bytes);
         }
-        for receiver in self.residents.inputs.receivers.remove(&id).unwrap_or_default() {
-            if let Some(mut incomplete) = self.residents.inputs.incomplete.remove(&receiver) {
-                incomplete.found.extend(value.bytes().map(|bytes| (id, bytes)));
-                incomplete.missing -= 1;
-                self.complete_or_wait(receiver, incomplete, out);
+        for recipient in self.residents.inputs.recipients_by_value.remove(&id).unwrap_or_default() {
+            if let Some(mut incomplete) = self.residents.inputs.incomplete.remove(&recipient) {
+                incomplete.received_values.extend(value.bytes().map(|bytes| (id, bytes)));
+                incomplete.missing_count -= 1;
+                self.complete_or_wait(recipient, incomplete, out);
             }
         }
     }
 
     fn complete_or_wait(
         &mut self,
-        receiver: Receiver,
+        recipient: Recipient,
         incomplete: IncompleteOutcomes,
         out: &mut Vec<AgentAction>,
     ) {
-        if incomplete.missing > 0 {
-            self.residents.inputs.incomplete.insert(receiver, incomplete);
+        if incomplete.missing_count > 0 {
+            self.residents.inputs.incomplete.insert(recipient, incomplete);
             return;
         }
-        let IncompleteOutcomes { mut outcomes, found, .. } = incomplete;
+        let IncompleteOutcomes { mut outcomes, received_values, .. } = incomplete;
         for OutcomeReply { outcome, .. } in &mut outcomes {
-            *outcome = inline_values(&outcome.bytes, |id| found.get(id).cloned()).into();
+            *outcome = inline_values(&outcome.bytes, |id| received_values.get(id).cloned()).into();
         }
-        self.deliver_inputs(receiver, outcomes, out);
+        self.deliver_inputs(recipient, outcomes, out);
     }
 
     fn deliver_inputs(
         &mut self,
-        receiver: Receiver,
+        recipient: Recipient,
         given: Vec<OutcomeReply>,
         out: &mut Vec<AgentAction>,
     ) {
-        match receiver {
-            Receiver::Attempt(id) => {
+        match recipient {
+            Recipient::Attempt(id) => {
                 if let Some(attempt) = self.attempts.get_mut(&id) {
                     attempt.inputs = given;
                 }
             }
-            Receiver::Requesters(_, owner) => {
+            Recipient::Requesters(_, owner) => {
                 for given in &given {
                     self.deliver_outcome(owner.as_deref(), given, out);
                 }

@@ -17,14 +17,14 @@ const MEMORY_DIVISOR: u64 = 16;
 const CAPACITY_BYTES_MIN: u64 = 32 << 20;
 
 /// Most values that a worker keeps. Each costs every coordinator some 300 bytes.
-const KEPT_MAX: usize = 1 << 16;
+const REPLICAS_MAX: usize = 1 << 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct ValueStore {
     capacity_bytes: usize,
     /// Each value with its owner. It stays until the leader says otherwise.
-    kept: BTreeMap<ValueId, (Bytes, String)>,
-    kept_bytes: usize,
+    replicas: BTreeMap<ValueId, (Bytes, String)>,
+    replica_bytes: usize,
     /// Cached copies of values that other workers keep, each with its key in `fetch_order`. They
     /// use the remaining capacity, and the oldest is evicted first.
     fetched: BTreeMap<ValueId, (Bytes, u64)>,
@@ -43,22 +43,22 @@ impl ValueStore {
         }
     }
 
-    pub(super) const fn bytes(&self) -> usize {
-        self.kept_bytes + self.fetched_bytes
+    pub(super) const fn used_bytes(&self) -> usize {
+        self.replica_bytes + self.fetched_bytes
     }
 
-    pub(super) fn keeps_any(&self) -> bool {
-        !self.kept.is_empty()
+    pub(super) fn has_replicas(&self) -> bool {
+        !self.replicas.is_empty()
     }
 
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.kept_bytes + bytes <= self.capacity_bytes && self.kept.len() < KEPT_MAX
+        self.replica_bytes + bytes <= self.capacity_bytes && self.replicas.len() < REPLICAS_MAX
     }
 
-    pub(super) fn keep(&mut self, id: ValueId, owner: &str, bytes: Bytes) {
-        self.kept_bytes += bytes.len();
-        let replaced = self.kept.insert(id, (bytes, owner.into()));
-        self.kept_bytes -= replaced.map_or(0, |(bytes, _)| bytes.len());
+    pub(super) fn add_replica(&mut self, id: ValueId, owner: &str, bytes: Bytes) {
+        self.replica_bytes += bytes.len();
+        let replaced = self.replicas.insert(id, (bytes, owner.into()));
+        self.replica_bytes -= replaced.map_or(0, |(bytes, _)| bytes.len());
         self.after_insert(id);
     }
 
@@ -74,7 +74,7 @@ impl ValueStore {
 
     fn after_insert(&mut self, id: ValueId) {
         self.unreported_batches.push(id.task.batch);
-        while self.bytes() > self.capacity_bytes
+        while self.used_bytes() > self.capacity_bytes
             && let Some((_, oldest)) = self.fetch_order.pop_first()
         {
             self.fetched_bytes -= self.fetched.remove(&oldest).map_or(0, |(bytes, _)| bytes.len());
@@ -82,13 +82,13 @@ impl ValueStore {
     }
 
     /// A kept value. With `owner`, only one of that identity.
-    pub(super) fn get_kept(&self, id: &ValueId, owner: Option<&str>) -> Option<Bytes> {
-        let (bytes, its_owner) = self.kept.get(id)?;
+    pub(super) fn get_replica(&self, id: &ValueId, owner: Option<&str>) -> Option<Bytes> {
+        let (bytes, its_owner) = self.replicas.get(id)?;
         owner.is_none_or(|owner| owner == its_owner).then(|| bytes.clone())
     }
 
     pub(super) fn get(&self, id: &ValueId) -> Option<Bytes> {
-        self.get_kept(id, None).or_else(|| self.fetched.get(id).map(|(bytes, _)| bytes.clone()))
+        self.get_replica(id, None).or_else(|| self.fetched.get(id).map(|(bytes, _)| bytes.clone()))
     }
 
     /// Drops the values of these tasks, of whichever attempt.
@@ -96,8 +96,8 @@ impl ValueStore {
         let first =
             |index| ValueId { task: TaskId { batch, index }, attempt: AttemptId::default() };
         let ids = first(tasks.start)..first(tasks.end.max(tasks.start));
-        for (_, (bytes, _)) in self.kept.extract_if(ids.clone(), |_, _| true) {
-            self.kept_bytes -= bytes.len();
+        for (_, (bytes, _)) in self.replicas.extract_if(ids.clone(), |_, _| true) {
+            self.replica_bytes -= bytes.len();
         }
         for (_, (bytes, age)) in self.fetched.extract_if(ids, |_, _| true) {
             self.fetched_bytes -= bytes.len();
@@ -105,9 +105,9 @@ impl ValueStore {
         }
     }
 
-    pub(super) fn leader_changed(&mut self) {
+    pub(super) fn mark_all_unreported(&mut self) {
         self.unreported_batches =
-            self.kept.keys().chain(self.fetched.keys()).map(|id| id.task.batch).collect();
+            self.replicas.keys().chain(self.fetched.keys()).map(|id| id.task.batch).collect();
     }
 
     pub(super) fn take_unreported_batches(&mut self) -> Vec<BatchId> {

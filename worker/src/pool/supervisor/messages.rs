@@ -108,7 +108,7 @@ impl Supervisor {
                 if let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) =
                     self.handle.find_task(task)
                 {
-                    self.emit(ExecutorEvent::Watches { attempt, index, of: awaited }).await;
+                    self.emit(ExecutorEvent::Watches { attempt, index, awaited: awaited }).await;
                 }
             }
             FromExecutor::TaskStarted { task, text } => {
@@ -117,18 +117,18 @@ impl Supervisor {
                     self.emit(ExecutorEvent::Observed(attempt, call)).await;
                 }
             }
-            FromExecutor::Reserve { task, is_needed } => {
+            FromExecutor::Reserve { task, is_needed: has_calling_threads } => {
                 if let Some(StartedTask { attempt, task, .. }) = self.handle.find_task(task) {
                     self.emit(ExecutorEvent::ReservesProcess {
                         attempt,
                         index: task.index,
-                        is_needed,
+                        has_calling_threads,
                     })
                     .await;
                 }
             }
             FromExecutor::Listening => self.emit(ExecutorEvent::SubscribedToCancel).await,
-            FromExecutor::Poll { awaited } => self.emit(ExecutorEvent::Polls { of: awaited }).await,
+            FromExecutor::Poll { awaited } => self.emit(ExecutorEvent::Polls { awaited: awaited }).await,
             FromExecutor::CancelJob { requester, group, reason } => {
                 // A thread left behind by an ended task may send this. Its job is then unknown.
                 if let Some(StartedTask { attempt, .. }) = self.handle.find_task(requester) {
@@ -186,14 +186,14 @@ impl Supervisor {
     fn handle_blocked(
         &self,
         task: StartedTaskRef,
-        on: Vec<Awaited>,
+        awaited: Vec<Awaited>,
         run_us: Option<u64>,
     ) -> Result<ExecutorEvent, String> {
-        if on.len() > BLOCKED_ON_OUTCOMES_MAX {
+        if awaited.len() > BLOCKED_ON_OUTCOMES_MAX {
             return Err(format!(
                 "the executor listed {} awaited results in one message, over the limit of \
                  {BLOCKED_ON_OUTCOMES_MAX}; this is a bug in allhands",
-                on.len()
+                awaited.len()
             ));
         }
         let why = || {
@@ -217,7 +217,7 @@ impl Supervisor {
                 load.task_limit.set(limit.min(window));
             }
         }
-        Ok(ExecutorEvent::Blocked { attempt, index, on, returned, run_us })
+        Ok(ExecutorEvent::Blocked { attempt, index, awaited, returned, run_us })
     }
 
     /// Looks up an unfinished task that has blocked before.

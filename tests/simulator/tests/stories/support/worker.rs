@@ -55,7 +55,7 @@ impl TestWorker {
             self.agent.handle(now, [event], &mut out);
             for action in out {
                 match action {
-                    AgentAction::Send(message) => self.sent.push(message),
+                    AgentAction::SendToLeader(message) => self.sent.push(message),
                     AgentAction::FetchProgram(program) => {
                         events.push_back(AgentEvent::ProgramReady(program.id));
                     }
