@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use allhands_common::id::{AttemptId, JobId, TaskId};
 use allhands_common::wire::note::{Level, Line};
-use allhands_executor::tasks::{self, Token};
+use allhands_executor::tasks::{self, TaskToken};
 use allhands_session::listeners;
 
 /// Returns the context of the task that runs on this thread.
@@ -37,7 +37,7 @@ pub fn context() -> Context {
 /// A running task's view of itself. See [`context`].
 #[derive(Debug, Clone)]
 pub struct Context {
-    token: Option<Token>,
+    token: Option<TaskToken>,
 }
 
 impl Context {
@@ -162,7 +162,7 @@ impl Context {
     /// called this is killed after 50 ms.
     pub fn cancelled(&self) -> Cancelled {
         for token in &self.token {
-            token.listen();
+            token.listen_for_cancel();
         }
         Cancelled { token: self.token.clone() }
     }
@@ -173,13 +173,13 @@ impl Context {
 #[derive(Clone)]
 #[must_use = "check the cancellation signal with `is_set`, or await it"]
 pub struct Cancelled {
-    token: Option<Token>,
+    token: Option<TaskToken>,
 }
 
 impl Cancelled {
     /// Whether the task was cancelled.
     pub fn is_set(&self) -> bool {
-        self.token.as_ref().is_some_and(Token::is_cancelled)
+        self.token.as_ref().is_some_and(TaskToken::is_cancelled)
     }
 }
 

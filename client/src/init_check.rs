@@ -40,7 +40,7 @@ pub(crate) fn test_arguments(path: &str) -> Vec<OsString> {
 /// # Errors
 /// The program has no entry statement, or this process is itself an executor.
 pub(crate) fn executor_arguments() -> Result<Vec<OsString>> {
-    allhands_executor::refuse_cluster_api();
+    allhands_executor::exit_if_uninitialized_executor();
     if allhands_executor::is_executor() {
         return Err(Error::new(ErrorKind::InExecutor));
     }

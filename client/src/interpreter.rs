@@ -341,7 +341,7 @@ impl Program for Hooks {
         (self.locked)(tasks);
     }
 
-    fn installation(&self) -> Option<Vec<PathBuf>> {
+    fn interpreter_directories(&self) -> Option<Vec<PathBuf>> {
         Some((self.installation)())
     }
 }

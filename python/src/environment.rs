@@ -40,12 +40,12 @@ pub(crate) fn enter_view() -> PyResult<()> {
 
 #[pyfunction]
 pub(crate) fn note_variable(name: &[u8]) {
-    workspace::note_variable(name);
+    workspace::note_unset_variable(name);
 }
 
 #[pyfunction]
 pub(crate) fn note_miss(path: PathBuf) {
-    workspace::note_miss(&path);
+    workspace::note_file_check(&path);
 }
 
 #[pyfunction]

@@ -122,7 +122,7 @@ pub(super) fn register_await<'a>(
     let awaited_by = |promise: &'a Arc<Promise>| {
         promise.flattened_parent().into_iter().chain([promise]).map(|promise| promise.awaited())
     };
-    executor::is_executor().then(|| tasks::awaiting(promises.flat_map(awaited_by).collect::<Vec<_>>()))
+    executor::is_executor().then(|| tasks::mark_awaited(promises.flat_map(awaited_by).collect::<Vec<_>>()))
 }
 
 /// Whether a pending future on this thread is polled again when its outcome arrives. If not, the
@@ -131,7 +131,7 @@ pub(super) fn register_await<'a>(
 /// # Errors
 /// The task was cancelled, or this thread of an executor runs no task.
 pub(crate) fn will_poll_again() -> Result<bool, TaskCallError> {
-    if executor::is_executor() { tasks::is_polled() } else { Ok(true) }
+    if executor::is_executor() { tasks::is_polled_by_executor() } else { Ok(true) }
 }
 
 /// Calls `run` when the outcome of `promise` has arrived.

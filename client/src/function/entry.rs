@@ -229,7 +229,7 @@ impl std::fmt::Debug for Entry {
 }
 
 impl Callable for Entry {
-    fn call(&self) -> CallFn {
+    fn entry_point(&self) -> CallFn {
         self.trampoline
     }
 

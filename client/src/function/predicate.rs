@@ -10,7 +10,7 @@ use std::hash::{Hash, Hasher};
 use std::ptr;
 
 use allhands_common::function::FunctionName;
-use allhands_executor::predicates::{PANICKED, RETURNED};
+use allhands_executor::predicates::{PANICKED, RETURNED_ERROR};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -131,7 +131,7 @@ where
 /// Parses the byte strings that the executor passes to a predicate.
 pub(crate) fn parse_failure<'a>(strings: &[&'a [u8]]) -> Option<EncodedFailure<'a>> {
     match strings {
-        [first, bytes] if *first == RETURNED => Some(EncodedFailure::Returned(bytes)),
+        [first, bytes] if *first == RETURNED_ERROR => Some(EncodedFailure::Returned(bytes)),
         [first, message] if *first == PANICKED => Some(EncodedFailure::Panicked(message)),
         _ => None,
     }

@@ -130,7 +130,7 @@ impl Initializer {
             }
         };
         let scope = format!("{}-{}", hex::encode(&self.digest), program_run_id());
-        Ok(initializer::variable(&scope, self.name, place, &self.label))
+        Ok(initializer::encode_variable(&scope, self.name, place, &self.label))
     }
 }
 

@@ -250,7 +250,7 @@ impl Options {
         static WARNED: [Once; 2] = [const { Once::new() }; 2];
         if self.resume_name.is_some() {
             WARNED[0].call_once(|| {
-                executor::tasks::notice(
+                executor::tasks::print_notice(
                     "`resume` has no effect inside a task, whose calls end with the program: set \
                      it on the program's own `Parallel`, or cache the function",
                 );
@@ -259,7 +259,7 @@ impl Options {
         let names_files = !self.files.is_empty() || !self.outputs.is_empty();
         if names_files && executor::environment::is_remote() {
             WARNED[1].call_once(|| {
-                executor::tasks::notice(
+                executor::tasks::print_notice(
                     "`files` and `outputs` have no effect inside a task, whose calls get those of \
                      the task: name them in the program's own `Parallel`",
                 );

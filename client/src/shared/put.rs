@@ -31,7 +31,7 @@ pub(super) enum Destination {
 impl Destination {
     pub(super) fn current() -> Result<Self> {
         if executor::is_executor() {
-            return tasks::owner().map(Self::Worker).map_err(|why| match why {
+            return tasks::owning_task().map(Self::Worker).map_err(|why| match why {
                 TaskCallError::AnotherThread => Error::new(ErrorKind::NoTask),
                 why => Error::new(ErrorKind::InTask(why.to_string())),
             });

@@ -52,7 +52,7 @@ impl Program for Functions {
 struct Text(CallFn);
 
 impl Callable for Text {
-    fn call(&self) -> CallFn {
+    fn entry_point(&self) -> CallFn {
         self.0
     }
 

@@ -25,7 +25,7 @@ use allhands_common::policy::BatchSpec;
 use bytes::Bytes;
 
 use crate::tasks::{self, CallBatch, TaskCallError};
-use children::Children;
+use children::ChildCalls;
 pub use outcomes::{park, poll_outcome, when_done};
 
 /// How long a polling task yields its slot, and how long a task with too many open calls waits for
@@ -34,17 +34,17 @@ const YIELD_TIME: Duration = Duration::from_millis(50);
 
 /// The worker of this executor.
 #[derive(Debug)]
-struct Worker;
+struct WorkerCaller;
 
 /// The caller of this executor's tasks. Each call belongs to the task of the thread that makes it.
 pub fn caller() -> Arc<dyn Caller> {
-    static WORKER: LazyLock<Arc<dyn Caller>> = LazyLock::new(|| Arc::new(Worker));
+    static WORKER: LazyLock<Arc<dyn Caller>> = LazyLock::new(|| Arc::new(WorkerCaller));
     Arc::clone(&WORKER)
 }
 
-impl Caller for Worker {
+impl Caller for WorkerCaller {
     fn open(self: Arc<Self>, inbox: &Arc<Inbox>) -> Arc<dyn Carrier> {
-        Arc::new(Children::new(inbox))
+        Arc::new(ChildCalls::new(inbox))
     }
 
     /// Each call gets its own batch, by whose id a second run of the task finds it.
@@ -57,10 +57,10 @@ impl Caller for Worker {
             call_number: call.batching_key.call_number().and_then(OnceLock::get).copied(),
             spec: spec(),
             context: Bytes::new(),
-            cut: call.to_segment(),
+            arguments: call.to_segment(),
             arrays: handles::blob_refs(call.arrays.iter().map(|named| &named.mapping)),
         };
-        let submitted = wait_for_calls().and_then(|()| tasks::submit(called));
+        let submitted = throttle_calls().and_then(|()| tasks::submit(called));
         let (batch, number) = submitted.map_err(|why| BatchEnd::TaskCannotWait(why.to_string()))?;
         if let Some(shared) = call.batching_key.call_number() {
             shared.get_or_init(|| number);
@@ -73,7 +73,7 @@ impl Caller for Worker {
 
 /// Blocks this thread's task while too many of its calls are unfinished. Some may never finish, so
 /// each group is waited for only briefly, and no call is reported as a dependency of the task.
-fn wait_for_calls() -> Result<(), TaskCallError> {
+fn throttle_calls() -> Result<(), TaskCallError> {
     loop {
         let promises =
             tasks::take_calls_to_check().into_iter().map(|batch| promise_of(batch, None));

@@ -35,7 +35,7 @@ const HOLD_TIME: Duration = Duration::from_micros(100);
 pub(super) enum Urgency {
     /// The outcome may wait until its range is expected to end, because each send wakes the worker,
     /// the leader and the program.
-    WithRange,
+    AtRangeEnd,
     /// Other tasks, or a decision of the leader, may depend on the outcome.
     Soon,
     /// A crash must not lose it.
@@ -45,7 +45,7 @@ pub(super) enum Urgency {
 impl Urgency {
     const fn max_delay(self) -> Duration {
         Duration::from_millis(match self {
-            Self::WithRange => RANGE_TARGET_MS * 5 / 4,
+            Self::AtRangeEnd => RANGE_TARGET_MS * 5 / 4,
             Self::Soon => 10,
             Self::AtOnce => 0,
         })
@@ -78,12 +78,12 @@ impl Outcome<'_> {
 }
 
 /// The outcome buffer that all lanes share.
-pub(super) struct Collector {
-    shared: Arc<Shared>,
+pub(super) struct OutcomeCollector {
+    shared: Arc<SharedState>,
     flusher: Thread,
 }
 
-struct Shared(Mutex<State>);
+struct SharedState(Mutex<State>);
 
 struct State {
     writer: Writer,
@@ -98,7 +98,7 @@ struct State {
     ready_since: Option<Instant>,
     /// The highest urgency among the buffered outcomes, and when the flushing thread must send
     /// them.
-    due: Option<(Urgency, Instant)>,
+    pending_flush: Option<(Urgency, Instant)>,
     /// When the flushing thread next wakes without being unparked.
     flusher_wakes_at: Option<Instant>,
 }
@@ -106,15 +106,15 @@ struct State {
 /// Outcomes of one load.
 struct LoadOutcomes {
     sequence: u32,
-    first: u32,
-    tasks: u32,
+    first_task: u32,
+    task_count: u32,
     builder: SegmentBuilder,
     /// The tasks in `builder`, relative to the load's first task.
-    open: TaskRange,
+    builder_range: TaskRange,
     /// The executions that the results in `builder` refer to.
     dependencies: Vec<Dependency>,
     parts: Vec<OutcomePart>,
-    bytes: usize,
+    closed_part_bytes: usize,
     clock: Clock,
 }
 
@@ -126,7 +126,7 @@ enum Clock {
     Sum(u64),
 }
 
-impl Collector {
+impl OutcomeCollector {
     /// Starts the flushing thread.
     pub(super) fn start(writer: Writer) -> io::Result<Self> {
         let state = State {
@@ -136,10 +136,10 @@ impl Collector {
             ready_bytes: 0,
             lookups: LookupLists::new(),
             ready_since: None,
-            due: None,
+            pending_flush: None,
             flusher_wakes_at: None,
         };
-        let shared = Arc::new(Shared(Mutex::new(state)));
+        let shared = Arc::new(SharedState(Mutex::new(state)));
         let theirs = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("allhands-flush".into());
         let thread = own_threads::spawn(thread.stack_size(256 << 10), move || flush_loop(&theirs))?;
@@ -147,7 +147,7 @@ impl Collector {
     }
 
     /// Starts collecting for load `sequence`, which has the tasks in `range`.
-    pub(super) fn begin(&self, sequence: u32, range: TaskRange, several_lanes: bool) {
+    pub(super) fn begin_load(&self, sequence: u32, range: TaskRange, several_lanes: bool) {
         let clock = if several_lanes { Clock::Sum(0) } else { Clock::Since(Instant::now()) };
         let mut state = self.shared.lock();
         state.loads.push(LoadOutcomes::new(sequence, range, clock));
@@ -158,12 +158,12 @@ impl Collector {
 
     #[inline]
     fn flush_later(&self, state: &mut State, urgency: Urgency) {
-        if state.due.is_some_and(|(highest, _)| highest >= urgency) {
+        if state.pending_flush.is_some_and(|(highest, _)| highest >= urgency) {
             return;
         }
         let own = Instant::now() + urgency.max_delay();
-        let due = state.due.map_or(own, |(_, due)| due.min(own));
-        state.due = Some((urgency, due));
+        let due = state.pending_flush.map_or(own, |(_, due)| due.min(own));
+        state.pending_flush = Some((urgency, due));
         if state.flusher_wakes_at.is_none_or(|at| at > due) {
             state.flusher_wakes_at = Some(due);
             self.flusher.unpark();
@@ -188,7 +188,7 @@ impl Collector {
         index: u32,
         codec: u8,
         outcome: Outcome<'_>,
-        named: Vec<TaskId>,
+        executions: Vec<TaskId>,
         run_us: u64,
         urgency: Urgency,
     ) {
@@ -198,19 +198,19 @@ impl Collector {
             return;
         };
         load.push(index, codec, outcome, run_us);
-        if !named.is_empty() {
-            load.add_dependencies(index, &named);
+        if !executions.is_empty() {
+            load.add_dependencies(index, &executions);
         }
         // No other outcome would join that of a slow task, so waking the flush thread would only
         // delay it.
         let is_slow =
-            state.due.is_none() && index + 1 < load.tasks && load.has_run_for(urgency.max_delay());
-        if urgency == Urgency::AtOnce || is_slow || load.bytes + load.builder.estimated_bytes() >= FLUSH_BYTES
+            state.pending_flush.is_none() && index + 1 < load.task_count && load.has_run_for(urgency.max_delay());
+        if urgency == Urgency::AtOnce || is_slow || load.closed_part_bytes + load.builder.estimated_bytes() >= FLUSH_BYTES
         {
             let part = load.take(false);
-            state.put(part);
+            state.push_ready(part);
             state.send();
-        } else if load.tasks > 1 {
+        } else if load.task_count > 1 {
             self.flush_later(state, urgency);
         }
     }
@@ -233,7 +233,7 @@ impl Collector {
         if let Some(load) = load {
             run_us = load.current_task_us();
             let part = load.take(false);
-            state.put(part);
+            state.push_ready(part);
         }
         state.send_message(FromExecutor::Blocked { task, awaited, run_us });
     }
@@ -245,11 +245,11 @@ impl Collector {
         index: u32,
         codec: u8,
         outcome: Outcome<'_>,
-        named: Vec<TaskId>,
+        executions: Vec<TaskId>,
     ) {
         let mut builder = SegmentBuilder::new(codec);
         outcome.write(&mut builder);
-        let dependencies = dependencies(index, &named).collect();
+        let dependencies = dependencies(index, &executions).collect();
         let range = TaskRange::new(index, index + 1);
         // The elapsed time includes the wait, so the run time is unknown.
         let part = OutcomePart { range, segment: builder.finish().into(), run_us: 0, dependencies };
@@ -258,13 +258,13 @@ impl Collector {
 
     /// Marks load `sequence` as finished, with its last outcomes. With `may_wait` they may be held
     /// for those of the next load; the caller must then `send` before it blocks.
-    pub(super) fn finish(&self, sequence: u32, may_wait: bool) {
+    pub(super) fn finish_load(&self, sequence: u32, may_wait: bool) {
         let mut state = self.shared.lock();
         let Some(at) = state.loads.iter().position(|load| load.sequence == sequence) else {
             return;
         };
         let last = state.loads.remove(at).take(true);
-        state.put(last);
+        state.push_ready(last);
         let is_overdue = state.ready_since.is_some_and(|since| since.elapsed() >= HOLD_TIME);
         if !may_wait || is_overdue || state.ready_bytes >= FLUSH_BYTES {
             state.send();
@@ -280,7 +280,7 @@ impl Collector {
 }
 
 impl State {
-    fn put(&mut self, outcomes: Outcomes) {
+    fn push_ready(&mut self, outcomes: Outcomes) {
         if outcomes.parts.is_empty() && !outcomes.finished {
             return;
         }
@@ -296,8 +296,8 @@ impl State {
         }
         self.ready_bytes = 0;
         self.ready_since = None;
-        if self.loads.iter().all(|load| load.open.is_empty() && load.parts.is_empty()) {
-            self.due = None;
+        if self.loads.iter().all(|load| load.builder_range.is_empty() && load.parts.is_empty()) {
+            self.pending_flush = None;
         }
         let ended = std::mem::take(&mut self.ready);
         self.write(FromExecutor::Outcomes(ended));
@@ -319,7 +319,7 @@ impl State {
     }
 }
 
-impl Shared {
+impl SharedState {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -328,28 +328,28 @@ impl Shared {
 impl LoadOutcomes {
     fn new(sequence: u32, range: TaskRange, clock: Clock) -> Self {
         let builder = SegmentBuilder::new(0);
-        let open = TaskRange::default();
+        let builder_range = TaskRange::default();
         Self {
             sequence,
-            first: range.start,
-            tasks: range.len(),
+            first_task: range.start,
+            task_count: range.len(),
             builder,
-            open,
+            builder_range,
             dependencies: Vec::new(),
             parts: Vec::new(),
-            bytes: 0,
+            closed_part_bytes: 0,
             clock,
         }
     }
 
     #[inline]
     fn push(&mut self, index: u32, codec: u8, outcome: Outcome<'_>, run_us: u64) {
-        if self.open.end != index || self.builder.codec() != codec {
-            self.close();
+        if self.builder_range.end != index || self.builder.codec() != codec {
+            self.close_part();
             self.builder = SegmentBuilder::new(codec);
-            self.open = TaskRange::new(index, index);
+            self.builder_range = TaskRange::new(index, index);
         }
-        self.open.end += 1;
+        self.builder_range.end += 1;
         outcome.write(&mut self.builder);
         if let Clock::Sum(sum) = &mut self.clock {
             *sum += run_us;
@@ -358,14 +358,14 @@ impl LoadOutcomes {
 
     /// Records the executions that the result of task `index`, the last one pushed, refers to.
     #[cold]
-    fn add_dependencies(&mut self, index: u32, named: &[TaskId]) {
-        self.dependencies.extend(dependencies(self.first + index, named));
+    fn add_dependencies(&mut self, index: u32, executions: &[TaskId]) {
+        self.dependencies.extend(dependencies(self.first_task + index, executions));
     }
 
     /// Restarts the clock, unless tasks have ended since it was started.
     fn restart_clock(&mut self) {
         if let Clock::Since(since) = &mut self.clock
-            && self.open.is_empty()
+            && self.builder_range.is_empty()
         {
             *since = Instant::now();
         }
@@ -375,7 +375,7 @@ impl LoadOutcomes {
     /// empty.
     fn current_task_us(&self) -> Option<u64> {
         match self.clock {
-            Clock::Since(before) if self.open.is_empty() => {
+            Clock::Since(before) if self.builder_range.is_empty() => {
                 Some(before.elapsed().as_micros() as u64)
             }
             Clock::Since(_) | Clock::Sum(_) => None,
@@ -388,12 +388,12 @@ impl LoadOutcomes {
     }
 
     /// Ends the open part, if there is one.
-    fn close(&mut self) {
-        if self.open.is_empty() {
+    fn close_part(&mut self) {
+        if self.builder_range.is_empty() {
             return;
         }
         let segment = self.builder.finish();
-        self.bytes += segment.len();
+        self.closed_part_bytes += segment.len();
         let run_us = match &mut self.clock {
             Clock::Since(before) => {
                 let now = Instant::now();
@@ -401,24 +401,24 @@ impl LoadOutcomes {
             }
             Clock::Sum(sum) => std::mem::take(sum),
         };
-        let range = TaskRange::new(self.first + self.open.start, self.first + self.open.end);
+        let range = TaskRange::new(self.first_task + self.builder_range.start, self.first_task + self.builder_range.end);
         let dependencies = std::mem::take(&mut self.dependencies);
         self.parts.push(OutcomePart { range, segment: segment.into(), run_us, dependencies });
-        self.open.start = self.open.end;
+        self.builder_range.start = self.builder_range.end;
     }
 
     /// Takes all buffered outcomes.
     fn take(&mut self, finished: bool) -> Outcomes {
-        self.close();
-        self.bytes = 0;
+        self.close_part();
+        self.closed_part_bytes = 0;
         let parts = merge_adjacent(std::mem::take(&mut self.parts));
         Outcomes { load_sequence: self.sequence, parts, finished }
     }
 }
 
 /// The dependencies on the executions that the result of task `index` of a batch refers to.
-fn dependencies(dependent_index: u32, named: &[TaskId]) -> impl Iterator<Item = Dependency> + '_ {
-    named.iter().map(move |on| Dependency { dependent_index, target: *on, kind: DependencyKind::Handle })
+fn dependencies(dependent_index: u32, executions: &[TaskId]) -> impl Iterator<Item = Dependency> + '_ {
+    executions.iter().map(move |on| Dependency { dependent_index, target: *on, kind: DependencyKind::Handle })
 }
 
 /// Sorts `parts` and merges adjacent ones.
@@ -446,18 +446,18 @@ fn join(neighbours: &[OutcomePart]) -> Vec<OutcomePart> {
     )
 }
 
-fn flush_loop(shared: &Shared) {
+fn flush_loop(shared: &SharedState) {
     loop {
         let mut state = shared.lock();
         let now = Instant::now();
-        if state.due.take_if(|(_, due)| *due <= now).is_some() {
+        if state.pending_flush.take_if(|(_, due)| *due <= now).is_some() {
             let parts: Vec<_> = state.loads.iter_mut().map(|load| load.take(false)).collect();
             for part in parts {
-                state.put(part);
+                state.push_ready(part);
             }
             state.send();
         }
-        let wakes = state.due.map(|(_, due)| due);
+        let wakes = state.pending_flush.map(|(_, due)| due);
         state.flusher_wakes_at = wakes;
         drop(state);
         match wakes {

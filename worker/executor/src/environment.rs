@@ -57,10 +57,10 @@ const FORWARDED_VARIABLES: [&str; 17] = [
 ];
 
 /// The time zone of this machine, such as `Europe/Berlin`.
-static TIME_ZONE: LazyLock<Option<String>> = LazyLock::new(|| zone_of(Path::new("/etc/localtime")));
+static TIME_ZONE: LazyLock<Option<String>> = LazyLock::new(|| time_zone_of(Path::new("/etc/localtime")));
 
 /// The `LD_LIBRARY_PATH` that the loader has read.
-static LOADER_PATH: LazyLock<Option<String>> = LazyLock::new(|| {
+static INITIAL_LIBRARY_PATH: LazyLock<Option<String>> = LazyLock::new(|| {
     let directories = variables::at_start("LD_LIBRARY_PATH")?;
     let directories =
         std::env::split_paths(&directories).filter_map(|one| path::absolute(one).ok());
@@ -73,7 +73,7 @@ static MAIN_STACK_BYTES: LazyLock<usize> = LazyLock::new(|| {
 });
 
 /// The time zone that a link into the zone database names.
-fn zone_of(link: &Path) -> Option<String> {
+fn time_zone_of(link: &Path) -> Option<String> {
     let file = std::fs::read_link(link).ok()?;
     Some(file.to_str()?.split_once("zoneinfo/")?.1.to_owned())
 }
@@ -93,7 +93,7 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
     if crate::is_executor() {
         return Vec::new();
     }
-    let level = level();
+    let level = max_log_level();
     let log = (level != LevelFilter::Off).then(|| (LOG_VARIABLE, level.as_str().to_lowercase()));
     let mut all: Vec<(&str, String)> = log.into_iter().collect();
     if is_remote {
@@ -105,7 +105,7 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
             all.push((DIRECTORY_FINGERPRINT, stamp::for_path(&path)));
         }
         all.push((ECHO_VARIABLE, std::env::var(ECHO_VARIABLE).unwrap_or_else(|_| "1".into())));
-        all.extend(LOADER_PATH.clone().map(|directories| (LIBRARY_PATH, directories)));
+        all.extend(INITIAL_LIBRARY_PATH.clone().map(|directories| (LIBRARY_PATH, directories)));
         all.extend(
             FORWARDED_VARIABLES.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))),
         );
@@ -147,7 +147,7 @@ pub fn is_remote() -> bool {
 }
 
 /// The most verbose level that the program logs, with `log` or `tracing`.
-fn level() -> LevelFilter {
+fn max_log_level() -> LevelFilter {
     let of_tracing = match tracing::level_filters::LevelFilter::current().into_level() {
         Some(level) if tracing::dispatcher::has_been_set() => match level {
             tracing::Level::ERROR => LevelFilter::Error,
@@ -162,14 +162,14 @@ fn level() -> LevelFilter {
 }
 
 /// The working directory of the program that this executor serves, if that is on another machine.
-pub(crate) fn directory() -> Option<PathBuf> {
+pub(crate) fn program_directory() -> Option<PathBuf> {
     let in_hex = || hex::decode(&std::env::var(WORKING_DIRECTORY_HEX).ok()?).map(OsString::from_vec);
     std::env::var_os(WORKING_DIRECTORY).or_else(in_hex).map(PathBuf::from)
 }
 
 /// Takes the program's copies of system libraries out of the library path, which the loader has
 /// read by now. Commands that tasks start have to use the worker's.
-fn hide_libraries() {
+fn hide_shipped_libraries() {
     let variable = |name: &str| std::env::var(name).ok();
     let ours = variable(&tree_libraries_variable(LIBRARIES_TREE)).filter(|ours| !ours.is_empty());
     if let (Some(ours), Some(kept), Some(all)) =
@@ -183,8 +183,8 @@ fn hide_libraries() {
 
 /// Applies the program's working directory and log level to this executor, where possible.
 pub fn install() {
-    hide_libraries();
-    if let Some(directory) = directory() {
+    hide_shipped_libraries();
+    if let Some(directory) = program_directory() {
         let mut path = std::env::var_os(tree_root_variable(FILES_TREE)).unwrap_or_default();
         path.push(directory);
         // Tasks that use no files can run without it.
@@ -238,7 +238,7 @@ mod tests {
         let copy = dir.path().join("copy");
         std::os::unix::fs::symlink("../usr/share/zoneinfo/Europe/Berlin", &link).unwrap();
         std::fs::write(&copy, "TZif").unwrap();
-        assert_eq!(zone_of(&link).as_deref(), Some("Europe/Berlin"));
-        assert_eq!(zone_of(&copy), None);
+        assert_eq!(time_zone_of(&link).as_deref(), Some("Europe/Berlin"));
+        assert_eq!(time_zone_of(&copy), None);
     }
 }

@@ -27,7 +27,7 @@ use crate::program::{self, CallStatus, Codec};
 use crate::{last_error, panics};
 
 /// The variable that holds the function that prepares an executor, with its arguments.
-pub(crate) const INITIALIZER: &str = "ALLHANDS_INITIALIZER";
+pub(crate) const INITIALIZER_VARIABLE: &str = "ALLHANDS_INITIALIZER";
 
 /// The result of the initializer's last run, and the batch that it ran for. Other tasks wait for
 /// this lock while it runs.
@@ -44,7 +44,7 @@ pub enum Arguments<'a> {
 
 /// The variable that has executors call the function `name`, which is shown as `label`. `scope`
 /// must have no space.
-pub fn variable(
+pub fn encode_variable(
     scope: &str,
     name: FunctionName,
     arguments: Arguments<'_>,
@@ -54,13 +54,13 @@ pub fn variable(
         Arguments::Inline(segment) => hex::encode(segment),
         Arguments::Stored(blob) => format!("@{}", hex::encode(&blob.to_bytes())),
     };
-    (INITIALIZER.into(), format!("{scope} {} {} {arguments} {label}", name.module, name.offset))
+    (INITIALIZER_VARIABLE.into(), format!("{scope} {} {} {arguments} {label}", name.module, name.offset))
 }
 
 /// Whether a task's calls inherit this variable. Calls made by an initializer do not inherit the
 /// initializer, or they would wait for it.
 pub(crate) fn is_inherited(variable: &str) -> bool {
-    variable != INITIALIZER || !IS_RUNNING.load(Ordering::SeqCst)
+    variable != INITIALIZER_VARIABLE || !IS_RUNNING.load(Ordering::SeqCst)
 }
 
 /// Runs the initializer that the variable's `value` describes, unless it has succeeded, or has
@@ -98,33 +98,33 @@ fn call(module: &str, offset: &str, arguments: &str) -> Result<(), String> {
             self.0.mapped_bytes()
         }
     }
-    let damaged = || format!("the variable {INITIALIZER} is damaged: leave it to allhands");
+    let damaged = || format!("the variable {INITIALIZER_VARIABLE} is damaged: leave it to allhands");
     let (module, offset) = module.parse().ok().zip(offset.parse().ok()).ok_or_else(damaged)?;
-    let function = program::find(FunctionName { module, offset })?.call();
+    let function = program::find(FunctionName { module, offset })?.entry_point();
     let bytes = hex::decode(arguments.trim_start_matches('@')).ok_or_else(damaged)?;
     let bytes = match arguments.starts_with('@') {
-        true => Bytes::from_owner(Mapped(mapping::map_encoded_reference(&bytes).map_err(text)?)),
+        true => Bytes::from_owner(Mapped(mapping::map_encoded_reference(&bytes).map_err(cause_text)?)),
         false => bytes.into(),
     };
     let segment = Segment::parse(bytes).map_err(|_| damaged())?;
     let mut strings = [&[][..]; ARITY_MAX];
     let row = segment.row(0, &mut strings).zip(Codec::from_byte(segment.codec()));
     let ((_, arity), codec) = row.ok_or_else(damaged)?;
-    last_error::set_wanted(true);
+    last_error::set_should_format(true);
     let run = || panics::catch(|| function(codec, &strings[..arity], &mut Vec::new()));
     let is_refused = |ran: &_| matches!(ran, Ok(CallStatus::BadArgument { .. }));
-    match task::run(Vec::new(), run, is_refused).flatten().map_err(text)? {
+    match task::run(Vec::new(), run, is_refused).flatten().map_err(cause_text)? {
         CallStatus::Failed => Err(format!("it returned {}", last_error::take())),
         CallStatus::BadArgument { position, message } => {
-            Err(text(Cause::BadArgument { position, message }))
+            Err(cause_text(Cause::BadArgument { position, message }))
         }
-        CallStatus::BadResult { message } => Err(text(Cause::BadResult { message })),
+        CallStatus::BadResult { message } => Err(cause_text(Cause::BadResult { message })),
         CallStatus::Done | CallStatus::Stored | CallStatus::Forwarded(_) | CallStatus::Again => {
             Ok(())
         }
     }
 }
 
-fn text(cause: Cause) -> String {
+fn cause_text(cause: Cause) -> String {
     cause.to_string()
 }

@@ -5,47 +5,47 @@ use std::cell::{Cell, RefCell};
 
 thread_local! {
     /// Whether errors of this thread's tasks are formatted.
-    static WANTED: Cell<bool> = const { Cell::new(false) };
+    static SHOULD_FORMAT: Cell<bool> = const { Cell::new(false) };
     /// The text of the last error.
-    static ERROR: RefCell<String> = const { RefCell::new(String::new()) };
+    static ERROR_TEXT: RefCell<String> = const { RefCell::new(String::new()) };
     /// Whether the task has set the error text itself.
-    static IS_FINAL: Cell<bool> = const { Cell::new(false) };
+    static IS_SET_BY_TASK: Cell<bool> = const { Cell::new(false) };
     /// The call that has failed, if the task consists of several.
-    static CALL: Cell<Option<String>> = const { Cell::new(None) };
+    static FAILED_CALL: Cell<Option<String>> = const { Cell::new(None) };
 }
 
 /// Sets whether errors of this thread's next tasks are formatted.
-pub(super) fn set_wanted(wanted: bool) {
-    WANTED.set(wanted);
+pub(super) fn set_should_format(wanted: bool) {
+    SHOULD_FORMAT.set(wanted);
 }
 
 /// Records the error that a function returned. `text` is called only if the error is wanted.
 pub fn record(text: impl FnOnce() -> String) {
-    if WANTED.get() && !IS_FINAL.get() {
-        ERROR.set(text());
+    if SHOULD_FORMAT.get() && !IS_SET_BY_TASK.get() {
+        ERROR_TEXT.set(text());
     }
 }
 
 /// Sets the text of the error that the running task is about to return, in place of the encoded
 /// error's.
 pub fn record_verbatim(text: String) {
-    ERROR.set(text);
-    IS_FINAL.set(true);
+    ERROR_TEXT.set(text);
+    IS_SET_BY_TASK.set(true);
 }
 
 /// Names the call that the running task is about to fail in, in place of the task's own function
 /// and arguments.
 pub fn note_failed_call(text: &str) {
     // A description's first line is its call.
-    CALL.set(Some(text.replace('\n', " ")));
+    FAILED_CALL.set(Some(text.replace('\n', " ")));
 }
 
 pub(super) fn take_failed_call() -> Option<String> {
-    CALL.take()
+    FAILED_CALL.take()
 }
 
 /// Takes the text of the last recorded error.
 pub(super) fn take() -> String {
-    IS_FINAL.set(false);
-    ERROR.take()
+    IS_SET_BY_TASK.set(false);
+    ERROR_TEXT.take()
 }

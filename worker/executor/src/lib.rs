@@ -74,7 +74,7 @@ pub fn enter_if_executor(program: &'static dyn Program) {
 /// Interpreters allow some things only on their main thread. Returns `true` when the executor has
 /// ended, so that the interpreter can end in order.
 pub fn enter_on_this_thread(program: &'static dyn Program) -> bool {
-    enter(program, threads::run_here)
+    enter(program, threads::run_on_this_thread)
 }
 
 /// Lets an interpreter write the stacks of its tasks, in place of the native ones. Call it before
@@ -99,7 +99,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
         );
     }
     IS_EXECUTOR.store(true, Ordering::Relaxed);
-    if let Err(error) = watch::bind_to(worker) {
+    if let Err(error) = watch::die_with_worker(worker) {
         exit_with(
             EXIT_LINK_FAILED,
             &format!("cannot tie this process's lifetime to the worker: {error}"),
@@ -113,7 +113,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     environment::install();
     allhands_os::c_output::set_line_buffered();
     program::set(program);
-    stacks::serve_requests(&socket, Some(stacks::describe));
+    stacks::serve_requests(&socket, Some(stacks::format_current_stack));
     if let Err(error) = workspace::open(program) {
         exit_with(EXIT_CANNOT_RUN, &error.to_string());
     }
@@ -137,7 +137,7 @@ pub fn is_executor() -> bool {
 
 /// Exits if this process was started as an executor but uses the cluster API without having
 /// entered: its `main` is running a second time.
-pub fn refuse_cluster_api() {
+pub fn exit_if_uninitialized_executor() {
     if !is_executor() && parent_worker().is_some() {
         exit_with(
             EXIT_NOT_INITIALIZED,

@@ -50,7 +50,7 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     let release = env!("CARGO_PKG_VERSION").to_owned();
     writer.write(&mut FromExecutor::Hello { version: VERSION, release })?;
     let (first, files) = fd_passing::receive(&stream, READ_BYTES)?;
-    let mut reader = Reader { stream, ready: first.into(), buffer: Vec::new() };
+    let mut reader = Reader { stream, unparsed: first.into(), spare_buffer: Vec::new() };
     let Some(ToExecutor::Welcome { version, worker, lanes }) = reader.next()? else {
         return Err(io::Error::other("the handshake got no reply: see the worker's log"));
     };
@@ -88,9 +88,9 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
 pub(super) struct Reader {
     stream: UnixStream,
     /// Bytes that were read and not yet handed out.
-    ready: Bytes,
+    unparsed: Bytes,
     /// An empty buffer, reused for the next read.
-    buffer: Vec<u8>,
+    spare_buffer: Vec<u8>,
 }
 
 impl Reader {
@@ -111,31 +111,31 @@ impl Reader {
             return Ok(None);
         }
         let mut header = [0; HEADER_BYTES];
-        header.copy_from_slice(&self.ready[..HEADER_BYTES]);
+        header.copy_from_slice(&self.unparsed[..HEADER_BYTES]);
         let (head, bulk) = read_header(header).map_err(io::Error::other)?;
         if !self.fill(HEADER_BYTES + head + bulk)? {
             return Ok(None);
         }
-        let mut frame = self.ready.split_to(HEADER_BYTES + head + bulk).slice(HEADER_BYTES..);
+        let mut frame = self.unparsed.split_to(HEADER_BYTES + head + bulk).slice(HEADER_BYTES..);
         let head = frame.split_to(head);
         read_frame(&head, frame).map(Some).map_err(io::Error::other)
     }
 
     /// Whether [`Reader::next`] can return without blocking.
     pub(super) fn has_frame(&self) -> bool {
-        let Some(header) = self.ready.first_chunk() else { return false };
+        let Some(header) = self.unparsed.first_chunk() else { return false };
         read_header(*header)
-            .is_ok_and(|(head, bulk)| self.ready.len() >= HEADER_BYTES + head + bulk)
+            .is_ok_and(|(head, bulk)| self.unparsed.len() >= HEADER_BYTES + head + bulk)
     }
 
     /// Reads until `bytes` bytes are ready; `false` when the end came first.
     fn fill(&mut self, bytes: usize) -> io::Result<bool> {
-        if self.ready.len() >= bytes {
+        if self.unparsed.len() >= bytes {
             return Ok(true);
         }
-        let mut more = std::mem::take(&mut self.buffer);
+        let mut more = std::mem::take(&mut self.spare_buffer);
         more.reserve(bytes.max(READ_BYTES));
-        more.extend_from_slice(&self.ready);
+        more.extend_from_slice(&self.unparsed);
         while more.len() < bytes {
             match rustix::io::read(&self.stream, spare_capacity(&mut more)) {
                 Ok(0) => return Ok(false),
@@ -145,11 +145,11 @@ impl Reader {
             }
         }
         if more.len() <= COPIED_BYTES_MAX {
-            self.ready = Bytes::copy_from_slice(&more);
+            self.unparsed = Bytes::copy_from_slice(&more);
             more.clear();
-            self.buffer = more;
+            self.spare_buffer = more;
         } else {
-            self.ready = more.into();
+            self.unparsed = more.into();
         }
         Ok(true)
     }

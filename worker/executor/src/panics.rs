@@ -58,7 +58,7 @@ pub fn catch<T>(task: impl FnOnce() -> T) -> Result<T, Cause> {
     // A task may itself run tasks inline.
     let outer = IN_TASK.replace(true);
     // A panic can corrupt only the task's own state; the caller clears its buffer.
-    let result = catch_unwind(AssertUnwindSafe(task)).map_err(cause);
+    let result = catch_unwind(AssertUnwindSafe(task)).map_err(cause_from_payload);
     IN_TASK.set(outer);
     result
 }
@@ -74,7 +74,7 @@ fn summary(info: &PanicHookInfo<'_>) -> String {
 fn record_site(info: &PanicHookInfo<'_>) {
     let location = info.location().map(ToString::to_string).unwrap_or_default();
     let backtrace = if BACKTRACE_COUNT.fetch_add(1, Ordering::Relaxed) < BACKTRACES_MAX {
-        shorten(&Backtrace::force_capture().to_string())
+        trim_backtrace(&Backtrace::force_capture().to_string())
     } else {
         String::new()
     };
@@ -82,7 +82,7 @@ fn record_site(info: &PanicHookInfo<'_>) {
 }
 
 #[cold]
-fn cause(payload: Box<dyn Any + Send>) -> Cause {
+fn cause_from_payload(payload: Box<dyn Any + Send>) -> Cause {
     let text = payload
         .downcast_ref::<&str>()
         .map(ToString::to_string)
@@ -102,8 +102,8 @@ fn cause(payload: Box<dyn Any + Send>) -> Cause {
 }
 
 /// Keeps only the user's frames: those between the panic machinery and the executor.
-fn shorten(full: &str) -> String {
-    let frames = frames(full);
+fn trim_backtrace(full: &str) -> String {
+    let frames = parse_frames(full);
     let begins = |frame: &String| frame.contains("begin_unwind") || frame.contains("begin_panic");
     let machinery = |frame: &&String| {
         begins(frame) || frame.starts_with("core::panicking::") || frame.starts_with("std::panic")
@@ -113,7 +113,7 @@ fn shorten(full: &str) -> String {
 }
 
 /// The frames of a printed backtrace, each with its file if that is known.
-pub(crate) fn frames(full: &str) -> Vec<String> {
+pub(crate) fn parse_frames(full: &str) -> Vec<String> {
     let mut frames: Vec<String> = Vec::new();
     for line in full.lines() {
         match line.trim_start().split_once(": ") {
@@ -157,7 +157,7 @@ mod tests {
         let full = "   0: std::backtrace::Backtrace::create\n   1: rust_begin_unwind\n   1: core::panicking::panic_fmt\n   \
                     2: app::inner\n             at src/main.rs:7:5\n   3: app::task\n   4: \
                     allhands_executor::run::call::run\n   5: main\n";
-        assert_eq!(shorten(full), "app::inner\n    at src/main.rs:7:5\napp::task");
+        assert_eq!(trim_backtrace(full), "app::inner\n    at src/main.rs:7:5\napp::task");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::program::{CallFn, CallStatus, Codec};
 
 /// First argument of a retry predicate if the function returned `Err`. The second is the whole
 /// `Result`.
-pub const RETURNED: &[u8] = b"returned";
+pub const RETURNED_ERROR: &[u8] = b"returned";
 /// First argument of a retry predicate if the function panicked. The second is the panic's message.
 pub const PANICKED: &[u8] = b"panicked";
 
@@ -21,7 +21,7 @@ pub fn declines_retry(
     out: &[u8],
 ) -> bool {
     let strings = match result {
-        Ok(CallStatus::Failed) => [RETURNED, out],
+        Ok(CallStatus::Failed) => [RETURNED_ERROR, out],
         Err(Cause::Panicked { message, .. }) => [PANICKED, message.as_bytes()],
         _ => return false,
     };

@@ -101,7 +101,7 @@ pub trait Program: fmt::Debug + Sync {
 
     /// The directories of the interpreter and its packages. `None` if the program is no
     /// interpreter.
-    fn installation(&self) -> Option<Vec<PathBuf>> {
+    fn interpreter_directories(&self) -> Option<Vec<PathBuf>> {
         None
     }
 }
@@ -109,7 +109,7 @@ pub trait Program: fmt::Debug + Sync {
 /// A function of the program.
 pub trait Callable: fmt::Debug + Sync {
     /// The entry point that runs the function.
-    fn call(&self) -> CallFn;
+    fn entry_point(&self) -> CallFn;
 
     /// The constructor of the function's future, if that future may move between threads.
     fn future_constructor(&'static self) -> Option<FutureConstructor>;

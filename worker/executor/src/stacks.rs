@@ -27,8 +27,8 @@ pub(crate) fn register_thread(cell: &Cell, lane: u32, thread: impl FnOnce() -> P
 }
 
 /// The frames of the task that a signal has interrupted on this thread.
-pub(crate) fn describe() -> String {
-    let frames = panics::frames(&Backtrace::force_capture().to_string());
+pub(crate) fn format_current_stack() -> String {
+    let frames = panics::parse_frames(&Backtrace::force_capture().to_string());
     let handler = frames.iter().rposition(|frame| {
         frame.contains("allhands_os::stack") || frame.contains("os/src/stack.rs")
     });

@@ -17,38 +17,38 @@ const KILL_COUNT_READ_TIME: Duration = Duration::from_micros(100);
 
 /// How often the kill count is read while there is no subprocess. A stale count can only make tasks
 /// run again needlessly.
-const RECOUNT_MS: i64 = 2000;
+const KILL_COUNT_INTERVAL_MS: i64 = 2000;
 
 /// The kernel's counters, as of the last check.
-pub(crate) struct Subprocesses {
-    checked_ms: AtomicI64,
+pub(crate) struct SubprocessMonitor {
+    last_check_ms: AtomicI64,
     /// Until this time, the kill count is read before searching for children. That search visits
     /// every thread, and each blocked task has one. A slow search sets this a hundred times its
     /// duration ahead.
-    slow_until_ms: AtomicI64,
-    counts: Mutex<Counts>,
+    search_is_slow_until_ms: AtomicI64,
+    counts: Mutex<KernelCounters>,
 }
 
-struct Counts {
-    at_ms: i64,
-    kills: u64,
+struct KernelCounters {
+    read_at_ms: i64,
+    oom_kills: u64,
     page_faults: i64,
 }
 
-impl Counts {
+impl KernelCounters {
     fn read() -> Self {
         // In this order, a child that is killed in between shows in the next page faults too.
         let page_faults = children::page_faults();
-        Self { at_ms: coarse_ms(), page_faults, kills: machine::out_of_memory_kills() }
+        Self { read_at_ms: coarse_now_ms(), page_faults, oom_kills: machine::out_of_memory_kills() }
     }
 }
 
-impl Subprocesses {
+impl SubprocessMonitor {
     pub(crate) fn new() -> Self {
         Self {
-            checked_ms: AtomicI64::new(0),
-            slow_until_ms: AtomicI64::new(0),
-            counts: Mutex::new(Counts::read()),
+            last_check_ms: AtomicI64::new(0),
+            search_is_slow_until_ms: AtomicI64::new(0),
+            counts: Mutex::new(KernelCounters::read()),
         }
     }
 
@@ -57,16 +57,16 @@ impl Subprocesses {
     /// Short tasks pay for no system call: no process starts, fills the memory and dies within one
     /// tick of the clock.
     #[inline]
-    pub(crate) fn may_be_killed(&self) -> bool {
-        let now_ms = coarse_ms();
-        now_ms != self.checked_ms.load(Ordering::Relaxed) && self.check(now_ms)
+    pub(crate) fn may_have_lost_child(&self) -> bool {
+        let now_ms = coarse_now_ms();
+        now_ms != self.last_check_ms.load(Ordering::Relaxed) && self.check(now_ms)
     }
 
     /// Whether [`Self::may_be_killed`] would check now. Other work that is too costly for every
     /// short task uses the same schedule.
     #[inline]
-    pub(crate) fn is_due(&self) -> bool {
-        coarse_ms() != self.checked_ms.load(Ordering::Relaxed)
+    pub(crate) fn is_check_due(&self) -> bool {
+        coarse_now_ms() != self.last_check_ms.load(Ordering::Relaxed)
     }
 
     #[cold]
@@ -74,16 +74,16 @@ impl Subprocesses {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         let had_child = || self.has_child(now_ms) || children::page_faults() != counts.page_faults;
         // Both a child and a kill are needed, so the cheaper check comes first.
-        let is_slow = now_ms < self.slow_until_ms.load(Ordering::Relaxed);
-        if is_slow || now_ms - counts.at_ms >= RECOUNT_MS || had_child() {
-            let newer = Counts::read();
-            if newer.kills > counts.kills && had_child() {
+        let is_slow = now_ms < self.search_is_slow_until_ms.load(Ordering::Relaxed);
+        if is_slow || now_ms - counts.read_at_ms >= KILL_COUNT_INTERVAL_MS || had_child() {
+            let newer = KernelCounters::read();
+            if newer.oom_kills > counts.oom_kills && had_child() {
                 // The old counts stay, so that the tasks of other threads get the same result.
                 return true;
             }
             *counts = newer;
         }
-        self.checked_ms.store(now_ms, Ordering::Relaxed);
+        self.last_check_ms.store(now_ms, Ordering::Relaxed);
         false
     }
 
@@ -92,15 +92,15 @@ impl Subprocesses {
         let exists = children::exist();
         let took = begun.elapsed();
         if took > KILL_COUNT_READ_TIME {
-            let pause_ms = i64::try_from((took * 100).as_millis()).unwrap_or(RECOUNT_MS);
-            self.slow_until_ms.store(now_ms + pause_ms.min(RECOUNT_MS), Ordering::Relaxed);
+            let pause_ms = i64::try_from((took * 100).as_millis()).unwrap_or(KILL_COUNT_INTERVAL_MS);
+            self.search_is_slow_until_ms.store(now_ms + pause_ms.min(KILL_COUNT_INTERVAL_MS), Ordering::Relaxed);
         }
         exists
     }
 }
 
 #[inline]
-fn coarse_ms() -> i64 {
+fn coarse_now_ms() -> i64 {
     let time = clock_gettime(ClockId::MonotonicCoarse);
     time.tv_sec * 1000 + time.tv_nsec / 1_000_000
 }

@@ -23,8 +23,8 @@ use rustix::process::{
 use crate::KILL_SIGNAL;
 
 /// The worker, and its file `status` in `/proc`, which is opened on first use.
-static WORKER: OnceLock<Pid> = OnceLock::new();
-static STATUS: OnceLock<Option<File>> = OnceLock::new();
+static WORKER_PID: OnceLock<Pid> = OnceLock::new();
+static WORKER_STATUS_FILE: OnceLock<Option<File>> = OnceLock::new();
 
 /// Whether the worker is known to be in good health. Ends this process if a signal is killing the
 /// worker.
@@ -32,9 +32,9 @@ static STATUS: OnceLock<Option<File>> = OnceLock::new();
 /// A large process takes long enough to die that tasks see its children die and its sockets close
 /// before it is gone.
 pub(super) fn is_worker_alive() -> bool {
-    let open = || proc::open_status_file(WORKER.get()?.as_raw_pid());
+    let open = || proc::open_status_file(WORKER_PID.get()?.as_raw_pid());
     let mut status = [0; 8 << 10];
-    let read = STATUS.get_or_init(open).as_ref().map(|file| file.read_at(&mut status, 0));
+    let read = WORKER_STATUS_FILE.get_or_init(open).as_ref().map(|file| file.read_at(&mut status, 0));
     let status = String::from_utf8_lossy(&status[..read.and_then(Result::ok).unwrap_or(0)]);
     if is_being_killed(&status) {
         kill_process_group();
@@ -56,9 +56,9 @@ fn is_being_killed(status: &str) -> bool {
 }
 
 /// Asks the kernel to end this process with the worker.
-pub(super) fn bind_to(worker: Pid) -> io::Result<()> {
+pub(super) fn die_with_worker(worker: Pid) -> io::Result<()> {
     set_parent_process_death_signal(Some(KILL_SIGNAL))?;
-    _ = WORKER.set(worker);
+    _ = WORKER_PID.set(worker);
     if getppid() != Some(worker) {
         return Err(io::Error::other("the worker has already exited"));
     }
@@ -70,13 +70,13 @@ pub(super) fn watch(worker: Pid, socket: OwnedFd) -> io::Result<()> {
     let process = pidfd_open(worker, PidfdFlags::empty()).ok();
     let thread = std::thread::Builder::new().name("allhands-watch".into()).stack_size(64 << 10);
     own_threads::spawn(thread, move || {
-        wait(&socket, process.as_ref());
+        wait_for_worker_exit(&socket, process.as_ref());
         kill_process_group();
     })?;
     Ok(set_parent_process_death_signal(None)?)
 }
 
-fn wait(socket: &OwnedFd, process: Option<&OwnedFd>) {
+fn wait_for_worker_exit(socket: &OwnedFd, process: Option<&OwnedFd>) {
     loop {
         let mut waiting = vec![PollFd::from_borrowed_fd(socket.as_fd(), PollFlags::RDHUP)];
         waiting.extend(

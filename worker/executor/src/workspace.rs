@@ -43,9 +43,9 @@ use crate::environment;
 use crate::program::Program;
 pub(crate) use lists::LookupLists;
 pub use lookups::skip_listing;
-use lookups::{Lookups, Owner};
+use lookups::{LookupRecorder, PathOwner};
 pub(crate) use outputs::OutputArchive;
-use outputs::Outputs;
+use outputs::OutputTracker;
 use strays::StrayScanner;
 
 /// This executor's workspace. It is set only on a real cluster.
@@ -57,21 +57,21 @@ const CACHE_DIRECTORIES: [&str; 8] =
 
 #[derive(Debug)]
 pub(crate) struct Workspace {
-    site: Site,
+    layout: Layout,
     /// `None` if the program has named no outputs.
-    outputs: Option<Mutex<Outputs>>,
-    strays: Mutex<StrayScanner>,
-    lookups: Lookups,
+    outputs: Option<Mutex<OutputTracker>>,
+    stray_scanner: Mutex<StrayScanner>,
+    lookups: LookupRecorder,
 }
 
 /// Where the tasks of this executor run.
 #[derive(Debug)]
-struct Site {
+struct Layout {
     /// The directory that stands for `/`. `None` if the worker sees the program's directory.
     root: Option<PathBuf>,
     /// The program's working directory.
-    directory: PathBuf,
-    has_named_files: bool,
+    program_directory: PathBuf,
+    has_shipped_files: bool,
     outputs: Vec<PathBuf>,
     /// Why the program's files have other paths here, if so.
     relocation_reason: Option<String>,
@@ -99,7 +99,7 @@ pub fn enter_view() -> io::Result<()> {
 /// # Errors
 /// It cannot be read.
 pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
-    let Some(directory) = environment::directory().filter(|_| environment::is_remote()) else {
+    let Some(program_directory) = environment::program_directory().filter(|_| environment::is_remote()) else {
         return Ok(());
     };
     let outputs = hex::decode_paths(&std::env::var(OUTPUT_PATHS).unwrap_or_default());
@@ -111,26 +111,26 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let private = list(PRIVATE_DIRECTORIES_LIST)?;
     let copies = list(COPIED_FILES_LIST)?;
     let tree = std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
-    let has_named_files =
+    let has_shipped_files =
         tree.is_some_and(|tree| copies.iter().any(|path| under_root(tree.as_ref(), path).exists()));
     // If a path is in several lists, the later one decides its owner.
     let owners = [
-        (list(WORKER_FILES_LIST)?, Owner::Worker),
-        (copies, Owner::Program),
-        (private.clone(), Owner::Workspace),
+        (list(WORKER_FILES_LIST)?, PathOwner::Worker),
+        (copies, PathOwner::Program),
+        (private.clone(), PathOwner::Workspace),
     ];
     let owners =
         owners.into_iter().flat_map(|(all, owner)| all.into_iter().map(move |it| (it, owner)));
     let root = workspace_dir.map(|it| it.join(WORKSPACE_ROOT));
     let relocation_reason = std::env::var(RELOCATION_REASON).ok();
-    let site = Site { root, directory, has_named_files, outputs, relocation_reason };
-    let outputs = (!site.outputs.is_empty()).then(|| Outputs::new(&site).map(Mutex::new));
+    let layout = Layout { root, program_directory, has_shipped_files, outputs, relocation_reason };
+    let outputs = (!layout.outputs.is_empty()).then(|| OutputTracker::new(&layout).map(Mutex::new));
     let outputs = outputs.transpose()?;
-    let strays = Mutex::new(StrayScanner::new(&site, private));
-    let lookups = Lookups::new(&site, owners.collect(), program.installation())?;
-    let own = CURRENT.get_or_init(|| Workspace { site, outputs, strays, lookups });
-    if !observe::start(observe_call, own.site.root.is_some()) {
-        own.lookups.note_unobservable(&own.site, "the program is linked statically");
+    let stray_scanner = Mutex::new(StrayScanner::new(&layout, private));
+    let lookups = LookupRecorder::new(&layout, owners.collect(), program.interpreter_directories())?;
+    let workspace = CURRENT.get_or_init(|| Workspace { layout, outputs, stray_scanner, lookups });
+    if !observe::start(observe_call, workspace.layout.root.is_some()) {
+        workspace.lookups.note_unobservable(&workspace.layout, "the program is linked statically");
     }
     Ok(())
 }
@@ -147,18 +147,18 @@ pub(crate) fn current() -> Option<&'static Workspace> {
 }
 
 fn observe_call(call: Call<'_>) {
-    if let Some(own) = current() {
-        own.lookups.observe(&own.site, call);
+    if let Some(workspace) = current() {
+        workspace.lookups.observe(&workspace.layout, call);
     }
 }
 
 /// For an interpreter: a task has read a variable that is not set.
-pub fn note_variable(name: &[u8]) {
+pub fn note_unset_variable(name: &[u8]) {
     observe_call(Call::ReadsUnsetVariable(name));
 }
 
 /// For an interpreter: the program's own code depends on whether this file exists.
-pub fn note_miss(path: &Path) {
+pub fn note_file_check(path: &Path) {
     let path = path.as_os_str().as_bytes();
     (!path.contains(&0)).then(|| observe_call(Call::Reads(path)));
 }
@@ -166,15 +166,15 @@ pub fn note_miss(path: &Path) {
 /// For an interpreter: a task searches for a pattern of `glob`, which begins in `directory` unless
 /// it is absolute.
 pub fn note_pattern(directory: &Path, pattern: &Path) {
-    if let Some(own) = current() {
-        own.lookups.note_pattern(&own.site, directory, pattern);
+    if let Some(workspace) = current() {
+        workspace.lookups.note_pattern(&workspace.layout, directory, pattern);
     }
 }
 
 /// For an interpreter: the program's own code starts a command.
 pub fn note_command() {
-    if let Some(own) = current() {
-        own.lookups.note_command(&own.site);
+    if let Some(workspace) = current() {
+        workspace.lookups.note_command(&workspace.layout);
     }
 }
 
@@ -188,14 +188,14 @@ pub fn add_module(path: &Path, text: &[u8]) -> io::Result<()> {
 }
 
 fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
-    let Some((own, root)) = current().and_then(|own| Some((own, own.site.root.as_ref()?))) else {
+    let Some((workspace, root)) = current().and_then(|workspace| Some((workspace, workspace.layout.root.as_ref()?))) else {
         return Ok(());
     };
     let missing =
         path.ancestors().take_while(|one| under_root(root, one).symlink_metadata().is_err());
     let missing: Vec<&Path> = missing.collect();
     let is_private =
-        |directory| own.site.is_output(directory) || lock(&own.strays).watches(directory);
+        |directory| workspace.layout.is_output(directory) || lock(&workspace.stray_scanner).watches(directory);
     if !missing.last().and_then(|top| top.parent()).is_some_and(is_private) {
         return Ok(());
     }
@@ -212,9 +212,9 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
     file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))?;
     file.set_permissions(Permissions::from_mode(0o444))?;
     for new in missing.into_iter().rev() {
-        match own.outputs.as_ref().filter(|_| own.site.is_output(new)) {
-            Some(outputs) => lock(outputs).adopt(root, new),
-            None => lock(&own.strays).adopt(root, new),
+        match workspace.outputs.as_ref().filter(|_| workspace.layout.is_output(new)) {
+            Some(outputs) => lock(outputs).add_to_baseline(root, new),
+            None => lock(&workspace.stray_scanner).add_to_baseline(root, new),
         }
     }
     Ok(())
@@ -224,14 +224,14 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Site {
+impl Layout {
     fn is_output(&self, path: &Path) -> bool {
         self.outputs.iter().any(|output| path.starts_with(output))
     }
 
     /// A path as the program would write it.
     fn display_path<'a>(&self, path: &'a Path) -> &'a Path {
-        path.strip_prefix(&self.directory).ok().filter(|rest| *rest != "").unwrap_or(path)
+        path.strip_prefix(&self.program_directory).ok().filter(|rest| *rest != "").unwrap_or(path)
     }
 }
 
@@ -239,13 +239,13 @@ impl Workspace {
     /// Whether something is to be done at the end of the running task, even if others follow at
     /// once.
     #[inline]
-    pub(crate) fn is_due(&self) -> bool {
+    pub(crate) fn needs_end_task(&self) -> bool {
         self.outputs.is_some() || self.lookups.has_new_records()
     }
 
     /// Notes that tasks of `batch` run now.
-    pub(crate) fn enter(&self, batch: BatchId) {
-        self.lookups.enter(batch);
+    pub(crate) fn enter_batch(&self, batch: BatchId) {
+        self.lookups.enter_batch(batch);
     }
 
     /// Records that the running task has made calls. `is_single` means that it need not wait for
@@ -258,7 +258,7 @@ impl Workspace {
 
     /// Puts the outputs in place that come with the outcomes of a task's calls. Returns the
     /// outcomes if that changes them.
-    pub(crate) fn receive(&self, given: &OutcomeReply) -> Option<OutcomeReply> {
+    pub(crate) fn receive_outputs(&self, given: &OutcomeReply) -> Option<OutcomeReply> {
         unobserved(|| lock(self.outputs.as_ref()?).receive(given))
     }
 
@@ -274,12 +274,12 @@ impl Workspace {
         let collected = unobserved(|| {
             let outputs = self.outputs.as_ref();
             let is_new = |path: &Path| {
-                self.site.is_output(path)
+                self.layout.is_output(path)
                     && outputs.is_some_and(|it| !lock(it).is_in_baseline(path))
             };
-            lookups.extend(self.lookups.take(&self.site, is_new));
-            let collected = outputs.map(|it| lock(it).collect(&self.site, &end, &mut warnings));
-            lock(&self.strays).scan(&self.site, &end, &mut warnings);
+            lookups.extend(self.lookups.take(&self.layout, is_new));
+            let collected = outputs.map(|it| lock(it).collect(&self.layout, &end, &mut warnings));
+            lock(&self.stray_scanner).scan(&self.layout, &end, &mut warnings);
             collected
         });
         observe::observe_new_libraries();

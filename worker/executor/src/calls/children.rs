@@ -30,7 +30,7 @@ use crate::tasks::{self, AwaitGuard, CallBatch};
 
 /// The calls that a task has made with one `Parallel`.
 #[derive(Debug)]
-pub(super) struct Children {
+pub(super) struct ChildCalls {
     inbox: Arc<Inbox>,
     state: Mutex<State>,
 }
@@ -39,7 +39,7 @@ pub(super) struct Children {
 struct State {
     parts: BTreeMap<u32, PartCalls>,
     /// Batches with missing outcomes.
-    open: BTreeMap<BatchId, Child>,
+    open_batches: BTreeMap<BatchId, ChildBatch>,
     /// The number under which the cluster counts these batches together, for `n_jobs`.
     call_number: Option<u32>,
     /// Woken when the next segment arrives.
@@ -62,7 +62,7 @@ struct PartCalls {
 
 /// A submitted batch.
 #[derive(Debug)]
-struct Child {
+struct ChildBatch {
     part: u32,
     /// Its calls, as indices within the part.
     range: TaskRange,
@@ -92,7 +92,7 @@ impl PartCalls {
     }
 }
 
-impl Children {
+impl ChildCalls {
     pub(super) fn new(inbox: &Arc<Inbox>) -> Self {
         Self { inbox: Arc::clone(inbox), state: Mutex::default() }
     }
@@ -106,8 +106,8 @@ impl Children {
     ///
     /// # Errors
     /// The calls are too large, or the task cannot submit.
-    fn submit_cut(&self, outbox: &Outbox, mut cut: CallSegment) -> Result<(), BatchEnd> {
-        let tasks = cut.task_count;
+    fn submit_segment(&self, outbox: &Outbox, mut arguments: CallSegment) -> Result<(), BatchEnd> {
+        let tasks = arguments.task_count;
         let part = outbox.part_index;
         let state = self.state();
         let Some(calls) = state.parts.get(&part) else { return Ok(()) };
@@ -115,7 +115,7 @@ impl Children {
         let spec = calls.spec();
         let context = calls.context.clone();
         // Dependencies are indexed from the part's first call; a batch indexes from its own.
-        for dependency in &mut cut.dependencies {
+        for dependency in &mut arguments.dependencies {
             dependency.dependent_index -= calls.submitted;
         }
         let range = TaskRange::new(calls.submitted, calls.submitted + tasks);
@@ -124,8 +124,8 @@ impl Children {
         // The worker keeps the arrays until the task has ended, and after that for the task's
         // calls.
         outbox.release_keep_alives(range);
-        let named_bytes = cut.dependencies.len() * DEPENDENCY_BYTES + arrays.len() * ARRAY_REF_BYTES;
-        let bytes = context.len() + cut.segment.len() + named_bytes;
+        let named_bytes = arguments.dependencies.len() * DEPENDENCY_BYTES + arrays.len() * ARRAY_REF_BYTES;
+        let bytes = context.len() + arguments.segment.len() + named_bytes;
         if bytes > CALL_BYTES_MAX {
             return Err(BatchEnd::Refused(format!(
                 "cannot submit calls from inside a task ({tasks} at once): their arguments and any \
@@ -133,7 +133,7 @@ impl Children {
                  sent at once: store large values with `allhands::put`"
             )));
         }
-        let called = CallBatch { call_number, spec, context, cut, arrays };
+        let called = CallBatch { call_number, spec, context, arguments, arrays };
         let (batch, call) =
             tasks::submit(called).map_err(|why| BatchEnd::TaskCannotWait(why.to_string()))?;
         let mut state = self.state();
@@ -142,8 +142,8 @@ impl Children {
         calls.submitted = range.end;
         calls.open_batches += 1;
         state
-            .open
-            .insert(batch, Child { part, range, remaining: tasks, next_segment: 0, request: None });
+            .open_batches
+            .insert(batch, ChildBatch { part, range, remaining: tasks, next_segment: 0, request: None });
         drop(state);
         self.inbox.mark_committed(part, tasks);
         Ok(())
@@ -159,10 +159,10 @@ impl Children {
     fn request_segments(self: &Arc<Self>) -> Vec<Awaited> {
         let mut on = Vec::new();
         let mut new = Vec::new();
-        for (batch, child) in &mut self.state().open {
+        for (batch, child) in &mut self.state().open_batches {
             let of = Awaited::segment(*batch, child.next_segment);
             if child.request.is_none() {
-                child.request = Some(tasks::awaiting([of]));
+                child.request = Some(tasks::mark_awaited([of]));
                 new.push(of);
             }
             on.push(of);
@@ -183,9 +183,9 @@ impl Children {
     fn receive(&self, given: &OutcomeReply) {
         let Ok(outcomes) = Segment::parse(given.outcome.bytes.clone()) else { return };
         let mut state = self.state();
-        let State { parts, open, .. } = &mut *state;
+        let State { parts, open_batches, .. } = &mut *state;
         let batch = given.awaited.task.batch;
-        let Some(child) = open.get_mut(&batch) else { return };
+        let Some(child) = open_batches.get_mut(&batch) else { return };
         let part = child.part;
         let first = child.range.start + given.first_task_index.min(child.range.len());
         let Some(calls) = parts.get_mut(&part) else { return };
@@ -195,7 +195,7 @@ impl Children {
         let rest = (!child.range.covers(range)).then(|| failure_of(&outcomes));
         child.remaining = child.remaining.saturating_sub(range.len());
         if child.remaining == 0 || rest.is_some() {
-            open.remove(&batch);
+            open_batches.remove(&batch);
             calls.open_batches -= 1;
         }
         let is_over = calls.try_finish();
@@ -222,7 +222,7 @@ impl Children {
     fn wait_for(self: &Arc<Self>, wanted: WaitCondition, timeout: Option<Duration>) {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         Signal::with_current(|signal, waker| {
-            let Some(on) = self.poll_wanted(wanted, waker) else { return };
+            let Some(on) = self.poll_condition(wanted, waker) else { return };
             if on.is_empty() {
                 // Outcomes already on their way arrive without a request.
                 signal.wait(deadline);
@@ -230,7 +230,7 @@ impl Children {
             }
             let wakes = Arc::clone(signal);
             let wait = || {
-                let further = signal.wait(deadline).then(|| self.poll_wanted(wanted, waker));
+                let further = signal.wait(deadline).then(|| self.poll_condition(wanted, waker));
                 further.flatten().filter(|on| !on.is_empty())
             };
             if let Err(error) = tasks::block_while(on, Box::new(move || wakes.notify()), wait) {
@@ -240,7 +240,7 @@ impl Children {
     }
 
     /// Registers `waker`. Returns `None` if `wanted` is here, otherwise the segments to wait for.
-    fn poll_wanted(self: &Arc<Self>, wanted: WaitCondition, waker: &Waker) -> Option<Vec<Awaited>> {
+    fn poll_condition(self: &Arc<Self>, wanted: WaitCondition, waker: &Waker) -> Option<Vec<Awaited>> {
         // Register before checking, so that a later arrival wakes it.
         self.state().waker = Some(waker.clone());
         let is_there = self.inbox.lock_state().can_stop_waiting(wanted, self.inbox.rules());
@@ -248,7 +248,7 @@ impl Children {
     }
 }
 
-impl Carrier for Children {
+impl Carrier for ChildCalls {
     /// Submits the pending calls of a part.
     fn collect_changes(&self, outbox: &Arc<Outbox>) {
         let part = outbox.part_index;
@@ -267,7 +267,7 @@ impl Carrier for Children {
             return self.state().cancel(part, self.waiter_id());
         }
         for cut in segments {
-            if let Err(end) = self.submit_cut(outbox, cut) {
+            if let Err(end) = self.submit_segment(outbox, cut) {
                 return self.inbox.end_part(part, end);
             }
         }
@@ -292,8 +292,8 @@ impl Carrier for Children {
     }
 
     fn register_waker(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool {
-        while self.poll_wanted(wanted, waker).is_some() {
-            match tasks::is_polled() {
+        while self.poll_condition(wanted, waker).is_some() {
+            match tasks::is_polled_by_executor() {
                 Ok(true) => return true,
                 Ok(false) => self.wait_for(wanted, None),
                 Err(error) => inbox.end_part(0, BatchEnd::TaskCannotWait(error.to_string())),
@@ -307,7 +307,7 @@ impl State {
     /// Cancels the open batches of a part. `waiter` is the id under which their segments were
     /// requested.
     fn cancel(&mut self, part: u32, waiter: usize) {
-        let theirs = self.open.extract_if(.., |_, child| child.part == part);
+        let theirs = self.open_batches.extract_if(.., |_, child| child.part == part);
         for (batch, child) in theirs {
             tasks::cancel(batch, TaskRange::new(0, child.range.len()));
             if child.request.is_some() {

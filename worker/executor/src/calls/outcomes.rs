@@ -18,10 +18,10 @@ use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::TaskId;
 use allhands_common::range::TaskRange;
 
-use super::{Worker, YIELD_TIME, prefetch};
+use super::{WorkerCaller, YIELD_TIME, prefetch};
 use crate::tasks::{self, TaskCallError};
 
-impl OutcomeSource for Worker {
+impl OutcomeSource for WorkerCaller {
     fn request_outcome(&self, promise: &Arc<Promise>) {
         request_outcome(promise);
     }

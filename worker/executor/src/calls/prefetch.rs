@@ -19,34 +19,34 @@ const TRACKED_CALLS_MAX: usize = 1 << 12;
 
 /// The calls of this thread's task.
 #[derive(Default)]
-struct Calls {
+struct TrackedCalls {
     task: Option<StartedTaskRef>,
     /// In call order, starting at the first call that still has a handle and no outcome.
-    open: VecDeque<Weak<Promise>>,
+    unfinished: VecDeque<Weak<Promise>>,
 }
 
 thread_local! {
-    static CALLED: RefCell<Calls> = RefCell::default();
+    static TRACKED_CALLS: RefCell<TrackedCalls> = RefCell::default();
 }
 
 /// Passes `with` the calls of this thread's task that may be unfinished.
-fn with_open<R>(with: impl FnOnce(&mut VecDeque<Weak<Promise>>) -> R) -> R {
+fn with_unfinished_calls<R>(action: impl FnOnce(&mut VecDeque<Weak<Promise>>) -> R) -> R {
     let is_over = |promise: &mut Weak<Promise>| {
         promise.upgrade().is_none_or(|promise| promise.settled().is_some())
     };
-    CALLED.with_borrow_mut(|calls| {
+    TRACKED_CALLS.with_borrow_mut(|calls| {
         let task = tasks::current_id();
         if calls.task != task {
-            *calls = Calls { task, open: VecDeque::new() };
+            *calls = TrackedCalls { task, unfinished: VecDeque::new() };
         }
-        while calls.open.pop_front_if(is_over).is_some() {}
-        with(&mut calls.open)
+        while calls.unfinished.pop_front_if(is_over).is_some() {}
+        action(&mut calls.unfinished)
     })
 }
 
 /// Records a call of this thread's task.
 pub(super) fn record(promise: &Arc<Promise>) {
-    with_open(|open| {
+    with_unfinished_calls(|open| {
         if open.len() == TRACKED_CALLS_MAX {
             open.pop_front();
         }
@@ -58,7 +58,7 @@ pub(super) fn record(promise: &Arc<Promise>) {
 /// requests the next outcomes too.
 pub(super) fn before_wait(on: &[Awaited]) {
     let [on] = on else { return };
-    let next = with_open(|open| {
+    let next = with_unfinished_calls(|open| {
         let is_it = |promise: &Weak<Promise>| {
             promise.upgrade().is_some_and(|promise| promise.awaited() == *on)
         };

@@ -47,9 +47,9 @@ pub(super) struct Functions {
     /// Constructors of the futures that may move between threads. Empty if no function has one.
     future_constructors: Vec<Option<FutureConstructor>>,
     /// The predicate that decides which failures are retried.
-    retry_when: Option<Result<CallFn, Cause>>,
+    retry_predicate: Option<Result<CallFn, Cause>>,
     /// The function that decides whether a result is final or the task runs again.
-    recurs: Option<Result<CallFn, Cause>>,
+    repeat_condition: Option<Result<CallFn, Cause>>,
 }
 
 impl Functions {
@@ -59,7 +59,7 @@ impl Functions {
                 message: format!("cannot find the code of {label}: {why}"),
             })
         };
-        let find_call = |name, label| find(name, label).map(Callable::call);
+        let find_call = |name, label| find(name, label).map(Callable::entry_point);
         let found = common.functions.iter().map(|function| find(function.name, &function.label));
         let found: Vec<_> = found.collect();
         let begin: Vec<_> =
@@ -69,10 +69,10 @@ impl Functions {
             callables: (found.iter().zip(&common.functions))
                 .map(|(found, function)| Some((*found.as_ref().ok()?, function.label.clone())))
                 .collect(),
-            entry_points: found.into_iter().map(|found| found.map(Callable::call)).collect(),
+            entry_points: found.into_iter().map(|found| found.map(Callable::entry_point)).collect(),
             future_constructors: if any_begins { begin } else { Vec::new() },
-            retry_when: common.retry_when.map(|name| find_call(name, "the retry predicate")),
-            recurs: common
+            retry_predicate: common.retry_when.map(|name| find_call(name, "the retry predicate")),
+            repeat_condition: common
                 .recurs
                 .map(|name| find_call(name, "the recurrent task's repeat condition")),
         }
@@ -116,7 +116,7 @@ impl Functions {
         status: CallStatus,
         out: &mut Vec<u8>,
     ) -> Result<CallStatus, Cause> {
-        match &self.recurs {
+        match &self.repeat_condition {
             None => Ok(status),
             Some(recurs) => predicates::apply_recurrence(recurs.clone()?, codec, status, out),
         }
@@ -125,7 +125,7 @@ impl Functions {
     /// Whether the batch's predicate declines to retry a task that ended with `result`.
     #[inline]
     fn declines_retry(&self, codec: u8, result: &Result<CallStatus, Cause>, out: &[u8]) -> bool {
-        match (&self.retry_when, Codec::from_byte(codec)) {
+        match (&self.retry_predicate, Codec::from_byte(codec)) {
             (Some(Ok(when)), Some(codec)) => predicates::declines_retry(*when, codec, result, out),
             _ => false,
         }
@@ -134,7 +134,7 @@ impl Functions {
 
 /// The worker and attempt that run a task, for reporting failures.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Identity {
+pub(super) struct AttemptIdentity {
     pub(super) worker: WorkerId,
     pub(super) attempt: AttemptId,
 }
@@ -152,13 +152,13 @@ pub(super) fn run(
     functions: &Functions,
     segment: &Segment,
     row: u32,
-    identity: Identity,
-    given: &InputOutcomes,
+    identity: AttemptIdentity,
+    inputs: &InputOutcomes,
     out: &mut Vec<u8>,
-    names: &mut Vec<u8>,
+    array_refs: &mut Vec<u8>,
 ) -> Completion {
     out.clear();
-    names.clear();
+    array_refs.clear();
     // Arrays that an earlier task serialized are not part of this result.
     drop(handles::take());
     let mut strings = [&[][..]; ARITY_MAX];
@@ -178,22 +178,22 @@ pub(super) fn run(
                 || panics::catch(|| call(codec, &strings[..arity], out)),
                 is_bad_argument,
             )??,
-            _ => run_with_stand_ins(call, codec, stand_ins, &strings[..arity], given, out)?,
+            _ => run_with_stand_ins(call, codec, stand_ins, &strings[..arity], inputs, out)?,
         };
         functions.apply_recurrence(codec, status, out)
     });
-    build_outcome(functions, segment.codec(), identity, result, named, out, names)
+    build_outcome(functions, segment.codec(), identity, result, named, out, array_refs)
 }
 
 /// Ends a task that cannot be called.
 #[cold]
 pub(super) fn fail(
-    identity: Identity,
+    identity: AttemptIdentity,
     cause: Cause,
     out: &mut Vec<u8>,
-    names: &mut Vec<u8>,
+    array_refs: &mut Vec<u8>,
 ) -> Completion {
-    names.clear();
+    array_refs.clear();
     Completion { tag: write_failure(Err(cause), identity, out), executions: Vec::new() }
 }
 
@@ -205,11 +205,11 @@ fn run_with_stand_ins(
     codec: Codec,
     stand_ins: u8,
     strings: &[&[u8]],
-    given: &InputOutcomes,
+    inputs: &InputOutcomes,
     out: &mut Vec<u8>,
 ) -> Result<CallStatus, Cause> {
-    let filled = ResolvedArguments::resolve(strings, stand_ins, codec, given)?;
-    let whole = filled.strings(strings);
+    let filled = ResolvedArguments::resolve(strings, stand_ins, codec, inputs)?;
+    let whole = filled.encoded_args(strings);
     let run = || panics::catch(|| call(codec, &whole[..strings.len()], out));
     task::run(filled.blobs(), run, is_bad_argument)?
 }
@@ -224,19 +224,19 @@ pub(super) fn as_future<'a>(
     if functions.future_constructors.is_empty() {
         return None;
     }
-    let mut strings = [&[][..]; ARITY_MAX];
-    let (tag, arity) = segment.row(row, &mut strings)?;
+    let mut encoded_args = [&[][..]; ARITY_MAX];
+    let (tag, arity) = segment.row(row, &mut encoded_args)?;
     let codec = Codec::from_byte(segment.codec())?;
     let (function, stand_ins) = split_argument_tag(tag);
     let constructor = functions.future_constructors.get(usize::from(function))?.as_ref()?;
-    Some(AsyncCall { constructor, codec, strings, arity, stand_ins })
+    Some(AsyncCall { constructor, codec, encoded_args, arity, stand_ins })
 }
 
 /// An `async` call whose future has not been created yet.
 pub(super) struct AsyncCall<'a> {
     pub(super) constructor: &'a FutureConstructor,
     pub(super) codec: Codec,
-    pub(super) strings: [&'a [u8]; ARITY_MAX],
+    pub(super) encoded_args: [&'a [u8]; ARITY_MAX],
     pub(super) arity: usize,
     /// One bit for each argument that is a stand-in.
     pub(super) stand_ins: u8,
@@ -253,11 +253,11 @@ pub(super) const fn is_bad_argument(result: &Result<CallStatus, Cause>) -> bool 
 pub(super) fn build_outcome(
     functions: &Functions,
     codec: u8,
-    identity: Identity,
+    identity: AttemptIdentity,
     result: Result<CallStatus, Cause>,
     named: Vec<ReferencedExecution>,
     out: &mut Vec<u8>,
-    names: &mut Vec<u8>,
+    array_refs: &mut Vec<u8>,
 ) -> Completion {
     let arrays = handles::take();
     // This is the common case. `result` is large, so inspecting it in place is faster than moving
@@ -268,7 +268,7 @@ pub(super) fn build_outcome(
     }
     let result = match arrays.is_empty() {
         true => result,
-        false => result.and_then(|status| write_arrays(&arrays, status, identity, names)),
+        false => result.and_then(|status| write_arrays(&arrays, status, identity, array_refs)),
     };
     let is_final = functions.declines_retry(codec, &result, out);
     let tag = match result {
@@ -277,10 +277,10 @@ pub(super) fn build_outcome(
             RUN_AGAIN
         }
         Ok(CallStatus::Done) if out.len() > INLINE_RESULT_BYTES_MAX => {
-            store_result(identity, out, names)
+            store_result(identity, out, array_refs)
         }
         Ok(CallStatus::Done) => DONE,
-        Ok(CallStatus::Stored) => stored_tag(identity, names),
+        Ok(CallStatus::Stored) => stored_tag(identity, array_refs),
         Ok(CallStatus::Failed) if out.len() <= RESULT_BYTES_MAX => FAILED,
         Ok(CallStatus::Forwarded(task)) if out.len() <= RESULT_BYTES_MAX => {
             out.splice(..0, task.to_bytes());
@@ -301,8 +301,8 @@ pub(super) fn build_outcome(
 fn write_arrays(
     named: &[handles::ReferencedArray],
     status: CallStatus,
-    identity: Identity,
-    names: &mut Vec<u8>,
+    identity: AttemptIdentity,
+    array_refs: &mut Vec<u8>,
 ) -> Result<CallStatus, Cause> {
     use CallStatus::{Done, Failed, Forwarded, Stored};
     if !matches!(status, Done | Stored | Failed | Forwarded(_)) {
@@ -318,24 +318,24 @@ fn write_arrays(
     }
     let mappings = named.iter().map(|named| &named.mapping);
     let contents = mappings.map(|mapping| (mapping.content(), mapping.is_stored_by_local_task())).collect();
-    write_names(identity, contents, names).map_err(|error| bad(error.to_string()))?;
+    write_result_refs(identity, contents, array_refs).map_err(|error| bad(error.to_string()))?;
     Ok(status)
 }
 
-fn write_names(
-    identity: Identity,
+fn write_result_refs(
+    identity: AttemptIdentity,
     referenced_data: Vec<(Content, bool)>,
-    names: &mut Vec<u8>,
+    array_refs: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
     let worker = Some(identity.worker);
-    let has_called_tasks = tasks::has_called();
-    codec::encode(&ResultRefs { worker, referenced_data, has_called_tasks }, names)
+    let has_called_tasks = tasks::has_made_calls();
+    codec::encode(&ResultRefs { worker, referenced_data, has_called_tasks }, array_refs)
 }
 
 /// Adds a task's outputs to the `names` of its outcome.
 #[cold]
-pub(super) fn add_outputs(identity: Identity, collected: &OutputArchive, names: &mut Vec<u8>) {
-    let mut contents = ResultRefs::decode(names).map(|names| names.referenced_data).unwrap_or_default();
+pub(super) fn add_outputs(identity: AttemptIdentity, collected: &OutputArchive, array_refs: &mut Vec<u8>) {
+    let mut contents = ResultRefs::decode(array_refs).map(|array_refs| array_refs.referenced_data).unwrap_or_default();
     let outputs = match collected {
         OutputArchive::Inline(archive) => Outputs::Inline(archive),
         OutputArchive::Stored(blob) => {
@@ -343,19 +343,19 @@ pub(super) fn add_outputs(identity: Identity, collected: &OutputArchive, names: 
             Outputs::Stored(*blob)
         }
     };
-    names.clear();
+    array_refs.clear();
     // Encoding plain numbers cannot fail.
-    _ = write_names(identity, contents, names);
-    outputs.append_to(names);
+    _ = write_result_refs(identity, contents, array_refs);
+    outputs.append_to(array_refs);
 }
 
 /// Stores a large result with the worker and replaces it with a reference.
 #[cold]
-fn store_result(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u16 {
-    match deposit(&[out]) {
+fn store_result(identity: AttemptIdentity, out: &mut Vec<u8>, array_refs: &mut Vec<u8>) -> u16 {
+    match store_as_blob(&[out]) {
         Ok(reference) => {
             *out = reference.to_bytes().to_vec();
-            stored_tag(identity, names)
+            stored_tag(identity, array_refs)
         }
         Err(_) if out.len() <= RESULT_BYTES_MAX => DONE,
         Err(cause) => write_failure(Err(cause), identity, out),
@@ -367,7 +367,7 @@ fn store_result(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u
 pub fn store_pieces(pieces: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     let bytes = pieces.iter().map(|piece| piece.len()).sum();
     if bytes > INLINE_RESULT_BYTES_MAX
-        && let Ok(reference) = deposit(pieces)
+        && let Ok(reference) = store_as_blob(pieces)
     {
         out.extend(reference.to_bytes());
         return CallStatus::Stored;
@@ -380,10 +380,10 @@ pub fn store_pieces(pieces: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
 }
 
 /// The tag of a stored result. Ensures that `names` identifies the worker.
-fn stored_tag(identity: Identity, names: &mut Vec<u8>) -> u16 {
-    if names.is_empty() {
+fn stored_tag(identity: AttemptIdentity, array_refs: &mut Vec<u8>) -> u16 {
+    if array_refs.is_empty() {
         // Encoding plain numbers cannot fail.
-        _ = write_names(identity, Vec::new(), names);
+        _ = write_result_refs(identity, Vec::new(), array_refs);
     }
     STORED
 }
@@ -391,13 +391,13 @@ fn stored_tag(identity: Identity, names: &mut Vec<u8>) -> u16 {
 /// Hands a result to the worker, and waits a while if it has no room. Meanwhile the caller reads
 /// other results, which frees room, and this lane starts no task that would need more.
 #[expect(clippy::disallowed_methods, reason = "nobody says when there is room")]
-fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
+fn store_as_blob(result: &[&[u8]]) -> Result<BlobRef, Cause> {
     tasks::stop_timeout();
     let no_task = || Cause::BadResult {
         message: "the executor has lost track of the running task; this is a bug in allhands"
             .into(),
     };
-    let task = tasks::current_token().ok_or_else(no_task)?.begun;
+    let task = tasks::current_token().ok_or_else(no_task)?.started_task;
     let begun = Instant::now();
     loop {
         match blob_socket::store_result(task, result) {
@@ -411,7 +411,7 @@ fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
 
 /// Writes the failure of a task that has no value.
 #[cold]
-fn write_failure(result: Result<CallStatus, Cause>, identity: Identity, out: &mut Vec<u8>) -> u16 {
+fn write_failure(result: Result<CallStatus, Cause>, identity: AttemptIdentity, out: &mut Vec<u8>) -> u16 {
     let cause = match result {
         Ok(CallStatus::BadArgument { position, message }) => {
             Cause::BadArgument { position, message }
@@ -431,9 +431,9 @@ fn write_failure(result: Result<CallStatus, Cause>, identity: Identity, out: &mu
         },
         Err(cause) => cause,
     };
-    let Identity { worker, attempt } = identity;
+    let AttemptIdentity { worker, attempt } = identity;
     let failed = Failed { cause, worker: Some(worker), attempt: Some(attempt), tries: 1 };
-    shrink(out);
+    free_if_oversized(out);
     out.clear();
     if codec::encode(&failed, out).is_err() {
         // No field can fail to encode. An empty string decodes as damage, not as a value.
@@ -444,7 +444,7 @@ fn write_failure(result: Result<CallStatus, Cause>, identity: Identity, out: &mu
 
 /// Frees a buffer that an unusually large result has grown.
 #[inline]
-pub(super) fn shrink(out: &mut Vec<u8>) {
+pub(super) fn free_if_oversized(out: &mut Vec<u8>) {
     if out.capacity() > BUFFER_BYTES_MAX {
         *out = Vec::new();
     }

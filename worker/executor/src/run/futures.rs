@@ -23,7 +23,7 @@ use allhands_common::failure::Cause;
 use super::call::{self, AsyncCall, Completion};
 use super::lanes::ActiveLoad;
 use super::stand_ins::ResolvedArguments;
-use super::tasks::{CurrentTask, Handle, TaskCallError};
+use super::tasks::{CurrentTask, TaskHandle, TaskCallError};
 use super::threads::Executor;
 use super::waiters::WaitId;
 use crate::program::{CallFuture, CallStatus, Codec};
@@ -33,12 +33,12 @@ use crate::{driver, panics};
 pub(super) struct FutureTask {
     future: CallFuture,
     waker: Arc<FutureWaker>,
-    active: Arc<ActiveLoad>,
+    active_load: Arc<ActiveLoad>,
     codec: Codec,
     arrays: MovableTaskArrays,
-    task: Handle,
+    task: TaskHandle,
     /// The wait for which the task was suspended.
-    wait: WaitId,
+    wait_id: WaitId,
 }
 
 /// The waker of a [`FutureTask`]. It owns the task while that is suspended.
@@ -63,14 +63,14 @@ pub(super) fn begin(
     call: AsyncCall<'_>,
     executor: &Arc<Executor>,
     out: &mut Vec<u8>,
-    names: &mut Vec<u8>,
+    array_refs: &mut Vec<u8>,
 ) -> Option<Completion> {
     let codec = call.codec;
     // Arrays that an earlier task serialized are not part of this result.
     drop(handles::take());
     match FutureTask::new(current, call, executor) {
-        Ok(future) => Box::new(future).drive(current, out, names),
-        Err(cause) => Some(build_outcome(current, codec, Err(cause), Vec::new(), out, names)),
+        Ok(future) => Box::new(future).drive(current, out, array_refs),
+        Err(cause) => Some(build_outcome(current, codec, Err(cause), Vec::new(), out, array_refs)),
     }
 }
 
@@ -78,13 +78,13 @@ fn build_outcome(
     current: &CurrentTask,
     codec: Codec,
     result: Result<CallStatus, Cause>,
-    named: Vec<ReferencedExecution>,
+    executions: Vec<ReferencedExecution>,
     out: &mut Vec<u8>,
-    names: &mut Vec<u8>,
+    array_refs: &mut Vec<u8>,
 ) -> Completion {
-    let load = &current.active().load;
-    names.clear();
-    call::build_outcome(load.functions(), codec.byte(), load.identity(), result, named, out, names)
+    let load = &current.active_load().load;
+    array_refs.clear();
+    call::build_outcome(load.functions(), codec.byte(), load.identity(), result, executions, out, array_refs)
 }
 
 impl FutureTask {
@@ -93,17 +93,17 @@ impl FutureTask {
         call: AsyncCall<'_>,
         executor: &Arc<Executor>,
     ) -> Result<Self, Cause> {
-        let AsyncCall { constructor, codec, strings, arity, stand_ins } = call;
+        let AsyncCall { constructor, codec, encoded_args, arity, stand_ins } = call;
         let filled = match stand_ins {
             0 => None,
             _ => {
-                let given = current.active().load.inputs();
-                Some(ResolvedArguments::resolve(&strings[..arity], stand_ins, codec, given)?)
+                let given = current.active_load().load.inputs();
+                Some(ResolvedArguments::resolve(&encoded_args[..arity], stand_ins, codec, given)?)
             }
         };
         let (blobs, strings) = match &filled {
-            None => (Vec::new(), strings),
-            Some(filled) => (filled.blobs(), filled.strings(&strings[..arity])),
+            None => (Vec::new(), encoded_args),
+            Some(filled) => (filled.blobs(), filled.encoded_args(&encoded_args[..arity])),
         };
         let mut arrays = MovableTaskArrays::new(blobs);
         let begin = || panics::catch(|| constructor(codec, &strings[..arity]));
@@ -113,17 +113,17 @@ impl FutureTask {
                 executor: Arc::clone(executor),
                 state: Mutex::new(FutureState::Queued),
             }),
-            active: Arc::clone(current.active()),
+            active_load: Arc::clone(current.active_load()),
             codec,
             arrays,
             task: current.handle(),
-            wait: 0,
+            wait_id: 0,
         })
     }
 
     /// The load that the task belongs to.
-    pub(super) const fn active(&self) -> &Arc<ActiveLoad> {
-        &self.active
+    pub(super) const fn active_load(&self) -> &Arc<ActiveLoad> {
+        &self.active_load
     }
 
     pub(super) const fn codec(&self) -> u8 {
@@ -140,10 +140,10 @@ impl FutureTask {
         self: Box<Self>,
         current: &CurrentTask,
         out: &mut Vec<u8>,
-        names: &mut Vec<u8>,
+        array_refs: &mut Vec<u8>,
     ) -> Option<Completion> {
-        current.resume(&self.waker.executor, self.wait);
-        self.drive(current, out, names)
+        current.resume(&self.waker.executor, self.wait_id);
+        self.drive(current, out, array_refs)
     }
 
     /// Polls the future until it ends or is suspended.
@@ -151,21 +151,21 @@ impl FutureTask {
         mut self: Box<Self>,
         current: &CurrentTask,
         out: &mut Vec<u8>,
-        names: &mut Vec<u8>,
+        array_refs: &mut Vec<u8>,
     ) -> Option<Completion> {
         let codec = self.codec;
         self.waker.bind_to_this_thread();
         let mut saw_cancel = false;
         loop {
-            if let Some((result, named)) = self.poll(current, out) {
-                return Some(build_outcome(current, codec, result, named, out, names));
+            if let Some((result, executions)) = self.poll(current, out) {
+                return Some(build_outcome(current, codec, result, executions, out, array_refs));
             }
             let on = current.awaited_outcomes(&self.waker.executor);
             if on.is_empty() {
                 self.waker.wait();
                 continue;
             }
-            if self.waker.was_woken() {
+            if self.waker.take_woken() {
                 continue;
             }
             let (future, why) = match self.suspend(current, on) {
@@ -179,7 +179,7 @@ impl FutureTask {
                 continue;
             }
             let result = Err(future.abort(why));
-            return Some(build_outcome(current, codec, result, Vec::new(), out, names));
+            return Some(build_outcome(current, codec, result, Vec::new(), out, array_refs));
         }
     }
 
@@ -191,11 +191,11 @@ impl FutureTask {
         let waker = Waker::from(Arc::clone(&self.waker));
         let mut context = Context::from_waker(&waker);
         let Self { future, arrays, codec, .. } = self;
-        let functions = current.active().load.functions();
-        let (result, named) = referenced::collect_executions(|| {
+        let functions = current.active_load().load.functions();
+        let (result, executions) = referenced::collect_executions(|| {
             let poll = || {
                 let _runtime = driver::runtime().enter();
-                current.polling(|| future.as_mut().poll(&mut context))
+                current.with_polling_flag(|| future.as_mut().poll(&mut context))
             };
             let ended = match arrays.enter(|| panics::catch(poll)) {
                 Ok(Poll::Pending) => return None,
@@ -208,7 +208,7 @@ impl FutureTask {
             let ended = arrays.finish_and_check(ended, call::is_bad_argument);
             Some(ended.flatten().and_then(|status| functions.apply_recurrence(*codec, status, out)))
         });
-        Some((result?, named))
+        Some((result?, executions))
     }
 
     /// Suspends the task until one of `on` arrives.
@@ -224,10 +224,10 @@ impl FutureTask {
         let executor = &waker.executor;
         let wakes = Arc::clone(&waker);
         match current.suspend_future(executor, on, Box::new(move || wakes.wake_by_ref())) {
-            Ok(wait) => self.wait = wait,
+            Ok(wait) => self.wait_id = wait,
             Err(why) => return Err((self, why)),
         }
-        waker.take_over(self);
+        waker.store_suspended(self);
         Ok(())
     }
 
@@ -263,7 +263,7 @@ impl FutureWaker {
     }
 
     /// Whether the future was woken since the last poll. Clears the flag.
-    fn was_woken(&self) -> bool {
+    fn take_woken(&self) -> bool {
         match &mut *self.state() {
             FutureState::OnThread { woken, .. } => std::mem::take(woken),
             FutureState::Suspended(_) | FutureState::Queued => false,
@@ -272,13 +272,13 @@ impl FutureWaker {
 
     /// Parks the owning thread until the future is woken.
     fn wait(&self) {
-        while !self.was_woken() {
+        while !self.take_woken() {
             thread::park();
         }
     }
 
     /// Takes the future over from its thread. Queues it at once if it was woken meanwhile.
-    fn take_over(&self, future: Box<FutureTask>) {
+    fn store_suspended(&self, future: Box<FutureTask>) {
         let mut state = self.state();
         if matches!(*state, FutureState::OnThread { woken: true, .. }) {
             *state = FutureState::Queued;

@@ -41,20 +41,20 @@ pub(super) struct Lanes {
     /// Tasks waiting for a lane to resume in, plus extra lanes in use. No new task starts while
     /// this is above zero.
     resume_backlog: AtomicU32,
-    lanes: u32,
-    main: Option<ThreadId>,
+    lane_count: u32,
+    main_thread: Option<ThreadId>,
 }
 
 struct State {
     /// Loads that have room for another lane.
-    waiting: VecDeque<Arc<ActiveLoad>>,
+    queued_loads: VecDeque<Arc<ActiveLoad>>,
     /// Woken futures, in order.
     woken_futures: VecDeque<Box<FutureTask>>,
     /// Number of threads waiting for a lane to resume their task.
-    resuming: u32,
+    resuming_threads: u32,
     /// Free lanes, including the extra ones. `EXTRA_LANES` are left when all regular lanes are
     /// taken.
-    free: Vec<u32>,
+    free_lanes: Vec<u32>,
     /// When a lane was last returned, an extra lane was granted, or the first resuming task began
     /// to wait.
     last_handover: Instant,
@@ -63,7 +63,7 @@ struct State {
     /// When a load was last entered.
     last_load_entered: Instant,
     /// Threads that run a task or look for one.
-    threads: u32,
+    unblocked_threads: u32,
     /// Whether any thread may start a task: there is no main thread, or its task is blocked.
     any_thread_may_start: bool,
     /// Whether the executor is ending.
@@ -87,7 +87,7 @@ pub(super) struct ActiveLoad {
 #[derive(Default)]
 struct Occupancy {
     /// Number of lanes working on the load.
-    lanes: u32,
+    lane_count: u32,
     /// Whether no task is left to start.
     exhausted: bool,
 }
@@ -104,63 +104,63 @@ impl ActiveLoad {
     /// Adds a lane to the load. Returns `false` if the load is exhausted.
     pub(super) fn enter(&self) -> bool {
         let mut occupancy = self.occupancy();
-        occupancy.lanes += u32::from(!occupancy.exhausted);
+        occupancy.lane_count += u32::from(!occupancy.exhausted);
         !occupancy.exhausted
     }
 
     /// Removes a lane from the load. Returns `true` if that finishes the load.
     pub(super) fn leave(&self, exhausted: bool) -> bool {
         let mut occupancy = self.occupancy();
-        occupancy.lanes -= 1;
+        occupancy.lane_count -= 1;
         occupancy.exhausted |= exhausted;
-        occupancy.lanes == 0 && occupancy.exhausted
+        occupancy.lane_count == 0 && occupancy.exhausted
     }
 }
 
 impl State {
     /// Number of threads without a lane.
     const fn idle_threads(&self, lanes: u32) -> u32 {
-        let taken = lanes + EXTRA_LANES - self.free.len() as u32;
-        self.threads.saturating_sub(taken)
+        let taken = lanes + EXTRA_LANES - self.free_lanes.len() as u32;
+        self.unblocked_threads.saturating_sub(taken)
     }
 
     /// Whether a regular lane is free.
-    const fn has_room(&self) -> bool {
-        self.free.len() > EXTRA_LANES as usize
+    const fn has_free_regular_lane(&self) -> bool {
+        self.free_lanes.len() > EXTRA_LANES as usize
     }
 
     /// Whether a woken future could get a lane, but no thread is idle to run it.
     fn lacks_thread(&self, lanes: u32) -> bool {
-        !self.woken_futures.is_empty() && !self.free.is_empty() && self.idle_threads(lanes) == 0
+        !self.woken_futures.is_empty() && !self.free_lanes.is_empty() && self.idle_threads(lanes) == 0
     }
 }
 
 impl Lanes {
     /// Starts with all lanes free and no threads.
-    pub(super) fn new(lanes: u32, main: Option<ThreadId>) -> Self {
-        let free = (0..lanes + EXTRA_LANES).rev().collect();
+    pub(super) fn new(lane_count: u32, main_thread: Option<ThreadId>) -> Self {
+        let free_lanes = (0..lane_count + EXTRA_LANES).rev().collect();
         Self {
             state: Mutex::new(State {
-                waiting: VecDeque::new(),
+                queued_loads: VecDeque::new(),
                 woken_futures: VecDeque::new(),
-                resuming: 0,
-                free,
+                resuming_threads: 0,
+                free_lanes,
                 last_handover: Instant::now(),
                 has_timed_waiter: false,
                 last_load_entered: Instant::now(),
-                threads: 0,
-                any_thread_may_start: main.is_none(),
+                unblocked_threads: 0,
+                any_thread_may_start: main_thread.is_none(),
                 is_stopped: false,
             }),
             changed: Condvar::new(),
             resume_backlog: AtomicU32::new(0),
-            lanes,
-            main,
+            lane_count,
+            main_thread,
         }
     }
 
-    pub(super) const fn has_main(&self) -> bool {
-        self.main.is_some()
+    pub(super) const fn has_main_thread(&self) -> bool {
+        self.main_thread.is_some()
     }
 
     /// Lets no further task start, and makes [`Self::enter`] return `None`.
@@ -174,8 +174,8 @@ impl Lanes {
         self.must_yield() && self.state().is_stopped
     }
 
-    pub(super) fn is_main(&self) -> bool {
-        self.main.is_some_and(|main| main == thread::current().id())
+    pub(super) fn is_main_thread(&self) -> bool {
+        self.main_thread.is_some_and(|main| main == thread::current().id())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -184,18 +184,18 @@ impl Lanes {
 
     /// Counts one more thread as looking for work.
     pub(super) fn add_thread(&self) {
-        self.state().threads += 1;
+        self.state().unblocked_threads += 1;
     }
 
     /// Queues a load.
     pub(super) fn queue_load(&self, active: Arc<ActiveLoad>) {
-        self.state().waiting.push_back(active);
+        self.state().queued_loads.push_back(active);
         self.changed.notify_all();
     }
 
     /// Waits for a lane and for work to do in it. Returns `None` if this thread is surplus. Calls
     /// `spawn_thread` if no thread would be left for the next woken future.
-    pub(super) fn enter(&self, spawn_thread: impl Fn() -> io::Result<()>) -> Option<(Work, u32)> {
+    pub(super) fn wait_for_work(&self, spawn_thread: impl Fn() -> io::Result<()>) -> Option<(Work, u32)> {
         let mut state = self.state();
         let mut watched = false;
         loop {
@@ -213,23 +213,23 @@ impl Lanes {
                 watched = true;
                 continue;
             }
-            if std::mem::take(&mut watched) && state.resuming > 0 {
+            if std::mem::take(&mut watched) && state.resuming_threads > 0 {
                 // This thread no longer waits with a timeout, so another must.
                 self.changed.notify_all();
             }
-            let may_begin = (state.any_thread_may_start || self.is_main())
-                && state.has_room()
+            let may_begin = (state.any_thread_may_start || self.is_main_thread())
+                && state.has_free_regular_lane()
                 && (!self.must_yield() || state.last_load_entered.elapsed() >= NEW_TASK_DELAY_MAX);
             let active =
-                may_begin.then(|| state.waiting.iter().find(|active| active.enter())).flatten();
+                may_begin.then(|| state.queued_loads.iter().find(|active| active.enter())).flatten();
             if let Some(active) = active.map(Arc::clone) {
                 // `has_room` held, and the lock was not released since.
-                let lane = state.free.pop().unwrap_or_default();
+                let lane = state.free_lanes.pop().unwrap_or_default();
                 state.last_load_entered = Instant::now();
                 return Some((Work::Begin(active), lane));
             }
-            if state.threads > self.lanes + SPARE_THREADS && !self.is_main() {
-                state.threads -= 1;
+            if state.unblocked_threads > self.lane_count + SPARE_THREADS && !self.is_main_thread() {
+                state.unblocked_threads -= 1;
                 return None;
             }
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -242,32 +242,32 @@ impl Lanes {
         let is_it = |other: &Arc<ActiveLoad>| Arc::ptr_eq(other, active);
         match worked {
             // A finished load must not be entered: its slot in the cell may soon hold another.
-            LoadExit::Exhausted => state.waiting.retain(|other| !is_it(other)),
-            LoadExit::Yielded if !state.waiting.iter().any(is_it) => {
-                state.waiting.push_front(Arc::clone(active));
+            LoadExit::Exhausted => state.queued_loads.retain(|other| !is_it(other)),
+            LoadExit::Yielded if !state.queued_loads.iter().any(is_it) => {
+                state.queued_loads.push_front(Arc::clone(active));
             }
             LoadExit::Yielded | LoadExit::Blocked => {}
         }
-        self.give_back(state, lane);
+        self.release_lane(state, lane);
     }
 
     /// Frees `lane`.
-    fn give_back(&self, mut state: MutexGuard<'_, State>, lane: u32) {
+    fn release_lane(&self, mut state: MutexGuard<'_, State>, lane: u32) {
         if self.must_yield() {
             state.last_handover = Instant::now();
-            if state.free.len() < EXTRA_LANES as usize {
+            if state.free_lanes.len() < EXTRA_LANES as usize {
                 // An extra lane was in use.
                 self.resume_backlog.fetch_sub(1, Ordering::Relaxed);
             }
         }
-        state.free.push(lane);
+        state.free_lanes.push(lane);
         drop(state);
         self.changed.notify_all();
     }
 
     /// Takes a lane without waiting, for the executor's only task thread.
-    pub(super) fn take_first(&self) -> u32 {
-        self.state().free.pop().unwrap_or_default()
+    pub(super) fn take_first_lane(&self) -> u32 {
+        self.state().free_lanes.pop().unwrap_or_default()
     }
 
     /// Frees `lane` because its task blocks. Calls `spawn_thread` if too few threads are left to
@@ -283,15 +283,15 @@ impl Lanes {
         rest: impl FnOnce(),
     ) -> io::Result<()> {
         let mut state = self.state();
-        if state.threads <= self.lanes {
+        if state.unblocked_threads <= self.lane_count {
             spawn_thread()?;
-            state.threads += 1;
+            state.unblocked_threads += 1;
         }
         rest();
-        state.any_thread_may_start |= self.is_main();
-        state.threads -= 1;
-        state.waiting.retain(|other| !Arc::ptr_eq(other, active));
-        self.give_back(state, lane);
+        state.any_thread_may_start |= self.is_main_thread();
+        state.unblocked_threads -= 1;
+        state.queued_loads.retain(|other| !Arc::ptr_eq(other, active));
+        self.release_lane(state, lane);
         Ok(())
     }
 
@@ -308,10 +308,10 @@ impl Lanes {
     fn wait_for_lane(&self, may_give_up: bool) -> Option<u32> {
         let mut state = self.state();
         self.add_resuming(&mut state);
-        state.resuming += 1;
+        state.resuming_threads += 1;
         let lane = loop {
             match self.take_lane_to_resume(&mut state) {
-                None if may_give_up && state.free.is_empty() => {
+                None if may_give_up && state.free_lanes.is_empty() => {
                     self.resume_backlog.fetch_sub(1, Ordering::Relaxed);
                     break None;
                 }
@@ -319,9 +319,9 @@ impl Lanes {
                 lane => break lane,
             }
         };
-        state.resuming -= 1;
-        state.any_thread_may_start &= !self.is_main();
-        state.threads += u32::from(lane.is_some());
+        state.resuming_threads -= 1;
+        state.any_thread_may_start &= !self.is_main_thread();
+        state.unblocked_threads += u32::from(lane.is_some());
         self.notify_after_resume(state);
         lane
     }
@@ -338,7 +338,7 @@ impl Lanes {
 
     /// Counts one more task as waiting to resume.
     fn add_resuming(&self, state: &mut State) {
-        if state.resuming == 0 && state.woken_futures.is_empty() {
+        if state.resuming_threads == 0 && state.woken_futures.is_empty() {
             state.last_handover = Instant::now();
         }
         self.resume_backlog.fetch_add(1, Ordering::Relaxed);
@@ -347,20 +347,20 @@ impl Lanes {
     /// Takes a lane for a resuming task: a regular one, or an extra one if none has changed hands
     /// for [`EXTRA_LANE_DELAY`].
     fn take_lane_to_resume(&self, state: &mut State) -> Option<u32> {
-        if state.has_room() {
+        if state.has_free_regular_lane() {
             self.resume_backlog.fetch_sub(1, Ordering::Relaxed);
         } else if state.last_handover.elapsed() < EXTRA_LANE_DELAY {
             return None;
-        } else if !state.free.is_empty() {
+        } else if !state.free_lanes.is_empty() {
             // The task counts in `resume_backlog` until a lane is returned.
             state.last_handover = Instant::now();
         }
-        state.free.pop()
+        state.free_lanes.pop()
     }
 
     /// Waits until a lane may be available to a resuming task. Only one waiter uses a timeout.
     fn wait_to_resume<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-        if state.has_timed_waiter || state.free.is_empty() {
+        if state.has_timed_waiter || state.free_lanes.is_empty() {
             return self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         state.has_timed_waiter = true;
@@ -373,7 +373,7 @@ impl Lanes {
 
     /// After a resuming task got its lane, wakes the threads that may now resume or start tasks.
     fn notify_after_resume(&self, state: MutexGuard<'_, State>) {
-        let wait = state.resuming > 0 || !state.woken_futures.is_empty();
+        let wait = state.resuming_threads > 0 || !state.woken_futures.is_empty();
         drop(state);
         if wait || !self.must_yield() {
             self.changed.notify_all();
@@ -383,14 +383,14 @@ impl Lanes {
     /// Starts a thread for woken futures if needed. If that fails, existing threads resume them
     /// after their current work.
     fn spawn_for_futures(&self, state: &mut State, spawn_thread: impl Fn() -> io::Result<()>) {
-        if state.lacks_thread(self.lanes) && spawn_thread().is_ok() {
-            state.threads += 1;
+        if state.lacks_thread(self.lane_count) && spawn_thread().is_ok() {
+            state.unblocked_threads += 1;
         }
     }
 
     /// Stops further lanes from entering the load.
-    pub(super) fn close(&self, active: &Arc<ActiveLoad>) {
-        self.state().waiting.retain(|other| !Arc::ptr_eq(other, active));
+    pub(super) fn close_load(&self, active: &Arc<ActiveLoad>) {
+        self.state().queued_loads.retain(|other| !Arc::ptr_eq(other, active));
     }
 
     /// Whether new tasks must wait, because tasks want to resume or extra lanes are in use.
@@ -408,12 +408,12 @@ mod tests {
     fn taken() -> (Arc<Lanes>, u32) {
         let lanes = Arc::new(Lanes::new(1, None));
         lanes.add_thread();
-        let lane = lanes.take_first();
+        let lane = lanes.take_first_lane();
         (lanes, lane)
     }
 
     fn give(lanes: &Lanes, lane: u32) {
-        lanes.give_back(lanes.state(), lane);
+        lanes.release_lane(lanes.state(), lane);
     }
 
     #[test]
@@ -441,7 +441,7 @@ mod tests {
             let lanes = Arc::clone(&lanes);
             thread::spawn(move || lanes.resume())
         };
-        while lanes.state().resuming == 0 {
+        while lanes.state().resuming_threads == 0 {
             thread::yield_now();
         }
         give(&lanes, lane);
@@ -450,8 +450,8 @@ mod tests {
             assert!(lanes.must_yield(), "too many run: nobody begins a task");
             give(&lanes, lane);
         }
-        assert!(!lanes.must_yield() && !lanes.state().has_room(), "as many as there should be");
+        assert!(!lanes.must_yield() && !lanes.state().has_free_regular_lane(), "as many as there should be");
         give(&lanes, lane);
-        assert_eq!(lanes.state().free.len(), 1 + EXTRA_LANES as usize);
+        assert_eq!(lanes.state().free_lanes.len(), 1 + EXTRA_LANES as usize);
     }
 }

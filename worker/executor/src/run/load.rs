@@ -22,13 +22,13 @@ use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
 use allhands_store::spool;
 use bytes::Bytes;
 
-use super::call::{self, Completion, Functions, Identity};
+use super::call::{self, Completion, Functions, AttemptIdentity};
 use super::futures::{self, FutureTask};
 use super::lanes::ActiveLoad;
 use super::stand_ins::InputOutcomes;
 use super::tasks::CurrentTask;
 use super::threads::Executor;
-use crate::collect::{Collector, Outcome, Urgency};
+use crate::collect::{OutcomeCollector, Outcome, Urgency};
 use crate::workspace::{self, TaskEnd, Workspace};
 use crate::{initializer, last_error, program, watch};
 
@@ -37,10 +37,10 @@ const ERROR_TEXTS_MAX: u32 = 256;
 
 /// Arguments larger than this are not decoded a second time for the history, unless their task
 /// fails.
-const DESCRIBED_BYTES_MAX: usize = 16 << 10;
+const FORMATTED_ARGUMENT_BYTES_MAX: usize = 16 << 10;
 
 /// A load with at least this many tasks is assumed to consist of short ones.
-const MANY_TASKS: u32 = 256;
+const LARGE_LOAD_TASKS_MIN: u32 = 256;
 
 /// The common parts of the batches whose loads may come.
 pub(super) type Batches = BTreeMap<BatchId, Arc<Batch>>;
@@ -53,8 +53,8 @@ pub(super) struct Batch {
     job: JobId,
     timeout_ms: Option<u64>,
     idempotent: bool,
-    kept: bool,
-    recorded: bool,
+    keeps_outcomes: bool,
+    records_history: bool,
     env: Vec<(String, String)>,
     spool: Option<Mutex<spool::Writer>>,
 }
@@ -71,8 +71,8 @@ impl Batch {
             job: common.job,
             timeout_ms: common.timeout_ms,
             idempotent: common.idempotent,
-            kept: common.keeps_outcomes,
-            recorded: common.is_recorded,
+            keeps_outcomes: common.keeps_outcomes,
+            records_history: common.is_recorded,
             env: common.env,
         }
     }
@@ -81,7 +81,7 @@ impl Batch {
     const fn urgency(&self, tag: u16) -> Urgency {
         match tag {
             _ if !self.idempotent => Urgency::AtOnce,
-            DONE if !self.kept => Urgency::WithRange,
+            DONE if !self.keeps_outcomes => Urgency::AtRangeEnd,
             _ => Urgency::Soon,
         }
     }
@@ -94,7 +94,7 @@ pub(super) struct Load {
     is_timed: bool,
     /// Whether each of its tasks but the first takes the value of the one before it.
     chained: bool,
-    identity: Identity,
+    identity: AttemptIdentity,
     batch: Arc<Batch>,
     /// Each segment with its tasks, relative to the load's first.
     segments: Vec<(TaskRange, Segment)>,
@@ -104,7 +104,7 @@ pub(super) struct Load {
     /// Deadlines, in task order. Each applies from the given task index on.
     deadlines: Vec<(u32, Option<Instant>)>,
     /// How many of its tasks have ended without a value.
-    errors: AtomicU32,
+    error_count: AtomicU32,
 }
 
 /// Why a thread stopped working on a load.
@@ -158,7 +158,7 @@ impl Load {
             range: load.range,
             is_timed: load.records_start_times,
             chained: load.chained,
-            identity: Identity { worker, attempt: load.attempt },
+            identity: AttemptIdentity { worker, attempt: load.attempt },
             batch: Arc::clone(batch),
             segments,
             inputs: InputOutcomes::new(load.input_outcomes),
@@ -168,7 +168,7 @@ impl Load {
                 .into_iter()
                 .map(|(from, ms)| (from, instant_after(ms)))
                 .collect(),
-            errors: AtomicU32::new(0),
+            error_count: AtomicU32::new(0),
         })
     }
 
@@ -198,7 +198,7 @@ impl Load {
         &self.inputs
     }
 
-    pub(super) const fn identity(&self) -> Identity {
+    pub(super) const fn identity(&self) -> AttemptIdentity {
         self.identity
     }
 
@@ -221,7 +221,7 @@ impl Load {
     }
 
     /// The readable description of a task that ended with `tag`: see [`Segment::failure_description`].
-    fn description(&self, place: u32, tag: u16) -> String {
+    fn failure_description(&self, place: u32, tag: u16) -> String {
         let error = match tag {
             FAILED | FAILED_NO_RETRY => Some(last_error::take()),
             ERROR | ERROR_NO_RETRY => None,
@@ -234,8 +234,8 @@ impl Load {
                 self.batch.functions.format_call(segment, place - tasks.start, usize::MAX)
             })
         });
-        self.errors.fetch_add(1, Ordering::Relaxed);
-        last_error::set_wanted(self.should_format_errors());
+        self.error_count.fetch_add(1, Ordering::Relaxed);
+        last_error::set_should_format(self.should_format_errors());
         match (call, error) {
             (Some(call), Some(error)) => format!("{call}\n{error}"),
             (Some(call), None) => call,
@@ -244,14 +244,14 @@ impl Load {
     }
 
     fn should_format_errors(&self) -> bool {
-        let is_few = || self.errors.load(Ordering::Relaxed) < ERROR_TEXTS_MAX;
-        self.batch.kept || self.batch.recorded && is_few()
+        let is_few = || self.error_count.load(Ordering::Relaxed) < ERROR_TEXTS_MAX;
+        self.batch.keeps_outcomes || self.batch.records_history && is_few()
     }
 
     /// Sends the arguments of a starting task to the history. Returns `false` if the rate limit is
     /// reached.
     #[cold]
-    fn describe(
+    fn report_task_start(
         &self,
         task: StartedTaskRef,
         segment: &Segment,
@@ -260,7 +260,7 @@ impl Load {
     ) -> bool {
         let may = executor.rate_limit.take(Instant::now());
         if may
-            && let Some(text) = self.batch.functions.format_call(segment, row, DESCRIBED_BYTES_MAX)
+            && let Some(text) = self.batch.functions.format_call(segment, row, FORMATTED_ARGUMENT_BYTES_MAX)
         {
             executor.outcomes.send_message(FromExecutor::TaskStarted { task, text });
         }
@@ -268,13 +268,13 @@ impl Load {
     }
 
     /// Registers the load with the collector, before its first task.
-    pub(super) fn begin(&self, outcomes: &Collector, several_lanes: bool) {
-        outcomes.begin(self.sequence, self.range, several_lanes);
+    pub(super) fn begin(&self, outcomes: &OutcomeCollector, several_lanes: bool) {
+        outcomes.begin_load(self.sequence, self.range, several_lanes);
     }
 
     /// Takes and runs tasks in `lane`. Returns why it stopped, and the lane that the thread holds
     /// by then.
-    pub(super) fn work(
+    pub(super) fn run_tasks(
         &self,
         active: &Arc<ActiveLoad>,
         lane: u32,
@@ -282,11 +282,11 @@ impl Load {
         executor: &Arc<Executor>,
     ) -> (LoadExit, u32) {
         context::set(&self.batch.context, self.batch.id);
-        last_error::set_wanted(self.should_format_errors());
+        last_error::set_should_format(self.should_format_errors());
         // A kill from before this load must not count against its first task.
         self.exit_if_subprocess_killed(executor);
         if let Some(workspace) = workspace::current() {
-            workspace.enter(self.batch.id);
+            workspace.enter_batch(self.batch.id);
         }
         executor.outcomes.restart_clock(self.sequence);
         let current = CurrentTask::enter(active, lane, executor);
@@ -294,7 +294,7 @@ impl Load {
         let mut worked = LoadExit::Exhausted;
         let tasks = &mut || worked = self.take_and_run(&current, lane, out, executor);
         // `run_many` holds the interpreter's lock, so it is not used if other lanes need that lock.
-        match self.range.len() >= MANY_TASKS && !executor.has_several_lanes() {
+        match self.range.len() >= LARGE_LOAD_TASKS_MIN && !executor.has_several_lanes() {
             true => program::run_many(tasks),
             false => tasks(),
         }
@@ -313,10 +313,10 @@ impl Load {
     ) -> LoadExit {
         let several = executor.has_several_lanes();
         let mut at = 0;
-        let mut names = Vec::new();
-        let mut describes = self.batch.recorded;
+        let mut array_refs = Vec::new();
+        let mut describes = self.batch.records_history;
         let workspace = workspace::current();
-        let mut is_prepared = executor.is_prepared.load(Ordering::Acquire);
+        let mut is_prepared = executor.is_initialized.load(Ordering::Acquire);
         loop {
             let Some(index) = executor.cell.take_next_task(self.sequence, lane, self.is_timed) else {
                 return LoadExit::Exhausted;
@@ -330,7 +330,7 @@ impl Load {
             };
             current.begin(index);
             let started = several.then(Instant::now);
-            let unprepared = if is_prepared { None } else { self.prepare(current, executor) };
+            let unprepared = if is_prepared { None } else { self.run_initializer(current, executor) };
             is_prepared = unprepared.is_none();
             let row = index - tasks.start;
             let codec = segment.codec();
@@ -338,7 +338,7 @@ impl Load {
             let identity = self.identity;
             let mut ended = match unprepared {
                 None => {
-                    describes = describes && self.describe(current.id(), segment, row, executor);
+                    describes = describes && self.report_task_start(current.id(), segment, row, executor);
                     match call::as_future(functions, segment, row) {
                         None => call::run(
                             functions,
@@ -347,23 +347,23 @@ impl Load {
                             identity,
                             &self.inputs,
                             out,
-                            &mut names,
+                            &mut array_refs,
                         ),
                         Some(call) => {
-                            match futures::begin(current, call, executor, out, &mut names) {
+                            match futures::begin(current, call, executor, out, &mut array_refs) {
                                 Some(ended) => ended,
                                 None => return LoadExit::Blocked,
                             }
                         }
                     }
                 }
-                Some(cause) => call::fail(identity, *cause, out, &mut names),
+                Some(cause) => call::fail(identity, *cause, out, &mut array_refs),
             };
-            let is_due = executor.subprocesses.is_due();
+            let is_due = executor.subprocesses.is_check_due();
             if let Some(workspace) = workspace {
                 let (taken, limit) = executor.cell.taken_and_limit(self.sequence);
-                if is_due || taken >= limit || workspace.is_due() {
-                    let outcome = (&mut ended, &mut *out, &mut names);
+                if is_due || taken >= limit || workspace.needs_end_task() {
+                    let outcome = (&mut ended, &mut *out, &mut array_refs);
                     self.end_task_in_workspace(
                         workspace,
                         current,
@@ -378,16 +378,16 @@ impl Load {
             }
             let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);
             if current.end(executor) {
-                self.report_late_outcome(current, codec, ended, out, &names, executor);
+                self.report_late_outcome(current, codec, ended, out, &array_refs, executor);
                 return LoadExit::Blocked;
             }
-            self.spool(current, codec, &ended, out, &names, executor);
+            self.spool_result(current, codec, &ended, out, &array_refs, executor);
             executor.waiters.forget(current.id());
-            executor.notes.end(executor, current.id());
+            executor.notes.end_task(executor, current.id());
             let Completion { tag, executions } = ended;
-            let description = self.description(index, tag);
+            let description = self.failure_description(index, tag);
             let outcome =
-                Outcome { tag, payload: out, array_refs: &names, description: &description };
+                Outcome { tag, payload: out, array_refs: &array_refs, description: &description };
             let is_last = index + 1 == self.range.len();
             if self.chained
                 && !is_last
@@ -407,7 +407,7 @@ impl Load {
                 run_us,
                 urgency,
             );
-            call::shrink(out);
+            call::free_if_oversized(out);
             if executor.lanes.must_yield() {
                 return LoadExit::Yielded;
             }
@@ -421,7 +421,7 @@ impl Load {
         &self,
         workspace: &Workspace,
         current: &CurrentTask,
-        (ended, out, names): (&mut Completion, &mut Vec<u8>, &mut Vec<u8>),
+        (ended, out, array_refs): (&mut Completion, &mut Vec<u8>, &mut Vec<u8>),
         is_last: bool,
         executor: &Executor,
     ) {
@@ -440,15 +440,15 @@ impl Load {
             is_last,
             is_native,
         };
-        if workspace.is_due() {
+        if workspace.needs_end_task() {
             super::tasks::stop_timeout();
         }
         let mut lookups = Vec::new();
         let mut lines = Vec::new();
         match workspace.end_task(end, &mut lookups, &mut lines) {
-            Ok(Some(outputs)) => call::add_outputs(self.identity, &outputs, names),
+            Ok(Some(outputs)) => call::add_outputs(self.identity, &outputs, array_refs),
             Ok(None) => {}
-            Err(cause) => *ended = call::fail(self.identity, cause, out, names),
+            Err(cause) => *ended = call::fail(self.identity, cause, out, array_refs),
         }
         executor.outcomes.push_lookups(task, &lookups);
         // Each warning is sent only once, so it bypasses the limit on log lines.
@@ -465,15 +465,15 @@ impl Load {
 
     /// Prepares the process, as a part of its first task. Returns the cause if tasks cannot run.
     #[cold]
-    fn prepare(&self, current: &CurrentTask, executor: &Arc<Executor>) -> Option<Box<Cause>> {
+    fn run_initializer(&self, current: &CurrentTask, executor: &Arc<Executor>) -> Option<Box<Cause>> {
         let failed =
-            self.env().iter().rfind(|(name, _)| name == initializer::INITIALIZER).and_then(
+            self.env().iter().rfind(|(name, _)| name == initializer::INITIALIZER_VARIABLE).and_then(
                 |(_, value)| {
-                    current.untimed(executor, || initializer::run(value, self.batch.id).err())
+                    current.run_without_timeout(executor, || initializer::run(value, self.batch.id).err())
                 },
             );
-        last_error::set_wanted(self.should_format_errors());
-        executor.is_prepared.fetch_or(failed.is_none(), Ordering::Release);
+        last_error::set_should_format(self.should_format_errors());
+        executor.is_initialized.fetch_or(failed.is_none(), Ordering::Release);
         failed.map(Box::new)
     }
 
@@ -481,7 +481,7 @@ impl Load {
     /// tasks run again.
     #[inline]
     pub(super) fn exit_if_subprocess_killed(&self, executor: &Executor) {
-        if self.batch.idempotent && executor.subprocesses.may_be_killed() {
+        if self.batch.idempotent && executor.subprocesses.may_have_lost_child() {
             watch::kill_process_group();
         }
     }
@@ -489,24 +489,24 @@ impl Load {
     /// Appends a result to the batch's spool, if it has one. Results that refer to other data would
     /// be of no use there.
     #[inline]
-    fn spool(
+    fn spool_result(
         &self,
         current: &CurrentTask,
         codec: u8,
         ended: &Completion,
         value: &[u8],
-        names: &[u8],
+        array_refs: &[u8],
         executor: &Executor,
     ) {
         let Some(spool) = &self.batch.spool else { return };
         let task = current.id();
-        let is_plain = ended.tag == DONE && ended.executions.is_empty() && names.is_empty();
+        let is_plain = ended.tag == DONE && ended.executions.is_empty() && array_refs.is_empty();
         // A task may return a partial result when it cannot reach its program any more, or when it
         // is cancelled.
         if watch::is_worker_alive()
             && is_plain
             && !executor.waiters.is_cancelled(task)
-            && let Some(key) = self.key(task.position)
+            && let Some(key) = self.cache_key(task.position)
         {
             // If spooling fails, the result is still reported to the worker.
             _ = spool.lock().unwrap_or_else(PoisonError::into_inner).append(&key, codec, value);
@@ -514,7 +514,7 @@ impl Load {
     }
 
     /// The cache key of the task at `place`, whose batch is cached.
-    fn key(&self, place: u32) -> Option<CacheKey> {
+    fn cache_key(&self, place: u32) -> Option<CacheKey> {
         let (tasks, segment) = self.segments.iter().find(|(tasks, _)| tasks.contains(place))?;
         let mut strings = [&[][..]; ARITY_MAX];
         let (_, arity) = segment.row(place - tasks.start, &mut strings)?;
@@ -531,12 +531,12 @@ impl Load {
         array_refs: &[u8],
         executor: &Executor,
     ) {
-        self.spool(current, codec, &ended, out, array_refs, executor);
+        self.spool_result(current, codec, &ended, out, array_refs, executor);
         let task = current.id();
         let Completion { tag, executions } = ended;
         executor.waiters.forget(task);
-        executor.notes.end(executor, task);
-        let description = self.description(task.position, tag);
+        executor.notes.end_task(executor, task);
+        let description = self.failure_description(task.position, tag);
         let outcome = Outcome { tag, payload: out, array_refs, description: &description };
         executor.outcomes.send_late_outcome(
             task,
@@ -545,7 +545,7 @@ impl Load {
             outcome,
             executions,
         );
-        call::shrink(out);
+        call::free_if_oversized(out);
     }
 
     /// Resumes a suspended task of this load in `lane`. Returns the lane that the thread holds
@@ -557,24 +557,24 @@ impl Load {
         executor: &Arc<Executor>,
     ) -> u32 {
         context::set(&self.batch.context, self.batch.id);
-        last_error::set_wanted(self.should_format_errors());
+        last_error::set_should_format(self.should_format_errors());
         let codec = future.codec();
         let mut out = Vec::new();
-        let mut names = Vec::new();
+        let mut array_refs = Vec::new();
         let current = future.enter(lane);
-        if let Some(mut ended) = future.resume(&current, &mut out, &mut names) {
+        if let Some(mut ended) = future.resume(&current, &mut out, &mut array_refs) {
             if let Some(workspace) = workspace::current() {
                 self.end_task_in_workspace(
                     workspace,
                     &current,
-                    (&mut ended, &mut out, &mut names),
+                    (&mut ended, &mut out, &mut array_refs),
                     true,
                     executor,
                 );
             }
             self.exit_if_subprocess_killed(executor);
             current.end(executor);
-            self.report_late_outcome(&current, codec, ended, &mut out, &names, executor);
+            self.report_late_outcome(&current, codec, ended, &mut out, &array_refs, executor);
         }
         current.leave(executor);
         executor.cell.set_idle(current.lane());

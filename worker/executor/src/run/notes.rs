@@ -21,20 +21,20 @@ use super::threads::Executor;
 const SEND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The most buffered lines. Each has at most 4 KiB, so they fit one message.
-const LINES_WAITING_MAX: usize = NOTES_MAX / 2;
+const BUFFERED_LINES_MAX: usize = NOTES_MAX / 2;
 
 /// The rate limit for lines of this process.
 const LINES_PER_SECOND_MAX: u32 = 200;
 
 /// The most tasks with buffered progress.
-const PROGRESS_WAITING_MAX: usize = NOTES_MAX / 2 - 1;
+const BUFFERED_PROGRESS_MAX: usize = NOTES_MAX / 2 - 1;
 
 /// Unsent log lines and progress of this process's tasks.
 #[derive(Default)]
 pub(super) struct Notes {
     state: Mutex<State>,
     /// Held while sending, so that an ending task can wait for its lines and nothing else.
-    sending: Mutex<()>,
+    send_lock: Mutex<()>,
     /// Whether anything is buffered or being sent.
     has_pending: AtomicBool,
 }
@@ -54,17 +54,17 @@ impl Notes {
     /// Buffers a log line.
     pub(super) fn push_line(&self, executor: &Arc<Executor>, task: StartedTaskRef, line: Line) {
         let mut state = self.state();
-        if state.lines.len() >= LINES_WAITING_MAX || !state.admit_line() {
+        if state.lines.len() >= BUFFERED_LINES_MAX || !state.admit_line() {
             let before = state.dropped.map_or(0, |(_, lines)| lines);
             state.dropped = Some((task, before.saturating_add(1)));
         } else {
             state.lines.push((task, line));
         }
-        self.wake(executor, state);
+        self.wake_sender(executor, state);
     }
 
     /// Records a task's progress.
-    pub(super) fn progress(
+    pub(super) fn set_progress(
         &self,
         executor: &Arc<Executor>,
         task: StartedTaskRef,
@@ -72,15 +72,15 @@ impl Notes {
         total: u64,
     ) {
         let mut state = self.state();
-        if state.progress.len() < PROGRESS_WAITING_MAX || state.progress.contains_key(&task) {
+        if state.progress.len() < BUFFERED_PROGRESS_MAX || state.progress.contains_key(&task) {
             state.progress.insert(task, (done, total));
-            self.wake(executor, state);
+            self.wake_sender(executor, state);
         }
     }
 
     /// Flushes the lines of an ending task, so that they precede its outcome.
     #[inline]
-    pub(super) fn end(&self, executor: &Executor, task: StartedTaskRef) {
+    pub(super) fn end_task(&self, executor: &Executor, task: StartedTaskRef) {
         if self.has_pending.load(Ordering::Relaxed) {
             self.flush_for_task(executor, task);
         }
@@ -94,14 +94,14 @@ impl Notes {
         drop(state);
         if has_no_lines {
             // The task's lines may be in a send that is under way.
-            drop(self.sending());
+            drop(self.lock_sending());
         } else {
             self.flush(executor);
         }
     }
 
     fn flush(&self, executor: &Executor) {
-        let sending = self.sending();
+        let sending = self.lock_sending();
         let messages = self.state().take();
         if !messages.is_empty() {
             executor.outcomes.send_message(FromExecutor::Notes(messages));
@@ -112,13 +112,13 @@ impl Notes {
     }
 
     /// Wakes or starts the sender thread.
-    fn wake(&self, executor: &Arc<Executor>, mut state: MutexGuard<'_, State>) {
+    fn wake_sender(&self, executor: &Arc<Executor>, mut state: MutexGuard<'_, State>) {
         if self.has_pending.swap(true, Ordering::Relaxed) && state.sender.is_some() {
             return;
         }
         match &state.sender {
             Some(sender) => sender.unpark(),
-            None => match start(executor) {
+            None => match start_sender(executor) {
                 Ok(sender) => state.sender = Some(sender),
                 // Lines are still sent when their task ends.
                 Err(error) => {
@@ -132,8 +132,8 @@ impl Notes {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn sending(&self) -> MutexGuard<'_, ()> {
-        self.sending.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_sending(&self) -> MutexGuard<'_, ()> {
+        self.send_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -167,7 +167,7 @@ impl State {
 
 /// Starts the sender thread.
 #[expect(clippy::disallowed_methods, reason = "a beat is what is wanted; nothing is waited for")]
-fn start(executor: &Arc<Executor>) -> io::Result<Thread> {
+fn start_sender(executor: &Arc<Executor>) -> io::Result<Thread> {
     let executor = Arc::clone(executor);
     let send = move || loop {
         while !executor.notes.has_pending.load(Ordering::Relaxed) {

@@ -26,9 +26,9 @@ use rustix::process::Pid;
 use rustix::thread::gettid;
 
 use super::lanes::ActiveLoad;
-use super::tasks::{Calls, TaskCallError};
+use super::tasks::{TaskCalls, TaskCallError};
 use super::threads::Executor;
-use super::waiters::{WaitId, Wake};
+use super::waiters::{WaitId, WakeFn};
 
 /// How long a task or a thread waits for other tasks to leave the process. The wait is limited
 /// because those tasks may be waiting for it.
@@ -41,11 +41,11 @@ const INITIAL_SOLE_TASK_TIMEOUT: Duration = Duration::from_millis(50);
 /// The shared state of the task that a thread runs. The tasks of one load reuse it one after the
 /// other, until one blocks and keeps it.
 pub(super) struct Seat {
-    pub(super) active: Arc<ActiveLoad>,
+    pub(super) active_load: Arc<ActiveLoad>,
     /// The running task's index in its load plus one, or 0 if none runs.
-    running: AtomicU32,
+    running_task: AtomicU32,
     /// Whether `state` was used for the running task. If not, its end takes no lock.
-    is_used: AtomicBool,
+    is_state_used: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -57,18 +57,18 @@ pub(super) struct State {
     /// Whether the task has blocked, and so has left its load.
     has_blocked: bool,
     /// Set while the task is blocked.
-    pause: Option<Pause>,
+    pause: Option<PauseTimes>,
     /// Whether it wants the process to itself.
     reserves_process: bool,
     /// Whether the task is known to own no helper thread, and so is not listed in [`Seats`].
-    is_ruled_out: bool,
+    owns_no_helpers: bool,
     /// What each of its waiting threads waits for.
     waits: BTreeMap<WaitId, Vec<Awaited>>,
-    last_wait: WaitId,
+    last_wait_id: WaitId,
     /// What the task's own thread sleeps on, if the task counts as blocked because that thread is
     /// [stuck](super::stalls).
     pub(super) stuck_on: Option<BlockedOn>,
-    pub(super) calls: Calls,
+    pub(super) calls: TaskCalls,
     /// Outcomes that its futures await, whichever task requested them first.
     pub(super) awaited: BTreeSet<Awaited>,
     /// Outcomes that the worker will deliver without another request.
@@ -79,7 +79,7 @@ pub(super) struct State {
 
 /// When a blocked task started, and when it blocked, by the cell's clock.
 #[derive(Debug, Clone, Copy)]
-struct Pause {
+struct PauseTimes {
     started_us: u64,
     blocked_at_us: u64,
 }
@@ -101,9 +101,9 @@ pub(super) struct Seats {
 #[derive(Default)]
 struct SeatList {
     by_address: BTreeMap<usize, Arc<Seat>>,
-    removals: u64,
+    removal_count: u64,
     /// How many threads wait for a removal.
-    waiting: usize,
+    waiting_threads: usize,
     /// Since when helper threads have found several tasks that could own them.
     ambiguous_since: Option<Instant>,
 }
@@ -113,9 +113,9 @@ impl SeatList {
         self.by_address.insert(Arc::as_ptr(seat).addr(), Arc::clone(seat));
     }
 
-    fn running(&self, most: usize) -> Vec<(Arc<Seat>, u32)> {
+    fn running_tasks(&self, most: usize) -> Vec<(Arc<Seat>, u32)> {
         let of = |seat: &Arc<Seat>| {
-            Some((Arc::clone(seat), seat.running.load(Ordering::SeqCst).checked_sub(1)?))
+            Some((Arc::clone(seat), seat.running_task.load(Ordering::SeqCst).checked_sub(1)?))
         };
         self.by_address.values().filter_map(of).take(most).collect()
     }
@@ -126,15 +126,15 @@ impl Seats {
         self.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wait<'a>(
+    fn wait_for_removal<'a>(
         &self,
         mut list: MutexGuard<'a, SeatList>,
         until: Instant,
     ) -> MutexGuard<'a, SeatList> {
         let left = until.saturating_duration_since(Instant::now());
-        list.waiting += 1;
+        list.waiting_threads += 1;
         list = self.removed.wait_timeout(list, left).unwrap_or_else(PoisonError::into_inner).0;
-        list.waiting -= 1;
+        list.waiting_threads -= 1;
         list
     }
 
@@ -145,8 +145,8 @@ impl Seats {
     pub(super) fn remove(&self, seat: &Arc<Seat>) {
         let mut list = self.list();
         list.by_address.remove(&Arc::as_ptr(seat).addr());
-        list.removals += 1;
-        if list.waiting > 0 {
+        list.removal_count += 1;
+        if list.waiting_threads > 0 {
             self.removed.notify_all();
         }
     }
@@ -157,9 +157,9 @@ impl Seats {
         let mut removals = None;
         let mut until = Instant::now() + INITIAL_SOLE_TASK_TIMEOUT;
         while !list.by_address.is_empty() && Instant::now() < until {
-            list = self.wait(list, until);
-            if self.has_helper_threads.load(Ordering::SeqCst) && removals != Some(list.removals) {
-                removals = Some(list.removals);
+            list = self.wait_for_removal(list, until);
+            if self.has_helper_threads.load(Ordering::SeqCst) && removals != Some(list.removal_count) {
+                removals = Some(list.removal_count);
                 until = Instant::now() + SOLE_TASK_TIMEOUT;
             }
         }
@@ -167,19 +167,19 @@ impl Seats {
     }
 
     /// Up to `most` running tasks, each as its seat and its place.
-    pub(super) fn running(&self, most: usize) -> Vec<(Arc<Seat>, u32)> {
-        self.list().running(most)
+    pub(super) fn running_tasks(&self, most: usize) -> Vec<(Arc<Seat>, u32)> {
+        self.list().running_tasks(most)
     }
 
     /// The only task that can own this thread. With `may_wait`, other tasks get some time to end.
     ///
     /// # Errors
     /// No task is running, or several are.
-    pub(super) fn owner(&self, may_wait: bool) -> Result<(Arc<Seat>, u32), TaskCallError> {
+    pub(super) fn find_thread_owner(&self, may_wait: bool) -> Result<(Arc<Seat>, u32), TaskCallError> {
         self.has_helper_threads.store(true, Ordering::SeqCst);
         let mut list = self.list();
         loop {
-            let mut running = list.running(2);
+            let mut running = list.running_tasks(2);
             if running.len() < 2 {
                 list.ambiguous_since = None;
                 return running.pop().ok_or(TaskCallError::Ended);
@@ -188,7 +188,7 @@ impl Seats {
             if !may_wait || Instant::now() >= until {
                 return Err(TaskCallError::UnknownTask);
             }
-            list = self.wait(list, until);
+            list = self.wait_for_removal(list, until);
         }
     }
 
@@ -211,19 +211,19 @@ impl Seat {
             has_blocked: false,
             pause: None,
             reserves_process: false,
-            is_ruled_out: false,
+            owns_no_helpers: false,
             waits: BTreeMap::new(),
-            last_wait: 0,
+            last_wait_id: 0,
             stuck_on: None,
-            calls: Calls::default(),
+            calls: TaskCalls::default(),
             awaited: BTreeSet::new(),
             watched: BTreeSet::new(),
             polling_since: None,
         };
         Arc::new(Self {
-            active: Arc::clone(active),
-            running: AtomicU32::new(0),
-            is_used: AtomicBool::new(false),
+            active_load: Arc::clone(active),
+            running_task: AtomicU32::new(0),
+            is_state_used: AtomicBool::new(false),
             state: Mutex::new(state),
         })
     }
@@ -231,7 +231,7 @@ impl Seat {
     /// The task at `place` of the load begins.
     #[inline]
     pub(super) fn begin(&self, place: u32) {
-        self.running.store(place + 1, Ordering::Release);
+        self.running_task.store(place + 1, Ordering::Release);
     }
 
     /// Ends the running task for all its threads. If it has blocked, returns the lane that its own
@@ -240,8 +240,8 @@ impl Seat {
     pub(super) fn end(self: &Arc<Self>, executor: &Arc<Executor>, place: u32) -> Option<u32> {
         // This pairs with `if_running`: either that sees that the task has ended, or this sees
         // `is_used`.
-        self.running.store(0, Ordering::SeqCst);
-        self.is_used.load(Ordering::SeqCst).then(|| self.lock(executor, place).end())?
+        self.running_task.store(0, Ordering::SeqCst);
+        self.is_state_used.load(Ordering::SeqCst).then(|| self.lock(executor, place).end())?
     }
 
     /// Locks the state. Only the task's own thread may use this, because only that knows that the
@@ -281,8 +281,8 @@ impl Seat {
         position: u32,
         state: MutexGuard<'a, State>,
     ) -> TaskGuard<'a> {
-        self.is_used.store(true, Ordering::SeqCst);
-        let task = StartedTaskRef { load_sequence: self.active.load.sequence, position };
+        self.is_state_used.store(true, Ordering::SeqCst);
+        let task = StartedTaskRef { load_sequence: self.active_load.load.sequence, position };
         TaskGuard { seat: self, executor, task, state }
     }
 }
@@ -297,7 +297,7 @@ pub(super) struct TaskGuard<'a> {
 
 impl TaskGuard<'_> {
     fn if_running(self) -> Option<Self> {
-        (self.seat.running.load(Ordering::SeqCst) == self.task.position + 1).then_some(self)
+        (self.seat.running_task.load(Ordering::SeqCst) == self.task.position + 1).then_some(self)
     }
 
     #[cold]
@@ -309,7 +309,7 @@ impl TaskGuard<'_> {
         self.set_reserves_process(false);
         let state = &mut *self.state;
         (state.calls, state.awaited, state.watched, state.polling_since) = Default::default();
-        self.seat.is_used.store(false, Ordering::SeqCst);
+        self.seat.is_state_used.store(false, Ordering::SeqCst);
         state.has_blocked.then_some(state.lane)
     }
 
@@ -321,12 +321,12 @@ impl TaskGuard<'_> {
     /// How long the task has run, without the time for which it was blocked. Known only if it has a
     /// timeout.
     pub(super) fn run_time(&self) -> Duration {
-        let Pause { started_us, blocked_at_us } = self.state.pause.unwrap_or_else(|| self.pause());
+        let PauseTimes { started_us, blocked_at_us } = self.state.pause.unwrap_or_else(|| self.pause_times_now());
         Duration::from_micros(blocked_at_us.saturating_sub(started_us))
     }
 
-    fn pause(&self) -> Pause {
-        Pause {
+    fn pause_times_now(&self) -> PauseTimes {
+        PauseTimes {
             started_us: self.executor.cell.started_us(self.state.lane),
             blocked_at_us: monotonic_us(),
         }
@@ -350,7 +350,7 @@ impl TaskGuard<'_> {
     pub(super) fn begin_wait(
         &mut self,
         on: Vec<Awaited>,
-        wake: Wake,
+        wake: WakeFn,
     ) -> Result<WaitId, TaskCallError> {
         self.add_wait(on, wake, false)
     }
@@ -360,7 +360,7 @@ impl TaskGuard<'_> {
     pub(super) fn suspend_future(
         &mut self,
         on: Vec<Awaited>,
-        wake: Wake,
+        wake: WakeFn,
     ) -> Result<(WaitId, u32), TaskCallError> {
         self.state.stuck_on = None;
         self.take_lane();
@@ -370,14 +370,14 @@ impl TaskGuard<'_> {
     fn add_wait(
         &mut self,
         on: Vec<Awaited>,
-        wake: Wake,
+        wake: WakeFn,
         keeps_lane: bool,
     ) -> Result<WaitId, TaskCallError> {
         // The task may have been ruled out, although another thread acts for it through its
         // context.
         self.register_as_owner();
-        self.state.last_wait += 1;
-        let id = self.state.last_wait;
+        self.state.last_wait_id += 1;
+        let id = self.state.last_wait_id;
         if !self.executor.waiters.park(self.task, id, wake) {
             return Err(TaskCallError::Cancelled);
         }
@@ -467,9 +467,9 @@ impl TaskGuard<'_> {
             executor.outcomes.send_message(FromExecutor::Blocked { task, awaited, run_us: None });
             return Ok(());
         }
-        let pause = self.pause();
+        let pause = self.pause_times_now();
         let State { lane, has_blocked, .. } = &*self.state;
-        let active = &self.seat.active;
+        let active = &self.seat.active_load;
         let lane = *lane;
         let has_waited = *has_blocked;
         self.update_thread_ownership();
@@ -486,18 +486,18 @@ impl TaskGuard<'_> {
     /// Prepares the task for blocking. Rules it out as an owner of helper threads, or reserves the
     /// process if it may have some.
     fn update_thread_ownership(&mut self) {
-        let Executor { seats, outcomes, is_native, may_reserve, .. } = &**self.executor;
-        if !is_native || self.state.is_ruled_out {
+        let Executor { seats, outcomes, is_native, may_reserve_process, .. } = &**self.executor;
+        if !is_native || self.state.owns_no_helpers {
             return;
         }
         let has_threads = own_threads::may_have_user_threads();
-        let reserves_process = has_threads && *may_reserve && seats.running(2).len() == 1;
+        let reserves_process = has_threads && *may_reserve_process && seats.running_tasks(2).len() == 1;
         self.set_reserves_process(reserves_process);
         if reserves_process {
             let is_needed = seats.has_helper_threads.load(Ordering::SeqCst);
             outcomes.send_message(FromExecutor::Reserve { task: self.task, is_needed });
         } else if !has_threads && self.state.stuck_on.is_none() {
-            self.state.is_ruled_out = true;
+            self.state.owns_no_helpers = true;
             seats.remove(self.seat);
         }
     }
@@ -515,9 +515,9 @@ impl TaskGuard<'_> {
     /// Makes a task that was ruled out wait before it resumes, so that the helper threads of
     /// another task keep an unambiguous owner.
     fn wait_for_turn(&mut self) {
-        let Executor { seats, may_reserve, .. } = &**self.executor;
-        if self.state.is_ruled_out
-            && *may_reserve
+        let Executor { seats, may_reserve_process, .. } = &**self.executor;
+        if self.state.owns_no_helpers
+            && *may_reserve_process
             && (seats.has_helper_threads.load(Ordering::SeqCst) || own_threads::may_have_user_threads())
         {
             seats.add_when_alone(self.seat);
@@ -527,7 +527,7 @@ impl TaskGuard<'_> {
 
     /// Lists the task as a possible owner of helper threads again.
     fn register_as_owner(&mut self) {
-        if std::mem::take(&mut self.state.is_ruled_out) {
+        if std::mem::take(&mut self.state.owns_no_helpers) {
             self.executor.seats.add(self.seat);
         }
     }
@@ -543,7 +543,7 @@ impl TaskGuard<'_> {
         let Executor { cell, outcomes, .. } = &**self.executor;
         // Time spent blocked does not count towards the timeout.
         let started_us = match self.state.pause.take() {
-            None | Some(Pause { started_us: 0, .. }) => 0,
+            None | Some(PauseTimes { started_us: 0, .. }) => 0,
             Some(pause) => pause.started_us.saturating_add(monotonic_us() - pause.blocked_at_us),
         };
         self.state.lane = lane;

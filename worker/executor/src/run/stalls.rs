@@ -45,20 +45,20 @@ const INTERNAL_THREADS: [&str; 6] = [
 
 /// Counts the waits of this process, for the watchdog thread.
 #[derive(Default)]
-pub(super) struct Stalls {
+pub(super) struct StallDetector {
     waits_begun: AtomicUsize,
     waits_ended: AtomicUsize,
     /// The watchdog thread; `None` if it could not be started.
     thread: OnceLock<Option<Thread>>,
 }
 
-impl Stalls {
+impl StallDetector {
     pub(super) fn begin_wait(&self, executor: &Arc<Executor>) {
         self.waits_begun.fetch_add(1, Ordering::SeqCst);
         let start = || {
             let builder = thread::Builder::new().name(THREAD_NAME.into());
             let executor = Arc::clone(executor);
-            Some(own_threads::spawn(builder, move || watch(&executor)).ok()?.thread().clone())
+            Some(own_threads::spawn(builder, move || run_watchdog(&executor)).ok()?.thread().clone())
         };
         if executor.is_native {
             for thread in self.thread.get_or_init(start) {
@@ -71,7 +71,7 @@ impl Stalls {
         self.waits_ended.fetch_add(waits, Ordering::SeqCst);
     }
 
-    fn any_waits(&self) -> bool {
+    fn has_active_waits(&self) -> bool {
         self.waits_ended.load(Ordering::SeqCst) < self.waits_begun.load(Ordering::SeqCst)
     }
 }
@@ -89,7 +89,7 @@ struct ScanResult {
 }
 
 #[expect(clippy::disallowed_methods, reason = "nobody says when a thread falls asleep")]
-fn watch(executor: &Arc<Executor>) {
+fn run_watchdog(executor: &Arc<Executor>) {
     let stalls = &executor.stalls;
     let mut seen = ScanResult::default();
     let mut pause = SCAN_INTERVAL;
@@ -97,7 +97,7 @@ fn watch(executor: &Arc<Executor>) {
     let mut in_vain = 0;
     let mut revives_at = Instant::now();
     loop {
-        while !stalls.any_waits() && seen.stuck.is_empty() && !seen.has_skipped_task {
+        while !stalls.has_active_waits() && seen.stuck.is_empty() && !seen.has_skipped_task {
             thread::park();
         }
         thread::sleep(pause);
@@ -123,13 +123,13 @@ fn watch(executor: &Arc<Executor>) {
 fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>) -> ScanResult {
     let mut seen = ScanResult::default();
     let mut are_all_asleep = None;
-    for (seat, place) in executor.seats.running(usize::MAX) {
+    for (seat, place) in executor.seats.running_tasks(usize::MAX) {
         let Some(mut held) = seat.try_lock_if_running(executor, place) else {
             seen.has_skipped_task = true;
             continue;
         };
         if held.lane().is_some()
-            && executor.stalls.any_waits()
+            && executor.stalls.has_active_waits()
             && let Some(on) = BlockedOn::of_thread(held.state.thread)
             && (on.is_on_static_lock()
                 || *are_all_asleep

@@ -25,7 +25,7 @@ pub(super) struct InputOutcomes {
 
 /// The resolved arguments of one call.
 pub(super) struct ResolvedArguments {
-    strings: [ResolvedArgument; ARITY_MAX],
+    arguments: [ResolvedArgument; ARITY_MAX],
 }
 
 enum ResolvedArgument {
@@ -115,8 +115,8 @@ impl ResolvedArguments {
         codec: Codec,
         outcomes: &InputOutcomes,
     ) -> Result<Self, Cause> {
-        let mut filled = Self { strings: [const { ResolvedArgument::InPlace }; ARITY_MAX] };
-        for (position, (argument, string)) in filled.strings.iter_mut().zip(strings).enumerate() {
+        let mut filled = Self { arguments: [const { ResolvedArgument::InPlace }; ARITY_MAX] };
+        for (position, (argument, string)) in filled.arguments.iter_mut().zip(strings).enumerate() {
             if u16::from(which) & 1 << position == 0 {
                 continue;
             }
@@ -138,9 +138,9 @@ impl ResolvedArguments {
     }
 
     /// All arguments, with the stand-ins replaced.
-    pub(super) fn strings<'a>(&'a self, strings: &[&'a [u8]]) -> [&'a [u8]; ARITY_MAX] {
+    pub(super) fn encoded_args<'a>(&'a self, strings: &[&'a [u8]]) -> [&'a [u8]; ARITY_MAX] {
         let mut whole = [&[][..]; ARITY_MAX];
-        for ((place, string), argument) in whole.iter_mut().zip(strings).zip(&self.strings) {
+        for ((place, string), argument) in whole.iter_mut().zip(strings).zip(&self.arguments) {
             *place = match argument {
                 ResolvedArgument::InPlace => string,
                 ResolvedArgument::Blob(lent) => lent.mapped_bytes(),
@@ -159,7 +159,7 @@ impl ResolvedArguments {
             | ResolvedArgument::Outcome(_)
             | ResolvedArgument::Built(_) => None,
         };
-        self.strings.iter().filter_map(lent).collect()
+        self.arguments.iter().filter_map(lent).collect()
     }
 }
 
@@ -190,7 +190,7 @@ fn build_argument(
     let made_by = program::find(filling.builder).map_err(refused)?;
     let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
     let mut made = Vec::new();
-    match made_by.call()(codec, &strings, &mut made) {
+    match made_by.entry_point()(codec, &strings, &mut made) {
         CallStatus::Done | CallStatus::Forwarded(_) => Ok(ResolvedArgument::Built(made)),
         CallStatus::BadArgument { message, .. } | CallStatus::BadResult { message } => {
             Err(refused(message))

@@ -28,9 +28,9 @@ use calls::CALLS_MAX;
 use super::lanes::ActiveLoad;
 use super::seats::{Seat, TaskGuard};
 use super::threads::Executor;
-use super::waiters::{OnOutcome, OnTaskEnd, WaitId, WaiterId, Wake};
+use super::waiters::{OnOutcome, OnTaskEnd, WaitId, WaiterId, WakeFn};
 
-pub(super) use calls::Calls;
+pub(super) use calls::TaskCalls;
 pub use calls::{CallBatch, requeue_unfinished, submit, take_calls_to_check};
 pub(crate) use waits::yielding;
 pub use waits::{block, block_while};
@@ -48,12 +48,12 @@ pub(super) struct CurrentTask {
     /// The thread's lane between tasks. While a task runs, its seat has the current lane.
     lane: Cell<u32>,
     /// Whether its future is being polled by code that suspends the task on the outcomes it awaits.
-    is_polled: Cell<bool>,
+    is_polled_by_executor: Cell<bool>,
 }
 
 /// A reference to a running task, for any thread that acts for it.
 #[derive(Clone)]
-pub(super) struct Handle {
+pub(super) struct TaskHandle {
     seat: Arc<Seat>,
     index_in_load: u32,
 }
@@ -61,11 +61,11 @@ pub(super) struct Handle {
 thread_local! {
     static CURRENT: RefCell<Option<Rc<CurrentTask>>> = const { RefCell::new(None) };
     /// The task whose context this thread has entered.
-    static ENTERED: RefCell<Option<Handle>> = const { RefCell::new(None) };
+    static ENTERED_TASK: RefCell<Option<TaskHandle>> = const { RefCell::new(None) };
 }
 
 /// Makes `executor` available to the tasks of this process.
-pub(super) fn open(executor: &Arc<Executor>) {
+pub(super) fn set_executor(executor: &Arc<Executor>) {
     _ = EXECUTOR.set(Arc::clone(executor));
 }
 
@@ -74,17 +74,17 @@ impl CurrentTask {
     pub(super) fn enter(active: &Arc<ActiveLoad>, lane: u32, executor: &Executor) -> Rc<Self> {
         let seat = Seat::new(active, lane);
         executor.seats.add(&seat);
-        Self::restore(&Handle { seat, index_in_load: 0 }, lane)
+        Self::restore(&TaskHandle { seat, index_in_load: 0 }, lane)
     }
 
     /// Sets up this thread to resume a suspended task in `lane`.
-    pub(super) fn restore(task: &Handle, lane: u32) -> Rc<Self> {
-        let Handle { seat, index_in_load } = task.clone();
+    pub(super) fn restore(task: &TaskHandle, lane: u32) -> Rc<Self> {
+        let TaskHandle { seat, index_in_load } = task.clone();
         let current = Rc::new(Self {
             seat,
             index_in_load: index_in_load.into(),
             lane: lane.into(),
-            is_polled: false.into(),
+            is_polled_by_executor: false.into(),
         });
         CURRENT.set(Some(Rc::clone(&current)));
         current
@@ -111,7 +111,7 @@ impl CurrentTask {
     }
 
     /// Calls `poll`, which polls the future of its task.
-    pub(super) fn polling<R>(&self, poll: impl FnOnce() -> R) -> R {
+    pub(super) fn with_polling_flag<R>(&self, poll: impl FnOnce() -> R) -> R {
         /// Restores the flag's previous value, even after a panic.
         struct Restore<'a>(&'a Cell<bool>, bool);
         impl Drop for Restore<'_> {
@@ -119,7 +119,7 @@ impl CurrentTask {
                 self.0.set(self.1);
             }
         }
-        let _restore = Restore(&self.is_polled, self.is_polled.replace(true));
+        let _restore = Restore(&self.is_polled_by_executor, self.is_polled_by_executor.replace(true));
         poll()
     }
 
@@ -129,16 +129,16 @@ impl CurrentTask {
     }
 
     pub(super) fn id(&self) -> StartedTaskRef {
-        StartedTaskRef { load_sequence: self.active().load.sequence, position: self.index_in_load.get() }
+        StartedTaskRef { load_sequence: self.active_load().load.sequence, position: self.index_in_load.get() }
     }
 
     /// The load that the task belongs to.
-    pub(super) fn active(&self) -> &Arc<ActiveLoad> {
-        &self.seat.active
+    pub(super) fn active_load(&self) -> &Arc<ActiveLoad> {
+        &self.seat.active_load
     }
 
-    pub(super) fn handle(&self) -> Handle {
-        Handle { seat: Arc::clone(&self.seat), index_in_load: self.index_in_load.get() }
+    pub(super) fn handle(&self) -> TaskHandle {
+        TaskHandle { seat: Arc::clone(&self.seat), index_in_load: self.index_in_load.get() }
     }
 
     fn lock<'a>(&'a self, executor: &'a Arc<Executor>) -> TaskGuard<'a> {
@@ -159,7 +159,7 @@ impl CurrentTask {
         &self,
         executor: &Arc<Executor>,
         on: Vec<Awaited>,
-        wake: Wake,
+        wake: WakeFn,
     ) -> Result<WaitId, TaskCallError> {
         let (wait, lane) = self.lock(executor).suspend_future(on, wake)?;
         self.lane.set(lane);
@@ -174,23 +174,23 @@ impl CurrentTask {
     }
 
     /// Calls `work`, whose time does not count towards the task's timeout.
-    pub(super) fn untimed<R>(&self, executor: &Arc<Executor>, work: impl FnOnce() -> R) -> R {
+    pub(super) fn run_without_timeout<R>(&self, executor: &Arc<Executor>, work: impl FnOnce() -> R) -> R {
         stop_timeout();
         let done = work();
-        let held = self.lock(executor);
-        let StartedTaskRef { load_sequence, position: index } = held.task;
+        let guard = self.lock(executor);
+        let StartedTaskRef { load_sequence, position: index } = guard.task;
         let running = Running { sequence: load_sequence, index, started_us: monotonic_us() };
-        if let Some(lane) = held.lane() {
+        if let Some(lane) = guard.lane() {
             executor.cell.set_running(lane, running);
         }
         done
     }
 }
 
-impl Handle {
+impl TaskHandle {
     /// The task that this thread runs, or whose context it has entered.
     fn current_or_entered() -> Option<Self> {
-        current().map(|current| current.handle()).or_else(|| ENTERED.with_borrow(Clone::clone))
+        current().map(|current| current.handle()).or_else(|| ENTERED_TASK.with_borrow(Clone::clone))
     }
 
     /// The task for which this thread acts: the one that it runs or has entered, or else the only
@@ -204,7 +204,7 @@ impl Handle {
         if own_threads::is_own() {
             return Err(TaskCallError::UnknownTask);
         }
-        let (seat, index_in_load) = executor.seats.owner(!executor.has_several_lanes())?;
+        let (seat, index_in_load) = executor.seats.find_thread_owner(!executor.has_several_lanes())?;
         Ok(Self { seat, index_in_load })
     }
 
@@ -217,20 +217,20 @@ impl Handle {
 
     /// When the task will be ended, by its timeout or its deadline, as of now.
     fn deadline(&self) -> Option<Instant> {
-        let deadline = self.seat.active.load.deadline(self.index_in_load);
+        let deadline = self.seat.active_load.load.deadline(self.index_in_load);
         self.timeout_at().into_iter().chain(deadline).min()
     }
 
     /// When the task's timeout expires. The worker uses the same clock.
     fn timeout_at(&self) -> Option<Instant> {
-        let timeout = Duration::from_millis(self.seat.active.load.timeout_ms()?);
+        let timeout = Duration::from_millis(self.seat.active_load.load.timeout_ms()?);
         Instant::now().checked_add(timeout.saturating_sub(self.lock_if_running().ok()?.run_time()))
     }
 }
 
-impl fmt::Debug for Handle {
+impl fmt::Debug for TaskHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.seat.active.load.task(self.index_in_load).fmt(f)
+        self.seat.active_load.load.task(self.index_in_load).fmt(f)
     }
 }
 
@@ -241,7 +241,7 @@ fn current() -> Option<Rc<CurrentTask>> {
 
 /// Calls `act` with the task for which this thread acts. The task cannot end meanwhile.
 fn with_task<R>(act: impl FnOnce(&mut TaskGuard<'_>) -> R) -> Result<R, TaskCallError> {
-    Ok(act(&mut Handle::of_thread()?.lock_if_running()?))
+    Ok(act(&mut TaskHandle::of_thread()?.lock_if_running()?))
 }
 
 /// Why a task cannot submit or wait.
@@ -290,24 +290,24 @@ pub enum TaskCallError {
 ///
 /// # Errors
 /// No task runs on this thread, or it was cancelled.
-pub fn is_polled() -> Result<bool, TaskCallError> {
-    if was_cancelled(owner()?) {
+pub fn is_polled_by_executor() -> Result<bool, TaskCallError> {
+    if was_cancelled(owning_task()?) {
         return Err(TaskCallError::Cancelled);
     }
-    Ok(current().is_some_and(|current| current.is_polled.get()))
+    Ok(current().is_some_and(|current| current.is_polled_by_executor.get()))
 }
 
 /// The task for which this thread acts.
 ///
 /// # Errors
 /// The task cannot be determined, or has ended.
-pub fn owner() -> Result<StartedTaskRef, TaskCallError> {
-    with_task(|held| held.task)
+pub fn owning_task() -> Result<StartedTaskRef, TaskCallError> {
+    with_task(|guard| guard.task)
 }
 
 /// The job of the task for which this thread acts.
 pub fn job() -> Option<JobId> {
-    with_task(|held| held.seat.active.load.job()).ok()
+    with_task(|guard| guard.seat.active_load.load.job()).ok()
 }
 
 /// Whether a cancellation of `task` has been received.
@@ -317,7 +317,7 @@ fn was_cancelled(task: StartedTaskRef) -> bool {
 
 /// The outcome of `task`, if it has come with the load of this thread's task.
 pub fn outcome_sent_with_load(task: TaskId) -> Option<Bytes> {
-    Handle::current_or_entered()?.seat.active.load.inputs().awaited_outcome(task)
+    TaskHandle::current_or_entered()?.seat.active_load.load.inputs().awaited_outcome(task)
 }
 
 /// Registers a callback for an outcome. The outcome arrives only while a task of this process waits
@@ -340,7 +340,7 @@ pub fn unsubscribe(by: WaiterId, of: Awaited) {
 pub struct AwaitGuard(Vec<Awaited>);
 
 /// Marks these outcomes as awaited by futures of this thread's task.
-pub fn awaiting(of: impl Into<Vec<Awaited>>) -> AwaitGuard {
+pub fn mark_awaited(of: impl Into<Vec<Awaited>>) -> AwaitGuard {
     let of = of.into();
     if let Some(executor) = EXECUTOR.get() {
         executor.waiters.add_awaiter(&of);
@@ -365,10 +365,10 @@ impl Drop for AwaitGuard {
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
 pub fn watch(of: Awaited, at_end: OnTaskEnd) -> Result<(), TaskCallError> {
-    with_task(|held| {
-        held.executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
-        held.executor.waiters.at_end(held.task, at_end);
-        held.watch(vec![of]);
+    with_task(|guard| {
+        guard.executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
+        guard.executor.waiters.on_task_end(guard.task, at_end);
+        guard.watch(vec![of]);
         Ok(())
     })?
 }
@@ -378,18 +378,18 @@ pub fn watch(of: Awaited, at_end: OnTaskEnd) -> Result<(), TaskCallError> {
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
 pub fn watch_all(of: Vec<Awaited>) -> Result<(), TaskCallError> {
-    with_task(|held| {
-        held.executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
-        held.watch(of);
+    with_task(|guard| {
+        guard.executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
+        guard.watch(of);
         Ok(())
     })?
 }
 
 /// Forgets that these outcomes are watched, so that a later [`watch`] requests them again.
 pub fn unwatch(of: impl Iterator<Item = Awaited>) {
-    _ = with_task(|held| {
+    _ = with_task(|guard| {
         for of in of {
-            held.state.watched.remove(&of);
+            guard.state.watched.remove(&of);
         }
     });
 }
@@ -399,7 +399,7 @@ pub fn unwatch(of: impl Iterator<Item = Awaited>) {
 ///
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
-pub fn poll_outcome(awaited: Awaited, not_yet: Wake) -> Result<(), TaskCallError> {
+pub fn poll_outcome(awaited: Awaited, not_yet: WakeFn) -> Result<(), TaskCallError> {
     with_task(|TaskGuard { executor, .. }| {
         executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
         executor.waiters.add_poll(awaited, not_yet);
@@ -411,7 +411,7 @@ pub fn poll_outcome(awaited: Awaited, not_yet: Wake) -> Result<(), TaskCallError
 /// Records an unsuccessful [`poll_outcome`]. Returns `true` if the task has polled for so long that
 /// it should yield: the call that it polls may need its slot.
 pub fn record_failed_poll() -> bool {
-    let since = with_task(|held| *held.state.polling_since.get_or_insert_with(Instant::now));
+    let since = with_task(|guard| *guard.state.polling_since.get_or_insert_with(Instant::now));
     since.is_ok_and(|since| since.elapsed() >= POLL_TIME_MAX)
 }
 
@@ -427,22 +427,22 @@ pub fn cancel(batch: BatchId, tasks: TaskRange) {
 ///
 /// If that thread waits for the worker, it notices once a signal interrupts it.
 pub fn retire() {
-    if let Some(executor) = EXECUTOR.get().filter(|executor| executor.lanes.has_main()) {
+    if let Some(executor) = EXECUTOR.get().filter(|executor| executor.lanes.has_main_thread()) {
         executor.lanes.stop();
     }
 }
 
 /// Stops the timeout of this thread's task: it has returned, and storing its value does not count.
 pub(super) fn stop_timeout() {
-    _ = with_task(|held| held.lane().map(|lane| held.executor.cell.stop_timeout_clock(lane)));
+    _ = with_task(|guard| guard.lane().map(|lane| guard.executor.cell.stop_timeout_clock(lane)));
 }
 
 /// The task that runs on this thread, or whose context it has [entered](Token::enter).
-pub fn current_token() -> Option<Token> {
-    let handle = Handle::current_or_entered()?;
-    let load = &handle.seat.active.load;
-    Some(Token {
-        begun: StartedTaskRef { load_sequence: load.sequence, position: handle.index_in_load },
+pub fn current_token() -> Option<TaskToken> {
+    let handle = TaskHandle::current_or_entered()?;
+    let load = &handle.seat.active_load.load;
+    Some(TaskToken {
+        started_task: StartedTaskRef { load_sequence: load.sequence, position: handle.index_in_load },
         task: load.task(handle.index_in_load),
         attempt: load.attempt(),
         job: load.job(),
@@ -452,9 +452,9 @@ pub fn current_token() -> Option<Token> {
 }
 
 /// Prints a notice on the standard error of the program whose task this thread acts for.
-pub fn notice(text: &str) {
+pub fn print_notice(text: &str) {
     let line = Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED_FIELD, &"stderr")]);
-    if let (Ok(task), Some(executor)) = (owner(), EXECUTOR.get()) {
+    if let (Ok(task), Some(executor)) = (owning_task(), EXECUTOR.get()) {
         executor.notes.push_line(executor, task, line);
     }
 }
@@ -465,47 +465,47 @@ pub fn current_id() -> Option<StartedTaskRef> {
 }
 
 /// Whether the task of this thread has called others.
-pub(super) fn has_called() -> bool {
-    with_task(|held| !held.state.calls.is_empty()).unwrap_or(false)
+pub(super) fn has_made_calls() -> bool {
+    with_task(|guard| !guard.state.calls.is_empty()).unwrap_or(false)
 }
 
 /// A handle on a running task of this process.
 #[derive(Debug, Clone)]
-pub struct Token {
-    pub begun: StartedTaskRef,
+pub struct TaskToken {
+    pub started_task: StartedTaskRef,
     pub task: TaskId,
     pub attempt: AttemptId,
     pub job: JobId,
     /// When the task will be ended if it still runs, as known when the token was made.
     pub deadline: Option<Instant>,
-    handle: Handle,
+    handle: TaskHandle,
 }
 
-impl Token {
+impl TaskToken {
     /// Calls `work`, during which this thread acts for the task.
     pub fn enter<R>(&self, work: impl FnOnce() -> R) -> R {
         /// Restores the previous task, even after a panic.
-        struct Restore(Option<Handle>);
+        struct Restore(Option<TaskHandle>);
         impl Drop for Restore {
             fn drop(&mut self) {
-                ENTERED.set(self.0.take());
+                ENTERED_TASK.set(self.0.take());
             }
         }
-        let _restore = Restore(ENTERED.replace(Some(self.handle.clone())));
+        let _restore = Restore(ENTERED_TASK.replace(Some(self.handle.clone())));
         work()
     }
 
     /// Sends a log line.
     pub fn log(&self, line: Line) {
         if let Some(executor) = EXECUTOR.get() {
-            executor.notes.push_line(executor, self.begun, line);
+            executor.notes.push_line(executor, self.started_task, line);
         }
     }
 
     /// Reports progress.
     pub fn progress(&self, done: u64, total: u64) {
         if let Some(executor) = EXECUTOR.get() {
-            executor.notes.progress(executor, self.begun, done, total);
+            executor.notes.set_progress(executor, self.started_task, done, total);
         }
     }
 
@@ -513,7 +513,7 @@ impl Token {
     pub fn cancel_job(&self, group: Option<String>, reason: String) {
         if let Some(executor) = EXECUTOR.get() {
             executor.outcomes.send_message(FromExecutor::CancelJob {
-                requester: self.begun,
+                requester: self.started_task,
                 group,
                 reason,
             });
@@ -521,7 +521,7 @@ impl Token {
     }
 
     /// Starts listening for the task's cancellation.
-    pub fn listen(&self) {
+    pub fn listen_for_cancel(&self) {
         if let Some(executor) = EXECUTOR.get() {
             executor.listen_for_cancel();
         }
@@ -529,12 +529,12 @@ impl Token {
 
     /// Whether a cancellation has been received.
     pub fn is_cancelled(&self) -> bool {
-        was_cancelled(self.begun)
+        was_cancelled(self.started_task)
     }
 
     /// Like [`Self::is_cancelled`]. If `false`, `waker` is woken on cancellation.
     pub fn wake_when_cancelled(&self, waker: &Waker) -> bool {
         let Some(executor) = EXECUTOR.get() else { return false };
-        executor.waiters.wake_when_cancelled(self.begun, waker)
+        executor.waiters.wake_when_cancelled(self.started_task, waker)
     }
 }

@@ -26,17 +26,17 @@ use super::load::{Batch, Batches, Load, LoadExit};
 use super::notes::Notes;
 use super::rate_limit::RateLimit;
 use super::seats::Seats;
-use super::stalls::Stalls;
+use super::stalls::StallDetector;
 use super::tasks;
 use super::waiters::Waiters;
-use crate::collect::Collector;
+use crate::collect::OutcomeCollector;
 use crate::link::{Link, Reader};
-use crate::subprocesses::Subprocesses;
+use crate::subprocesses::SubprocessMonitor;
 use crate::{environment, exit_with, panics, program, watch};
 
 /// Each blocked task has a thread. From this many threads on, growing the kernel's futex table
 /// saves more time than it costs.
-const MANY_THREADS: u32 = 2048;
+const FUTEX_GROWTH_THREADS: u32 = 2048;
 
 /// Spawns a task thread.
 fn spawn<T: Send + 'static>(
@@ -49,26 +49,26 @@ fn spawn<T: Send + 'static>(
 /// What the threads of an executor share.
 pub(super) struct Executor {
     pub(super) cell: Cell,
-    pub(super) outcomes: Collector,
+    pub(super) outcomes: OutcomeCollector,
     pub(super) lanes: Lanes,
     pub(super) waiters: Waiters,
     pub(super) seats: Seats,
-    pub(super) stalls: Stalls,
+    pub(super) stalls: StallDetector,
     /// Whether the program is native code. An interpreter has its own rules for threads and locks.
     pub(super) is_native: bool,
     /// Whether a blocked task can ask to have the process to itself.
-    pub(super) may_reserve: bool,
+    pub(super) may_reserve_process: bool,
     /// Whether the program's initializer, if any, has run.
-    pub(super) is_prepared: AtomicBool,
+    pub(super) is_initialized: AtomicBool,
     pub(super) notes: Notes,
     pub(super) rate_limit: RateLimit,
-    pub(super) subprocesses: Subprocesses,
+    pub(super) subprocesses: SubprocessMonitor,
     /// Held by the thread that reads.
     input: Mutex<WorkerInput>,
     /// Whether a dedicated thread reads.
-    has_reader: AtomicBool,
+    has_reader_thread: AtomicBool,
     /// Task threads beside the first, blocked or not.
-    spawned: AtomicU32,
+    spawned_threads: AtomicU32,
     has_several_lanes: bool,
     /// Whether only the main thread runs tasks. While its task is blocked, other threads give their
     /// loads back.
@@ -103,7 +103,7 @@ pub(crate) fn run_on_new_thread(link: Link, worker: Pid) -> io::Result<()> {
 ///
 /// # Errors
 /// The worker violates the protocol.
-pub(crate) fn run_here(link: Link, worker: Pid) -> io::Result<()> {
+pub(crate) fn run_on_this_thread(link: Link, worker: Pid) -> io::Result<()> {
     watch::watch(worker, link.reader.socket()?)?;
     // With several lanes this thread only reads.
     let main = (link.lanes == 1).then(|| thread::current().id());
@@ -115,25 +115,25 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
     panics::install();
     let executor = Arc::new(Executor {
         cell,
-        outcomes: Collector::start(writer)?,
+        outcomes: OutcomeCollector::start(writer)?,
         lanes: Lanes::new(lanes, main),
         waiters: Waiters::default(),
         seats: Seats::default(),
-        stalls: Stalls::default(),
+        stalls: StallDetector::default(),
         is_native,
-        may_reserve: lanes == 1,
-        is_prepared: AtomicBool::new(false),
+        may_reserve_process: lanes == 1,
+        is_initialized: AtomicBool::new(false),
         notes: Notes::default(),
         rate_limit: RateLimit::default(),
-        subprocesses: Subprocesses::new(),
+        subprocesses: SubprocessMonitor::new(),
         input: Mutex::new(WorkerInput { reader, batches: Batches::new() }),
-        has_reader: AtomicBool::new(lanes > 1),
-        spawned: AtomicU32::new(0),
+        has_reader_thread: AtomicBool::new(lanes > 1),
+        spawned_threads: AtomicU32::new(0),
         has_several_lanes: lanes > 1,
         is_exclusive: is_exclusive && main.is_some(),
         worker,
     });
-    tasks::open(&executor);
+    tasks::set_executor(&executor);
     if executor.has_several_lanes {
         for _ in 0..lanes {
             executor.lanes.add_thread();
@@ -143,7 +143,7 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
             // `stalls` knows the reader by this name.
             _ = rustix::thread::set_name(c"allhands-read");
         }
-        return executor.read();
+        return executor.read_messages();
     }
     executor.lanes.add_thread();
     if executor.read_and_work()? == SingleThreadExit::Stopped {
@@ -182,7 +182,7 @@ impl Executor {
     /// Reads loads and runs them, both on this thread.
     fn read_and_work(self: &Arc<Self>) -> io::Result<SingleThreadExit> {
         let mut out = Vec::new();
-        while !self.has_reader.load(Ordering::Relaxed) {
+        while !self.has_reader_thread.load(Ordering::Relaxed) {
             let mut input = self.input();
             // Finished outcomes are held back only if the next message is already here.
             if !input.reader.has_frame() {
@@ -196,8 +196,8 @@ impl Executor {
             drop(input);
             let Some(active) = load else { continue };
             active.enter();
-            let lane = self.lanes.take_first();
-            self.work(&active, lane, &mut out);
+            let lane = self.lanes.take_first_lane();
+            self.work_on_load(&active, lane, &mut out);
             if self.lanes.is_stopped() {
                 self.outcomes.send();
                 return Ok(SingleThreadExit::Stopped);
@@ -210,11 +210,11 @@ impl Executor {
     /// Runs the loads that the reader thread queues, until this thread is surplus.
     fn work_from_queue(self: &Arc<Self>) {
         let mut out = Vec::new();
-        while let Some((work, lane)) = self.lanes.enter(|| self.spawn_thread()) {
+        while let Some((work, lane)) = self.lanes.wait_for_work(|| self.spawn_thread()) {
             match work {
-                Work::Begin(active) => self.work(&active, lane, &mut out),
+                Work::Begin(active) => self.work_on_load(&active, lane, &mut out),
                 Work::Resume(future) => {
-                    let active = Arc::clone(future.active());
+                    let active = Arc::clone(future.active_load());
                     let lane = active.load.resume(future, lane, self);
                     self.lanes.leave(&active, lane, LoadExit::Blocked);
                 }
@@ -223,12 +223,12 @@ impl Executor {
     }
 
     /// Works on a load that this thread has entered, in `lane`.
-    fn work(self: &Arc<Self>, active: &Arc<ActiveLoad>, lane: u32, out: &mut Vec<u8>) {
+    fn work_on_load(self: &Arc<Self>, active: &Arc<ActiveLoad>, lane: u32, out: &mut Vec<u8>) {
         let give_back_rest = || self.cell.lower_limit(active.load.sequence, |next, _| next);
-        if self.is_exclusive && !self.lanes.is_main() || self.seats.refuses_load() {
+        if self.is_exclusive && !self.lanes.is_main_thread() || self.seats.refuses_load() {
             give_back_rest();
         }
-        let (mut worked, lane) = active.load.work(active, lane, out, self);
+        let (mut worked, lane) = active.load.run_tasks(active, lane, out, self);
         if worked == LoadExit::Yielded && self.lanes.is_stopped() {
             give_back_rest();
             worked = LoadExit::Exhausted;
@@ -243,8 +243,8 @@ impl Executor {
         self.lanes.leave(active, lane, if over { LoadExit::Exhausted } else { worked });
         if over {
             // A thread that also reads sends the outcomes before it blocks.
-            let sends = !self.has_reader.load(Ordering::Relaxed);
-            self.outcomes.finish(active.load.sequence, sends);
+            let sends = !self.has_reader_thread.load(Ordering::Relaxed);
+            self.outcomes.finish_load(active.load.sequence, sends);
         }
     }
 
@@ -252,11 +252,11 @@ impl Executor {
     fn spawn_thread(self: &Arc<Self>) -> io::Result<()> {
         let executor = Arc::clone(self);
         spawn(move || {
-            if executor.spawned.fetch_add(1, Ordering::Relaxed) == MANY_THREADS {
+            if executor.spawned_threads.fetch_add(1, Ordering::Relaxed) == FUTEX_GROWTH_THREADS {
                 futexes::grow_table();
             }
             executor.work_from_queue();
-            executor.spawned.fetch_sub(1, Ordering::Relaxed);
+            executor.spawned_threads.fetch_sub(1, Ordering::Relaxed);
         })?;
         Ok(())
     }
@@ -269,13 +269,13 @@ impl Executor {
     /// Starts the dedicated reader thread, unless there is one.
     pub(super) fn start_reader(self: &Arc<Self>) -> io::Result<()> {
         // Several threads of a task may get here at once.
-        if self.has_reader.swap(true, Ordering::Relaxed) {
+        if self.has_reader_thread.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
         let executor = Arc::clone(self);
-        let read = move || match executor.read() {
+        let read = move || match executor.read_messages() {
             // An interpreter shuts down cleanly only on its main thread.
-            Ok(()) if executor.lanes.has_main() => executor.lanes.stop(),
+            Ok(()) if executor.lanes.has_main_thread() => executor.lanes.stop(),
             Ok(()) => exit_with(0, ""),
             Err(error) => exit_with(
                 crate::EXIT_LINK_FAILED,
@@ -283,13 +283,13 @@ impl Executor {
             ),
         };
         let started = own_threads::spawn(thread::Builder::new().name("allhands-read".into()), read);
-        started.map(drop).inspect_err(|_| self.has_reader.store(false, Ordering::Relaxed))
+        started.map(drop).inspect_err(|_| self.has_reader_thread.store(false, Ordering::Relaxed))
     }
 
     /// Starts the reader thread, so that a running task is notified of its cancellation. If that
     /// fails, the task is notified later.
     pub(super) fn listen_for_cancel(self: &Arc<Self>) {
-        if self.has_reader.load(Ordering::Relaxed) {
+        if self.has_reader_thread.load(Ordering::Relaxed) {
             return;
         }
         match self.start_reader() {
@@ -301,7 +301,7 @@ impl Executor {
     }
 
     /// Reads until the worker says stop.
-    fn read(self: &Arc<Self>) -> io::Result<()> {
+    fn read_messages(self: &Arc<Self>) -> io::Result<()> {
         let mut input = self.input();
         loop {
             if !input.reader.has_frame() {
@@ -338,7 +338,7 @@ impl Executor {
             }
             ToExecutor::AwaitedOutcome(given) => self.waiters.deliver(&given),
             ToExecutor::NotReady { awaited } => self.waiters.notify_not_ready(awaited),
-            ToExecutor::BatchesCommitted { batches } => self.waiters.commit(batches),
+            ToExecutor::BatchesCommitted { batches } => self.waiters.release_committed(batches),
             ToExecutor::Cancel { task } => self.waiters.cancel(task),
             ToExecutor::Stop | ToExecutor::Welcome { .. } => {
                 return Err(io::Error::other(
@@ -381,7 +381,7 @@ impl Executor {
     ) -> io::Result<()> {
         self.start_reader()?;
         self.mark_lane_idle(active, lane, had_left);
-        self.lanes.close(active);
+        self.lanes.close_load(active);
         self.send_blocked(active, had_left, task, on);
         Ok(())
     }
@@ -408,7 +408,7 @@ impl Executor {
         }
         self.outcomes.send_blocked(task, awaited);
         if active.leave(true) {
-            self.outcomes.finish(active.load.sequence, false);
+            self.outcomes.finish_load(active.load.sequence, false);
         }
     }
 }

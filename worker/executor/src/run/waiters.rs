@@ -32,7 +32,7 @@ pub(super) type WaitId = u64;
 pub(super) type OnTaskEnd = Box<dyn FnOnce() + Send>;
 
 /// Ends the wait of a blocked task.
-pub(super) type Wake = Box<dyn Fn() + Send>;
+pub(super) type WakeFn = Box<dyn Fn() + Send>;
 
 /// Everything that this process's tasks wait for.
 #[derive(Default)]
@@ -47,22 +47,22 @@ pub(super) struct Waiters {
 
 #[derive(Default)]
 struct State {
-    outcomes: BTreeMap<Awaited, Vec<(WaiterId, OnOutcome)>>,
+    subscribers: BTreeMap<Awaited, Vec<(WaiterId, OnOutcome)>>,
     /// How many futures await each outcome.
-    awaited: BTreeMap<Awaited, u32>,
+    awaiter_counts: BTreeMap<Awaited, u32>,
     /// Callbacks of non-blocking checks, called if the outcome does not exist yet.
-    polls: BTreeMap<Awaited, Vec<Wake>>,
+    polls: BTreeMap<Awaited, Vec<WakeFn>>,
     /// The sizes of uncommitted calls. Calls are usually committed in order.
-    calls: VecDeque<usize>,
+    uncommitted_sizes: VecDeque<usize>,
     uncommitted_bytes: usize,
     /// Tasks that have begun and were cancelled.
     cancelled: BTreeSet<StartedTaskRef>,
     /// Blocked tasks, to be woken if they are cancelled.
-    parked: BTreeMap<(StartedTaskRef, WaitId), Wake>,
+    parked: BTreeMap<(StartedTaskRef, WaitId), WakeFn>,
     /// Wakers of futures that await their task's cancellation.
-    wakers: BTreeMap<StartedTaskRef, Vec<Waker>>,
+    cancel_wakers: BTreeMap<StartedTaskRef, Vec<Waker>>,
     /// Callbacks to run when a task ends.
-    at_end: BTreeMap<StartedTaskRef, Vec<OnTaskEnd>>,
+    end_callbacks: BTreeMap<StartedTaskRef, Vec<OnTaskEnd>>,
 }
 
 impl State {
@@ -77,10 +77,10 @@ impl State {
     /// Reserves room for a call of this size. Returns `false` if there is none.
     fn try_reserve(&mut self, bytes: usize) -> bool {
         let fits = self.uncommitted_bytes + bytes <= UNCOMMITTED_BYTES_MAX
-            && self.calls.len() < UNCOMMITTED_CALLS_MAX;
-        let room = fits || self.calls.is_empty();
+            && self.uncommitted_sizes.len() < UNCOMMITTED_CALLS_MAX;
+        let room = fits || self.uncommitted_sizes.is_empty();
         if room {
-            self.calls.push_back(bytes);
+            self.uncommitted_sizes.push_back(bytes);
             self.uncommitted_bytes += bytes;
         }
         room
@@ -95,13 +95,13 @@ impl Waiters {
 
     /// Registers a callback for an outcome.
     pub(super) fn subscribe(&self, by: WaiterId, of: Awaited, callback: OnOutcome) {
-        self.state().outcomes.entry(of).or_default().push((by, callback));
+        self.state().subscribers.entry(of).or_default().push((by, callback));
     }
 
     /// Removes the callback of `by`. Other waiters stay, including those that registered after the
     /// outcome arrived.
     pub(super) fn unsubscribe(&self, by: WaiterId, of: Awaited) {
-        if let Entry::Occupied(mut waiters) = self.state().outcomes.entry(of) {
+        if let Entry::Occupied(mut waiters) = self.state().subscribers.entry(of) {
             waiters.get_mut().retain(|(other, _)| *other != by);
             if waiters.get().is_empty() {
                 waiters.remove();
@@ -113,7 +113,7 @@ impl Waiters {
     pub(super) fn add_awaiter(&self, of: &[Awaited]) {
         let mut state = self.state();
         for of in of {
-            *state.awaited.entry(*of).or_default() += 1;
+            *state.awaiter_counts.entry(*of).or_default() += 1;
         }
     }
 
@@ -121,7 +121,7 @@ impl Waiters {
     pub(super) fn remove_awaiter(&self, of: &[Awaited]) {
         let mut state = self.state();
         for of in of {
-            if let Entry::Occupied(mut awaited) = state.awaited.entry(*of) {
+            if let Entry::Occupied(mut awaited) = state.awaiter_counts.entry(*of) {
                 *awaited.get_mut() -= 1;
                 if *awaited.get() == 0 {
                     awaited.remove();
@@ -137,26 +137,26 @@ impl Waiters {
             return Vec::new();
         }
         let state = self.state();
-        all.retain(|of| state.outcomes.contains_key(of) && state.awaited.contains_key(of));
+        all.retain(|of| state.subscribers.contains_key(of) && state.awaiter_counts.contains_key(of));
         all.iter().copied().collect()
     }
 
     /// Passes an outcome to its waiters.
     pub(super) fn deliver(&self, given: &OutcomeReply) {
         let mut state = self.state();
-        let callbacks = state.outcomes.remove(&given.awaited);
+        let callbacks = state.subscribers.remove(&given.awaited);
         state.polls.remove(&given.awaited);
         drop(state);
         // If nobody waits, the requesting task may have ended, and its call's files must not be
         // attributed to the next task.
-        let received = callbacks.as_ref().and_then(|_| workspace::current()?.receive(given));
+        let received = callbacks.as_ref().and_then(|_| workspace::current()?.receive_outputs(given));
         for (_, told) in callbacks.into_iter().flatten() {
             told(received.as_ref().unwrap_or(given));
         }
     }
 
     /// Registers a non-blocking check: `not_yet` is called if the outcome does not exist yet.
-    pub(super) fn add_poll(&self, of: Awaited, not_yet: Wake) {
+    pub(super) fn add_poll(&self, of: Awaited, not_yet: WakeFn) {
         self.state().polls.entry(of).or_default().push(not_yet);
     }
 
@@ -172,7 +172,7 @@ impl Waiters {
 /// Cancellation.
 impl Waiters {
     fn update_entry_count(&self, state: &State) {
-        let marked = state.cancelled.len() + state.wakers.len() + state.at_end.len();
+        let marked = state.cancelled.len() + state.cancel_wakers.len() + state.end_callbacks.len();
         self.entry_count.store(marked, Ordering::Relaxed);
     }
 
@@ -187,7 +187,7 @@ impl Waiters {
         if state.cancelled.contains(&task) {
             return true;
         }
-        let wakers = state.wakers.entry(task).or_default();
+        let wakers = state.cancel_wakers.entry(task).or_default();
         if !wakers.iter().any(|there| there.will_wake(waker)) {
             wakers.push(waker.clone());
         }
@@ -197,7 +197,7 @@ impl Waiters {
 
     /// Registers `wake` for the cancellation of a task that is about to block. Returns `false` if
     /// it is already cancelled.
-    pub(super) fn park(&self, task: StartedTaskRef, wait: WaitId, wake: Wake) -> bool {
+    pub(super) fn park(&self, task: StartedTaskRef, wait: WaitId, wake: WakeFn) -> bool {
         let mut state = self.state();
         let may = !state.cancelled.contains(&task);
         if may {
@@ -228,7 +228,7 @@ impl Waiters {
         state.cancelled.insert(task);
         self.update_entry_count(&state);
         state.wake(task);
-        let wakers = state.wakers.remove(&task);
+        let wakers = state.cancel_wakers.remove(&task);
         drop(state);
         for waker in wakers.into_iter().flatten() {
             waker.wake();
@@ -236,9 +236,9 @@ impl Waiters {
     }
 
     /// Registers `call` to run when the running `task` ends.
-    pub(super) fn at_end(&self, task: StartedTaskRef, call: OnTaskEnd) {
+    pub(super) fn on_task_end(&self, task: StartedTaskRef, call: OnTaskEnd) {
         let mut state = self.state();
-        state.at_end.entry(task).or_default().push(call);
+        state.end_callbacks.entry(task).or_default().push(call);
         self.update_entry_count(&state);
     }
 
@@ -248,8 +248,8 @@ impl Waiters {
         if self.entry_count.load(Ordering::Relaxed) > 0 {
             let mut state = self.state();
             state.cancelled.remove(&task);
-            state.wakers.remove(&task);
-            let at_end = state.at_end.remove(&task);
+            state.cancel_wakers.remove(&task);
+            let at_end = state.end_callbacks.remove(&task);
             self.update_entry_count(&state);
             drop(state);
             for call in at_end.into_iter().flatten() {
@@ -262,10 +262,10 @@ impl Waiters {
 /// The limit on uncommitted calls.
 impl Waiters {
     /// Releases the room of the oldest `calls` calls, which are now committed.
-    pub(super) fn commit(&self, calls: u32) {
+    pub(super) fn release_committed(&self, calls: u32) {
         let mut state = self.state();
-        let gone = state.calls.len().min(calls as usize);
-        let bytes: usize = state.calls.drain(..gone).sum();
+        let gone = state.uncommitted_sizes.len().min(calls as usize);
+        let bytes: usize = state.uncommitted_sizes.drain(..gone).sum();
         state.uncommitted_bytes -= bytes;
         drop(state);
         self.committed.notify_all();
@@ -314,6 +314,6 @@ mod tests {
         assert_eq!(told.load(Ordering::Relaxed), 1);
         ask(3);
         waiters.unsubscribe(3, awaited);
-        assert!(waiters.state().outcomes.is_empty());
+        assert!(waiters.state().subscribers.is_empty());
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use allhands_calls::lookups::{Kind, Lookup};
 
-use super::Site;
+use super::Layout;
 
 /// The most lookups that are sent individually. They take about a megabyte.
 const LOOKUPS_MAX: usize = 10_000;
@@ -15,16 +15,16 @@ const LOOKUPS_MAX: usize = 10_000;
 const DIRECTORIES_MAX: usize = 1000;
 
 #[derive(Debug, Default)]
-pub(super) struct Budget {
+pub(super) struct LookupBudget {
     period: u64,
-    lookups: usize,
+    lookup_count: usize,
     /// The directories for which a lookup beyond the limit was sent.
     directories: BTreeSet<(Kind, PathBuf)>,
 }
 
-impl Budget {
+impl LookupBudget {
     /// Resets the budget if the journal has entered a new period, which means a new batch.
-    pub(super) fn enter(&mut self, period: u64) {
+    pub(super) fn enter_period(&mut self, period: u64) {
         if period != self.period {
             *self = Self { period, ..Self::default() };
         }
@@ -34,22 +34,22 @@ impl Budget {
     /// directory's files.
     pub(super) fn admit(
         &mut self,
-        site: &Site,
+        layout: &Layout,
         lookup: Lookup,
         probed: impl FnOnce(&Path) -> Option<Lookup>,
     ) -> Option<Lookup> {
-        self.lookups += 1;
+        self.lookup_count += 1;
         let kind = match lookup.kind {
-            _ if self.lookups <= LOOKUPS_MAX => return Some(lookup),
+            _ if self.lookup_count <= LOOKUPS_MAX => return Some(lookup),
             Kind::Unobservable | Kind::LibraryMismatch | Kind::UnsetVariable | Kind::TooManyLookups => return Some(lookup),
             // The program's outputs fill while tasks run, so their directories always differ from
             // the worker's.
-            _ if site.is_output(&lookup.path) => return None,
+            _ if layout.is_output(&lookup.path) => return None,
             Kind::Missing | Kind::Searched => Kind::TooManyLookups,
             kind @ (Kind::WorkerLocalFile | Kind::Relocated | Kind::Written) => kind,
         };
         let directory = match lookup.kind {
-            _ if self.directories.len() >= DIRECTORIES_MAX => &site.directory,
+            _ if self.directories.len() >= DIRECTORIES_MAX => &layout.program_directory,
             Kind::Searched => &lookup.path,
             _ => lookup.path.parent()?,
         };

@@ -17,7 +17,7 @@ const LIST_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
 pub(crate) struct LookupLists {
     /// An id that distinguishes this executor from all others.
     sender_id: u64,
-    sent: u64,
+    sent_count: u64,
     /// Each list with the first of its tasks.
     unsent: Vec<(StartedTaskRef, String)>,
 }
@@ -26,7 +26,7 @@ impl LookupLists {
     pub(crate) fn new() -> Self {
         let start = (allhands_os::proc::boot_id(), std::process::id(), Instant::now());
         let sender_id = BuildHasherDefault::<DefaultHasher>::new().hash_one(start);
-        Self { sender_id, sent: 0, unsent: Vec::new() }
+        Self { sender_id, sent_count: 0, unsent: Vec::new() }
     }
 
     pub(crate) fn add(&mut self, task: StartedTaskRef, lookups: &[Lookup]) {
@@ -45,8 +45,8 @@ impl LookupLists {
     pub(crate) fn take(&mut self) -> Option<FromExecutor> {
         let count = Some(self.unsent.len().min(NOTES_MAX)).filter(|count| *count > 0)?;
         let notes = self.unsent.drain(..count).map(|(task, list)| {
-            let name = format!("{} {}", self.sender_id, self.sent);
-            self.sent += 1;
+            let name = format!("{} {}", self.sender_id, self.sent_count);
+            self.sent_count += 1;
             (task, TaskMessage::Line(Line::new(Level::Debug, &list, &[(LOOKUPS_FIELD, &name)])))
         });
         Some(FromExecutor::Notes(notes.collect()))

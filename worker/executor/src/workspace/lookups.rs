@@ -22,11 +22,11 @@ use allhands_os::{file_system, loaded, variables};
 use allhands_store::tree::{is_system_path, stamp, under_root};
 use rustix::fs::Access;
 
-use super::budget::Budget;
-use super::{CACHE_DIRECTORIES, Site, lock};
+use super::budget::LookupBudget;
+use super::{CACHE_DIRECTORIES, Layout, lock};
 
 /// The most words of one command argument that are treated as file names.
-const WORDS_MAX: usize = 100;
+const ARGUMENT_WORDS_MAX: usize = 100;
 
 /// The tag of a journal record about a file that was missing.
 const FILE_MISSING: u8 = 1;
@@ -44,12 +44,12 @@ const VARIABLE_MISSING: u8 = 7;
 const EXISTENCE_CHECKED: u8 = 8;
 
 thread_local! {
-    static SKIPS_LISTING: Cell<bool> = const { Cell::new(false) };
+    static IGNORE_NEXT_LISTING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Whose files tasks find at a path and below it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Owner {
+pub(super) enum PathOwner {
     /// The directory is private, and stands for a directory of the program.
     Workspace,
     /// The files are copies of the program's.
@@ -58,17 +58,17 @@ pub(super) enum Owner {
 }
 
 #[derive(Debug)]
-pub(super) struct Lookups {
+pub(super) struct LookupRecorder {
     journal: &'static Journal,
     /// The records whose lookups are sent only once. Held while records are taken.
     reported: Mutex<BTreeSet<Vec<u8>>>,
-    budget: Mutex<Budget>,
-    owners: BTreeMap<PathBuf, Owner>,
+    budget: Mutex<LookupBudget>,
+    owners: BTreeMap<PathBuf, PathOwner>,
     /// If the worker relocates files, the workspace's root, both as given and with symbolic links
     /// resolved.
     roots: Vec<PathBuf>,
     /// The directories of the worker and of the interpreter, which have no file of the user's.
-    ignored: Vec<PathBuf>,
+    ignored_directories: Vec<PathBuf>,
     is_native: bool,
 }
 
@@ -78,44 +78,44 @@ struct ResolvedPath<'a> {
     /// The absolute path on the worker.
     worker_path: &'a Path,
     /// The same path on the program's machine.
-    path: &'a Path,
-    owner: Owner,
+    program_path: &'a Path,
+    owner: PathOwner,
     /// Whether it is in the program's directory.
     is_in_program_dir: bool,
 }
 
-impl Lookups {
+impl LookupRecorder {
     /// `installation` has the directories of the interpreter, if the program is one.
     pub(super) fn new(
-        site: &Site,
-        mut owners: BTreeMap<PathBuf, Owner>,
+        layout: &Layout,
+        mut owners: BTreeMap<PathBuf, PathOwner>,
         installation: Option<Vec<PathBuf>>,
     ) -> io::Result<Self> {
         let with_real = |path: &Path| [path.into()].into_iter().chain(path.canonicalize());
         let variable = |name| std::env::var_os(name).map(PathBuf::from);
         // The root is `DIR/work/NAME/root`.
-        let of_worker = site.root.iter().filter_map(|root| Some(root.ancestors().nth(3)?.into()));
+        let of_worker = layout.root.iter().filter_map(|root| Some(root.ancestors().nth(3)?.into()));
         let caches =
             variable("HOME").into_iter().flat_map(|home| CACHE_DIRECTORIES.map(|it| home.join(it)));
         let ignored = of_worker.chain(variable("TMPDIR")).chain(caches);
         let ignored = ignored.chain(installation.iter().flatten().cloned());
         let ignored = ignored.flat_map(|directory| with_real(&directory));
-        let roots = site.root.iter().filter(|_| site.relocation_reason.is_some());
-        owners.extend(site.outputs.iter().map(|output| (output.clone(), Owner::Workspace)));
+        let roots = layout.root.iter().filter(|_| layout.relocation_reason.is_some());
+        owners.extend(layout.outputs.iter().map(|output| (output.clone(), PathOwner::Workspace)));
         Ok(Self {
             journal: Journal::new()?,
             reported: Mutex::default(),
             budget: Mutex::default(),
             owners,
             roots: roots.flat_map(|root| with_real(root)).collect(),
-            ignored: ignored.filter(|directory| !site.directory.starts_with(directory)).collect(),
+            ignored_directories: ignored.filter(|directory| !layout.program_directory.starts_with(directory)).collect(),
             is_native: installation.is_none(),
         })
     }
 
     /// Notes that tasks of `batch` run now. The program may have made a file since an earlier batch
     /// has missed it.
-    pub(super) fn enter(&self, batch: BatchId) {
+    pub(super) fn enter_batch(&self, batch: BatchId) {
         self.journal.set_period(batch.0);
     }
 
@@ -124,54 +124,54 @@ impl Lookups {
         self.journal.has_pending()
     }
 
-    fn resolve<'a>(&self, site: &Site, worker_path: &'a Path) -> ResolvedPath<'a> {
+    fn resolve<'a>(&self, layout: &Layout, worker_path: &'a Path) -> ResolvedPath<'a> {
         let bytes = worker_path.as_os_str().as_bytes();
         let root = self.roots.iter().find(|root| worker_path.starts_with(root));
-        let path = match root.and_then(|root| bytes.get(root.as_os_str().len()..)) {
+        let program_path = match root.and_then(|root| bytes.get(root.as_os_str().len()..)) {
             Some([]) => Path::new("/"),
             rest => Path::new(OsStr::from_bytes(rest.unwrap_or(bytes))),
         };
-        let owner = path.ancestors().find_map(|directory| self.owners.get(directory).copied());
+        let owner = program_path.ancestors().find_map(|directory| self.owners.get(directory).copied());
         let owner = owner.filter(|_| root.is_some() || self.roots.is_empty());
         let is_in_program_dir =
-            path.starts_with(&site.directory) && site.directory.parent().is_some();
-        ResolvedPath { worker_path, path, owner: owner.unwrap_or(Owner::Worker), is_in_program_dir }
+            program_path.starts_with(&layout.program_directory) && layout.program_directory.parent().is_some();
+        ResolvedPath { worker_path, program_path, owner: owner.unwrap_or(PathOwner::Worker), is_in_program_dir }
     }
 
     /// Calls `note` with the resolved `path` and a test of its existence, unless the path cannot be
     /// a file of the user's.
     fn with_user_path(
         &self,
-        site: &Site,
+        layout: &Layout,
         path: &[u8],
         note: impl FnOnce(ResolvedPath<'_>, &dyn Fn() -> bool),
     ) {
         let mut buffer = [0; PATH_BYTES_MAX];
-        let Some(whole) = site.root.as_ref().and_then(|_| observe::absolute_path(path, &mut buffer))
+        let Some(whole) = layout.root.as_ref().and_then(|_| observe::absolute_path(path, &mut buffer))
         else {
             return;
         };
-        let place = self.resolve(site, Path::new(OsStr::from_bytes(whole.to_bytes())));
-        let is_hidden = || place.path.iter().any(|name| name.as_bytes().starts_with(b"."));
-        let is_of_machine = || file_system::is_system_path(place.path);
+        let place = self.resolve(layout, Path::new(OsStr::from_bytes(whole.to_bytes())));
+        let is_hidden = || place.program_path.iter().any(|name| name.as_bytes().starts_with(b"."));
+        let is_of_machine = || file_system::is_system_path(place.program_path);
         if (place.is_in_program_dir
-            || site.is_output(place.path)
+            || layout.is_output(place.program_path)
             || !is_of_machine() && !is_hidden())
-            && !self.ignored.iter().any(|directory| place.path.starts_with(directory))
+            && !self.ignored_directories.iter().any(|directory| place.program_path.starts_with(directory))
         {
             note(place, &|| rustix::fs::access(whole, Access::EXISTS).is_ok());
         }
     }
 
     /// Notes a call. It neither allocates nor locks.
-    pub(super) fn observe(&self, site: &Site, call: Call<'_>) {
+    pub(super) fn observe(&self, layout: &Layout, call: Call<'_>) {
         let add = |tag, place: ResolvedPath<'_>| {
             self.journal.add(tag, &[place.worker_path.as_os_str().as_bytes()]);
         };
         let check = |path, tag| {
-            self.with_user_path(site, path, |place, exists| match exists() {
+            self.with_user_path(layout, path, |place, exists| match exists() {
                 false => add(tag, place),
-                true if place.is_foreign() => add(WORKER_FILE_USED, place),
+                true if place.shadows_program_file() => add(WORKER_FILE_USED, place),
                 true => {}
             });
         };
@@ -182,24 +182,24 @@ impl Lookups {
                 check(path, EXISTENCE_CHECKED);
             }
             Call::ChecksExistence(path) | Call::Reads(path) if is_data(path) => check(path, FILE_MISSING),
-            Call::Writes(path) if is_data(path) => self.with_user_path(site, path, |place, _| {
+            Call::Writes(path) if is_data(path) => self.with_user_path(layout, path, |place, _| {
                 // Writes inside the workspace are found by `strays` and `outputs`.
-                (place.owner == Owner::Worker).then(|| add(FILE_WRITTEN, place));
+                (place.owner == PathOwner::Worker).then(|| add(FILE_WRITTEN, place));
             }),
-            Call::Lists(directory) if !SKIPS_LISTING.take() && is_data(directory) => {
+            Call::Lists(directory) if !IGNORE_NEXT_LISTING.take() && is_data(directory) => {
                 check(directory, FILE_MISSING);
-                self.search(site, directory, b"*");
+                self.record_search(layout, directory, b"*");
             }
             Call::Searches(path) if !has_wildcard(path) => check(path, FILE_MISSING),
             Call::Searches(pattern) => {
                 let (directory, pattern) = split_pattern(pattern);
-                self.search(site, directory, pattern);
+                self.record_search(layout, directory, pattern);
             }
             // An interpreter reports commands itself, because its libraries also start some to
             // learn about the machine.
-            Call::StartsCommand if self.is_native => self.note_command(site),
+            Call::StartsCommand if self.is_native => self.note_command(layout),
             Call::PassesArgument(argument) => {
-                for word in words(argument, b"=") {
+                for word in possible_file_names(argument, b"=") {
                     check(word, EXISTENCE_CHECKED);
                 }
             }
@@ -209,7 +209,7 @@ impl Lookups {
                 } else {
                     EXISTENCE_CHECKED
                 };
-                for word in words(code, b" \t\n'\"=<>|;&") {
+                for word in possible_file_names(code, b" \t\n'\"=<>|;&") {
                     check(word, tag);
                 }
             }
@@ -224,9 +224,9 @@ impl Lookups {
         }
     }
 
-    fn search(&self, site: &Site, directory: &[u8], pattern: &[u8]) {
-        self.with_user_path(site, directory, |place, exists| {
-            if place.owner == Owner::Workspace || place.is_foreign() || !exists() {
+    fn record_search(&self, layout: &Layout, directory: &[u8], pattern: &[u8]) {
+        self.with_user_path(layout, directory, |place, exists| {
+            if place.owner == PathOwner::Workspace || place.shadows_program_file() || !exists() {
                 self.journal.add(
                     PATTERN_SEARCHED,
                     &[place.worker_path.as_os_str().as_bytes(), b"//", pattern],
@@ -236,30 +236,30 @@ impl Lookups {
     }
 
     /// Notes a search for a pattern of `glob`, which begins in `directory` unless it is absolute.
-    pub(super) fn note_pattern(&self, site: &Site, directory: &Path, pattern: &Path) {
+    pub(super) fn note_pattern(&self, layout: &Layout, directory: &Path, pattern: &Path) {
         let (start, rest) = split_pattern(pattern.as_os_str().as_bytes());
         let start = directory.join(OsStr::from_bytes(start));
         let start = start.as_os_str().as_bytes();
         if !rest.is_empty() && !start.contains(&0) && !rest.contains(&0) {
-            self.search(site, start, rest);
+            self.record_search(layout, start, rest);
         }
     }
 
-    pub(super) fn note_command(&self, site: &Site) {
-        self.note_unobservable(site, "a task has started a command");
+    pub(super) fn note_command(&self, layout: &Layout) {
+        self.note_unobservable(layout, "a task has started a command");
     }
 
     /// Records that some lookups cannot be observed. A program that names files already knows that
     /// workers lack its directory, so it gets no warning.
-    pub(super) fn note_unobservable(&self, site: &Site, why: &str) {
-        if site.root.is_some() && !site.has_named_files {
+    pub(super) fn note_unobservable(&self, layout: &Layout, why: &str) {
+        if layout.root.is_some() && !layout.has_shipped_files {
             self.journal.add(UNOBSERVABLE, &[why.as_bytes()]);
         }
     }
 
     /// The lookups since the last call. `is_new` says whether the running task has made a file of
     /// the outputs.
-    pub(super) fn take(&self, site: &Site, is_new: impl Fn(&Path) -> bool) -> Vec<Lookup> {
+    pub(super) fn take(&self, layout: &Layout, is_new: impl Fn(&Path) -> bool) -> Vec<Lookup> {
         let mut reported = lock(&self.reported);
         let mut all = Vec::new();
         let lookup = |kind, path: &Path| Lookup {
@@ -268,7 +268,7 @@ impl Lookups {
             found_on_worker: String::new(),
             detail: String::new(),
         };
-        let unseen = |detail: String| Lookup { detail, ..lookup(Kind::Unobservable, &site.directory) };
+        let unseen = |detail: String| Lookup { detail, ..lookup(Kind::Unobservable, &layout.program_directory) };
         while let Some((tag, bytes)) = self.journal.take() {
             let path = Path::new(OsStr::from_bytes(&bytes));
             match tag {
@@ -283,47 +283,47 @@ impl Lookups {
                     let Some(end) = (1..bytes.len()).find(is_end) else { continue };
                     let directory = Path::new(OsStr::from_bytes(&bytes[..end]));
                     let pattern = String::from_utf8_lossy(&bytes[end + 2..]);
-                    all.extend(self.search_lookup(site, directory, &pattern, &is_new));
+                    all.extend(self.search_lookup(layout, directory, &pattern, &is_new));
                 }
-                _ => all.extend(path_lookup(site, tag, self.resolve(site, path))),
+                _ => all.extend(path_lookup(layout, tag, self.resolve(layout, path))),
             }
         }
         let probed = |directory: &Path| {
             let worker_path =
                 self.roots.first().map_or_else(|| directory.into(), |it| under_root(it, directory));
-            let mut lookup = self.search_lookup(site, &worker_path, "*", &is_new)?;
+            let mut lookup = self.search_lookup(layout, &worker_path, "*", &is_new)?;
             if lookup.kind == Kind::Searched {
                 lookup.kind = Kind::TooManyLookups;
             }
             Some(lookup)
         };
-        all.extend(self.journal.take_overflow_flag().then(|| probed(&site.directory)).flatten());
+        all.extend(self.journal.take_overflow_flag().then(|| probed(&layout.program_directory)).flatten());
         let mut budget = lock(&self.budget);
-        budget.enter(self.journal.dedup_period());
-        all.into_iter().filter_map(|lookup| budget.admit(site, lookup, probed)).collect()
+        budget.enter_period(self.journal.dedup_period());
+        all.into_iter().filter_map(|lookup| budget.admit(layout, lookup, probed)).collect()
     }
 
     fn search_lookup(
         &self,
-        site: &Site,
+        layout: &Layout,
         directory: &Path,
         pattern: &str,
         is_new: impl Fn(&Path) -> bool,
     ) -> Option<Lookup> {
-        let place = self.resolve(site, directory);
-        if place.owner == Owner::Worker && (place.worker_path.exists() || is_relocated(site, place))
+        let place = self.resolve(layout, directory);
+        if place.owner == PathOwner::Worker && (place.worker_path.exists() || is_relocated(layout, place))
         {
-            return path_lookup(site, PATTERN_SEARCHED, place);
+            return path_lookup(layout, PATTERN_SEARCHED, place);
         }
         let is_sent = |found: &PathBuf| {
-            let found = self.resolve(site, found);
-            found.owner != Owner::Worker && !is_new(found.path)
+            let found = self.resolve(layout, found);
+            found.owner != PathOwner::Worker && !is_new(found.program_path)
         };
         let found_on_worker =
             lookups::glob_matches(place.worker_path, pattern).filter(is_sent).count().to_string();
         Some(Lookup {
             kind: Kind::Searched,
-            path: place.path.into(),
+            path: place.program_path.into(),
             found_on_worker,
             detail: pattern.into(),
         })
@@ -332,15 +332,15 @@ impl Lookups {
 
 impl ResolvedPath<'_> {
     /// Whether the program may expect a file of its own where the worker's is.
-    fn is_foreign(self) -> bool {
-        self.is_in_program_dir && self.owner == Owner::Worker
+    fn shadows_program_file(self) -> bool {
+        self.is_in_program_dir && self.owner == PathOwner::Worker
     }
 }
 
 /// For an interpreter: the next listing of this thread is part of an import, or of a search that is
 /// noted as a whole.
 pub fn skip_listing() {
-    SKIPS_LISTING.set(true);
+    IGNORE_NEXT_LISTING.set(true);
 }
 
 /// Splits a pattern of `glob` before its first name with a wildcard.
@@ -350,46 +350,46 @@ fn split_pattern(pattern: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// The parts of a command's argument that may be names of files.
-fn words<'a>(argument: &'a [u8], separators: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
-    let words = argument.split(|byte| separators.contains(byte)).take(WORDS_MAX);
+fn possible_file_names<'a>(argument: &'a [u8], separators: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    let words = argument.split(|byte| separators.contains(byte)).take(ARGUMENT_WORDS_MAX);
     [argument].into_iter().chain(words).filter(|it| (1..256).contains(&it.len()) && it[0] != b'-')
 }
 
 /// Whether the worker has put a file of the program at another path than this one.
-fn is_relocated(site: &Site, ResolvedPath { worker_path, path, .. }: ResolvedPath<'_>) -> bool {
+fn is_relocated(layout: &Layout, ResolvedPath { worker_path, program_path, .. }: ResolvedPath<'_>) -> bool {
     let of_python = std::env::var_os(tree_root_variable(PYTHON_TREE)).filter(|root| !root.is_empty());
-    let mut roots = site.root.iter().cloned().chain(of_python.map(PathBuf::from));
+    let mut roots = layout.root.iter().cloned().chain(of_python.map(PathBuf::from));
     // The worker's own files are there too, as links.
     let is_other = |root: PathBuf| {
-        under_root(&root, path)
+        under_root(&root, program_path)
             .canonicalize()
             .is_ok_and(|it| worker_path.canonicalize().ok() != Some(it))
     };
-    site.relocation_reason.is_some() && worker_path == path && roots.any(is_other)
+    layout.relocation_reason.is_some() && worker_path == program_path && roots.any(is_other)
 }
 
 /// The lookup for a record of one path, based on what is at that path now.
-fn path_lookup(site: &Site, tag: u8, place: ResolvedPath<'_>) -> Option<Lookup> {
+fn path_lookup(layout: &Layout, tag: u8, place: ResolvedPath<'_>) -> Option<Lookup> {
     let stat = place.worker_path.metadata().ok();
     let is_directory = stat.as_ref().is_some_and(|stat| stat.is_dir());
-    let is_left = place.owner == Owner::Worker
+    let is_left = place.owner == PathOwner::Worker
         && stat.as_ref().is_some_and(|it| it.is_file() || is_directory);
     let kind = match tag {
         // Many programs check the parent directories of a path, which means nothing.
         EXISTENCE_CHECKED | FILE_MISSING | WORKER_FILE_USED if is_directory => return None,
-        EXISTENCE_CHECKED if stat.is_some() && site.is_output(place.path) => return None,
-        _ if is_relocated(site, place) => Kind::Relocated,
+        EXISTENCE_CHECKED if stat.is_some() && layout.is_output(place.program_path) => return None,
+        _ if is_relocated(layout, place) => Kind::Relocated,
         // A command may have written it.
         EXISTENCE_CHECKED | FILE_MISSING | FILE_WRITTEN if is_left => Kind::Written,
         EXISTENCE_CHECKED | FILE_MISSING => Kind::Missing,
         WORKER_FILE_USED | PATTERN_SEARCHED if place.is_in_program_dir => Kind::WorkerLocalFile,
         _ => return None,
     };
-    let own = stat.filter(|_| place.owner == Owner::Worker);
+    let own = stat.filter(|_| place.owner == PathOwner::Worker);
     let found_on_worker = own.map(|_| stamp::for_path(place.worker_path)).unwrap_or_default();
     let detail =
-        site.relocation_reason.clone().filter(|_| kind == Kind::Relocated).unwrap_or_default();
-    Some(Lookup { kind, path: place.path.into(), found_on_worker, detail })
+        layout.relocation_reason.clone().filter(|_| kind == Kind::Relocated).unwrap_or_default();
+    Some(Lookup { kind, path: place.program_path.into(), found_on_worker, detail })
 }
 
 /// The paths that the program's loader would have tried for a library before the file that the task

@@ -21,7 +21,7 @@ use allhands_common::segment::Segment;
 use allhands_os::proc;
 use allhands_store::tree::under_root;
 
-use super::{Site, TaskEnd, Warning};
+use super::{Layout, TaskEnd, Warning};
 
 /// The most directories made by tasks that stay for later tasks, which may expect those of an
 /// initializer or an import. Each must be listed after every task.
@@ -36,36 +36,36 @@ pub(crate) enum OutputArchive {
 
 /// The outputs of an executor.
 #[derive(Debug)]
-pub(super) struct Outputs {
+pub(super) struct OutputTracker {
     /// The contents of the outputs at the start of each task: the program's directories, and the
     /// named files in them.
-    baseline: BTreeMap<PathBuf, Version>,
+    baseline: BTreeMap<PathBuf, FileVersion>,
     directories_kept: usize,
     /// Takes the outputs of the running task's calls.
     receiver: OutputReceiver,
     /// The running task's single calls whose outcomes have not arrived.
-    unread: BTreeSet<BatchId>,
+    unawaited_calls: BTreeSet<BatchId>,
 }
 
 /// Changes whenever a file does. `None` for a directory.
-type Version = Option<(u64, u64, i64, i64)>;
+type FileVersion = Option<(u64, u64, i64, i64)>;
 
-fn version(stat: &Metadata) -> Version {
+fn file_version(stat: &Metadata) -> FileVersion {
     (!stat.is_dir()).then(|| (stat.ino(), stat.len(), stat.mtime(), stat.mtime_nsec()))
 }
 
-impl Outputs {
-    pub(super) fn new(site: &Site) -> io::Result<Self> {
-        let baseline = list(site)?.into_iter().map(|(path, stat)| (path, version(&stat))).collect();
-        let receiver = receiver(site);
-        let unread = BTreeSet::new();
-        Ok(Self { baseline, directories_kept: 0, receiver, unread })
+impl OutputTracker {
+    pub(super) fn new(layout: &Layout) -> io::Result<Self> {
+        let baseline = list_outputs(layout)?.into_iter().map(|(path, stat)| (path, file_version(&stat))).collect();
+        let receiver = new_receiver(layout);
+        let unawaited_calls = BTreeSet::new();
+        Ok(Self { baseline, directories_kept: 0, receiver, unawaited_calls })
     }
 
     /// Counts the file or directory at `path` as one that was always there.
-    pub(super) fn adopt(&mut self, root: &Path, path: &Path) {
+    pub(super) fn add_to_baseline(&mut self, root: &Path, path: &Path) {
         let stat = under_root(root, path).symlink_metadata();
-        self.baseline.extend(stat.map(|stat| (path.to_owned(), version(&stat))));
+        self.baseline.extend(stat.map(|stat| (path.to_owned(), file_version(&stat))));
     }
 
     /// Whether this file or directory exists at the start of each task.
@@ -75,12 +75,12 @@ impl Outputs {
 
     pub(super) fn record_calls(&mut self, batch: BatchId, is_single: bool) {
         self.receiver.on_batch_opened(batch);
-        self.unread.extend(is_single.then_some(batch));
+        self.unawaited_calls.extend(is_single.then_some(batch));
     }
 
     pub(super) fn receive(&mut self, given: &OutcomeReply) -> Option<OutcomeReply> {
         let first = TaskId { index: given.first_task_index, ..given.awaited.task };
-        self.unread.remove(&first.batch);
+        self.unawaited_calls.remove(&first.batch);
         let outcomes = Segment::parse(given.outcome.bytes.clone()).ok()?;
         let outcomes = self.receiver.receive(first, outcomes, mapping::map_blob).ok()?;
         Some(OutcomeReply { outcome: outcomes.bytes().clone().into(), ..given.clone() })
@@ -88,16 +88,16 @@ impl Outputs {
 
     pub(super) fn collect(
         &mut self,
-        site: &Site,
+        layout: &Layout,
         end: &TaskEnd<'_>,
         warnings: &mut Vec<Warning>,
     ) -> Result<Option<OutputArchive>, Cause> {
-        self.receiver = receiver(site);
-        let mut unread = std::mem::take(&mut self.unread);
+        self.receiver = new_receiver(layout);
+        let mut unread = std::mem::take(&mut self.unawaited_calls);
         for task in end.executions {
             unread.remove(&task.batch);
         }
-        let Some(root) = &site.root else { return Ok(None) };
+        let Some(root) = &layout.root else { return Ok(None) };
         let mut warn = |about: &str, text: String| {
             warnings.extend(
                 (end.has_value || end.recurs).then(|| Warning { subject: about.into(), text }),
@@ -110,14 +110,14 @@ impl Outputs {
             warn("unread", text.into());
         }
         let bad = |error: io::Error| Cause::BadResult { message: error.to_string() };
-        let now = list(site).map_err(bad)?;
+        let now = list_outputs(layout).map_err(bad)?;
         let is_new =
-            |(path, stat): &(&PathBuf, &Metadata)| self.baseline.get(*path) != Some(&version(stat));
+            |(path, stat): &(&PathBuf, &Metadata)| self.baseline.get(*path) != Some(&file_version(stat));
         let new: Vec<_> = now.iter().filter(is_new).collect();
         let gone: Vec<_> =
             self.baseline.keys().filter(|it| !now.contains_key(*it)).cloned().collect();
         let mut files = new.iter().filter(|(_, stat)| stat.is_file()).peekable();
-        let first = files.peek().map(|(path, _)| site.display_path(path).display());
+        let first = files.peek().map(|(path, _)| layout.display_path(path).display());
         let open = first.as_ref().map(|_| proc::files_open_for_writing()).unwrap_or_default();
         if let Some(path) = first.as_ref().filter(|_| end.forwards) {
             // Whoever follows a chain of executions gets only its last outcome.
@@ -139,7 +139,7 @@ impl Outputs {
             );
         }
         if let Some((path, _)) = files.find(|(_, it)| open.contains(&(it.dev(), it.ino()))) {
-            let path = site.display_path(path).display();
+            let path = layout.display_path(path).display();
             warn(
                 "open",
                 format!(
@@ -149,7 +149,7 @@ impl Outputs {
             );
         }
         if let Some(path) = gone.iter().find(|path| self.baseline[*path].is_some()) {
-            let path = site.display_path(path).display();
+            let path = layout.display_path(path).display();
             warn(
                 "removed",
                 format!(
@@ -160,7 +160,7 @@ impl Outputs {
         let paths = new.iter().map(|(path, _)| path.as_path());
         let counts = end.has_value && !new.is_empty();
         let collected = counts.then(|| pack(&ArchivePlan::scan(root, paths)?, end)).transpose();
-        let kept = self.clear(root, &new, counts && collected.is_ok());
+        let kept = self.remove_new_files(root, &new, counts && collected.is_ok());
         let restored = kept.and_then(|()| {
             let changed = new.iter().map(|(path, _)| *path).chain(&gone);
             changed.collect::<BTreeSet<_>>().into_iter().try_for_each(|it| self.restore(root, it))
@@ -170,7 +170,7 @@ impl Outputs {
 
     /// Removes the `new` files, but keeps a few directories. `is_sent` means that the program
     /// receives them.
-    fn clear(
+    fn remove_new_files(
         &mut self,
         root: &Path,
         new: &[(&PathBuf, &Metadata)],
@@ -217,7 +217,7 @@ impl Outputs {
                     io::copy(&mut original, &mut copy)?;
                     copy.set_modified(stat.modified()?)?;
                     copy.set_permissions(Permissions::from_mode(stat.mode() | 0o200))?;
-                    self.adopt(root, path);
+                    self.add_to_baseline(root, path);
                 }
                 Ok(())
             }
@@ -225,17 +225,17 @@ impl Outputs {
     }
 }
 
-fn receiver(site: &Site) -> OutputReceiver {
-    let mut receiver = OutputReceiver::with_root(site.root.clone().unwrap_or_default());
-    receiver.allow(site.outputs.iter().cloned());
+fn new_receiver(layout: &Layout) -> OutputReceiver {
+    let mut receiver = OutputReceiver::with_root(layout.root.clone().unwrap_or_default());
+    receiver.allow(layout.outputs.iter().cloned());
     receiver
 }
 
 /// All that is in the outputs of a private workspace.
-fn list(site: &Site) -> io::Result<BTreeMap<PathBuf, Metadata>> {
-    let Some(root) = &site.root else { return Ok(BTreeMap::new()) };
+fn list_outputs(layout: &Layout) -> io::Result<BTreeMap<PathBuf, Metadata>> {
+    let Some(root) = &layout.root else { return Ok(BTreeMap::new()) };
     let mut all = BTreeMap::new();
-    let mut unseen = site.outputs.clone();
+    let mut unseen = layout.outputs.clone();
     while let Some(path) = unseen.pop() {
         let place = under_root(root, &path);
         let stat = match place.symlink_metadata() {

@@ -15,7 +15,7 @@ use allhands_common::options::variables::{
 use allhands_os::loaded;
 use allhands_store::tree::under_root;
 
-use super::{CACHE_DIRECTORIES, Site, TaskEnd, Warning};
+use super::{CACHE_DIRECTORIES, Layout, TaskEnd, Warning};
 
 /// The pause between scans is at least this many times a scan's duration, except after the last
 /// task of a load.
@@ -34,7 +34,7 @@ pub(super) struct StrayScanner {
     /// The private directories outside the outputs, with what they are known to have.
     directories: BTreeMap<PathBuf, Entries>,
     /// Whether a task can write to the named files, which then are copies.
-    has_copies: bool,
+    has_writable_copies: bool,
     /// How many shared libraries were checked.
     libraries_checked: usize,
     /// The subjects of the warnings so far.
@@ -46,7 +46,7 @@ pub(super) struct StrayScanner {
 /// The names in a directory. A file's name comes with its inode and modification time.
 type Entries = BTreeMap<OsString, Option<(u64, i64, i64)>>;
 
-fn entries(place: &Path) -> Entries {
+fn list_and_mark_unchanged(place: &Path) -> Entries {
     let entry = |entry: fs::DirEntry| {
         let stat = entry.metadata().ok()?;
         let version = (!stat.is_dir()).then(|| (stat.ino(), stat.mtime(), stat.mtime_nsec()));
@@ -58,19 +58,19 @@ fn entries(place: &Path) -> Entries {
     all
 }
 
-fn modified(path: &Path) -> Option<SystemTime> {
+fn modification_time(path: &Path) -> Option<SystemTime> {
     path.metadata().ok()?.modified().ok()
 }
 
 impl StrayScanner {
-    pub(super) fn new(site: &Site, private: Vec<PathBuf>) -> Self {
-        let private = private.into_iter().filter(|directory| !site.is_output(directory));
+    pub(super) fn new(layout: &Layout, private: Vec<PathBuf>) -> Self {
+        let private = private.into_iter().filter(|directory| !layout.is_output(directory));
         let directories =
-            private.filter_map(|it| Some((entries(&under_root(site.root.as_ref()?, &it)), it)));
-        let relocates = site.relocation_reason.is_some() && site.root.is_some();
+            private.filter_map(|it| Some((list_and_mark_unchanged(&under_root(layout.root.as_ref()?, &it)), it)));
+        let relocates = layout.relocation_reason.is_some() && layout.root.is_some();
         Self {
             directories: directories.map(|(entries, directory)| (directory, entries)).collect(),
-            has_copies: relocates && rustix::process::geteuid().is_root(),
+            has_writable_copies: relocates && rustix::process::geteuid().is_root(),
             libraries_checked: 0,
             warned_subjects: BTreeSet::new(),
             last_scan: None,
@@ -82,7 +82,7 @@ impl StrayScanner {
     }
 
     /// Counts the file or directory at `path` as one that was always there.
-    pub(super) fn adopt(&mut self, root: &Path, path: &Path) {
+    pub(super) fn add_to_baseline(&mut self, root: &Path, path: &Path) {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else { return };
         let Ok(stat) = under_root(root, path).symlink_metadata() else { return };
         let version = (!stat.is_dir()).then(|| (stat.ino(), stat.mtime(), stat.mtime_nsec()));
@@ -94,15 +94,15 @@ impl StrayScanner {
 
     /// Scans, unless the last scan was too recent. Removes from `warnings` those that were given
     /// before.
-    pub(super) fn scan(&mut self, site: &Site, end: &TaskEnd<'_>, warnings: &mut Vec<Warning>) {
+    pub(super) fn scan(&mut self, layout: &Layout, end: &TaskEnd<'_>, warnings: &mut Vec<Warning>) {
         let is_due = |(ended, took): (Instant, Duration)| {
             end.is_last && took < SCAN_TIME_MAX || ended.elapsed() > PAUSE_TO_SCAN_RATIO * took
         };
         if self.last_scan.is_none_or(is_due) {
             let begun = Instant::now();
-            self.check_libraries(site, warnings);
-            if let Some(root) = &site.root {
-                self.find_stray_files(site, root, end, warnings);
+            self.check_libraries(layout, warnings);
+            if let Some(root) = &layout.root {
+                self.find_stray_files(layout, root, end, warnings);
             }
             // The first scan's duration is ignored, because it also lists what the process made
             // while starting.
@@ -114,26 +114,26 @@ impl StrayScanner {
 
     fn find_stray_files(
         &mut self,
-        site: &Site,
+        layout: &Layout,
         root: &Path,
         end: &TaskEnd<'_>,
         warnings: &mut Vec<Warning>,
     ) {
         let is_changed = |directory: &&PathBuf| {
-            self.has_copies
-                || modified(&under_root(root, directory))
+            self.has_writable_copies
+                || modification_time(&under_root(root, directory))
                     != Some(SystemTime::UNIX_EPOCH + UNCHANGED_MTIME)
         };
         let mut unseen: Vec<PathBuf> =
             self.directories.keys().filter(is_changed).cloned().collect();
         while let Some(directory) = unseen.pop() {
-            let now = entries(&under_root(root, &directory));
+            let now = list_and_mark_unchanged(&under_root(root, &directory));
             let before =
                 self.directories.insert(directory.clone(), now.clone()).unwrap_or_default();
             let is_cache = |name: &OsStr| CACHE_DIRECTORIES.iter().any(|cache| name == *cache);
             for (name, version) in now.iter().filter(|(name, it)| before.get(*name) != Some(it)) {
                 let path = directory.join(name);
-                if is_cache(name) || site.is_output(&path) {
+                if is_cache(name) || layout.is_output(&path) {
                     continue;
                 } else if version.is_none() {
                     unseen.push(path);
@@ -141,7 +141,7 @@ impl StrayScanner {
                 }
                 // Suggest the file's top-level directory within the program's directory, or else
                 // the file itself.
-                let shown = site.display_path(&path);
+                let shown = layout.display_path(&path);
                 let top =
                     shown.iter().next().filter(|_| shown.is_relative()).map_or(shown, Path::new);
                 let about = if top == shown { &directory } else { top };
@@ -158,7 +158,7 @@ impl StrayScanner {
 
     /// Warns if the loader has used the worker's version of a library that the program has sent
     /// too.
-    fn check_libraries(&mut self, site: &Site, warnings: &mut Vec<Warning>) {
+    fn check_libraries(&mut self, layout: &Layout, warnings: &mut Vec<Warning>) {
         if self.last_scan.is_none()
             && let Ok(cause) = std::env::var(tree_error_variable(LIBRARIES_TREE))
         {
@@ -166,7 +166,7 @@ impl StrayScanner {
                 format!("tasks use the worker's own shared libraries, not the program's: {cause}");
             warnings.push(Warning { subject: "libraries".into(), text });
         }
-        let Some(why) = &site.relocation_reason else { return };
+        let Some(why) = &layout.relocation_reason else { return };
         let all = loaded::libraries();
         let new = all
             .get(std::mem::replace(&mut self.libraries_checked, all.len())..)

@@ -24,22 +24,22 @@ use crate::{initializer, workspace};
 pub(super) const CALLS_MAX: u32 = 1 << 21;
 
 /// Roughly how many calls may be unfinished. Each costs a kilobyte.
-const OPEN_MAX: usize = 1 << 16;
+const UNFINISHED_CALLS_MAX: usize = 1 << 16;
 
 /// The calls that a task has made.
 #[derive(Debug, Default)]
-pub(in crate::run) struct Calls {
+pub(in crate::run) struct TaskCalls {
     /// How often each call was made, by hash.
     count_by_hash: BTreeMap<[u8; 32], u32>,
     total: u32,
     /// Single calls that may be unfinished, oldest first.
-    open: VecDeque<BatchId>,
+    unchecked: VecDeque<BatchId>,
     /// Single calls that were unfinished when last checked. They are checked again after those in
     /// `open`.
     to_recheck: VecDeque<BatchId>,
 }
 
-impl Calls {
+impl TaskCalls {
     pub(super) fn is_empty(&self) -> bool {
         self.total == 0
     }
@@ -57,14 +57,14 @@ impl Calls {
 
     /// If too many calls may be unfinished, takes some to check. The caller puts the unfinished
     /// ones into `to_recheck`.
-    fn take_some_open(&mut self) -> Vec<BatchId> {
-        if self.open.len() + self.to_recheck.len() < OPEN_MAX {
+    fn take_to_check(&mut self) -> Vec<BatchId> {
+        if self.unchecked.len() + self.to_recheck.len() < UNFINISHED_CALLS_MAX {
             return Vec::new();
         }
-        if self.open.is_empty() {
-            std::mem::swap(&mut self.open, &mut self.to_recheck);
+        if self.unchecked.is_empty() {
+            std::mem::swap(&mut self.unchecked, &mut self.to_recheck);
         }
-        self.open.drain(..self.open.len().min(BLOCKED_ON_OUTCOMES_MAX)).collect()
+        self.unchecked.drain(..self.unchecked.len().min(BLOCKED_ON_OUTCOMES_MAX)).collect()
     }
 }
 
@@ -77,7 +77,7 @@ pub struct CallBatch {
     pub spec: BatchSpec,
     /// The context of `map_with`, or empty.
     pub context: Bytes,
-    pub cut: CallSegment,
+    pub arguments: CallSegment,
     /// Arrays that the arguments and the context refer to.
     pub arrays: Vec<BlobRef>,
 }
@@ -85,14 +85,14 @@ pub struct CallBatch {
 impl CallBatch {
     /// The hash of functions and arguments. If threads may make calls in any order, it must include
     /// the environment variables too.
-    fn hash(&self, with_variables: bool) -> [u8; 32] {
+    fn content_hash(&self, with_variables: bool) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a task");
         for function in &self.spec.functions {
             hasher.update(&function.name.module.to_le_bytes());
             hasher.update(&function.name.offset.to_le_bytes());
         }
         // A segment encodes its own length.
-        hasher.update(&self.cut.segment);
+        hasher.update(&self.arguments.segment);
         hasher.update(&self.context);
         let options = with_variables.then(|| self.spec.options.clone());
         for (name, value) in options.into_iter().flat_map(Variables::from) {
@@ -108,44 +108,44 @@ impl CallBatch {
 /// # Errors
 /// No task runs on this thread, it was cancelled, or it has made too many calls.
 pub fn submit(called: CallBatch) -> Result<(BatchId, u32), TaskCallError> {
-    with_task(|held| submit_for(held, called))?
+    with_task(|guard| submit_for(guard, called))?
 }
 
 fn submit_for(
-    held: &mut TaskGuard<'_>,
+    guard: &mut TaskGuard<'_>,
     called: CallBatch,
 ) -> Result<(BatchId, u32), TaskCallError> {
-    let executor = held.executor;
-    let load = &held.seat.active.load;
-    let parent = held.task;
+    let executor = guard.executor;
+    let load = &guard.seat.active_load.load;
+    let parent = guard.task;
     if executor.waiters.was_cancelled(parent) {
         return Err(TaskCallError::Cancelled);
     }
     // Calls of different rounds get different ids.
     let earlier = load.earlier_tries(parent.position);
     let task = load.task(parent.position);
-    let own = called.hash(executor.is_native);
+    let own = called.content_hash(executor.is_native);
     let mut hash = match earlier.map(|earlier| earlier.round).filter(|round| *round > 0) {
         Some(round) => *blake3::keyed_hash(&own, &round.to_le_bytes()).as_bytes(),
         None => own,
     };
-    let number = held.state.calls.add(hash)?;
+    let number = guard.state.calls.add(hash)?;
     let mut batch = BatchId::of_task(task, &hash, number);
     while earlier.is_some_and(|earlier| earlier.failed_calls.binary_search(&batch).is_ok()) {
         hash = *blake3::keyed_hash(&hash, &batch.0).as_bytes();
         batch = BatchId::of_task(task, &hash, number);
     }
-    let bytes = called.cut.segment.len() + called.context.len();
+    let bytes = called.arguments.segment.len() + called.context.len();
     if !executor.waiters.try_reserve(bytes) {
         executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
         executor.waiters.wait_for_room(bytes);
     }
-    let is_single = called.cut.task_count == 1;
+    let is_single = called.arguments.task_count == 1;
     if is_single {
-        held.state.calls.open.push_back(batch);
+        guard.state.calls.unchecked.push_back(batch);
     }
-    let CallBatch { call_number: call, mut spec, context, cut, arrays } = called;
-    let CallSegment { task_count, segment, dependencies, .. } = cut;
+    let CallBatch { call_number: call, mut spec, context, arguments, arrays } = called;
+    let CallSegment { task_count, segment, dependencies, .. } = arguments;
     let call = call.unwrap_or_else(|| call_number(batch));
     let own = Variables::from(spec.options.clone());
     let is_set = |name: &String| own.iter().any(|(other, _)| other == name);
@@ -170,12 +170,12 @@ fn submit_for(
 /// Returns calls to check if this thread's task may have too many unfinished ones. The task must
 /// see one of them end before it makes another. Pass the unfinished ones to [`requeue_unfinished`].
 pub fn take_calls_to_check() -> Vec<BatchId> {
-    with_task(|held| held.state.calls.take_some_open()).unwrap_or_default()
+    with_task(|guard| guard.state.calls.take_to_check()).unwrap_or_default()
 }
 
 /// Hands back calls from [`take_calls_to_check`] that have not ended. They are checked again last.
 pub fn requeue_unfinished(calls: impl Iterator<Item = BatchId>) {
-    _ = with_task(|held| held.state.calls.to_recheck.extend(calls));
+    _ = with_task(|guard| guard.state.calls.to_recheck.extend(calls));
 }
 
 /// The call number of a group of batches that starts with `batch`. The top bit keeps it distinct
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn identical_nested_calls_are_numbered_in_sequence_and_the_call_limit_is_enforced() {
-        let mut calls = Calls { total: CALLS_MAX - 3, ..Calls::default() };
+        let mut calls = TaskCalls { total: CALLS_MAX - 3, ..TaskCalls::default() };
         let numbers = [[1; 32], [2; 32], [1; 32]].map(|hash| calls.add(hash));
         assert_eq!(numbers, [Ok(1), Ok(1), Ok(2)]);
         let error = calls.add([3; 32]).unwrap_err().to_string();
@@ -208,13 +208,13 @@ mod tests {
         let task = TaskId { batch: BatchId::default(), index: 0 };
         let id = |number: u32| BatchId::of_task(task, &[0; 32], number);
         let mut ids = BTreeMap::new();
-        let mut calls = Calls::default();
+        let mut calls = TaskCalls::default();
         // Nearly as many as may be open never end, the others at once.
-        let stays = OPEN_MAX as u32 - 10;
+        let stays = UNFINISHED_CALLS_MAX as u32 - 10;
         let mut checked = 0;
-        for number in 0..2 * OPEN_MAX as u32 {
+        for number in 0..2 * UNFINISHED_CALLS_MAX as u32 {
             loop {
-                let some = calls.take_some_open();
+                let some = calls.take_to_check();
                 checked += some.len();
                 let is_room = some.is_empty();
                 let stays = |call: &BatchId| ids.get(call).is_some_and(|number| *number < stays);
@@ -225,9 +225,9 @@ mod tests {
                 }
             }
             ids.insert(id(number), number);
-            calls.open.push_back(id(number));
-            assert!(calls.open.len() + calls.to_recheck.len() <= OPEN_MAX);
+            calls.unchecked.push_back(id(number));
+            assert!(calls.unchecked.len() + calls.to_recheck.len() <= UNFINISHED_CALLS_MAX);
         }
-        assert!(checked < 8 * OPEN_MAX, "{checked}: what never ends is not looked at each time");
+        assert!(checked < 8 * UNFINISHED_CALLS_MAX, "{checked}: what never ends is not looked at each time");
     }
 }

@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 
 use allhands_common::execution::Awaited;
 
-use super::{EXECUTOR, Handle, TaskCallError, current, with_task};
-use crate::run::waiters::{WaitId, Wake};
+use super::{EXECUTOR, TaskHandle, TaskCallError, current, with_task};
+use crate::run::waiters::{WaitId, WakeFn};
 
 /// Blocks this thread's task on the outcomes `on` while `wait` runs. `wake` must end `wait`; it is
 /// called if the task is cancelled or ends.
@@ -17,10 +17,10 @@ use crate::run::waiters::{WaitId, Wake};
 /// The task cannot wait, or was cancelled.
 pub fn block<R>(
     on: Vec<Awaited>,
-    wake: Wake,
+    wake: WakeFn,
     wait: impl FnOnce() -> R,
 ) -> Result<R, TaskCallError> {
-    let blocked = Blocked::begin(on, wake)?;
+    let blocked = WaitHandle::begin(on, wake)?;
     let waited = wait();
     blocked.resume()?;
     Ok(waited)
@@ -33,33 +33,33 @@ pub fn block<R>(
 /// The task cannot wait, or was cancelled.
 pub fn block_while(
     on: Vec<Awaited>,
-    wake: Wake,
+    wake: WakeFn,
     mut wait: impl FnMut() -> Option<Vec<Awaited>>,
 ) -> Result<(), TaskCallError> {
-    let blocked = Blocked::begin(on, wake)?;
+    let blocked = WaitHandle::begin(on, wake)?;
     while let Some(on) = wait()
-        && blocked.task.lock_if_running()?.change_wait(blocked.wait, on).is_ok()
+        && blocked.task.lock_if_running()?.change_wait(blocked.wait_id, on).is_ok()
     {}
     blocked.resume()
 }
 
 /// A wait of this thread.
-struct Blocked {
-    task: Handle,
-    wait: WaitId,
+struct WaitHandle {
+    task: TaskHandle,
+    wait_id: WaitId,
 }
 
-impl Blocked {
-    fn begin(on: Vec<Awaited>, wake: Wake) -> Result<Self, TaskCallError> {
+impl WaitHandle {
+    fn begin(on: Vec<Awaited>, wake: WakeFn) -> Result<Self, TaskCallError> {
         with_task(|held| {
-            let task = Handle { seat: Arc::clone(held.seat), index_in_load: held.task.position };
-            Ok(Self { task, wait: held.begin_wait(on, wake)? })
+            let task = TaskHandle { seat: Arc::clone(held.seat), index_in_load: held.task.position };
+            Ok(Self { task, wait_id: held.begin_wait(on, wake)? })
         })?
     }
 
     /// Waits for a lane and resumes the task, unless another of its threads still waits.
     fn resume(self) -> Result<(), TaskCallError> {
-        self.task.lock_if_running()?.end_wait(self.wait, None)
+        self.task.lock_if_running()?.end_wait(self.wait_id, None)
     }
 }
 
@@ -67,26 +67,26 @@ impl Blocked {
 /// awaits outcomes, and the thread keeps driving its timers and sockets.
 pub(crate) struct Yielding<F> {
     future: F,
-    blocked: Option<Blocked>,
+    current_wait: Option<WaitHandle>,
 }
 
 /// Wraps `future`, which must be the whole task, in a [`Yielding`].
 pub(crate) const fn yielding<F: Future>(future: F) -> Yielding<F> {
-    Yielding { future, blocked: None }
+    Yielding { future, current_wait: None }
 }
 
 impl<F: Future + Unpin> Future for Yielding<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        if let Some(blocked) = self.blocked.take() {
+        if let Some(blocked) = self.current_wait.take() {
             // A cancelled task resumes too. It checks for cancellation itself, and is killed if it
             // does not.
             _ = blocked.resume();
         }
         let future = Pin::new(&mut self.future);
         let polled = match current() {
-            Some(current) => current.polling(|| future.poll(context)),
+            Some(current) => current.with_polling_flag(|| future.poll(context)),
             None => future.poll(context),
         };
         if polled.is_pending() {
@@ -96,7 +96,7 @@ impl<F: Future + Unpin> Future for Yielding<F> {
                 .map(|(executor, current)| current.awaited_outcomes(executor));
             let waker = context.waker().clone();
             if let Some(on) = on.filter(|on| !on.is_empty()) {
-                self.blocked = Blocked::begin(on, Box::new(move || waker.wake_by_ref())).ok();
+                self.current_wait = WaitHandle::begin(on, Box::new(move || waker.wake_by_ref())).ok();
             }
         }
         polled
