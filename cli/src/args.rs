@@ -1,5 +1,4 @@
-//! The command line. Parsing reads no file and resolves no name, except for `--config` (see
-//! `config_file`).
+//! The definition of the command line. Parsing resolves no host names, and reads no file except the one that `--config` names (see `config_file`).
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -146,7 +145,7 @@ pub(crate) enum CacheCommand {
     Clear(ClearCacheArgs),
 }
 
-/// Selects a cache: a cluster's, or that of programs that run without one.
+/// Selects the cache to query: a cluster's cache, or the local cache of programs that run without a cluster.
 #[derive(Debug, Args)]
 #[command(mut_arg("cluster", make_optional))]
 pub(crate) struct CacheArgs {
@@ -435,7 +434,7 @@ fn make_optional(cluster: clap::Arg) -> clap::Arg {
 }
 
 impl QueryArgs {
-    /// The equivalent of `--cluster DIR`.
+    /// Returns the flags as if the user had passed only `--cluster DIR`.
     pub(crate) fn for_directory(directory: &Path) -> Self {
         let timeout = parse_seconds(DEFAULT_TIMEOUT).unwrap_or_default();
         Self { cluster: Some(directory.into()), identity: None, patience: timeout, json: false }
@@ -528,7 +527,7 @@ impl std::str::FromStr for User {
         let number = |text: &str| text.parse().map_err(|_| hint);
         match text.split_once(':') {
             Some((id, group)) => Ok(Self::Ids(number(id)?, number(group)?)),
-            // A number alone names no group.
+            // A bare user id is rejected, because it does not say which group to use.
             None if text.parse::<u32>().is_ok() || text.is_empty() => Err(hint),
             None => Ok(Self::Name(text.to_owned())),
         }
@@ -585,12 +584,12 @@ fn parse_address(text: &str) -> Result<String, String> {
     host_port::split_host_port(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
-/// Checks a list of addresses, or a command that prints one, and returns it unchanged.
+/// Checks that `text` is a list of addresses or an `exec:` command that prints such a list, and returns `text` unchanged.
 fn parse_addresses(text: &str) -> Result<String, String> {
     host_port::check_list(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
 }
 
-/// Parses a validity in days. An identity must not outlive its certificate authority.
+/// Returns the parser for how many days an identity is valid. An identity must not outlive its certificate authority.
 fn validity_days_parser() -> RangedU64ValueParser<u32> {
     RangedU64ValueParser::new().range(1..=u64::from(AUTHORITY_VALID_DAYS))
 }
@@ -602,8 +601,7 @@ fn parse_cluster(text: OsString) -> Result<OsString, &'static str> {
     if text.to_string_lossy().trim().is_empty() { Err(hint) } else { Ok(text) }
 }
 
-/// Parses a coordinator's number. It is limited because it forms the low half of the value that
-/// orders leaders.
+/// Parses a coordinator's number. The range is limited because the number is packed into the low half of the integer by which successive leaders are ordered.
 fn parse_coordinator_id(text: &str) -> Result<CoordinatorId, &'static str> {
     let id: u16 = text.parse().map_err(|_| "expected a number from 1 to 65535")?;
     if id == 0 { Err("coordinators are numbered from 1") } else { Ok(CoordinatorId(id.into())) }

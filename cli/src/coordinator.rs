@@ -1,7 +1,6 @@
 //! `allhands coordinator`: builds the configuration, and runs a coordinator until it is stopped.
 //!
-//! It prints to standard output when it is ready, what it is waiting for, and who leads once that
-//! has settled.
+//! The coordinator reports its progress on standard output: that it is ready, what it is waiting for, and which coordinator is the leader.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -24,11 +23,10 @@ use crate::args::CoordinatorArgs;
 use crate::directory::{self, PRIVATE_MODE};
 use crate::{http, operator, output, shutdown, systemd};
 
-/// How long a state must last before it is printed. Longer than an election plus the detection of a
-/// lost leader, so the state is not left over from before a restart.
+/// How long a state must last before it is printed. This is longer than it takes to detect a lost leader and elect a new one, so stale state from before a restart is not printed.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
-/// The log entry that lists the founding members.
+/// The index of the Raft log entry that lists the cluster's initial members.
 const INITIAL_MEMBERS_INDEX: LogIndex = LogIndex(0);
 
 pub(crate) fn run(command: &CoordinatorArgs) -> anyhow::Result<()> {
@@ -36,9 +34,7 @@ pub(crate) fn run(command: &CoordinatorArgs) -> anyhow::Result<()> {
     let config = build_config(command)?;
     // Lock before opening anything: opening may truncate a file that another process is writing.
     let _lock = directory::lock(&command.dir, "lock", "a coordinator")?;
-    // One thread for Raft and the core loop. A proposal passes through some twenty tasks of a few
-    // microseconds each, so handing it between threads would cost more than the work. Disk I/O,
-    // pages and most links have other threads.
+    // Raft and the core loop share one thread. A proposal passes through some twenty async tasks of a few microseconds each, so switching threads would cost more than the work. Disk I/O, the dashboard and most connections use other threads.
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let shutdown = shutdown::shutdown_signal()?;
         serve(config, command, shutdown).await
@@ -60,7 +56,7 @@ fn build_config(command: &CoordinatorArgs) -> anyhow::Result<Config> {
         command.id
     );
     directory::create(&command.dir, PRIVATE_MODE)?;
-    // These are private even if the directory already existed and is world-readable.
+    // The subdirectories are private even if the data directory already existed and is world-readable.
     for inner in ["raft", "segments", "programs", "cache", "history"] {
         directory::create(&command.dir.join(inner), PRIVATE_MODE)?;
     }
@@ -81,7 +77,7 @@ fn build_config(command: &CoordinatorArgs) -> anyhow::Result<Config> {
     })
 }
 
-/// Checks that `members` is a valid set of coordinators.
+/// Checks that there are 1, 3 or 5 members, with distinct ids and addresses.
 fn validate_members(members: &[(CoordinatorId, String)]) -> anyhow::Result<()> {
     let ids: BTreeSet<_> = members.iter().map(|(id, _)| id).collect();
     let places: BTreeSet<_> = members.iter().map(|(_, place)| place).collect();
@@ -95,7 +91,7 @@ fn validate_members(members: &[(CoordinatorId, String)]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The address with the port after that of `listen`. Port 0 (any) stays 0.
+/// Returns `listen` with its port increased by one. Port 0 (any port) stays 0.
 fn next_port(listen: SocketAddr) -> SocketAddr {
     let port = if listen.port() == 0 { 0 } else { listen.port().checked_add(1).unwrap_or(0) };
     SocketAddr::new(listen.ip(), port)
@@ -153,7 +149,7 @@ async fn serve(
     ended
 }
 
-/// Prints what a coordinator that is not yet admitted is waiting for, whenever that changes.
+/// While this coordinator is not yet admitted to the cluster, prints each new reason why it is waiting.
 async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let own_id = config.id;
     let mut admission = coordinator.admission();
@@ -229,14 +225,14 @@ impl Display for IdList<'_> {
     }
 }
 
-/// Prints who leads, once that has settled. Until then, prints once that there is no majority.
+/// Prints which coordinator is the leader, once leadership is stable. If there is no leader yet, first prints that this coordinator is waiting for a majority.
 async fn announce_leader(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let own_id = config.id;
     let mut leadership = coordinator.leadership();
     let mut has_announced_wait = false;
     loop {
         let Leadership { leader, am_leader } = *leadership.borrow_and_update();
-        // A leader has heard from a majority. Any other state may be stale.
+        // If this coordinator is the leader, a majority has confirmed that. Any other state may be stale, so wait to see whether it lasts.
         if !am_leader && let Ok(changed) = timeout(SETTLE_TIME, leadership.changed()).await {
             changed
                 .ok()

@@ -23,7 +23,7 @@ pub(crate) fn create(dir: &Path, mode: u32) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create {}", dir.display()))
 }
 
-/// Replaces a file durably, in one step. Only its owner may read it.
+/// Replaces a file atomically and durably. Only the file's owner may read it.
 pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     RealDisk.replace(path, bytes).with_context(|| format!("cannot write {}", path.display()))
 }

@@ -1,8 +1,7 @@
 //! A coordinator's monitoring endpoints (`--http`): `/healthz` says whether it takes part in the
 //! cluster, and `/metrics` is for Prometheus.
 //!
-//! Each scrape computes the metrics from admin responses, so only the leader has the cluster-wide
-//! ones.
+//! The metrics are computed from admin requests at each scrape, so only the leader reports cluster-wide metrics.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -87,7 +86,7 @@ impl Metrics {
         metrics.add_unlabelled_gauge("raft_last_applied_index", help, raft.applied);
         let help = "Index of the last log entry removed by compaction";
         metrics.add_unlabelled_gauge("raft_last_purged_index", help, raft.purged);
-        // Only the leader answers these; the others reply with who leads.
+        // Only the leader serves these requests; a follower responds with a redirect to the leader.
         if let Some(AdminResponse::Status(status)) = observer.request_as_operator(AdminRequest::Status).await {
             metrics.add_status(&status);
         }

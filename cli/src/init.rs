@@ -31,8 +31,9 @@ struct InitReport {
     dir: PathBuf,
     addresses: Vec<String>,
     identities: Vec<IdentityView>,
-    /// The directory with a newly created issuer, which must still be copied to the coordinators.
+    /// The directory that holds a newly created issuer (an intermediate certificate authority). The user must still copy the issuer's files to the coordinators.
     issuer: Option<PathBuf>,
+    /// Whether a new cluster was created, as opposed to identities being added to an existing one.
     #[serde(skip)]
     is_new: bool,
 }
@@ -104,7 +105,7 @@ fn add_identities(command: &InitArgs) -> anyhow::Result<InitReport> {
     })
 }
 
-/// The `--add` value for the issuer, with which coordinators accept tokens.
+/// The `--add` value that creates the issuer, the intermediate authority with which coordinators sign certificates for holders of join tokens.
 const ISSUER_KEYWORD: &str = "issuer";
 
 /// The identities of a new cluster.
@@ -191,8 +192,7 @@ impl<'a> Issuer<'a> {
         directory::write_private(&files.directory.join("cert.pem"), &files.cert_pem)
     }
 
-    /// Creates the intermediate authority for nodes that join with a token, and copies it to all
-    /// coordinator directories here.
+    /// Creates the intermediate authority that certifies nodes joining with a token, and copies it into each coordinator's identity directory under `self.dir`.
     fn create_intermediate(&self) -> anyhow::Result<()> {
         self.authority.create_intermediate()?.save(self.dir)?;
         for entry in std::fs::read_dir(self.dir)? {
@@ -204,7 +204,7 @@ impl<'a> Issuer<'a> {
         Ok(())
     }
 
-    /// Copies the issuer's files, if the cluster has them, into a coordinator's directory.
+    /// Copies the intermediate authority's files, if they exist, into a coordinator's identity directory.
     fn install_intermediate(&self, coordinator: &Path) -> anyhow::Result<()> {
         for file in issuing::ISSUER_FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists())
         {
@@ -217,7 +217,7 @@ impl<'a> Issuer<'a> {
         Ok(())
     }
 
-    /// Issues the missing identities, and the issuer if that is missing.
+    /// Issues each identity in `names` that does not exist yet. Also creates the intermediate authority if there is none.
     pub(crate) fn issue_missing(&self, names: Vec<(Role, String)>) -> anyhow::Result<()> {
         if !issuing::ISSUER_FILES.iter().any(|name| self.dir.join(name).exists()) {
             self.create_intermediate()?;

@@ -22,14 +22,13 @@ use crate::directory;
 use crate::init::{is_missing_or_empty, write_addresses};
 use crate::output;
 
-/// The fixed data port of cloud workers, so that a firewall can allow it. The playbooks use the
-/// same.
+/// The fixed data port of cloud workers, so that a firewall rule can allow it. The Ansible playbooks use the same port.
 const DATA_PORT: u16 = 7102;
 
 /// The instance metadata service of AWS and Azure.
 const METADATA_URL: &str = "http://169.254.169.254";
 
-/// How long to look for a leader: at boot the network may take a while.
+/// How long to keep trying to reach the leader. At boot, the network may take a while to come up.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the directory of a worker's identity, first obtaining it with the token if it is
@@ -105,7 +104,7 @@ fn obtain_identity(
     directory::create(parent, mode)?;
     let new = directory.with_added_extension("new");
     let saved = || -> anyhow::Result<()> {
-        // Left over from an interrupted run.
+        // Remove a temporary directory that an interrupted run may have left.
         if new.exists() {
             fs::remove_dir_all(&new).with_context(|| failure_message("removed", &new))?;
         }
@@ -158,7 +157,7 @@ pub(crate) fn cloud_init_script(
         ("token", &token.to_string()),
         ("dir", "/var/lib/allhands/worker"),
     ];
-    // The two flags exclude each other.
+    // `--user` and `--user-ids` are mutually exclusive.
     let users = (!extra_flags.contains_key("user")).then_some(("user-ids", "70000-79999"));
     let flags = flags
         .into_iter()

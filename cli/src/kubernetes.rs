@@ -1,7 +1,6 @@
-//! `allhands kubernetes`: what the chart in `packaging/chart` needs besides the daemons.
+//! `allhands kubernetes`: the helper commands for the Helm chart in `packaging/chart`.
 //!
-//! `secrets` runs on the user's machine, with `kubectl`. `volume` and `pool` run in pods, which
-//! have no `kubectl`, and use `api`.
+//! The `secrets` module runs on the user's machine and uses `kubectl`. The `volume` and `pool` modules run in pods, which have no `kubectl`, so they call the API server through `api`.
 
 mod api;
 mod pool;

@@ -1,6 +1,6 @@
 //! The commands that start the daemons of a cluster.
 //!
-//! * [`dev`] starts them on this machine.
+//! * [`dev`] starts the daemons on this machine.
 //! * [`up`] starts a [`host`] on each of several machines, over SSH or in a [`slurm`] allocation.
 //! * [`scale`] starts workers while tasks wait.
 //! * `dev` and `host` manage their daemons with a [`supervisor`], and a [`tether`] makes each

@@ -4,8 +4,7 @@
 //! what it runs. Data goes to standard output, everything else to standard error; `exit` lists the
 //! exit codes.
 //!
-//! It is a library so that other programs can act as the command: the benchmark binary also runs
-//! the processes of the cluster that it measures.
+//! This crate is a library so that other programs can embed the command. The benchmark binary does so to run the daemons of the cluster that it measures.
 
 mod args;
 mod coordinator;
@@ -92,7 +91,7 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
     })
 }
 
-/// Asks the cluster of a directory that `allhands init` or `allhands dev` made.
+/// Sends an admin request to the cluster in `directory`, which `allhands init` or `allhands dev` created.
 ///
 /// # Errors
 /// The addresses or the admin identity cannot be read, no leader responds within a few seconds, or

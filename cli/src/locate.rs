@@ -4,12 +4,12 @@
 //! identity sees only its own jobs, so an admin's is preferred. The identity is the first of
 //!
 //! 1. `--identity`;
-//! 2. `admin` in the cluster's directory, where `--cluster` or `ALLHANDS_CLUSTER` is one;
+//! 2. `admin` in the cluster's directory, if `--cluster` or `ALLHANDS_CLUSTER` names a directory;
 //! 3. `ALLHANDS_IDENTITY`, if it is an admin's;
-//! 4. `admin` beside `ALLHANDS_IDENTITY`;
-//! 5. that of a program: `ALLHANDS_IDENTITY`, or else `client` in the cluster's directory.
+//! 4. the directory `admin` next to the directory that `ALLHANDS_IDENTITY` names;
+//! 5. the identity that a program would use: `ALLHANDS_IDENTITY`, or else `client` in the cluster's directory.
 //!
-//! Cached results also exist without a cluster, in the cache directory of embedded clusters.
+//! If no cluster is named, the cache commands use the local cache directory, in which programs that run without a cluster keep results.
 
 use std::path::{Path, PathBuf};
 
@@ -27,8 +27,7 @@ use crate::args::{QueryArgs, CacheArgs};
 use crate::operator::AdminClient;
 
 impl QueryArgs {
-    /// Builds the client for this query, with an admin's identity or one of `role`. Must be called
-    /// inside a tokio runtime.
+    /// Builds the admin client from these flags. The identity must have the admin role or `role`. Must be called inside a tokio runtime.
     pub(crate) fn admin_client(&self, role: Role) -> anyhow::Result<AdminClient> {
         let cluster = self.cluster.as_deref().unwrap_or_default();
         let directory = Path::new(cluster);
@@ -66,7 +65,7 @@ impl QueryArgs {
              `job`, `stack`, `explain`, `cancel` and `dashboard`",
             identity_dir.display()
         );
-        // A gateway may know names that this machine does not.
+        // With gateways, host names are not resolved here, because a gateway may resolve names that this machine cannot.
         let gateways = Gateway::load_all(&identity, |warning| tracing::warn!("{warning}"));
         let places = if gateways.is_empty() { resolve } else { parse }(&addresses)?;
         Ok(AdminClient::new(identity, places, self.patience)?)
@@ -93,7 +92,7 @@ impl CacheArgs {
 
 /// The identity to use if `--identity` is not given.
 fn default_identity(directory: Option<&Path>) -> Option<PathBuf> {
-    // Users may share a directory in which only root can open `admin`.
+    // Skip an unreadable `admin` directory: users may share a cluster directory in which only root can open it.
     let admin_in = |directory: &Path| {
         Some(directory.join(ADMIN_IDENTITY)).filter(|admin| admin.read_dir().is_ok())
     };

@@ -1,4 +1,4 @@
-//! The log: to standard error, in colour where that is a terminal.
+//! Sets up logging to standard error, in colour if standard error is a terminal.
 
 use std::io::{IsTerminal, Write, stderr};
 
@@ -39,8 +39,7 @@ pub(crate) fn start(filter: Option<&str>, daemon: bool) {
         .init();
 }
 
-/// Reads a filter so that no typo silences the log. `EnvFilter` alone takes any unknown word for a
-/// module, and then drops all that other modules log.
+/// Parses a log filter so that a typo cannot silence the log. `EnvFilter` alone treats any unknown word as a module name, and then drops the messages of all other modules.
 fn parse_filter(text: &str, default_filter: &str, mut warn: impl FnMut(String)) -> EnvFilter {
     let is_level = |word: &str| word.parse::<LevelFilter>().is_ok();
     let mut directives = Vec::new();

@@ -63,7 +63,7 @@ pub(crate) enum AdminError {
     Unexpected,
 }
 
-/// The last failure of each coordinator that was tried, printed on a line for each cause.
+/// The last error from each coordinator that was tried, by address. Adjacent coordinators with the same error are printed on one line.
 #[derive(Debug, Default)]
 pub(crate) struct CoordinatorFailures(BTreeMap<String, String>);
 
@@ -117,7 +117,7 @@ impl fmt::Display for LeaderHint {
 }
 
 impl CoordinatorError {
-    /// The error with its causes, in one line that need not name the address.
+    /// Formats the error and its causes as one line. The address is left out, because the caller prints it.
     fn message(&self) -> String {
         match self {
             Self::ConnectionDown(LinkDown::Connect(ConnectError::Failed { source, .. })) => {
@@ -148,7 +148,7 @@ impl AdminClient {
 
     /// Closes the connections, so that coordinators need not wait for a timeout.
     pub(crate) async fn close(&self) {
-        // A dead coordinator never acknowledges.
+        // The timeout is needed because a dead coordinator never acknowledges the close.
         let _ = timeout(CLOSE_TIMEOUT, self.endpoint.close("the command has finished")).await;
     }
 
@@ -166,7 +166,7 @@ impl AdminClient {
         self.endpoint.identity().subject().cluster
     }
 
-    /// Returns the leader's response. A refusal or an unknown subject becomes an error.
+    /// Sends `request`, and returns the leader's response. The responses `Refused` and `NotFound` become errors.
     pub(crate) async fn request(
         &self,
         request: &AdminRequest,
@@ -183,7 +183,7 @@ impl AdminClient {
         response
     }
 
-    /// Returns the selected facts, as far as the leader's release knows them.
+    /// Requests the information that `selection` names. A leader of an older release omits the fields that it does not support.
     pub(crate) async fn inspect(
         &self,
         selection: InspectRequest,
@@ -194,7 +194,7 @@ impl AdminClient {
             .ok_or(AdminError::Unexpected)
     }
 
-    /// Whether any coordinator accepts a connection. Any identity may ask that.
+    /// Whether any coordinator accepts a connection. This check works with an identity of any role.
     pub(crate) async fn any_reachable(&self) -> bool {
         let numbered = (1..).map(CoordinatorId).zip(self.coordinators.iter().cloned());
         !reachable_coordinators(&self.endpoint, numbered).await.is_empty()
@@ -268,8 +268,7 @@ impl AdminClient {
         }
     }
 
-    /// Asks the known coordinators and `others` for their views of themselves. Leaves out those
-    /// that do not respond in time.
+    /// Requests each coordinator's own status, from the known coordinators and from `others`. Coordinators that do not respond in time are omitted.
     pub(crate) async fn node_statuses(
         &self,
         others: impl Iterator<Item = HostPort>,
@@ -284,7 +283,7 @@ impl AdminClient {
         views.collect()
     }
 
-    /// Like [`Self::own_views`] for any request that each coordinator answers itself.
+    /// Sends `request` to the known coordinators and to `others`, and returns the responses that arrive in time. This is for requests that followers serve too.
     pub(crate) async fn request_each(
         &self,
         request: &AdminRequest,

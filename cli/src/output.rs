@@ -99,12 +99,12 @@ pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     escaped(text, |letter| letter.is_control() || is_direction_mark(letter))
 }
 
-/// Indents all lines but the first, so that those of an error are seen to belong to it.
+/// Indents all lines but the first, so that a multi-line error reads as one item.
 pub(crate) fn hanging_indent(text: &str) -> String {
     text.trim_end().replace('\n', "\n    ")
 }
 
-/// The command that names `dir` as the cluster, for the shell that has started this process.
+/// Returns the shell command that sets `ALLHANDS_CLUSTER` to `dir`, in the syntax of the shell that started this process.
 ///
 /// The shell is detected from the parent process, not from `SHELL`, because csh users also run sh
 /// scripts.

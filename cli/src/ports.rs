@@ -1,6 +1,4 @@
-//! Finds ports that stay free, so that a restarted coordinator gets its own again. They lie below
-//! the ephemeral range. They are also claimed, because another `allhands dev` may search before
-//! this one's coordinators listen, or while one is down.
+//! Finds ports that stay free, so that a restarted coordinator can reuse its port. The ports lie below the ephemeral range. Each port is also reserved with a [`PortClaim`], because another `allhands dev` may search for ports while the coordinator is not listening.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt as _;
@@ -15,15 +13,14 @@ const LOWEST_PORT: u16 = 20_000;
 /// The start of the ephemeral range, if the system does not report it.
 const DEFAULT_EPHEMERAL_START: u16 = 32_768;
 
-/// Keeps other `allhands dev` processes on this machine off a port. The kernel releases it when the
-/// process ends.
+/// A reservation that keeps other `allhands dev` processes on this machine from choosing a port. The kernel releases the reservation when the process ends.
 #[derive(Debug)]
 pub(crate) struct PortClaim(#[expect(dead_code, reason = "held, never read")] UnixDatagram);
 
 impl PortClaim {
     /// Claims `port`. Returns `None` if it is already claimed.
     pub(crate) fn acquire(port: u16) -> Option<Self> {
-        // An abstract name: there is no file that could be left over.
+        // An abstract socket name leaves no file behind.
         let name = format!("allhands dev: port {port}");
         let name = std::os::unix::net::SocketAddr::from_abstract_name(name).ok()?;
         UnixDatagram::bind_addr(&name).ok().map(Self)

@@ -1,4 +1,4 @@
-//! The commands that query a cluster: each asks the leader, and prints a view of the response.
+//! The commands that query a cluster. Each sends requests to the leader, and prints the response as text or JSON.
 
 use std::path::Path;
 use std::time::Duration;
@@ -59,13 +59,12 @@ pub(crate) fn show_status(query: &QueryArgs) -> anyhow::Result<()> {
         let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? else {
             return Err(AdminError::Unexpected.into());
         };
-        // Ask at both the leader's addresses and ours: the leader's may be unreachable from here,
-        // and ours incomplete.
+        // Query the coordinators both at the addresses that the leader lists and at the configured addresses. The leader's addresses may be unreachable from here, and the configured list may be incomplete.
         let addresses = status.coordinators.iter().flat_map(|one| one.address.split(", "));
         let places: Vec<_> = addresses.filter_map(|address| HostPort::new(address).ok()).collect();
         let own = operator.node_statuses(places.into_iter(), FOLLOWER_TIMEOUT).await;
         let selection = InspectRequest { workers: Some(true), ..InspectRequest::default() };
-        // The status is worth printing even if the leader has been lost since.
+        // Errors are ignored: the status is worth printing even if the leader fails before this second request.
         let details =
             operator.inspect(selection).await.ok().and_then(|inspection| inspection.workers);
         let view = StatusView::new(operator.cluster_id(), status, &own, details.unwrap_or_default());
@@ -299,7 +298,7 @@ pub(crate) fn send_request(directory: &Path, request: &AdminRequest) -> anyhow::
     with_admin_client(&query, async |operator| Ok(operator.request(request).await?))
 }
 
-/// Runs `work` with an admin's identity.
+/// Runs `work` with a client that connects to the cluster as an admin.
 pub(crate) fn with_admin_client<T>(
     query: &QueryArgs,
     work: impl AsyncFnOnce(&AdminClient) -> anyhow::Result<T>,
@@ -307,8 +306,7 @@ pub(crate) fn with_admin_client<T>(
     with_client_for_role(query, Role::Admin, work)
 }
 
-/// Runs `work` with an admin's identity, or with a client's, to which the cluster shows only its
-/// own jobs. If no cluster is named, `work` reads the local history of embedded clusters.
+/// Runs `work` on the source of job data. That is the cluster, where a client identity sees only its own jobs and an admin sees all. If no cluster is named, it is the local job history.
 fn with_job_source<T>(
     query: &QueryArgs,
     work: impl AsyncFnOnce(&JobSource<'_>) -> anyhow::Result<T>,

@@ -1,8 +1,6 @@
-//! Acts as a container's init process, which inherits every orphan, such as a task's `sleep 1 &`,
-//! and must reap them.
+//! Acts as a container's init process, which must reap all orphaned processes, such as a task's `sleep 1 &`.
 //!
-//! A worker cannot reap them itself, since it would steal the exit statuses of its executors from
-//! the threads that wait for them. So the worker runs as a child process.
+//! The worker cannot reap orphans itself: waiting for any child would steal exit statuses from the threads that wait for executors. So the worker runs as a child of this process.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
@@ -16,7 +14,7 @@ pub(crate) fn is_init_process() -> bool {
     getpid().is_init()
 }
 
-/// Runs this command again as a child, passes signals on, and ends with it.
+/// Runs this command again as a child process, forwards signals to the child, and returns the child's exit code.
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;

@@ -1,5 +1,4 @@
-//! Signal handling: the first SIGTERM or Ctrl-C requests a shutdown, the second ends the process at
-//! once. SIGURG only requests it, however often it comes.
+//! Signal handling. The first SIGTERM or Ctrl-C requests a graceful shutdown, and the second ends the process at once. SIGURG also requests a graceful shutdown, but never forces an exit.
 
 use std::future::Future;
 use std::io;

@@ -11,15 +11,14 @@ use sd_notify::NotifyState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Log filters use this name, so it does not follow the path of the module.
+/// The log target differs from the module's path so that users' existing log filters keep matching.
 const LOG_TARGET: &str = "allhands_cli::service";
 
 /// The polling interval, unless the watchdog needs a shorter one.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Reports a coordinator's state until it ends. It counts as ready even without a majority: the
-/// others may be started only after it is ready.
+/// Reports a coordinator's state to systemd until the coordinator stops. It is reported as ready even without a majority, because the other coordinators may be started only after this one is ready.
 pub(crate) async fn report_coordinator(observer: Observer) {
     let poll = || async {
         let health = observer.check_health().await;
@@ -35,8 +34,7 @@ pub(crate) async fn report_coordinator(observer: Observer) {
     report_periodically(poll).await;
 }
 
-/// Reports a worker's state, queried through `requests`, until it ends. It is ready once it has
-/// joined the cluster.
+/// Reports a worker's state to systemd until the worker stops. The state is queried through `requests`. The worker is ready once it has joined the cluster.
 pub(crate) async fn report_worker(requests: mpsc::Sender<oneshot::Sender<WorkerStatus>>) {
     let poll = || async {
         let status = worker_status(&requests).await?;
@@ -45,7 +43,7 @@ pub(crate) async fn report_worker(requests: mpsc::Sender<oneshot::Sender<WorkerS
     report_periodically(poll).await;
 }
 
-/// Asks a worker's loop for its state. `None` if it has ended.
+/// Requests the worker's status from its event loop. Returns `None` if the loop has ended.
 pub(crate) async fn worker_status(
     requests: &mpsc::Sender<oneshot::Sender<WorkerStatus>>,
 ) -> Option<WorkerStatus> {
@@ -54,8 +52,7 @@ pub(crate) async fn worker_status(
     status.await.ok()
 }
 
-/// Calls `poll` regularly for readiness and a status text, and reports them, until it returns
-/// `None`.
+/// Periodically calls `poll` for the daemon's readiness and status text, and reports both to systemd. Stops when `poll` returns `None`.
 async fn report_periodically<L: Future<Output = Option<(bool, String)>>>(poll: impl Fn() -> L) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;

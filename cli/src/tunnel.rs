@@ -1,5 +1,4 @@
-//! `allhands tunnel`: the far end of a [tunnel](allhands_common::net::tunnel), on the standard
-//! streams that a gateway gives it.
+//! `allhands tunnel`: the remote end of a [tunnel](allhands_common::net::tunnel). It runs on a gateway host, and carries the traffic over standard input and output.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) fn run() -> anyhow::Result<()> {
     let command = std::env::current_exe().context("cannot find the path of this executable")?;
     let served = local::run(async move {
-        // The standard streams may be pipes or sockets. Both work as pipes here.
+        // The standard streams may be pipes or sockets. Tokio's pipe types work for both.
         let input = Receiver::from_owned_fd_unchecked(nonblocking_fd(io::stdin())?)?;
         let output = Sender::from_owned_fd_unchecked(nonblocking_fd(io::stdout())?)?;
         let removed = async {
@@ -42,8 +41,7 @@ pub(crate) fn forward_tcp(address: &str) -> anyhow::Result<()> {
     let mut to = from.try_clone()?;
     // Write to the descriptor directly, because `Stdout` is line-buffered.
     let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    // Browsers may drop a connection at any time, so copy errors are ignored. `dyn` keeps `copy`
-    // from splicing, which locks a pipe.
+    // Browsers may drop a connection at any time, so copy errors are ignored. The `dyn` reader keeps `io::copy` from using `splice(2)`, which would hold the pipe's lock.
     std::thread::spawn(move || {
         _ = io::copy::<dyn io::Read, _>(&mut io::stdin(), &mut to);
         _ = to.shutdown(Shutdown::Both);

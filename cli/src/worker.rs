@@ -48,8 +48,7 @@ use crate::directory::{self, PRIVATE_MODE, TRAVERSABLE_MODE};
 use crate::launch::slurm;
 use crate::{join, shutdown, systemd};
 
-/// Passes this executable's path to executors, which look for Python next to it. An executor of
-/// another user cannot read the path from `/proc`.
+/// The environment variable that passes this executable's path to executors, which search for Python in the same directory. An executor that runs as another user cannot read the path from `/proc`.
 const EXECUTABLE_PATH_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
 
 /// The worker drains for the last tenth of its wall time, but at most for this long.
@@ -57,7 +56,7 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(600);
 
 pub(crate) fn run(command: &WorkerArgs) -> anyhow::Result<()> {
     command.tether.tie_to_parent()?;
-    // Raise the limit on open files, because every blob that a task maps needs one.
+    // Raise the limit on open files, because every blob that a task maps needs a file descriptor.
     open_files::raise_limit(u64::MAX);
     ensure!(
         command.user_ids.is_none() || rustix::process::geteuid().is_root(),
@@ -134,7 +133,7 @@ pub(crate) fn run(command: &WorkerArgs) -> anyhow::Result<()> {
     })?
 }
 
-/// For how long the worker takes tasks, if it has a wall time.
+/// Returns how long the worker accepts tasks before it starts draining, or `None` if it has no time limit.
 fn time_until_drain(command: &WorkerArgs) -> Option<Duration> {
     let all =
         command.wall_time.or_else(|| command.idle_timeout.and_then(|_| slurm::time_left()))?;
@@ -195,8 +194,7 @@ fn build_config(
     })
 }
 
-/// The executable that an executor's process starts as. `/proc/self/exe` stays valid when a build
-/// replaces the file, but a process that has just changed its user may not follow that link.
+/// Returns the executable with which an executor process is first started. `/proc/self/exe` is preferred, because it stays valid if a build replaces the file. But a process that has just changed its user is not allowed to follow that link.
 fn helper_executable(as_other_user: bool) -> anyhow::Result<PathBuf> {
     match as_other_user {
         false => Ok(OWN_EXECUTABLE.into()),
@@ -219,7 +217,7 @@ fn task_users(command: &WorkerArgs) -> anyhow::Result<Users> {
         .with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// A user's id and group.
+/// Resolves `user` to a user id and a group id, using the system's user database for a name.
 fn uid_and_gid(user: &User) -> anyhow::Result<(u32, u32)> {
     let name = match user {
         User::Ids(id, group) => return Ok((*id, *group)),
@@ -245,7 +243,7 @@ fn host_name() -> String {
     uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Reads the id of this directory's worker, or creates it.
+/// Reads the worker's id from `file`. If the file does not exist, generates an id and saves it there.
 fn load_or_create_worker_id(file: &Path) -> anyhow::Result<WorkerId> {
     match fs::read_to_string(file) {
         Ok(text) => text.trim().parse().with_context(|| format!("{} is damaged", file.display())),

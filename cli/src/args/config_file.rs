@@ -1,7 +1,6 @@
 //! `--config FILE`: flags in a TOML file. `slots = 4` means `--slots 4`, and a list repeats a flag.
 //!
-//! They are appended to the command line, so they are parsed and checked like typed flags. Typed
-//! flags and environment variables take precedence.
+//! The file's flags are appended to the command line, so they are parsed and checked like any other flags. Flags on the command line and environment variables take precedence.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -14,7 +13,7 @@ use toml::{Table, Value};
 
 use super::Arguments;
 
-/// The commands that take a file.
+/// The subcommands that accept `--config`.
 const DAEMON_COMMANDS: [&str; 2] = ["coordinator", "worker"];
 
 #[derive(Debug, Clone, Args)]
@@ -41,7 +40,7 @@ impl Arguments {
     }
 }
 
-/// The flags that the file adds to what was typed.
+/// Returns the flags of the `--config` file that the command line and the environment do not override.
 fn flags_from_file(typed: &[OsString]) -> Result<Vec<OsString>, Error> {
     let mut command = lenient_command();
     // Errors are reported by the final, full parse.
@@ -81,7 +80,7 @@ fn lenient_command() -> Command {
     command
 }
 
-/// The flags that were typed, or that the environment sets.
+/// Returns the names of the flags that are set on the command line or by environment variables.
 fn explicit_flags(daemon: Option<&Command>, typed: &ArgMatches) -> BTreeSet<String> {
     let is_given =
         |id: &str| typed.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);

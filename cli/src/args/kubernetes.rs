@@ -61,7 +61,7 @@ pub(crate) struct PreparePodArgs {
     /// The coordinator's mounted Secret
     #[arg(long)]
     pub(crate) secret: PathBuf,
-    /// The writable directory that gets a copy of it
+    /// The writable directory into which the Secret is copied
     #[arg(long)]
     pub(crate) identity: PathBuf,
     /// The coordinator's data directory
@@ -79,7 +79,7 @@ pub(crate) struct StartPodArgs {
     /// The worker's name
     #[arg(long, env = WORKER_NAME_VARIABLE)]
     pub(crate) name: String,
-    /// As given to `allhands scale`
+    /// How long the worker may take to join, as given to `allhands scale`
     #[arg(long, value_parser = units::parse_nonzero_duration)]
     pub(crate) start_timeout: Duration,
 }

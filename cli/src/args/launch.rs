@@ -1,4 +1,4 @@
-//! Arguments of the commands that start a cluster on machines where the user has only a login.
+//! Arguments of `allhands up` and `allhands down`, which manage a cluster on machines where the user has only an ordinary account.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -45,7 +45,7 @@ pub(crate) struct UpArgs {
     pub(crate) worker_flags: Vec<String>,
 }
 
-/// Selects a cluster of `allhands up`.
+/// Selects a cluster that `allhands up` started, by its local directory.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterDirArgs {
     /// The cluster's directory on this machine [default: $ALLHANDS_CLUSTER if `allhands up` made
@@ -82,7 +82,7 @@ impl FromStr for Destination {
     }
 }
 
-/// What `allhands up` and `allhands down` run on a host, in its directory there.
+/// The internal commands that `allhands up` and `allhands down` run on a host. `dir` is the cluster's directory on that host.
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
     /// Serve the requests of `allhands up` on standard input and output

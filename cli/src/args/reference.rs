@@ -26,7 +26,7 @@ fn render_page() -> String {
         let about = command.get_about().unwrap();
         format!("| [`{name}`](#allhands-{name}) | {about} |")
     });
-    // Most commands have these, so they are described once.
+    // Most commands share the flags of `status`, so those flags are described only once.
     let common: Vec<_> = visible_arguments(root.find_subcommand("status").unwrap()).map(argument_row).collect();
     let mut blocks = vec![
         "# Commands".to_owned(),

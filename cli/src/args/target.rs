@@ -1,4 +1,4 @@
-//! Jobs, batches and tasks, in every form in which a command prints them.
+//! Parses the ids of jobs, batches and tasks, in every form in which a command prints them.
 
 use std::str::FromStr;
 
@@ -6,14 +6,14 @@ use allhands_common::id::{BatchId, JobId};
 use allhands_common::range::TaskRange;
 use allhands_common::wire::admin::BatchPrefix;
 
-/// A batch: 32 hexadecimal digits, or the first 8.
+/// A batch's id as the user gave it: all 32 hexadecimal digits, or the first 8.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BatchSelector {
     Full(BatchId),
     Prefix(BatchPrefix),
 }
 
-/// `BATCH`, `BATCH:INDEX` or `BATCH:START..KILL_SIGNAL`.
+/// A selection of tasks, written as `BATCH`, `BATCH:INDEX` or `BATCH:START..END`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TaskSelector {
     pub(crate) batch: BatchSelector,
@@ -21,7 +21,7 @@ pub(crate) struct TaskSelector {
     pub(crate) range: Option<TaskRange>,
 }
 
-/// What can be cancelled. A number is a job, even if it has 8 digits.
+/// What `allhands cancel` cancels. A decimal number means a job, even if it has 8 digits like the prefix of a batch's id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CancelTarget {
     Job(JobId),

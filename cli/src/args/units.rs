@@ -57,9 +57,9 @@ pub(super) fn parse_nonzero_bytes(text: &str) -> Result<u64, &'static str> {
     parse_bytes(text).filter(|bytes| *bytes > 0).ok_or(hint)
 }
 
-/// A time as in `30s`, `1.5h`, `7d`.
+/// Parses a duration such as `30s`, `1.5h` or `7d`.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
-    // Flags are parsed several times, and before the log starts.
+    // Warn only once, since flags are parsed several times. The warning is printed directly, because logging is not set up yet.
     static MONTHS_WARNING: Once = Once::new();
     let time = humantime::parse_duration(text)
         .map_err(|_| "expected a time as in 30s, 15min, 1.5h or 7d")?;
@@ -73,7 +73,7 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     Ok(time)
 }
 
-/// A time of at least a second.
+/// Parses a duration of at least one second.
 pub(super) fn parse_nonzero_duration(text: &str) -> Result<Duration, &'static str> {
     Some(parse_duration(text)?).filter(|time| time.as_secs() > 0).ok_or("expected a duration of at least 1s")
 }

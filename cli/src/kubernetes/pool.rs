@@ -1,5 +1,4 @@
-//! Starts a worker for `allhands scale`, as a Job. It joins with the cluster's permanent token, so
-//! no pod specification contains a secret.
+//! Starts a worker for `allhands scale` as a Kubernetes Job. The worker joins with the cluster's standing token, so no pod specification contains a secret.
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use crate::args::StartPodArgs;
 /// The label with the name of a Job's template.
 const TEMPLATE_LABEL: &str = "allhands/template";
 
-/// How long the log of a worker that has ended can be read.
+/// How long Kubernetes keeps a finished Job, and with it the worker's log.
 const FINISHED_JOB_TTL_SECONDS: u32 = 900;
 
 pub(super) fn start(StartPodArgs { template, name, start_timeout }: &StartPodArgs) -> anyhow::Result<()> {
@@ -37,7 +36,7 @@ pub(super) fn start(StartPodArgs { template, name, start_timeout }: &StartPodArg
         }
     }
     let pod = api::call(&Method::GET, CORE_API, &format!("podtemplates/{template}"), None)?;
-    // With this owner, `helm uninstall` removes the Job.
+    // Making the PodTemplate the Job's owner lets `helm uninstall` remove the Job too.
     let owner = json!({"apiVersion": "v1", "kind": "PodTemplate", "name": template, "uid": pod["metadata"]["uid"]});
     let job = json!({
         "metadata": {"name": name, "labels": {TEMPLATE_LABEL: template}, "ownerReferences": [owner]},

@@ -1,5 +1,4 @@
-//! Makes a cluster's directory, and copies its identities into Secrets. `ca.key` is in none of
-//! them.
+//! Creates a cluster's directory, and copies the cluster's identities into Kubernetes Secrets. `ca.key` is never stored in a Secret.
 //!
 //! ```text
 //! DIR/…                  as `allhands init` makes it, with the chart's gateways in `ssh`
@@ -119,7 +118,7 @@ fn create_cluster_dir(release: &Release, dir: &Path, days: u32) -> anyhow::Resul
 }
 
 impl Release {
-    /// The flags of this release, with their values, for which `other` has another value.
+    /// Returns this release's flags, as `--flag value`, whose values differ in `other`.
     fn flags_that_differ(&self, other: &Self) -> Vec<String> {
         let other_flags = other.flags();
         self.flags().into_iter().filter(|flag| !other_flags.contains(flag)).collect()
@@ -135,7 +134,7 @@ impl Release {
         ]
     }
 
-    /// The defaults of the flags.
+    /// Returns the settings that apply if no flags are given. The context and namespace come from the user's kubeconfig.
     fn defaults(context: Option<&str>) -> anyhow::Result<Self> {
         let words = [
             "config",
@@ -173,7 +172,7 @@ impl Release {
         format!("app.kubernetes.io/name=allhands,app.kubernetes.io/instance={}", self.name)
     }
 
-    /// Checks that Secrets can be written, and that none of another cluster would be overwritten.
+    /// Checks that Secrets can be written, and that no other cluster's Secrets would be overwritten.
     fn check_secrets_writable(&self, cluster: &str) -> anyhow::Result<()> {
         let Self { name, namespace, .. } = self;
         let selector = self.label_selector();
@@ -226,8 +225,7 @@ impl Release {
         directory::write_private(&dir.join(SECRETS_STORED_MARKER), b"")
     }
 
-    /// If the [record of first volumes](volume) is lost, replaces it with one in which no volume is
-    /// the first.
+    /// Recreates the Secret that [records each coordinator's first volume](volume), if that Secret is missing. The new record matches no volume, so no coordinator can bootstrap a second cluster.
     fn restore_volume_record(&self, cluster: &str) -> anyhow::Result<()> {
         let name = format!("secret/{}-volumes", self.name);
         if !self.kubectl(&["get", &name, "--ignore-not-found", "--output=name"], "")?.is_empty() {

@@ -1,8 +1,7 @@
 //! Prepares a coordinator's pod, so that a coordinator whose volume was wiped does not bootstrap a
 //! second cluster.
 //!
-//! Only a pod's volume persists. To detect a replaced volume, a Secret that outlives the volume and
-//! the chart records each coordinator's first volume.
+//! A pod keeps state only in its volume. So that a replaced volume can be detected, each coordinator's first volume is recorded in a Secret, which outlives both the volume and the Helm release.
 
 use std::fs;
 
@@ -16,7 +15,7 @@ use super::api::{self, CORE_API};
 use crate::args::PreparePodArgs;
 use crate::directory::{self, PRIVATE_MODE};
 
-/// The annotation of that Secret which names a coordinator's first volume.
+/// Returns the key of the Secret annotation that records the first volume of `coordinator`.
 pub(super) fn annotation_key(coordinator: &str) -> String {
     format!("allhands/{coordinator}")
 }
@@ -34,7 +33,7 @@ pub(super) fn prepare(PreparePodArgs { secret, identity, dir, volumes }: &Prepar
     let record = format!("secrets/{volumes}");
     let key = annotation_key(&own_identity.subject().name);
     guard_bootstrap(dir, identity, |incarnation| {
-        // Only this pod writes this key.
+        // Reading and then writing cannot race, because only this pod writes this annotation.
         if let Some(first) =
             api::call(&Method::GET, CORE_API, &record, None)?["metadata"]["annotations"][&key].as_str()
         {

@@ -1,8 +1,6 @@
 //! `allhands dev`: a whole cluster on this machine, with one process per coordinator and worker.
 //!
-//! [`dev_dir`] is the directory that persists between runs; a [`Supervisor`] owns the processes of
-//! this run. They end with this process, however it ends. A process that exits earlier is not
-//! restarted.
+//! [`dev_dir`] manages the directory that persists between runs, and a [`Supervisor`] owns this run's daemons. The daemons exit with this process, even if it is killed. A daemon that exits earlier is not restarted.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -98,7 +96,7 @@ async fn wait_until_ready(
     Ok(leader)
 }
 
-/// Waits for a leader that knows all `workers`.
+/// Waits until all `workers` are connected to the leader, and returns the leader's id.
 async fn wait_for_workers(
     operator: &AdminClient,
     workers: &BTreeSet<String>,

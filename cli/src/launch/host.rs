@@ -46,7 +46,7 @@ const PLAN_FILE: &str = "plan.json";
 const FAILURE_FILE: &str = "trouble";
 pub(crate) const STATE_DIR: &str = "state";
 
-/// How long a request may take: longer than an election.
+/// The timeout of a request to the coordinators. It is longer than a leader election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// What a host reports about itself once the `allhands` executable is installed on it.
@@ -56,20 +56,20 @@ pub(crate) struct HostInfo {
     /// The host name or IP address at which other hosts reach this one, in a form to which `:PORT`
     /// can be appended.
     pub(crate) address: String,
-    /// A port that is free.
+    /// A free port on this host, on which a coordinator can listen.
     pub(crate) port: u16,
-    /// Whether it still has the files of an earlier plan.
+    /// Whether the host still has the `plan.json` of an earlier `allhands up`.
     pub(crate) has_plan: bool,
 }
 
-/// The daemons that a host must run. Each input line after the plan requests a [`Report`].
+/// The daemons that a host must run. `allhands up` sends the plan as its first line; the host responds to each further line with a [`Report`].
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) cluster: String,
     /// The hash of the `allhands` executable.
     pub(crate) command: String,
     pub(crate) coordinators: Vec<String>,
-    /// The files of identities, by their paths in `state`.
+    /// The contents of the identities' certificate and key files, keyed by path relative to `DIR/state`.
     pub(crate) files: BTreeMap<PathBuf, Vec<u8>>,
     /// The arguments of each daemon.
     pub(crate) daemons: Vec<(Role, Vec<String>)>,
@@ -90,14 +90,14 @@ pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Res
     match command {
         HostCommand::Answer { dir, address } => {
             serve_requests(dir, address.clone()).inspect_err(|error| {
-                // Nobody may be listening any more.
+                // The write fails if `allhands up` has already disconnected.
                 _ = output::print_line(format_args!("\n{RESPONSE_LINE_PREFIX}failed {error:#}"));
             })
         }
         HostCommand::Keep { dir } => supervision::run(dir, invocation),
         HostCommand::End { dir } => {
             if supervision::is_running(dir) {
-                // If this fails, pools and their workers end when they find no leader.
+                // A failure is harmless: `allhands scale` and its workers also exit once they can no longer reach a leader.
                 _ = shut_down_pools(dir);
             }
             supervision::stop(dir, Signal::TERM)
@@ -105,8 +105,7 @@ pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Res
     }
 }
 
-/// Tells `allhands scale` and its workers that the cluster ends. Only a coordinator's host has the
-/// identity for that.
+/// Tells `allhands scale` and its workers that the cluster is shutting down. This needs the admin identity, which only a coordinator's host has.
 fn shut_down_pools(dir: &Path) -> anyhow::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         admin_client(dir, &read_plan(dir)?, ADMIN_IDENTITY)?
@@ -152,7 +151,7 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
         supervision::stop(dir, supervision::HANDOVER_SIGNAL)?;
         install_plan(dir, &plan, before.is_some_and(|before| before.cluster != plan.cluster))?;
     }
-    // The file exists only after a failure.
+    // Clear any earlier failure. An error is expected here, since the file usually does not exist.
     _ = fs::remove_file(dir.join(FAILURE_FILE));
     let started = (!supervision::is_running(dir))
         .then(|| start_supervisor(dir, &mut launcher))

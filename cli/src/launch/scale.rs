@@ -1,5 +1,4 @@
-//! `allhands scale`: runs the user's command for each worker that waiting tasks can use. The
-//! workers leave by themselves.
+//! `allhands scale`: starts more workers while tasks are waiting, by running the user's command once per worker. Idle workers exit by themselves.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -32,7 +31,7 @@ mod census;
 
 use census::{PoolCensus, SUFFIX_DIGITS};
 
-/// Stands for the script's path in the command.
+/// In the user's start command, this text is replaced with the path of the worker's start script.
 const SCRIPT_PLACEHOLDER: &str = "{script}";
 
 /// The interval between two polls of the cluster. Tasks count as demand only if they are waiting at
@@ -45,8 +44,7 @@ const BACKOFF_BOUNDS: (Duration, Duration) = (Duration::from_secs(10), Duration:
 /// The cluster is considered gone after this time without a leader.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long the workers' certificates are valid. The cluster remembers them for as long; workers
-/// renew them.
+/// How many days the workers' certificates are valid. The cluster keeps a record of each certificate until it expires. Running workers renew their certificates.
 const IDENTITY_DAYS: u32 = 2;
 
 pub(crate) fn run(command: &ScaleArgs) -> anyhow::Result<()> {
@@ -75,11 +73,9 @@ struct Pool<'a> {
     command: &'a ScaleArgs,
     operator: &'a AdminClient,
     scripts_dir: Directory,
-    /// Commands that have not ended, by the name of their worker, with its token until it has
-    /// joined.
+    /// The start commands that are still running, by worker name. Each entry holds the worker's join token until the worker has joined.
     start_commands: BTreeMap<String, (Child, Option<TokenId>)>,
-    /// The slots and the memory of a worker. Both count as unlimited until a worker has joined, so
-    /// that only one is started at first.
+    /// The slots and the memory of one worker. Both count as unlimited until a worker has joined, so the pool first starts a single worker.
     worker_capacity: (u32, u64),
     /// The demand at the last poll.
     last_demand: Demand,
@@ -145,8 +141,7 @@ impl Pool<'_> {
         for (id, name, was_used) in &census.expired_starts {
             self.revoke_start_token(*id, name).await?;
             if let Some((command, _)) = self.start_commands.get_mut(name) {
-                // The command hangs, or is still queued although its worker can no longer join. The
-                // signal fails if it has just exited.
+                // The start command hangs or is still queued, although its worker can no longer join. The signal fails if the command has just exited.
                 _ = kill_process(Pid::from_child(command), Signal::TERM);
             }
             let within = format_duration(self.command.start_timeout());
@@ -190,7 +185,7 @@ impl Pool<'_> {
                  have {has}; raise that with --resource or --slots, or run another pool"
             ));
         }
-        // One command at a time, so that one failure stops the rest.
+        // Only one start command is pending at a time, so that a failure prevents further starts.
         let is_free = self.start_commands.values().all(|(_, token)| token.is_none());
         let may_start = is_free && Instant::now() >= self.paused_until;
         let wanted = before.workers.min(self.last_demand.workers);
@@ -208,8 +203,7 @@ impl Pool<'_> {
         given.fold(found, |all, one| one.apply_to(all))
     }
 
-    /// Removes the token of a pending start, so that it can no longer be used and no longer counts
-    /// towards the pool's size.
+    /// Removes the join token of a starting worker. The token can then no longer be used, and no longer counts towards the pool's size.
     async fn revoke_start_token(&mut self, id: TokenId, name: &str) -> anyhow::Result<()> {
         if let Err(error) = apply_trust_change(self.operator, TrustChange::RemoveToken { id }).await
             && !matches!(error.downcast_ref(), Some(AdminError::NotFound { .. }))
@@ -238,7 +232,7 @@ impl Pool<'_> {
                 );
             }
             self.start_commands.remove(&name);
-            // The directory is removed at the end anyway.
+            // A failure is harmless, because the whole directory is removed at exit.
             _ = fs::remove_file(self.script_path(&name));
         }
         Ok(())
@@ -261,7 +255,7 @@ impl Pool<'_> {
         let validity_days = IDENTITY_DAYS;
         let token = Token { role, name: Some(name.clone()), uses: 1, expires_at, validity_days };
         let token = add_token(self.operator, token).await?;
-        // Another process may be serving the same pool.
+        // Count again, because another `allhands scale` may have started a worker in the same pool.
         let size = self.take_census().await?.size();
         if size > u64::from(*max) {
             return self.revoke_start_token(token.id(), &name).await;

@@ -1,8 +1,6 @@
 //! Starts, watches and stops the processes of `allhands dev`, and those on a host of `allhands up`.
 //!
-//! Each has its own process group, so Ctrl-C reaches only the parent. The parent stops workers
-//! first, while there is still a leader to take their results. Each process is tied to the parent,
-//! by a signal and a pipe (see [`tether`](crate::launch::tether)).
+//! Each daemon has its own process group, so Ctrl-C reaches only the parent. The parent stops workers first, while there is still a leader to take their results. Each daemon also exits if the parent dies (see [`tether`](crate::launch::tether)).
 
 use std::ffi::OsString;
 use std::fmt;
@@ -22,8 +20,7 @@ use tokio::time::timeout;
 use crate::invocation::Invocation;
 use crate::output::quote;
 
-/// How long a process may take to end once it is asked to. A worker that drains waits for its
-/// tasks.
+/// How long a daemon may take to exit after SIGTERM before it is killed. A worker uses this time to finish its tasks.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// How much of a failed process's log is shown.
@@ -176,7 +173,7 @@ impl Supervisor {
     }
 }
 
-/// `DIR/processes.json`.
+/// The content of `DIR/processes.json`.
 #[derive(Debug, Serialize)]
 pub(crate) struct ProcessesView<'a> {
     /// The pid of `allhands dev` itself.
@@ -189,7 +186,7 @@ struct ProcessView<'a> {
     role: Role,
     name: &'a str,
     pid: u32,
-    /// The command that restarts it on its own.
+    /// The command line with which a user can restart this process by hand.
     command: Vec<String>,
     log: &'a PathBuf,
 }

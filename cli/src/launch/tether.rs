@@ -1,8 +1,6 @@
 //! Makes a process exit with its parent, even if the parent is killed.
 //!
-//! There are two means: the kernel kills it (`PR_SET_PDEATHSIG`), and it exits when its standard
-//! input, a pipe that only the parent holds, closes. The first works only for the direct parent;
-//! the second also works if the kernel has cleared the first.
+//! Two mechanisms are used. The kernel kills the process when its direct parent dies (`PR_SET_PDEATHSIG`). In case the kernel has cleared that setting, the process also exits when its standard input closes, which is a pipe that only the parent holds open.
 
 use std::io::{Read, stdin};
 

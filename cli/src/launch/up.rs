@@ -31,7 +31,7 @@ use login::Login;
 /// some.
 const CONCURRENT_LOGINS_MAX: usize = 8;
 
-/// Disk space that a host needs besides the command, for the log and a first program.
+/// The free disk space that a host needs in addition to the `allhands` executable, for the Raft log and a first user program.
 const FREE_DISK_BYTES_MIN: usize = 128 << 20;
 
 /// A host that has the executable installed, and waits for its plan.
@@ -124,8 +124,7 @@ fn start_cluster(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Resu
     Ok(())
 }
 
-/// Adds the hosts of the command line or of the allocation to the known ones. Returns their
-/// numbers.
+/// Adds the hosts from the command line or the Slurm allocation to the saved hosts. Returns the numbers of the given hosts.
 fn add_hosts(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u32>> {
     let job = slurm::current_job().filter(|_| command.hosts.is_empty());
     let nodes = job.as_deref().map(slurm::nodes).transpose()?.unwrap_or_default();
@@ -183,9 +182,7 @@ fn connect(
     })
 }
 
-/// Decides which hosts belong to the cluster, and creates the cluster unless it still exists. Hosts
-/// with numbers above `last_saved_number` are new. Returns how many hosts should be up, including
-/// those that have failed.
+/// Decides which hosts belong to the cluster, and creates a new cluster if the saved one is gone. Hosts with numbers above `last_saved_number` are new. Returns how many hosts should be up, including those that have failed.
 fn decide_membership(
     command: &UpArgs,
     cluster_dir: &mut ClusterDir,
@@ -206,7 +203,7 @@ fn decide_membership(
     let had = saved.coordinators.len();
     if !exists && !named.is_empty() {
         saved.dedicated = command.dedicated;
-        // The other hosts of the cluster that has ended clean up by themselves.
+        // Forget the previous cluster's remaining hosts, which clean up by themselves.
         saved.hosts.retain(|host| named.contains(&host.number));
         connected.retain(|one| named.contains(&one.host.number));
         connected.sort_by_key(|one| named.iter().position(|number| *number == one.host.number));
@@ -269,7 +266,7 @@ fn drop_duplicate_hosts(connected: &mut Vec<ConnectedHost>, last_saved_number: u
     });
 }
 
-/// Refuses to move a coordinator: the log and all hosts have its address.
+/// Fails if the command would change a coordinator's address, because the Raft log and all hosts store that address.
 fn check_addresses_unchanged(command: &UpArgs, cluster_dir: &ClusterDir) -> anyhow::Result<()> {
     for Destination { name, address } in &command.hosts {
         let host = cluster_dir.saved.hosts.iter().find(|host| host.name == *name);
@@ -341,7 +338,7 @@ fn report_failure(verb: &str, host: &Host, error: &anyhow::Error) {
     output::notice(output::printable(&sentence));
 }
 
-/// Does `work` for [`LOGINS_MAX`] of `all` at a time. The results are in order.
+/// Applies `work` to each item, with at most [`CONCURRENT_LOGINS_MAX`] calls at a time. The results are in the order of the items.
 fn map_concurrently<T: Send, R: Send>(all: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let mut results: Vec<Option<R>> = all.iter().map(|_| None).collect();
     let queue = Mutex::new(all.into_iter().zip(&mut results));

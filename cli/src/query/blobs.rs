@@ -19,10 +19,10 @@ pub(crate) struct BlobsView {
 #[derive(Debug, Serialize)]
 struct BlobView {
     blob: String,
-    /// A few of the workers that hold it.
+    /// A sample of the workers that hold the blob; `workers_count` is the total.
     workers: Vec<HolderView>,
     workers_count: u32,
-    /// Owners of a few of the programs that offer it.
+    /// The owners' names for a sample of the programs that serve the blob; `clients_count` is the total.
     clients: Vec<String>,
     clients_count: u32,
     /// The number of workers that wait for the blob.
@@ -31,15 +31,14 @@ struct BlobView {
     bytes: u64,
     /// The number of programs that have handles on the blob.
     handles: u32,
-    /// The number of workers that protect the blob from eviction, for a program's handle, a cached
-    /// result or a detached job.
+    /// The number of workers that protect the blob from eviction, because a program, a cached result or a detached job still needs it.
     kept_by: u32,
 }
 
 #[derive(Debug, Serialize)]
 struct HolderView {
     name: String,
-    /// Whether it holds all of the blob.
+    /// Whether this worker holds the whole blob, rather than only some chunks.
     whole: bool,
 }
 
@@ -74,7 +73,7 @@ impl BlobView {
     }
 }
 
-/// Joins `names`, and adds how many of `count` are not named.
+/// Joins `names` with commas, and appends "and N more" if `count` exceeds the number of names.
 fn join_names(mut names: Vec<String>, count: u32) -> String {
     let more = (count as usize).saturating_sub(names.len());
     if more > 0 {

@@ -27,7 +27,7 @@ struct FunctionView {
     bytes: u64,
     hits: u64,
     misses: u64,
-    /// How long computing the hits would have taken, on one core.
+    /// The compute time that cache hits have saved, in seconds on one core.
     saved_seconds: f64,
     /// How long ago a result was last used or computed.
     used_seconds_ago: f64,
@@ -91,7 +91,7 @@ impl Display for FunctionsView {
     }
 }
 
-/// All functions together, by owner and namespace.
+/// The cache's totals over all functions, by owner and namespace.
 #[derive(Debug, Serialize)]
 pub(crate) struct TotalsView {
     namespaces: Vec<NamespaceTotals>,

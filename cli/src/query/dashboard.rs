@@ -1,6 +1,4 @@
-//! `allhands dashboard`: prints a login link for each coordinator that serves the dashboard. If the
-//! cluster is reachable only through a gateway, it forwards a local port to one of them. Without a
-//! cluster, it serves the dashboard itself.
+//! `allhands dashboard`: prints a login link for each coordinator that serves the dashboard. If the cluster is reachable only through a gateway, the command forwards a local port to one coordinator. Without a cluster, the command serves the dashboard itself.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -22,7 +20,7 @@ use crate::args::QueryArgs;
 use crate::operator::AdminClient;
 use crate::output;
 
-/// How long the other coordinators may take once one has answered.
+/// How long to wait for the other coordinators after the first has responded.
 const OTHER_COORDINATORS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize)]
@@ -71,7 +69,7 @@ fn serve_local_history(json: bool) -> anyhow::Result<()> {
             "No cluster is configured, so the dashboard shows your local runs until Ctrl-C. This \
              login link works once:",
         );
-        // If the link cannot be printed, it is up to the user to stop this process.
+        // If printing the link fails, keep serving until the user stops this process.
         _ = output::print(&LinksView { links: [(0, link)].into() }, json);
     });
     Builder::new_current_thread()
@@ -81,8 +79,7 @@ fn serve_local_history(json: bool) -> anyhow::Result<()> {
         .context("cannot serve the dashboard")
 }
 
-/// The coordinator whose pages are forwarded, and through which host. `None` if UDP reaches the
-/// cluster.
+/// Chooses the coordinator whose dashboard is forwarded, and the gateway to forward it through. Returns `None` if the cluster is directly reachable.
 async fn forwarding_route(
     operator: &AdminClient,
     view: &LinksView,
@@ -112,8 +109,7 @@ async fn forwarding_route(
     }
 }
 
-/// Shows the link with a local address, and serves that through `ssh` to `host` until this process
-/// is ended.
+/// Forwards a local port to the dashboard through `ssh` to `host`, until this process is stopped. `show` receives the login link, rewritten to the local address.
 fn forward_over_ssh(
     link: &str,
     host: &str,
@@ -125,8 +121,7 @@ fn forward_over_ssh(
     let local: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let ports = format!("{local}:{remote}");
     let login = format!("ConnectTimeout={}", LOGIN_TIMEOUT.as_secs());
-    // Port forwards from the user's SSH configuration also apply, and may fail. So `ssh` must not
-    // exit on a failed forward, and a failure of ours is detected in its output.
+    // Port forwards from the user's SSH configuration also apply, and may fail. So `ssh` must not exit on a failed forward. A failure of the dashboard's forward is detected in the output of `ssh` instead.
     let mut ssh =
         ssh(&["-o", "ExitOnForwardFailure=no", "-o", "LogLevel=ERROR", "-o", &login, "-L", &ports]);
     let refused = format!("cannot listen to port: {}", local.port());
@@ -156,7 +151,7 @@ fn forward_over_ssh(
     bail!("cannot forward the dashboard: `ssh {host}` has ended ({}); run this again", ssh.wait()?)
 }
 
-/// Like [`forward`], but runs the gateway's command once for each connection.
+/// Like [`forward_over_ssh`], but runs the gateway's command once for each connection.
 fn forward_by_command(
     link: &str,
     gateway: &Gateway,

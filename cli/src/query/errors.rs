@@ -1,4 +1,4 @@
-//! `allhands job ID --errors`: every error that is kept of a job's tasks.
+//! `allhands job ID --errors`: prints all recorded errors of a job's tasks.
 
 use std::fmt::{self, Display};
 
@@ -11,7 +11,7 @@ use crate::output::{hanging_indent, printable};
 #[derive(Debug, Serialize)]
 pub(crate) struct ErrorsView {
     job: u64,
-    /// Tasks that have failed for good.
+    /// The number of tasks that have failed and will not be retried.
     failed: u64,
     /// The groups of errors, the most frequent first.
     groups: Vec<GroupView>,
@@ -38,8 +38,7 @@ impl ErrorsView {
     pub(crate) fn new(run: &Run) -> Self {
         let view = |error: &allhands_common::wire::history::Error| ErrorView {
             task: error.task.to_string(),
-            // The error of a killed task lacks its arguments, so take them from the recorded
-            // samples.
+            // A killed task's error lacks the call's arguments, so take them from the call that was sampled while the task ran.
             call: run
                 .call_text(error.task)
                 .filter(|_| !error.call.contains('('))

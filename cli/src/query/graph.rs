@@ -14,7 +14,7 @@ use super::record::Record;
 #[derive(Debug)]
 pub(crate) struct DotGraph<'a>(pub(crate) &'a Record);
 
-/// A range of tasks that were always in the same attempts.
+/// A node of the graph: a range of tasks that ran together in every attempt.
 struct Node<'a> {
     /// The tasks' last attempt, which determines their state.
     last_span: &'a Span,
@@ -35,8 +35,7 @@ impl Display for DotGraph<'_> {
                 Relation::Child => "dashed",
                 Relation::Argument if is_handle => "dotted",
                 Relation::Argument => "solid",
-                // Only the history has these edges. Skip them, so that a job's graph is the same as
-                // from the leader's record.
+                // Only the history records these edges. Skip them, so that a job's graph is the same whether it comes from the history or from the leader.
                 Relation::Returned => continue,
             };
             let theirs = nodes.range(node_id(&nodes, to)..TaskId { index: to.index + target_count, ..to });
@@ -54,15 +53,14 @@ impl Display for DotGraph<'_> {
             writeln!(f, "  \"{id}\" [label=\"{label}\", fillcolor={}];", color(state))?;
         }
         for (from, to, style) in arrows {
-            // Graphviz creates the node of a task that is not in the record.
+            // If an edge names a task that is not in the record, Graphviz creates the missing node itself.
             writeln!(f, "  \"{from}\" -> \"{to}\" [style={style}];")?;
         }
         writeln!(f, "}}")
     }
 }
 
-/// Splits a record into nodes. Each attempt may have grouped tasks differently, so ranges are cut
-/// at every border.
+/// Splits a record into nodes. Each attempt may have grouped the tasks differently, so ranges are split at the start and end of every attempt's range.
 fn build_nodes(record: &Record) -> Nodes<'_> {
     let ends = |Span { stretch, .. }: &Span| {
         [stretch.range.start, stretch.range.end].map(|index| TaskId { batch: stretch.batch, index })

@@ -23,9 +23,7 @@ use crate::output::{self, Table, hanging_indent, printable};
 /// How many finished jobs the table of `allhands jobs` shows.
 const ROWS_MAX: usize = 20;
 
-/// Returns `from_leader`, or applies `convert` to the job's history instead. The history is used if
-/// the leader does not know the job, or if the job is finished and its last leader saw only part of
-/// it.
+/// Returns the leader's response `from_leader`, or falls back to the job's stored history, mapped by `convert`. The fallback applies if the leader does not know the job, or if the job is finished and the leader changed while it ran.
 pub(super) async fn or_from_history<T>(
     source: &JobSource<'_>,
     job: JobId,
@@ -51,7 +49,7 @@ async fn details_if_leader_changed(source: &JobSource<'_>, job: JobId) -> Option
     details.array_windows().any(|[one, next]| one.term != next.term).then_some(details)
 }
 
-/// All that the history has of a job.
+/// Fetches all of a job's details from the history, page by page.
 async fn fetch_details(source: &JobSource<'_>, job: JobId) -> Result<Vec<Details>, AdminError> {
     let mut details = Vec::new();
     let mut next = Some(0);
@@ -84,7 +82,7 @@ pub(super) async fn fallback_summary(
     }
 }
 
-/// All that is known of a job, whether it runs or is over.
+/// Fetches the summary and all details of a job, whether it is running or finished.
 pub(super) async fn fetch_job_run(source: &JobSource<'_>, job: JobId) -> Result<Run, AdminError> {
     let (summary, live) = match source.request(&AdminRequest::LiveJob(job)).await {
         Ok(AdminResponse::LiveJob(live)) => (live.summary.clone(), Some(*live)),
@@ -113,8 +111,7 @@ async fn fetch_history_page(source: &JobSource<'_>, job: JobId, cursor: u64) -> 
     }
 }
 
-/// The finished jobs in `allhands jobs`. They are a separate list, because scripts wait for the
-/// leader's list to be empty.
+/// The finished jobs in the output of `allhands jobs`. They are listed separately, because scripts wait for the list of active jobs to become empty.
 #[derive(Debug, Serialize)]
 pub(crate) struct FinishedJobsView {
     /// The finished jobs, the newest last.
@@ -138,7 +135,7 @@ pub(super) struct FinishedJobView {
     ended: u64,
     /// The total number of calls, including those that the program never sent.
     total: Option<u64>,
-    /// How its program has ended, if that is known.
+    /// How the job's program ended, if that is known.
     exit: Option<&'static str>,
     /// A readable description of `exit`, unless the program has succeeded.
     exit_text: Option<String>,
@@ -147,7 +144,7 @@ pub(super) struct FinishedJobView {
     details: Option<FinishedJobDetails>,
 }
 
-/// The remaining fields of `allhands job --json`. A finished job has no batches.
+/// The fields that make `allhands job --json` have the same shape for a finished job as for a running one. A finished job has no batches, so most are empty.
 #[derive(Debug, Serialize)]
 struct FinishedJobDetails {
     batches_total: u64,

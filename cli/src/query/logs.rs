@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::output::printable;
 
-/// The last lines of a job's tasks. Times are microseconds of the cluster's time.
+/// The latest log lines of a job's tasks. Times are in microseconds on the cluster's clock.
 #[derive(Debug, Serialize)]
 pub(crate) struct LogsView {
     job: u64,

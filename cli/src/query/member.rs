@@ -17,7 +17,7 @@ use crate::args::{MemberCommand, QueryArgs, SafeToStopArgs};
 use crate::operator::{AdminError, AdminClient};
 use crate::output::{self, notice};
 
-/// The polling interval.
+/// The pause before a request to the leader is repeated.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The least time between progress messages.
@@ -27,8 +27,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// is copied in one step.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long `safe-to-stop` retries before it says no: a newly elected leader has not heard from
-/// anyone yet.
+/// How long `safe-to-stop` retries before it reports that stopping is unsafe. A newly elected leader has not heard from the other nodes yet.
 const SAFE_TO_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A coordinator counts as absent if the leader has not heard from it for this long.
@@ -50,7 +49,7 @@ pub(crate) fn run_member_command(command: &MemberCommand) -> anyhow::Result<()> 
     change_members(MemberChange { add: add.cloned(), remove }, query)
 }
 
-/// Repeats the request, whichever coordinator leads, until the change is complete.
+/// Repeats the membership request until the change is complete, even if the leader changes meanwhile.
 fn change_members(change: MemberChange, query: &QueryArgs) -> anyhow::Result<()> {
     with_admin_client(query, async |operator| {
         let request = AdminRequest::ChangeMembers(change);
@@ -65,7 +64,7 @@ fn change_members(change: MemberChange, query: &QueryArgs) -> anyhow::Result<()>
                 AdminResponse::WaitingForNode(whom) => (whom, true),
                 _ => return Err(AdminError::Unexpected.into()),
             };
-            // The reason why a coordinator does not answer may vary; that is not progress.
+            // While the leader waits for a coordinator, the reported cause may change. Such a change does not count as progress.
             if is_waiting_for_node != was_waiting_for_node || !is_waiting_for_node && message != last_message {
                 last_progress_at = Instant::now();
             }
@@ -86,7 +85,7 @@ fn change_members(change: MemberChange, query: &QueryArgs) -> anyhow::Result<()>
     })
 }
 
-/// `allhands safe-to-stop`.
+/// The output of `allhands safe-to-stop`.
 #[derive(Debug, Serialize)]
 struct SafeToStopView {
     safe: bool,
@@ -133,7 +132,7 @@ async fn fetch_status_and_members(operator: &AdminClient) -> Result<(Status, Mem
     }
 }
 
-/// Checks that the cluster keeps working without `names`, and describes what would be left.
+/// Checks that the cluster keeps working without the nodes in `names`. Returns a description of the nodes that would remain.
 fn check_safe_to_stop(
     status: &Status,
     members: &Members,

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::source::JobSource;
 
-/// Counts all tasks of a job, also those of batches that the leader has forgotten.
+/// A job's overall progress. It counts all tasks, including those of batches that the leader has already dropped from memory.
 #[derive(Debug, Serialize)]
 pub(crate) struct Progress {
     pub(super) state: &'static str,

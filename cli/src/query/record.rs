@@ -1,5 +1,4 @@
-//! The record of a job's attempts, with counts of what was left out. `--json` prints it, and the
-//! timeline and the graph draw it.
+//! The record of a job's task attempts, with counts of omitted entries. `--json` prints the record, and `--timeline` and `--graph` draw it.
 
 use allhands_common::execution::DependencyKind;
 use allhands_common::id::{JobId, TaskId};
@@ -8,15 +7,14 @@ use allhands_common::wire::record::{Moment, Page, Stretch};
 use allhands_history::{Run, State};
 use serde::{Serialize, Serializer};
 
-/// All that is recorded of a job, in cluster time.
+/// Everything that was recorded about a job. Times are on the cluster's clock.
 #[derive(Debug)]
 pub(crate) struct Record {
-    /// The run ends at the time of the query or, if it comes from the history, with its last
-    /// attempt.
+    /// The job's attempts. `run.end` is the time of the query, or the end of the last attempt if the record comes from the history.
     pub(super) run: Run,
     /// The number of older attempts that have been discarded.
     pub(super) dropped_attempts: u64,
-    /// How many more waiting groups are not listed.
+    /// The number of ranges of waiting tasks that are not listed.
     pub(super) omitted_waiting: u64,
     is_from_history: bool,
 }
@@ -37,8 +35,7 @@ impl Record {
         Self { run, dropped_attempts, omitted_waiting, is_from_history: false }
     }
 
-    /// Returns the attempts in order of assignment, together with tasks that ended without an
-    /// attempt, followed by the waiting tasks.
+    /// Returns the spans in display order. First come the attempts and the tasks that ended without running, in order of time. The waiting tasks follow.
     pub(super) fn ordered_spans(&self) -> Vec<&Span> {
         let mut rows: Vec<_> = self.run.spans.iter().collect();
         if self.is_from_history {
@@ -48,7 +45,7 @@ impl Record {
     }
 }
 
-/// Whether a span's tasks wait, for others or for a slot.
+/// Whether a span's tasks are waiting for other tasks or for a free slot.
 pub(super) fn is_waiting(span: &Span) -> bool {
     matches!(State::from_stretch(&span.stretch), State::Waiting | State::Queued)
 }

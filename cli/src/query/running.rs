@@ -16,7 +16,7 @@ use super::with_job_source;
 use crate::args::StackArgs;
 use crate::output::{self, Table, hanging_indent, printable};
 
-/// Rows that `allhands job` prints.
+/// The maximum number of running tasks that `allhands job` prints.
 const ROWS_MAX: usize = 20;
 
 #[derive(Debug, Default, Serialize)]
@@ -35,7 +35,7 @@ struct TaskView {
     age_ms: u64,
     cpu_percent: u32,
     memory_bytes: u64,
-    /// Set if it takes far longer than its peers.
+    /// A note that is set if the task is taking far longer than similar tasks.
     slow: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stack: Option<String>,

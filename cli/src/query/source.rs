@@ -15,7 +15,7 @@ pub(super) enum JobSource<'a> {
 }
 
 impl JobSource<'_> {
-    /// Sends a request to the source. A refusal or an unknown subject becomes an error.
+    /// Sends a request to the source. The responses `Refused` and `NotFound` become errors.
     pub(super) async fn request(
         &self,
         request: &AdminRequest,

@@ -17,7 +17,7 @@ const BAR_COLUMNS_MIN: usize = 20;
 /// Longer function names are truncated.
 const FUNCTION_COLUMNS_MAX: usize = 28;
 
-/// Digits of a batch's id that are shown. The other commands accept them.
+/// How many digits of a batch's id are shown. The other commands accept an id of this length.
 const BATCH_ID_DIGITS: usize = 2 * size_of::<BatchPrefix>();
 
 const WAITING_GLYPH: char = '·';
@@ -25,7 +25,7 @@ const QUEUED_GLYPH: char = '░';
 const RUNNING_GLYPH: char = '█';
 const BLOCKED_GLYPH: char = '▒';
 
-/// The last `rows` rows of a record, in lines of at most `columns` if that leaves room for a bar.
+/// Displays the last `max_rows` rows of a record. Lines are at most `max_columns` wide, unless that would leave too little room for the bar.
 #[derive(Debug)]
 pub(crate) struct Timeline<'a> {
     pub(crate) record: &'a Record,
@@ -108,7 +108,7 @@ struct TimeScale {
 }
 
 impl TimeScale {
-    /// The column of time `at`, rounded down, or up if `up`.
+    /// Returns the column for the time `at`. The result is rounded down unless `round_up` is set.
     fn column(&self, at: u64, round_up: bool) -> usize {
         let past = u128::from(at.saturating_sub(self.start_us));
         let whole = u128::from(self.end_us - self.start_us);
@@ -128,7 +128,7 @@ impl TimeScale {
                 _ => RUNNING_GLYPH,
             };
             fill(self.column(interval.start, false), self.column(interval.end, true), sign);
-            // Rounded inwards, so that short runs between two pauses stay visible.
+            // A pause is rounded inwards, so that a short running phase between two pauses stays visible.
             if phase == Phase::Blocked {
                 fill(
                     self.column(interval.start, true),

@@ -105,7 +105,7 @@ pub(crate) fn print_join_script(command: &JoinScriptArgs) -> anyhow::Result<()> 
     })
 }
 
-/// What machines run at their first boot.
+/// The output of `allhands join-script`: the script that new machines run at their first boot.
 #[derive(Debug, Serialize)]
 struct Script {
     /// The id of the token in the script.
@@ -248,7 +248,7 @@ struct IdentityRow {
     revoked: bool,
     /// The certificate's serial number, if it was issued for a token.
     serial: Option<String>,
-    /// That certificate's expiry, as Unix time in seconds.
+    /// When the certificate expires, as Unix time in seconds, if it was issued for a token.
     until: Option<u64>,
 }
 

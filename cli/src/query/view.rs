@@ -1,5 +1,4 @@
-//! Admin responses as they are printed. The field names are part of the command's interface: fields
-//! are added, never renamed. Ids that do not fit a double are strings.
+//! The printed forms of admin responses. The JSON field names are a stable interface: fields may be added, but never renamed. Ids that are too large for a double are JSON strings.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -15,7 +14,7 @@ use super::record::Record;
 use super::running::RunningTasksView;
 use crate::output::{Table, hanging_indent, printable};
 
-/// `allhands status`.
+/// The output of `allhands status`.
 #[derive(Debug, Serialize)]
 pub(crate) struct StatusView {
     cluster: String,
@@ -25,7 +24,7 @@ pub(crate) struct StatusView {
     workers: Vec<WorkerView>,
     jobs: u32,
     pending: u64,
-    /// Tasks that are with a worker, whether it has started them or not.
+    /// The number of tasks that are assigned to a worker, whether started or not.
     running: u64,
     /// Idle slots of workers that accept tasks.
     idle_slots: u32,
@@ -37,11 +36,11 @@ pub(crate) struct StatusView {
 struct CoordinatorView {
     id: u64,
     address: String,
-    /// The state that it reports, or `silent`.
+    /// The coordinator's state as it reports it, or `silent` if the coordinator did not respond.
     state: &'static str,
-    /// How long ago the leader last heard from it.
+    /// How long ago the leader last heard from this coordinator.
     heard_ms: Option<u64>,
-    /// How many entries of the log it lacks.
+    /// How many log entries this coordinator is behind the leader.
     behind: Option<u64>,
 }
 
@@ -54,7 +53,7 @@ struct WorkerView {
     memory_bytes: u64,
     resources: BTreeMap<String, u32>,
     tasks: u64,
-    /// Why it is passed over: the first of the next three fields that is set.
+    /// Why the scheduler avoids this worker. This repeats `disk_fault`, `program_failure` or `exclusion`, whichever is set first.
     refuses: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     disk_fault: Option<String>,
@@ -65,19 +64,19 @@ struct WorkerView {
     /// Whether programs' files keep their paths on this worker: `same` or `relocated`.
     #[serde(skip_serializing_if = "Option::is_none")]
     paths: Option<&'static str>,
-    /// Why the worker relocates programs' files.
+    /// Why programs' files get different paths on this worker.
     #[serde(skip_serializing_if = "Option::is_none")]
     relocates_because: Option<String>,
-    /// How long ago it was lost.
+    /// How long ago the leader lost contact with the worker.
     #[serde(skip_serializing_if = "Option::is_none")]
     lost_ms: Option<u64>,
-    /// Why it counts as lost.
+    /// Why the worker counts as lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     why: Option<&'static str>,
 }
 
 impl StatusView {
-    /// `own` has each coordinator's view of itself.
+    /// Builds the view. `node_statuses` holds the status that each coordinator reports about itself.
     pub(crate) fn new(
         cluster: ClusterId,
         status: admin::Status,
@@ -165,7 +164,7 @@ impl WorkerView {
     }
 }
 
-/// Formats a duration, roughly.
+/// Formats a duration in a single unit (ms, s, min or h), rounded down.
 pub(super) fn rough_duration(ms: u64) -> String {
     match ms / 1000 {
         0 => format!("{ms} ms"),
@@ -237,11 +236,11 @@ impl Display for StatusView {
     }
 }
 
-/// `allhands jobs`.
+/// The output of `allhands jobs`.
 #[derive(Debug, Serialize)]
 pub(crate) struct JobsView {
     jobs: Vec<JobSummaryView>,
-    /// Earlier jobs that are not listed.
+    /// The number of earlier jobs that are not listed.
     more_jobs: u64,
     #[serde(flatten)]
     finished: FinishedJobsView,
@@ -262,19 +261,19 @@ struct JobSummaryView {
     overall: Option<Progress>,
 }
 
-/// `allhands job`.
+/// The output of `allhands job`.
 #[derive(Debug, Serialize)]
 pub(crate) struct JobView {
     #[serde(flatten)]
     summary: JobSummaryView,
     batches: Vec<BatchView>,
-    /// Batches that are not shown.
+    /// The number of batches that are not listed.
     more_batches: u64,
     /// Running tasks that report progress.
     progress: Vec<ProgressView>,
     #[serde(flatten)]
     pub(super) running: RunningTasksView,
-    /// The job's whole record; only with `--json`.
+    /// The record of all of the job's task attempts. It is fetched only for `--json`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) record: Option<Record>,
 }
@@ -455,7 +454,7 @@ impl Display for JobView {
     }
 }
 
-/// `allhands explain`.
+/// The output of `allhands explain`.
 #[derive(Debug, Serialize)]
 pub(crate) struct ExplanationView {
     task: String,

@@ -25,13 +25,13 @@ use tokio::time::sleep;
 use crate::args::WorkerArgs;
 use crate::directory::{self, PRIVATE_MODE};
 
-/// Log filters use this name, so it does not follow the path of the module.
+/// The log target differs from the module's path so that users' existing log filters keep matching.
 const LOG_TARGET: &str = "allhands_cli::worker::bulk";
 
 /// How often to retry finding a route to the coordinators.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Must be called inside a tokio runtime. `local_ip` comes from [`local_ip_towards`].
+/// Binds the data endpoint and opens the blob store. `local_ip` comes from [`local_ip_towards`]. Must be called inside a tokio runtime.
 pub(super) fn open(
     command: &WorkerArgs,
     identity: &Identity,
@@ -56,8 +56,7 @@ pub(super) fn open(
     Ok(TransferConfig { endpoint, addresses, store, programs_dir, scratch_dir })
 }
 
-/// This machine's address on the route to the coordinators, at which they can usually reach it too.
-/// Waits until there is one: at boot the network and DNS may not be up yet.
+/// Returns this machine's source address on the route to the coordinators, where other nodes can usually reach it too. Waits until a route exists, because at boot the network and DNS may not be up yet.
 pub(super) async fn local_ip_towards(
     coordinators: &[HostPort],
     listen: Option<SocketAddr>,
@@ -123,8 +122,7 @@ fn announced_addresses(
     Ok(addresses)
 }
 
-/// Half of the free disk space, counting the store's own as free, so that the quota does not shrink
-/// with each restart.
+/// Returns half of the free disk space. Space that the store already uses counts as free, so that the quota does not shrink with each restart.
 fn default_quota(dir: &Path) -> anyhow::Result<u64> {
     let unknown = || format!("cannot determine the free space in {}", dir.display());
     let disk = statvfs(dir).with_context(unknown)?;

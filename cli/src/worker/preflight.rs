@@ -8,7 +8,7 @@ use anyhow::ensure;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::thread::{CapabilitySet, capabilities};
 
-/// Log filters use this name, so it does not follow the path of the module.
+/// The log target differs from the module's path so that users' existing log filters keep matching.
 const LOG_TARGET: &str = "allhands_cli::worker::fitness";
 
 /// Rejects a `--dir` whose `programs` directory is on a file system that is mounted `noexec`.
@@ -24,8 +24,7 @@ pub(super) fn check_exec_allowed(programs: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that the worker can become the `users` and `groups` that `flag` names, and watch their
-/// processes.
+/// Checks that the worker can switch to the ids in `users` and `groups`, and inspect those users' processes. `flag` is the flag to name in messages.
 pub(super) fn check_user_ids(
     flag: &str,
     [users, groups]: [RangeInclusive<u32>; 2],
@@ -60,7 +59,7 @@ enum UnmappedIds {
     All,
 }
 
-/// Which of the `wanted` ids are not `mapped`. The kernel lets no two of those ranges overlap.
+/// Reports whether some or all of the `wanted` ids lie outside the `mapped` ranges. The kernel guarantees that mapped ranges do not overlap.
 fn unmapped_ids(wanted: &RangeInclusive<u32>, mapped: &[Range<u64>]) -> Option<UnmappedIds> {
     let start = u64::from(*wanted.start());
     let end = u64::from(*wanted.end()) + 1;

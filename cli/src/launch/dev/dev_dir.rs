@@ -83,7 +83,7 @@ impl DevDir {
                 fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
             let saved: SavedCluster = serde_json::from_slice(&text)
                 .with_context(|| format!("{} is damaged", file.display()))?;
-            // If a port is taken, its coordinator reports that.
+            // A failed claim is ignored: if a port is really in use, the coordinator that needs it reports the error.
             let ports = saved.coordinators.iter().map(SocketAddr::port);
             let claims = ports.filter_map(PortClaim::acquire).collect();
             (saved, claims)
@@ -137,7 +137,7 @@ impl DevDir {
         self.saved.coordinators.iter().map(ToString::to_string).collect()
     }
 
-    /// Where metrics and the dashboard are served, a line each.
+    /// Returns the lines that tell the user the URLs of the metrics and the dashboard.
     pub(crate) fn url_lines(&self) -> impl Iterator<Item = String> {
         let metrics = self.http_addresses.iter().filter(|_| self.print_metrics_urls);
         let dashboard = self.http_addresses.first().map(|address| format!("dashboard: http://{address}"));
@@ -161,7 +161,7 @@ impl DevDir {
                     ("--listen", address.to_string()),
                     ("--members", members.join(",")),
                     ("--durability", self.durability.as_str().into()),
-                    // The next port may be another coordinator's.
+                    // Use any free port, because the default (`--listen` plus one) may belong to another coordinator.
                     ("--data-listen", SocketAddr::new(address.ip(), 0).to_string()),
                 ],
             );
@@ -201,14 +201,14 @@ impl DevDir {
         }
     }
 
-    /// Writes `process_list_path.json`.
+    /// Writes `processes.json`.
     pub(crate) fn write_process_list(&self, supervisor: &Supervisor) -> anyhow::Result<()> {
         write_json(&self.process_list_path(), &supervisor.process_list())
     }
 
-    /// Removes `process_list_path.json`, after the processes have ended.
+    /// Removes `processes.json`, after the processes have ended.
     pub(crate) fn remove_process_list(self) {
-        // It may never have been written.
+        // Errors are ignored, because the file may never have been written.
         let _ = fs::remove_file(self.process_list_path());
     }
 
@@ -217,7 +217,7 @@ impl DevDir {
     }
 }
 
-/// Replaces the file in one step.
+/// Atomically replaces the file at `path` with `value` as JSON.
 fn write_json(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
     directory::write_private(path, &serde_json::to_vec_pretty(value)?)
 }

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::ensure;
 
-/// A command for `executable` whose process outlives this login.
+/// Builds a command that runs `executable` so that the process survives the user's logout.
 pub(super) fn persistent_command(executable: &Path) -> anyhow::Result<Command> {
     let user = uzers::get_current_username().unwrap_or_default().to_string_lossy().into_owned();
     if std::env::var_os("XDG_SESSION_ID").is_none() || !kills_at_logout(&logind_settings(), &user) {

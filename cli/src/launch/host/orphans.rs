@@ -1,5 +1,4 @@
-//! Orphaned processes that tasks have started, such as daemons. The supervisor process adopts them,
-//! and kills them when it stops.
+//! Handles orphaned processes that tasks have left behind, such as daemons. The supervisor process becomes their parent, and kills them before it exits.
 
 use allhands_os::proc::{self, Stat};
 use rustix::process::{

@@ -1,8 +1,6 @@
-//! The supervisor process, which runs a host's daemons and restarts those that exit. They exit with
-//! it, even if it is killed.
+//! The supervisor process, which runs a host's daemons and restarts those that exit. The daemons exit with the supervisor, even if the supervisor is killed.
 //!
-//! When the cluster is [idle](super::idle), or its Slurm job ends, it stops them and removes the
-//! host's directory. Any other SIGTERM may be a reboot, and leaves the files.
+//! When the cluster is [idle](super::idle) or its Slurm job ends, the supervisor stops the daemons and removes the host's directory. Outside Slurm, a SIGTERM may mean a reboot, so the files are kept.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -29,8 +27,7 @@ pub(super) const HANDOVER_SIGNAL: Signal = Signal::USR1;
 /// The pause before a daemon is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 
-/// How long the supervisor may take to exit. This covers its daemons' grace period and the removal
-/// of a large store.
+/// How long the supervisor may take to exit. This covers its daemons' grace period and the time to delete a large blob store.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Runs on the main thread only, because children are killed when the thread that started them
@@ -68,14 +65,13 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         };
         supervisor.stop_all().await;
         orphans::kill_all();
-        // The orphans included the process that would remove a killed worker's scratch directory.
-        // Creating a new scratch directory removes stale ones.
+        // One of the orphans just killed was the process that cleans up a dead worker's scratch directory. Creating a new scratch directory does that cleanup instead.
         _ = Directory::for_sockets();
         if is_over { force_remove_dir(dir) } else { Ok(()) }
     })
 }
 
-/// Returns when the daemons are no longer needed.
+/// Restarts daemons that exit and reaps orphans, until the daemons are no longer needed.
 async fn supervise(
     dir: &Path,
     plan: &Plan,
@@ -93,7 +89,7 @@ async fn supervise(
             }
         };
         if let Some(failure) = ended.failure_message() {
-            // The disk may be full. The cause is in the daemon's log too.
+            // This write fails if the disk is full. That is ignored, because the daemon's log also has the error.
             _ = directory::write_private(&dir.join(FAILURE_FILE), failure.as_bytes());
         }
         sleep(RESTART_DELAY).await;
@@ -118,7 +114,7 @@ pub(super) fn stop(dir: &Path, signal: Signal) -> anyhow::Result<()> {
     let pid = fs::read_to_string(dir.join("pid")).ok().and_then(|pid| pid.parse().ok());
     for signal in [signal, Signal::KILL] {
         if let Some(pid) = pid.and_then(Pid::from_raw) {
-            // It may just have ended.
+            // The signal fails if the supervisor has just exited.
             _ = kill_process(pid, signal);
         }
         let deadline = Instant::now() + STOP_TIMEOUT;

@@ -1,8 +1,6 @@
 //! Counts the workers of a pool, and decides whether it needs another.
 //!
-//! A pending start is recorded as a join token with the worker's name, from before the command runs
-//! until that worker has joined. All state is thus in the cluster, and `allhands scale` may exit at
-//! any time.
+//! Each starting worker is represented by a join token with the worker's name. The token exists from before the start command runs until the worker has joined. All state is thus in the cluster, and `allhands scale` may exit at any time.
 
 use std::time::Duration;
 
@@ -13,7 +11,7 @@ use allhands_common::wire::admin::{Status, WorkerView};
 /// The number of hexadecimal digits that follow the pool's name in a worker's name.
 pub(super) const SUFFIX_DIGITS: usize = 8;
 
-/// A pool at one moment.
+/// A snapshot of a pool's workers and pending starts.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct PoolCensus {
     /// The pending starts whose workers have joined.
@@ -22,15 +20,14 @@ pub(super) struct PoolCensus {
     pub(super) expired_starts: Vec<(TokenId, String, bool)>,
     /// The number of pending starts that have neither joined nor expired.
     pub(super) starting_count: u64,
-    /// Workers, including lost ones that may come back.
+    /// The number of workers that have joined, including lost workers that may reconnect.
     pub(super) worker_count: u64,
     /// The slots and the memory of the largest worker.
     pub(super) largest_capacity: Option<(u32, u64)>,
 }
 
 impl PoolCensus {
-    /// `tokens` must have been read before `status`, or a worker that has just joined may be in
-    /// neither. A lost worker counts for `idle_timeout`, after which it leaves.
+    /// Counts the pool's workers. `tokens` must have been read before `status`, or a worker that has just joined may appear in neither. A lost worker is counted until `idle_timeout` has passed, since it exits by then.
     pub(super) fn take(
         pool: &str,
         idle_timeout: Duration,
@@ -68,7 +65,7 @@ impl PoolCensus {
         self.worker_count + self.starting_count
     }
 
-    /// Whether another worker should start, if tasks can use `wanted` more than have joined.
+    /// Whether to start another worker. `wanted` is the number of additional workers that the waiting tasks could use.
     pub(super) const fn needs_another_worker(&self, wanted: u64, max: u64) -> bool {
         self.size() < max && self.starting_count < wanted
     }

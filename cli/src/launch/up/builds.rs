@@ -17,7 +17,7 @@ pub(super) struct Build {
 /// Builds by architecture, as `uname -m` prints it.
 pub(super) type Builds = BTreeMap<String, Build>;
 
-/// This executable, and the commands in `archives` that are for other processors.
+/// Loads this executable, and the `allhands` executables for other CPU architectures from `archives`.
 pub(super) fn load_builds(archives: &[PathBuf]) -> anyhow::Result<Builds> {
     let others = archives.iter().map(|archive| {
         extract_executable(archive).with_context(|| {

@@ -1,4 +1,4 @@
-//! The directory of a cluster of `allhands up`, on the machine from which it was started.
+//! The local directory in which `allhands up` keeps a cluster's identities and list of hosts.
 //!
 //! ```text
 //! DIR/ca.* issuer.* cluster-id cluster NAME/   as `allhands init` makes them
@@ -40,8 +40,7 @@ pub(super) struct SavedCluster {
     pub(super) hosts: Vec<Host>,
     /// The highest number that has been assigned to a host.
     pub(super) numbers: u32,
-    /// The host's number and the address of coordinator 1, 2, …. Empty until the cluster is
-    /// founded.
+    /// The host number and address of each coordinator, ordered by coordinator id. The list is empty until the cluster is created.
     pub(super) coordinators: Vec<(u32, String)>,
     /// Whether the coordinators' hosts have no worker.
     pub(super) dedicated: bool,

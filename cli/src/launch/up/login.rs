@@ -1,5 +1,4 @@
-//! A shell on a host, through `ssh` or `srun`. One login does everything, so a second factor is
-//! asked for once.
+//! A shell on a host, reached through `ssh` or `srun`. All steps share one login, so the user enters a two-factor code only once.
 //!
 //! The login shell only starts `sh`, which reads a script from its standard input. So any login
 //! shell will do.
@@ -22,7 +21,7 @@ use super::cluster_dir::Host;
 use crate::launch::host::RESPONSE_LINE_PREFIX;
 use crate::output::quote;
 
-/// How long a host may be silent: time to type a second factor, or to stop daemons.
+/// How long to wait for a host's response. This leaves time for the user to type a two-factor code, or for the host to stop its daemons.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long `ssh` may take to exit after its input is closed.
@@ -41,8 +40,7 @@ const SSH_ERROR_ADVICE: [(&str, &str); 3] = [
     ("Host key verification", "check the host's key with `ssh HOST`"),
 ];
 
-/// The variables through which a Slurm step inherits its job's GPU request. Their values are wrong
-/// for a step with one task on one node.
+/// The environment variables through which a Slurm step inherits its job's GPU request. They are unset, because the job's values are wrong for a step with one task on one node.
 const GPU_REQUEST_VARIABLES: [&str; 8] = [
     "SLURM_GPUS",
     "SLURM_GPUS_PER_NODE",
@@ -72,7 +70,7 @@ pub(super) struct Login {
 }
 
 impl Login {
-    /// Runs `script` after `common.sh`. `id` tells this cluster's directories from those of others.
+    /// Logs in to `host`, and runs `common.sh` followed by `script`. `id` distinguishes this cluster's directory from those of other clusters.
     pub(super) fn run(
         host: &Host,
         id: &str,
@@ -104,8 +102,7 @@ impl Login {
         let own = [("name", &*name), ("base", base.unwrap_or("")), ("job", job.unwrap_or(""))];
         let set =
             own.iter().chain(variables).map(|(name, value)| format!("{name}={}\n", quote(value)));
-        // One compound command: `sh` has read all of it before any of it runs, and never reads what
-        // follows.
+        // The braces make the script one compound command. `sh` thus reads the whole script before running it, and never consumes the input that follows.
         let set = set.collect::<String>();
         let common = include_str!("common.sh");
         login.write(format!("{{\n{set}{common}{script}exit\n}}\n").as_bytes());
@@ -140,7 +137,7 @@ impl Login {
 
     fn write(&mut self, bytes: &[u8]) {
         if self.stream.get_mut().write_all(bytes).is_err() {
-            // The next read reports the cause.
+            // The next read reports why the write failed.
             _ = self.stream.get_ref().shutdown(std::net::Shutdown::Write);
         }
     }
@@ -172,8 +169,7 @@ impl Login {
         _ = self.process.wait();
         let log_text =
             String::from_utf8_lossy(&fs::read(&self.stderr_path).unwrap_or_default()).into_owned();
-        // Through a jump host, the cause is followed by a line that only says that the connection
-        // has closed.
+        // With a jump host, the last line only says that the connection was closed, so search the earlier lines for the cause too.
         let mut lines = log_text.lines().rev().map(|line| line.trim().trim_end_matches('.'));
         let diagnosis = lines.clone().find_map(|line| {
             SSH_ERROR_ADVICE.iter().find(|(words, _)| line.contains(words)).map(|(_, advice)| (line, *advice))
@@ -187,11 +183,10 @@ impl Login {
         anyhow!("{cause}; {}", advice.replace("=HOST", &format!("={}", self.host_name)))
     }
 
-    /// Closes the shell's input, and waits briefly for it to exit. An `ssh` that keeps running is
-    /// the control master of the user's other sessions, and exits with them.
+    /// Closes the shell's input, and waits briefly for `ssh` to exit. If `ssh` keeps running, it is the control master for the user's other SSH sessions, and exits when they end.
     #[expect(clippy::disallowed_methods, reason = "a child cannot be awaited with a deadline")]
     fn log_out(&mut self) {
-        // It fails only if the process has ended.
+        // The shutdown fails only if the process has already exited.
         _ = self.stream.get_ref().shutdown(std::net::Shutdown::Write);
         let deadline = Instant::now() + LOGOUT_TIMEOUT;
         while matches!(self.process.try_wait(), Ok(None)) && Instant::now() < deadline {
@@ -231,7 +226,7 @@ fn remote_shell_command(host: &Host) -> Command {
     // Without this, the step would not even have a `PATH` after `sbatch --export=NONE`.
     srun.arg("--export=ALL");
     if host.gpus > 0 {
-        // `--gres=gpu:N` is refused if another node of the job has fewer.
+        // Use `--gpus`, because Slurm refuses `--gres=gpu:N` if another node of the job has fewer than N GPUs.
         srun.arg(format!("--gpus={}", host.gpus));
         for name in &GPU_REQUEST_VARIABLES {
             srun.env_remove(name);

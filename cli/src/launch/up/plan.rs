@@ -1,4 +1,4 @@
-//! Decides what each host runs, and makes the certificates for that.
+//! Decides which daemons each host runs, and issues their certificates.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -45,7 +45,7 @@ impl ClusterDir {
         !self.saved.dedicated || self.coordinator_on(host).is_none()
     }
 
-    /// Builds the plan for `host`. `command` is the hash of its executable.
+    /// Builds the plan for `host`, with its daemons' arguments and identities.
     pub(super) fn build_plan(&self, host: &Host, info: &HostInfo, executable_hash: &str) -> anyhow::Result<Plan> {
         let issuer = Issuer::load(&self.dir, IDENTITY_VALID_DAYS)?;
         issuer.issue_missing(vec![(Certified::Worker, worker_name(host.number))])?;

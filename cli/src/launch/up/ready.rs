@@ -17,7 +17,7 @@ use crate::output;
 /// How long the hosts may take to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long one request may take. Then the hosts are asked whether a daemon has failed.
+/// The timeout of one status request. Once this much time has passed, the hosts are also asked whether a daemon has failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,12 +25,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A coordinator counts as up if the leader has heard from it within this time.
 const HEARTBEAT_AGE_MS_MAX: u64 = 2_000;
 
-/// Returns how many of `waiting` have joined, and reports the others.
+/// Waits for the hosts in `waiting` to join. Returns how many have joined, and prints an error for each of the others.
 pub(super) fn wait_for_hosts(
     cluster_dir: &ClusterDir,
     mut waiting: Vec<&mut ConnectedHost>,
 ) -> anyhow::Result<usize> {
-    // The connections need their own thread, because this one blocks while it queries hosts.
+    // The connections need their own thread, because the current thread blocks while it queries hosts.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         let identity = Identity::load(&cluster_dir.dir.join(ADMIN_IDENTITY))?;
