@@ -1,4 +1,4 @@
-//! The handle on a cluster: one session, however many clones.
+//! The handle on a cluster. All clones of a handle share one session.
 //!
 //! Calls that name no cluster use the one from the environment ([`Cluster::from_env`]):
 //!
@@ -36,8 +36,7 @@ use allhands_session::thread::{
 
 use crate::error::{Error, ErrorKind, Result, job_request_error};
 
-/// How long the first contact may take: two attempts, and an election of a cluster that just
-/// starts.
+/// The timeout of the first connection. It allows for two attempts, and for the leader election of a cluster that is just starting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The process's default cluster.
@@ -158,7 +157,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Opens another session with the same cluster, for a job with this name and purpose.
+    /// Opens another session with the same cluster, for a job with this name and kind.
     ///
     /// # Errors
     /// The cluster is embedded, and so has only one session. Or the session cannot be started.
@@ -176,8 +175,7 @@ impl Cluster {
         Ok(Self::from_session(start(ClusterLocation::Remote { identity, addresses, job }, timeouts)?))
     }
 
-    /// Returns the session for named runs, whose job outlives the program. That is this session if
-    /// its job is already detached, or if the cluster is embedded.
+    /// Returns the session for named runs, which need a job that outlives the program. Returns `self` if its job is already detached, or if the cluster is embedded.
     pub(crate) fn for_named_runs(self) -> Result<Self> {
         if self.blobs().data_plane().is_none() || self.session().job_kind() != JobKind::Ordinary {
             return Ok(self);
@@ -188,8 +186,7 @@ impl Cluster {
         }
         let new = self.open_session(None, JobKind::NamedRuns)?;
         let main_session = Arc::clone(self.session());
-        // Wait until the job is open, because the probe that asks workers whether they need the
-        // program's files belongs to a job.
+        // Wait until the job is open. The program cannot ask workers whether they need its files until it has a job.
         new.session().wait_for_job_open(self.0.timeouts.leader_timeout).map_err(job_request_error)?;
         new.listen(move |note| main_session.listeners.dispatch(vec![note]))?;
         *runs = Some(Arc::clone(&new.0));
@@ -197,7 +194,7 @@ impl Cluster {
         Ok(new)
     }
 
-    /// The session, and that of its named runs.
+    /// Returns the main session, and the separate session for named runs if there is one.
     pub(crate) fn sessions(&self) -> impl Iterator<Item = Arc<Session>> {
         let runs = self.0.named_runs().as_ref().map(|runs| Arc::clone(&runs.session));
         [Arc::clone(self.session())].into_iter().chain(runs)
@@ -259,8 +256,7 @@ fn identity_from_env() -> Option<PathBuf> {
     std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
-/// Reads addresses and identity from the values of the variables. Returns `None` for an embedded
-/// cluster.
+/// Reads the addresses and the identity from the values of `ALLHANDS_CLUSTER` and `ALLHANDS_IDENTITY`. Returns `None` for an embedded cluster.
 fn parse_cluster_variables(
     cluster: Option<OsString>,
     identity: Option<PathBuf>,
@@ -313,7 +309,7 @@ fn parse_cluster_variables(
     Ok(Some((addresses.trim().to_owned(), identity)))
 }
 
-/// Resolves a list of addresses, unless a gateway may do that.
+/// Parses a list of addresses, and resolves the host names. With gateways, the names stay unresolved, because a gateway may resolve them.
 fn resolve_addresses(list: &str, has_gateways: bool) -> Result<Vec<HostPort>> {
     let addresses = if has_gateways { host_port::parse(list) } else { host_port::resolve(list) };
     addresses.map_err(|error| {

@@ -43,9 +43,7 @@ pub struct Context {
 impl Context {
     /// Calls `work` as a part of this context's task, on a thread that the task has started.
     ///
-    /// Such a thread may call and [`put`](crate::put) without this, as long as only one task of the
-    /// process can own it. Tasks that share a process, as with [`Prefer::Threads`](crate::Prefer),
-    /// need it. It also gives the thread the task's [`context`] and logger.
+    /// A thread needs `enter` to submit calls or to use [`put`](crate::put) only if it could belong to several tasks of the process, as with [`Prefer::Threads`](crate::Prefer). `enter` also gives the thread the task's [`context`] and logger.
     ///
     /// ```no_run
     /// # use allhands::{Failure, delayed};
@@ -57,7 +55,7 @@ impl Context {
     /// }
     /// ```
     ///
-    /// Once the task has ended, calls for it fail. An empty context only calls `work`.
+    /// Once the task has ended, calls that are submitted on its behalf fail. With an empty context, this method just calls `work`.
     pub fn enter<R>(&self, work: impl FnOnce() -> R) -> R {
         match &self.token {
             Some(token) => token.enter(work),
@@ -75,7 +73,7 @@ impl Context {
         self.token.as_ref().map(|token| token.attempt)
     }
 
-    /// The task's job, as `allhands job` takes it.
+    /// The id of the task's job, which you can pass to `allhands job`.
     pub fn job(&self) -> Option<JobId> {
         self.token.as_ref().map(|token| token.job)
     }
@@ -128,8 +126,7 @@ impl Context {
         }
     }
 
-    /// A key that is the same in every try and round of this task, and unique across all clusters.
-    /// Pass it to services that deduplicate requests.
+    /// A key that stays the same each time this task runs, and is unique across all clusters. Pass it to services that deduplicate requests.
     pub fn idempotency_key(&self) -> Option<String> {
         let task = self.task()?;
         Some(format!("{}-{}", task.batch, task.index))

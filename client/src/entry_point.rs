@@ -17,7 +17,7 @@ use crate::init_check;
 use crate::parallel::map::forget_context;
 use crate::payload::clear_decoded;
 
-/// The functions of this program, for its executors.
+/// Lets an executor find this program's functions by name.
 #[derive(Debug)]
 pub(crate) struct ThisProgram;
 
@@ -32,7 +32,7 @@ impl Program for ThisProgram {
     }
 }
 
-/// Becomes an executor, and never returns, if a worker started this process to be one.
+/// If a worker started this process as an executor, runs tasks and never returns.
 pub fn enter_if_executor() {
     executor::enter_if_executor(&ThisProgram);
 }

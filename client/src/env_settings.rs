@@ -1,5 +1,4 @@
-//! The files, outputs and variables that `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`
-//! give to tasks, with no change to the program.
+//! Reads `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`. These give tasks input files, output paths and environment variables, with no change to the program.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -21,12 +20,12 @@ pub struct EnvSettings {
     pub files: Vec<PathBuf>,
     /// `ALLHANDS_OUTPUTS`, as absolute paths.
     pub outputs: Vec<PathBuf>,
-    /// The variables that `ALLHANDS_ENV` lists, with their values.
+    /// The environment variables that `ALLHANDS_ENV` lists, with their values.
     pub env: Vec<(String, String)>,
 }
 
 impl EnvSettings {
-    /// Reads the variables. Relative paths begin at the working directory.
+    /// Reads the environment variables. Relative paths are resolved against the working directory.
     pub fn from_env() -> Self {
         let paths =
             |name| split_env_list(name).iter().filter_map(|it| path::absolute(it).ok()).collect();
@@ -79,8 +78,7 @@ fn split_env_list(name: &str) -> Vec<PathBuf> {
     items.map(|item| OsStr::from_bytes(item).into()).collect()
 }
 
-/// The settings with which a Rust program started. They are empty in a task, whose calls inherit
-/// them, and in an interpreter, which reads the variables itself.
+/// The settings with which a Rust program started. The settings are empty in a task, whose calls inherit those of the task, and in Python, which reads the environment variables itself.
 pub(crate) fn at_startup() -> &'static EnvSettings {
     static SETTINGS: LazyLock<EnvSettings> = LazyLock::new(|| {
         let is_interpreter = allhands_session::program::SCRIPT.get().is_some();

@@ -107,7 +107,7 @@ pub(crate) struct UntypedExecution {
     /// have been repeated.
     original_promise: Arc<Promise>,
     stale_check: Option<Arc<StaleCheck>>,
-    /// Keeps the cluster from ending.
+    /// Keeps the session with the cluster open while this handle exists.
     keep_alive: ClusterKeepAlive,
 }
 
@@ -122,8 +122,7 @@ impl UntypedExecution {
         Self::new(Arc::clone(promise), ClusterKeepAlive::none())
     }
 
-    /// An execution of the final outcome: it follows any execution that the task of `promise`
-    /// returns.
+    /// Returns a handle on the final outcome of `promise`. If the task returns another execution, the handle resolves to that execution's outcome.
     pub(crate) fn for_final_outcome(promise: &Arc<Promise>) -> Self {
         Self::follow_returned(promise, false)
     }
@@ -225,9 +224,7 @@ impl<R> Execution<R> {
     /// Cancels the execution, without waiting. Returns `false` if it is already known to have
     /// ended.
     ///
-    /// The execution ends as [`Cancelled`](crate::Cause::Cancelled), and never runs if it has not
-    /// started. If the task has returned one of its own calls, that call is cancelled, unless other
-    /// callers share it.
+    /// The execution ends as [`Cancelled`](crate::Cause::Cancelled), and never runs if it has not started. If the task has submitted another call and returned that execution, the inner call is cancelled, unless other callers share it.
     pub fn cancel(&self) -> bool {
         self.untyped.promise().settled().is_none()
             && self.untyped.promise().source().cancel(self.untyped.promise())
@@ -291,7 +288,7 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
         let bytes = bytes::Bytes::copy_from_slice(value.bytes());
         match self.decode_outcome(Ok((tag, codec, value)))? {
             Ok(ok) => Ok(ok),
-            // An `Err` that the executor did not detect, because the type has a custom `Serialize`.
+            // The function returned an `Err` that the executor did not detect, because the type has a custom `Serialize`.
             Err(_) => Err(self.function_error(codec, &bytes)),
         }
     }
@@ -402,7 +399,7 @@ impl<R> fmt::Debug for Execution<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.untyped.promise().unsent_call() {
             None => write!(f, "Execution({}", self.id())?,
-            // Asking for its id would submit a task.
+            // Do not print the id of a cache hit, because asking for the id would submit a task.
             Some(_) => f.write_str("Execution(cached")?,
         }
         if let Some(function) = entry::for_promise(self.untyped.promise()) {

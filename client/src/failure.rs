@@ -1,4 +1,4 @@
-//! Errors of functions whose error type is not a serde type.
+//! Carries a task's error to the caller when the error's type cannot be serialised.
 
 use std::error::Error;
 use std::fmt;
@@ -16,9 +16,7 @@ use serde::{Deserialize, Serialize};
 /// assert!(lines("/does/not/exist".into()).unwrap_err().to_string().contains("No such file"));
 /// ```
 ///
-/// That conversion is possible only because `Failure` does not implement `Error` itself. `?`
-/// converts a `Failure` into an `anyhow::Error`, a `Box<dyn Error + Send + Sync>` and, with the
-/// feature `eyre`, an `eyre::Report`. They keep its causes.
+/// The conversion above is possible only because `Failure` does not implement `Error` itself. In the other direction, `?` converts a `Failure` into an `anyhow::Error`, a `Box<dyn Error + Send + Sync>` or, with the feature `eyre`, an `eyre::Report`. Each conversion preserves the causes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     message: String,
@@ -70,9 +68,9 @@ impl<E: AnyError> From<E> for Failure {
     }
 }
 
-/// The errors that `?` converts to a [`Failure`]: interval [`std::error::Error`].
+/// The errors that `?` converts to a [`Failure`]: every [`std::error::Error`].
 #[doc(hidden)]
-// The compiler shows only the label here.
+// For a failed `?`, the compiler shows only the `label` of this attribute, so the advice goes there.
 #[diagnostic::on_unimplemented(
     label = "not a `std::error::Error`. To use `?` on an `anyhow::Error`, let the task return `anyhow::Result<T>`"
 )]
@@ -146,8 +144,7 @@ impl From<Failure> for eyre::Report {
 
 /// An error type without serde that a task may return. The caller receives a [`Failure`] instead.
 ///
-/// The common errors of the standard library implement this trait. This implementation for your own
-/// type keeps the causes:
+/// The common errors of the standard library implement this trait. For your own type, implement it as follows to preserve the causes:
 ///
 /// ```
 /// # #[derive(Debug)] struct DeviceError;

@@ -1,8 +1,6 @@
 //! The functions, arguments and results that `delayed` accepts.
 //!
-//! The bounds are split over three traits so that an error names the culprit: [`Function`] is bound
-//! by nothing but `Fn`, [`Args`] and [`Arg`] check each argument, [`Ret`] the result, and
-//! [`CapturesNothing`] what a closure holds. `A` and `K` are markers that inference finds.
+//! The bounds are split over several traits, so that a compiler error names the part at fault. [`Function`] requires only `Fn`. [`Args`] and [`Arg`] check each argument, [`Ret`] checks the result, and [`CapturesNothing`] checks a closure's captures. The compiler infers the marker types `A` and `K`.
 
 pub(crate) mod call;
 pub(crate) mod delayed;
@@ -68,8 +66,7 @@ pub trait Function<A> {
          `parallel.with(&value).map(items, |value, item| …)`"
 )]
 pub trait CapturesNothing: Copy + Send + Sync {
-    /// Fails the build if the function holds data. The error points at the call that names this
-    /// first.
+    /// Fails the build if the function holds data. The compiler reports the error at the first call that uses this constant.
     #[doc(hidden)]
     const CHECKED: () = assert!(
         size_of::<Self>() == 0,
@@ -103,7 +100,7 @@ pub trait Args: Sized {
     #[doc(hidden)]
     fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError>;
 
-    /// Moves the arguments whose encoding `put` has postponed into the call.
+    /// Moves into the call any large arguments that `put` left to be encoded later.
     #[doc(hidden)]
     fn give(self, writer: &ArgWriter<'_>);
 
@@ -183,9 +180,7 @@ pub enum Holding {}
 #[derive(Debug)]
 pub struct Async<K>(std::marker::PhantomData<K>);
 
-/// `Deserialize` by another name. For a result such as `&'static str` the compiler reports a
-/// lifetime error, which no attribute can reword. That error names this trait, so the name is the
-/// advice.
+/// An alias of `Deserialize` whose name is a message to the user. For a result such as `&'static str`, the compiler reports a lifetime error that no attribute can reword, but the error does print this trait's name.
 #[doc(hidden)]
 #[expect(non_camel_case_types, reason = "it is read as a sentence")]
 pub trait a_result_cannot_borrow_so_return_String_in_place_of_str<'de>: Deserialize<'de> {}
@@ -218,8 +213,7 @@ where
     }
 }
 
-// `Box<dyn Error + Send + Sync>` also wraps any error, but is an `OpaqueError`. The bound
-// `Into<Box<dyn Error>>`, which it lacks, keeps the two impls from being ambiguous.
+// The bound `Into<Box<dyn Error>>` excludes `Box<dyn Error + Send + Sync>`. That type is already an `OpaqueError`, so matching it here too would be ambiguous.
 #[diagnostic::do_not_recommend]
 impl<T, E> Ret<Holding> for Result<T, E>
 where
@@ -254,7 +248,7 @@ fn decode_argument<T: Arg>(
     }
 }
 
-/// Whether arguments are missing. An extra string is allowed: it is the cache key.
+/// Whether `args` has fewer than `wanted` elements. An extra element is allowed, because the cache key follows the arguments.
 #[inline]
 const fn are_too_few(args: &[&[u8]], wanted: usize) -> bool {
     args.len() < wanted

@@ -1,13 +1,11 @@
-//! Maps a task's index in its part (one batch of a `Parallel` call) to its index in the whole call.
-//! Usually a call has one part, and the indices are equal. Calls with their own policies go into
-//! separate parts.
+//! Maps a task's index in its batch to its index in the whole `Parallel` call. Usually a `Parallel` call has one batch (or "part"), and the indices are equal. Tasks with different policies go into separate parts.
 
 use std::ops::Range;
 
-/// Contiguous tasks of a part that are contiguous in the call.
+/// A span of tasks whose indices are consecutive both in their part and in the whole `Parallel` call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IndexSpan {
-    /// The first row, or the first task's index in the part.
+    /// The position of the span's first task, in the part or in a segment of the part's outcomes.
     pub(crate) first_row: u32,
     pub(crate) task_count: u32,
     /// The first task's index in the call.
@@ -15,13 +13,13 @@ pub(crate) struct IndexSpan {
 }
 
 impl IndexSpan {
-    /// Each row with its index in the call.
+    /// Yields each task's row together with its index in the whole `Parallel` call.
     pub(crate) fn indexed_rows(self) -> impl Iterator<Item = (u32, usize)> {
         (0..self.task_count).map(move |offset| (self.first_row + offset, self.first_call_index + offset as usize))
     }
 }
 
-/// The call indices of all tasks of a part.
+/// Maps each task of one part to its index in the whole `Parallel` call.
 #[derive(Debug, Default)]
 pub(crate) struct CallIndices {
     spans: Vec<IndexSpan>,
@@ -44,13 +42,13 @@ impl CallIndices {
         self.task_count += 1;
     }
 
-    /// The index in the call of the part's `task`.
+    /// Converts `task`, an index in the part, into the index in the whole `Parallel` call.
     pub(crate) fn call_index(&self, task: u32) -> usize {
         let at = self.spans.partition_point(|span| span.first_row + span.task_count <= task);
         self.spans.get(at).map_or(0, |span| span.first_call_index + (task - span.first_row) as usize)
     }
 
-    /// The runs for the part's tasks in `range`, with rows counted from `range.start`.
+    /// Returns the spans that cover the part's tasks in `range`. Their rows are relative to `range.start`.
     pub(crate) fn spans_in(&self, range: Range<u32>) -> Vec<IndexSpan> {
         let from = self.spans.partition_point(|span| span.first_row + span.task_count <= range.start);
         let inside = self.spans[from..].iter().take_while(|span| span.first_row < range.end);

@@ -1,8 +1,6 @@
 //! Tracks whether this program can become an executor, so that workers may start it.
 //!
-//! A worker starts the user's program again to get an executor. In such a process, the first
-//! statement of `main` (or of a test) never returns. Without that statement, each slot would run a
-//! copy of the whole program. So the client checks a flag before it lets anything be started.
+//! A worker gets an executor by starting the user's program again. In that process, the call of `init()` at the start of `main` or of a test runs tasks and never returns. Without `init()`, every executor would run the whole program. So the client starts nothing until it knows that the program calls `init()`.
 
 use std::ffi::OsString;
 use std::sync::OnceLock;
@@ -17,11 +15,10 @@ use crate::error::{Error, ErrorKind, Result};
 #[linkme::distributed_slice]
 pub static TESTS: [&'static str];
 
-/// The command-line arguments with which a copy of this program reaches the entry statement.
+/// The command-line arguments with which a copy of this program reaches `init()`.
 static EXECUTOR_ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 
-/// Records that this process has passed the entry statement, and the arguments with which a copy
-/// reaches it.
+/// Records that this process has called `init()`, and the command-line arguments with which a copy of the program gets there.
 pub(crate) fn mark_initialized(arguments: impl FnOnce() -> Vec<OsString>) {
     EXECUTOR_ARGUMENTS.get_or_init(arguments);
 }
@@ -34,11 +31,10 @@ pub(crate) fn test_arguments(path: &str) -> Vec<OsString> {
     ["--exact", name].into_iter().chain(flags).map(OsString::from).collect()
 }
 
-/// Returns the arguments with which a copy of this program becomes an executor. From now on, calls
-/// carry them.
+/// Returns the command-line arguments with which a copy of this program becomes an executor. Also stores the arguments, so that later calls send them to workers.
 ///
 /// # Errors
-/// The program has no entry statement, or this process is itself an executor.
+/// The program has not called `init()`, or this process is itself an executor.
 pub(crate) fn executor_arguments() -> Result<Vec<OsString>> {
     allhands_executor::exit_if_uninitialized_executor();
     if allhands_executor::is_executor() {

@@ -1,7 +1,6 @@
 //! Hooks for an interpreter's extension module. Not part of the public API.
 //!
-//! An extension has one Rust function that runs the single calls of its language, each under an
-//! [alias](Function::alias), and one that runs the encoded calls of an [`UntypedRun`].
+//! An extension has two main Rust functions. The first runs individually submitted calls, and has an [alias](Function::alias) for each function of the interpreted language. The second runs the encoded calls of an [`UntypedRun`].
 
 use std::marker::PhantomData;
 use std::path::PathBuf;
@@ -72,7 +71,7 @@ pub struct Alias {
     pub name: String,
     /// A bit for each argument whose executions must end before the task starts.
     pub waits: u8,
-    /// How its results are cached, if they are.
+    /// How the function's results are cached, or `None` if they are not.
     pub cache: Option<Cache>,
 }
 
@@ -114,19 +113,18 @@ impl<R: DeserializeOwned> Function<R> {
         Self(extension::copy_with_task(self.0, task), PhantomData)
     }
 
-    /// This function with the name, policy and cache keys of `other`. It is never freed.
+    /// Returns a copy of this function with the name, policy and cache keys of `other`. The copy is never freed.
     pub fn standing_in_for(&self, other: &Self) -> Self {
         Self(extension::copy_named_like(self.0, other.0), PhantomData)
     }
 
-    /// A call with `settings`.
+    /// Builds a call of this function, to be submitted alone with `settings`.
     pub fn call(&self, arguments: &impl Args, settings: &Settings) -> Delayed<R> {
         let call = Delayed::new(self.0, |writer| arguments.put(writer));
         call.with_overrides(|patch| patch.parallel_options = Some(Arc::clone(&settings.single_call)))
     }
 
-    /// A function that runs `call` on encoded strings, and shows them by `text`. Its errors are
-    /// encoded and judged as this function's are. It is never freed.
+    /// Creates a function that runs `call` on encoded arguments, and formats them with `text`. Its errors have the same encoding and retry predicate as those of `self`. The new function is never freed.
     pub fn untyped(&self, call: CallFn, text: TextFn) -> UntypedFunction {
         UntypedFunction(extension::copy_with_trampoline::<UntypedFunction>(self.0, call, text))
     }
@@ -137,8 +135,7 @@ impl<R: DeserializeOwned> Function<R> {
 pub struct UntypedFunction(&'static Entry);
 
 impl UntypedFunction {
-    /// Adds a part to `run`. Its tasks are shown as `label`, have the additional variables `env`,
-    /// and get `context` from [`lend_context`].
+    /// Adds a batch of tasks to `run`. The tasks are displayed as `label`, get the additional environment variables `env`, and can read `context` through [`lend_context`].
     ///
     /// # Errors
     /// The context cannot be encoded.
@@ -161,8 +158,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Calls with the same `call` share one `n_jobs`. The deadline is that of a whole run, or of
-    /// each single call.
+    /// Validates the options. All calls with the same number `call` share one `n_jobs` limit. A deadline applies to a whole run, or to each call that is submitted alone.
     ///
     /// # Errors
     /// An option is invalid.
@@ -180,7 +176,7 @@ impl Settings {
         Ok(Self { options, single_call })
     }
 
-    /// Returns these settings for single calls that perform `step` of a cached call.
+    /// Returns a copy of these settings for calls that perform only one `step` of caching, such as the lookup.
     #[must_use]
     pub fn for_step(&self, step: CacheStep) -> Self {
         let options = BatchOptions { cache_step: Some(step), ..self.single_call.batch_options.clone() };
@@ -213,8 +209,7 @@ impl Settings {
     }
 }
 
-/// Names the files that tasks read, and the outputs that they write. Returns the variables for
-/// their calls.
+/// Declares the files that tasks read, and the outputs that they write. Returns the environment variables that carry this declaration to workers.
 ///
 /// # Errors
 /// A file cannot be read.
@@ -224,8 +219,7 @@ pub fn name_files(files: &[PathBuf], outputs: &[PathBuf]) -> Result<Vec<(String,
     Ok(options.into())
 }
 
-/// Appends `value` to the result of the running task. The cluster keeps the arrays and executions
-/// that it names.
+/// Appends `value` to the result of the running task. The cluster retains the arrays and executions that `value` refers to.
 ///
 /// # Errors
 /// The value cannot be encoded.
@@ -242,7 +236,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     payload::decode(Codec::Bincode, bytes).map_err(|error| error.to_string())
 }
 
-/// [`Job::results`], while other threads use `job` too. Only one may read its results at a time.
+/// Like [`Job::results`], but takes a shared reference, so that other threads can use `job` too. Only one thread may read the results at a time.
 pub fn results<R: DeserializeOwned>(job: &Job) -> Results<'_, R> {
     job.read_results(|_| true)
 }
@@ -276,8 +270,7 @@ pub fn round_trip(cluster: &Cluster) -> Duration {
     cluster.session().round_trip()
 }
 
-/// Returns an identifier that is equal for handles on the same bytes, if they were stored or opened
-/// in the same way.
+/// Returns an identifier of the array's storage. Two handles on the same bytes have equal identifiers if both were stored or opened in the same way.
 pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
     let mut bytes = Vec::new();
     // Encoding plain numbers cannot fail.
@@ -285,9 +278,7 @@ pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
     bytes
 }
 
-/// Registers the extension's functions, so that other processes can find them: `function` with its
-/// aliases and retry predicate, `other` and `untyped`. The fourth argument of `function` must be
-/// its arguments as text.
+/// Registers the extension's three functions, so that other processes can find them. This includes the aliases and the retry predicate of `function`. The fourth parameter of `function` must be a readable description of the call's arguments.
 pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunction) {
     let predicate =
         function.0.task().and_then(|task| task.options.retry_when).map(|predicate| predicate.0);
@@ -310,8 +301,7 @@ pub fn name_job(name: Option<String>) {
 
 pub use allhands_executor::leave_stacks_to_interpreter;
 
-/// Becomes an executor that runs tasks on this thread, if a worker started this process to be one.
-/// Returns whether it was.
+/// If a worker started this process as an executor, runs tasks on this thread and then returns `true`. Otherwise returns `false` at once.
 pub fn enter(hooks: &'static Hooks) -> bool {
     allhands_executor::enter_on_this_thread(hooks)
 }
@@ -321,7 +311,7 @@ pub fn enter(hooks: &'static Hooks) -> bool {
 pub struct Hooks {
     /// Drops the data that the tasks of a batch have shared, after the batch has ended.
     pub forget: fn([u8; 16]),
-    /// Calls its argument with the interpreter's lock.
+    /// Calls the given closure while holding the interpreter's lock.
     pub locked: fn(&mut dyn FnMut()),
     /// The directories of the interpreter and its packages.
     pub installation: fn() -> Vec<PathBuf>,
@@ -346,7 +336,7 @@ impl Program for Hooks {
     }
 }
 
-/// A copy of `bytes` among `copies`, as a file in place.
+/// Copies `bytes` into a new file of `copies`, and returns an array that maps that file directly.
 ///
 /// # Errors
 /// As [`Copies::put`].
@@ -355,8 +345,7 @@ pub fn copy(copies: &Copies, bytes: &[u8]) -> Result<Shared<[u8]>> {
     Shared::new(mapping::Mapping::from_file_in_place(file)?, 0, &[bytes.len() as u64])
 }
 
-/// Creates a plan that adds to the expected number of tasks in the default cluster's job. Returns
-/// `None` without a session.
+/// Creates a [`Plan`], which tells the default cluster how many more tasks the job expects. Returns `None` without a session.
 pub fn plan() -> Option<Plan> {
     cluster::default_cluster().as_ref().map(|cluster| cluster.session().plan())
 }

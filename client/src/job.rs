@@ -26,7 +26,7 @@ use crate::execution::type_probe::{self, TypeKind};
 use crate::execution::{Execution, UntypedExecution};
 use crate::progress::Progress;
 
-/// How long [`Detached`] waits when it is dropped.
+/// How long dropping a [`Detached`] waits for the cluster to take over the job.
 const DROP_HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A job that continues after this process has ended. See [`Cluster::detached`].
@@ -71,8 +71,7 @@ impl Detached {
     pub fn leave(mut self) -> Result<JobId> {
         self.left = true;
         while let Some(_coming) = self.wait_for_handover(LEADER_TIMEOUT)? {
-            // Keep waiting only while a leader answers: a leader would report a transfer that has
-            // failed.
+            // Keep waiting only while a leader is reachable, because only a leader can report that a transfer has failed.
             self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(job_request_error)?;
         }
         Ok(self.job)
@@ -260,7 +259,7 @@ impl Job {
 #[must_use = "iterators are lazy: no result is read until this iterator is consumed"]
 pub struct Results<'a, R> {
     job: &'a Job,
-    /// Whether to follow an execution that a task returns.
+    /// Whether a task that returns an execution yields that execution's result instead of the handle.
     follows_executions: bool,
     result_type: PhantomData<fn() -> R>,
 }
@@ -285,7 +284,7 @@ impl<R: DeserializeOwned> Iterator for Results<'_, R> {
         };
         Some(match tag {
             Some(FORWARDED) if self.follows_executions => self.job.new_execution(task, true, None),
-            // Its outcome is that of an equal call.
+            // The task was merged with an equal call, so the outcome must be fetched from that call.
             Some(MERGED) => self.job.new_execution(task, self.follows_executions, None),
             _ => self.job.new_execution(task, false, Some(settled)),
         })
@@ -349,7 +348,7 @@ impl Cluster {
         Ok(Job { cluster, job, returns, attached: Instant::now() })
     }
 
-    /// Another session with this cluster, for a job.
+    /// Opens a separate session with this cluster, and waits until its job is created or attached.
     fn open_job_session(
         &self,
         name: Option<String>,

@@ -153,7 +153,7 @@ impl Memory {
     /// Removes the selected results, and returns their number. This includes results from other
     /// programs with the same identity.
     ///
-    /// Calls that are running meanwhile return their results, but these are not cached.
+    /// Calls that are running during the removal still return their results, but those results are not cached.
     ///
     /// # Errors
     /// The cluster does not answer, or its disk fails. Some results may then still be cached.

@@ -15,10 +15,9 @@
 //!   run's cached results. `cached` handles the calls of cached functions.
 //! * `initializer` prepares the processes of a call.
 //!
-//! The methods here only encode and decode. The rest works on bytes, and is compiled once.
+//! The generic methods in this file only encode calls and decode results. All other code works on bytes, so it is not compiled again for each user type.
 //!
-//! The iterator of calls is pulled on the caller's thread, except by `feed`, so it need be neither
-//! `Send` nor `'static`. No method enters a runtime, so all of them work inside of one.
+//! The iterator of calls is read on the caller's thread, except by `feed`, so it need be neither `Send` nor `'static`. No method starts an async runtime, so every method can be called from within a runtime.
 
 mod backend;
 pub(crate) mod batch;
@@ -174,7 +173,7 @@ impl<M: OnError> Parallel<M> {
         }
         let mut values = Vec::with_capacity(results.len());
         for (index, result) in results.into_iter().enumerate() {
-            // An `Err` that the executor did not detect, because the type has a custom `Serialize`.
+            // An `Err` here is one that the executor did not detect, because the type has a custom `Serialize`.
             values.push(
                 result.map_err(|error| TryError::Failed { error, run: undetected_err(index) })?,
             );
@@ -198,8 +197,7 @@ impl<M: OnError> Parallel<M> {
     /// Calls are read as results are taken, so `calls` may be endless. Dropping the iterator
     /// cancels the remaining tasks. With [`FailFast`], the iterator ends after the first error.
     ///
-    /// Finished results are returned before the next call is read, but they are delayed while
-    /// `calls` blocks. For a source that waits for a result, use [`feed`](Self::feed).
+    /// Finished results are returned before the next call is read, but no result is returned while `calls` blocks. If `calls` itself waits for a result, use [`feed`](Self::feed).
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -374,7 +372,7 @@ fn run_error(reason: RunFailure) -> RunError {
     RunError::new(reason, PartialOutcomes::default())
 }
 
-/// The error for an `Err` that the executor did not detect. Only its index is known.
+/// Builds the error for a task that returned an `Err` that the executor did not detect. Only the task's index is known.
 fn undetected_err(index: usize) -> RunError {
     let cause = Cause::BadResult {
         message: "the task returned an `Err`, which was detected only at the end of the call, \

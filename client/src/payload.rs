@@ -1,7 +1,6 @@
 //! Encodes the user's arguments and results, one byte string each.
 //!
-//! * [`described`] is the encoding. [`released`] reads what earlier releases have stored, and
-//!   serves Python's extension.
+//! * [`described`] is the current, self-describing format. [`released`] has the older formats, for data that earlier releases stored and for the Python extension.
 //! * `arguments` holds the arguments of one call. [`arc_cache`] ensures that a large array behind
 //!   an `Arc` is encoded only once.
 //! * Cached calls are encoded a second time for their key, in a form that is never decoded:
@@ -43,11 +42,10 @@ use std::any::type_name;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Appends one value in any codec. Code that takes this in place of the value is compiled once,
-/// here, and not for each of the user's types.
+/// A closure that appends the encoding of one value, in any codec. A function that takes this closure instead of the value is not generic, and so is compiled only once.
 pub(crate) type EncodeFn<'a> = &'a dyn Fn(Codec, &mut Vec<u8>) -> Result<(), EncodeError>;
 
-/// The [`Encode`] of `value`.
+/// Wraps `value` in an [`EncodeFn`].
 #[inline]
 pub(crate) fn encoder<T: Serialize + ?Sized>(
     value: &T,
@@ -55,10 +53,10 @@ pub(crate) fn encoder<T: Serialize + ?Sized>(
     move |codec, out| encode(codec, value, out)
 }
 
-/// Decodes one value, and keeps it where its caller finds it. The counterpart of [`Encode`].
+/// A closure that decodes one value, and stores it in a place that the closure's creator chose. It is the counterpart of [`EncodeFn`].
 pub(crate) type DecodeFn<'a> = &'a mut dyn FnMut(Codec, &[u8]) -> Result<(), DecodeError>;
 
-/// Appends `value` to `out`. After an error, `out` ends in garbage.
+/// Appends the encoding of `value` to `out`. After an error, `out` may end with a partial encoding.
 ///
 /// # Errors
 ///
@@ -77,7 +75,7 @@ pub(crate) fn encode<T: Serialize + ?Sized>(
     written.map_err(|cause| EncodeError::new(type_name::<T>(), &cause))
 }
 
-/// Reads one value, which must take all of `bytes`.
+/// Decodes one value. Trailing bytes are an error.
 ///
 /// # Errors
 ///
@@ -100,7 +98,7 @@ pub(crate) fn decode_checked<T: Serialize + DeserializeOwned>(
     if codec == Codec::Described { decode_argument(codec, bytes) } else { decode(codec, bytes) }
 }
 
-/// [`decode`] for an argument, which this very build has written.
+/// Like [`decode`], for an argument. Arguments are always encoded by the same build that decodes them.
 #[inline]
 pub(crate) fn decode_argument<T: Serialize + DeserializeOwned>(
     codec: Codec,

@@ -1,5 +1,4 @@
-//! Prepares a [`Call`] for its row in a segment, whichever way it is sent: checks its limits,
-//! provides its arrays, and stores its large arguments.
+//! Prepares a [`Call`] for sending: checks its limits, makes its arrays available to the cluster, and stores its large arguments as blobs.
 
 mod offload;
 
@@ -23,7 +22,7 @@ use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, RunFailure};
 use crate::function::call::Call;
 
-/// The session with `cluster` or, with `None`, the worker of this thread's task.
+/// Returns the object that calls are sent through: the session with `cluster` or, given `None`, the worker that runs this thread's task.
 pub(crate) fn caller_of(cluster: Option<&Cluster>) -> Arc<dyn Caller> {
     cluster.map_or_else(calls::caller, |cluster| Arc::clone(cluster.session()) as _)
 }
@@ -32,19 +31,18 @@ pub(crate) fn caller_of(cluster: Option<&Cluster>) -> Arc<dyn Caller> {
 #[derive(Debug)]
 pub(crate) struct PreparedCall<'a> {
     offloaded: OffloadedArguments<'a>,
-    /// The size of its strings and of its dependencies on executions.
+    /// The encoded size of the call's arguments and of its dependencies on other executions.
     pub(crate) encoded_bytes: usize,
-    /// The chunks that its task maps. `None` on an embedded cluster, which has all data already.
+    /// The blob chunks that the task needs on its worker. `None` on an embedded cluster, which has all data already.
     pub(crate) chunk_needs: Option<ChunkNeeds>,
-    /// Its arrays and stored arguments, which must live until its task has ended.
+    /// The call's arrays and stored arguments, which must live until the task has ended.
     pub(crate) keep_alives: Vec<KeepAlive>,
 }
 
 impl<'a> PreparedCall<'a> {
     /// Prepares `call` for `cluster` or, with `None`, for the worker of this thread's task.
     ///
-    /// The arrays in `provided` are with the cluster already. `index` is the call's place in a
-    /// `Parallel`.
+    /// The cluster already has the arrays in `provided`. `index` is the call's position in a `Parallel`.
     pub(crate) fn new(
         call: &'a Call,
         cluster: Option<&Cluster>,
@@ -80,12 +78,12 @@ impl<'a> PreparedCall<'a> {
         Ok(Self { offloaded, encoded_bytes, chunk_needs, keep_alives })
     }
 
-    /// The row: one string for each argument, then the key if there is one.
+    /// The call's row in a segment: one byte string for each argument, then the cache key if there is one.
     pub(crate) fn row_strings(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.offloaded.row_strings.iter().map(|string| &**string)
     }
 
-    /// A bit for each argument that is a stand-in.
+    /// A bit mask of the arguments that are placeholders for a blob or for executions.
     pub(crate) const fn stand_in_mask(&self) -> u8 {
         self.offloaded.stand_in_mask
     }

@@ -1,7 +1,6 @@
 //! Shared arrays: each machine has one copy, which all its tasks map.
 //!
-//! A [`Shared`] is a handle: a content (a blob, or a file in place), a byte range in it, and a
-//! shape. It serialises to about a hundred bytes.
+//! A [`Shared`] is a handle of about a hundred bytes when serialised. It holds a reference to the underlying data (a blob, or a user's file that is used in place), a byte range in that data, and a shape.
 //!
 //! * `handle` serialises and validates a handle. `identity` writes it for a cache key.
 //! * `put` and `writer` make arrays, in tasks and in the program.
@@ -92,11 +91,11 @@ use crate::error::{Error, ErrorKind, Result};
 /// arguments are fetched before the task starts.
 pub struct Shared<T: ?Sized> {
     mapping: Arc<Mapping>,
-    /// The array's byte range in the content.
+    /// The array's byte range in the underlying blob or file.
     byte_range: Range<u64>,
-    /// Elements along each axis, the first one outermost; their product is the number of elements.
+    /// The length of each axis, outermost first.
     shape: Box<[u64]>,
-    /// A map of only this range, if the whole content is not mapped.
+    /// A memory map of only `byte_range`, used if the blob or file is not mapped as a whole.
     range_map: OnceLock<Arc<Map>>,
     element_type: PhantomData<fn() -> Box<T>>,
 }
@@ -144,13 +143,13 @@ impl<T: Pod> Shared<[T]> {
         Self::new(Mapping::from_file_in_place(file)?, offset, &shape)
     }
 
-    /// The elements of `mapping` from byte `offset` of its content on.
+    /// Creates a handle on the array of `shape` that starts at byte `offset` of the mapping's blob or file.
     pub(crate) fn new(mapping: Arc<Mapping>, offset: u64, shape: &[u64]) -> Result<Self> {
         let bytes = handle::byte_range::<T>(offset, shape, mapping.content(), mapping.path())?;
         Ok(Self::from_parts(mapping, bytes, shape.into()))
     }
 
-    /// The content that this handle refers to, and the start and end of its byte range.
+    /// The blob or file that this handle refers to, and the start and end of the array's bytes in it.
     pub(crate) fn location(&self) -> (Content, u64, u64) {
         (self.mapping.content(), self.byte_range.start, self.byte_range.end)
     }
@@ -302,15 +301,13 @@ impl<T: Pod> Shared<[T]> {
         Shared::new(Arc::clone(&self.mapping), self.byte_range.start, &[elements])
     }
 
-    /// Has `workers` workers keep a copy of the whole array, for as long as a handle on it exists.
-    /// The maximum is eight, or the number of workers.
+    /// Keeps a copy of the whole array on the given number of workers, for as long as a handle on the array exists. The number is capped at eight, and at the size of the cluster.
     ///
     /// This returns at once, and the workers fetch their copies in the background. A lost copy is
     /// replaced. It works for arrays from `put`, which this program also keeps, and for arrays that
     /// tasks return. It does nothing on an embedded cluster.
     ///
-    /// Without this, workers keep the parts that their tasks have read, while they have room. See
-    /// also [`Parallel::replicas`](crate::Parallel::replicas).
+    /// Without replication, workers keep only the parts that their tasks have read, while they have room. See also [`Parallel::replicas`](crate::Parallel::replicas).
     ///
     /// # Errors
     /// The array is a file in place, or workers already keep too many arrays for this program.
@@ -328,7 +325,7 @@ impl<T: Pod> Shared<[T]> {
         self.len() == 0
     }
 
-    /// Elements along each axis, the first one outermost.
+    /// The length of each axis, outermost first.
     pub fn shape(&self) -> Vec<usize> {
         self.shape.iter().map(|axis| *axis as usize).collect()
     }

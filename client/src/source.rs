@@ -1,5 +1,4 @@
-//! The digest of a task's source: the part of it that is known only when the user's crate is
-//! compiled.
+//! Completes the digest of a task's source code with values that are known only when the user's crate is compiled.
 //!
 //! `#[task]` hashes the function's tokens. The values of `cfg`, `include_str!` and `env!` are known
 //! only after the macro has run, so it emits a constant that mixes them in. The hash is 128-bit
@@ -17,7 +16,7 @@ pub struct Digest(pub u128);
     note = "every function listed in `depends_on` must be marked `#[task]`"
 )]
 pub trait Source {
-    /// The digest of its source.
+    /// The digest of the task function's source code.
     const DIGEST: Digest;
 }
 

@@ -24,9 +24,9 @@ struct Inner {
 
 /// Why a call failed.
 pub(crate) enum RunFailure {
-    /// A task has no value.
+    /// One task failed.
     Task(TaskError),
-    /// Too many tasks have no value.
+    /// The number of failed tasks reached the failure limit.
     TooManyFailures { failures: u64, first: TaskError },
     /// The cluster is unavailable, or rejects the call.
     Cluster(Error),
@@ -36,7 +36,7 @@ pub(crate) enum RunFailure {
     Context { source: EncodeError },
     /// The function cannot be found by other processes.
     Function { index: usize, source: NotInExecutable },
-    /// The arguments of one task do not fit a segment.
+    /// The encoded arguments of one task exceed the size limit of a segment.
     TooLarge { what: String, bytes: usize, limit: usize },
     /// The batch's spec (name, environment and functions) is too large.
     SpecTooLarge { bytes: usize, limit: usize },
@@ -49,7 +49,7 @@ pub(crate) enum RunFailure {
 /// Outcomes that came before a call failed, still encoded.
 #[derive(Default)]
 pub(crate) struct PartialOutcomes {
-    /// Tasks that the call had taken from its iterator.
+    /// The number of tasks that the call had taken from its iterator.
     pub(crate) task_count: usize,
     pub(crate) segments: Vec<(Vec<IndexSpan>, Outcomes)>,
 }
@@ -219,7 +219,7 @@ impl std::error::Error for RunError {
 pub enum TryError<E> {
     /// A function returned an error, which ended the call.
     Failed {
-        /// The error.
+        /// The error that the function returned.
         error: E,
         /// The failed task, and the results that had finished.
         run: RunError,

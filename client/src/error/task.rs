@@ -1,4 +1,4 @@
-//! Why one task has no value.
+//! The error of a single task.
 
 use std::fmt;
 use std::sync::Arc;
@@ -52,12 +52,12 @@ pub enum TaskErrorKind {
     Cluster(Arc<Error>),
     /// An execution did not end within the caller's timeout. It keeps running.
     Overdue {
-        /// The timeout.
+        /// How long the caller waited.
         waited: Duration,
     },
     /// The task's value does not decode as the type that the caller expects.
     Undecodable {
-        /// Both types, and the codec's message.
+        /// Names the actual type and the expected type, and includes the decoder's error.
         message: String,
     },
 }
@@ -65,7 +65,7 @@ pub enum TaskErrorKind {
 /// A function's own `Err`, still encoded.
 #[derive(Debug, Clone)]
 pub struct FunctionError {
-    /// The whole `Result`.
+    /// The function's encoded return value: the whole `Result`, not only the error in it.
     bytes: Bytes,
     codec: Codec,
     text: Option<String>,
@@ -188,7 +188,7 @@ impl TaskError {
         self.0.attempt
     }
 
-    /// The number of the try, from 1. It is 0 if the task never started.
+    /// How many times the task was tried. This is 0 if the task never started.
     pub fn tries(&self) -> u32 {
         self.0.tries
     }

@@ -1,8 +1,6 @@
 //! Calls whose results this process finds in the cache itself, without sending anything.
 //!
-//! The execution of such a call has no task until its id is needed. Then a task is submitted that
-//! returns the value found, whatever the cache holds by then. If the value is large or holds
-//! arrays, the original call is submitted instead, and the cluster finds the same result.
+//! The execution of such a call has no task until its id is needed. At that point, a trivial task is submitted that returns the value already read, even if the cache has changed. If the value is large or holds arrays, the original call is submitted instead, and the cluster finds its cached result.
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
@@ -30,10 +28,10 @@ const BACKGROUND_DROP_BYTES_MIN: usize = 16 << 20;
 #[derive(Debug)]
 pub(crate) struct CacheHit {
     cluster: Cluster,
-    /// The original call. Kept only if `found` is not the complete result.
+    /// The original call. It is `None` if `cached_outcome` holds the complete result.
     call: Option<Call>,
     cached_outcome: Outcome,
-    /// The execution in the cluster, once its task id was needed.
+    /// The promise of the task that is submitted when the execution's id is first needed.
     submitted_promise: OnceLock<Option<Arc<Promise>>>,
 }
 
@@ -58,7 +56,7 @@ impl UnsentCall for CacheHit {
 }
 
 impl CacheHit {
-    /// The call whose outcome is in `promise`, if it was not sent.
+    /// Returns the cache hit behind `promise`, or `None` if the call was sent to the cluster.
     fn from_promise(promise: &Promise) -> Option<&Self> {
         let call: &dyn Any = promise.unsent_call()?;
         call.downcast_ref()
@@ -90,7 +88,7 @@ fn drop_call(call: Call) {
     }
 }
 
-/// The values of `promises`, if all of them are local cache hits. They can then be passed by value.
+/// Returns the values of `promises` if all are local cache hits. The caller can then pass values instead of handles.
 pub(super) fn cached_values<'a, T: DeserializeOwned>(
     promises: impl Iterator<Item = &'a Arc<Promise>>,
 ) -> Option<Vec<T>> {
@@ -99,7 +97,7 @@ pub(super) fn cached_values<'a, T: DeserializeOwned>(
     values.filter(|values| !values.is_empty())
 }
 
-/// Looks up a call in this process's cache. Returns the call as `Err` if it has to be sent.
+/// Searches this process's cache for the result of `call`. On a miss, returns the call as `Err`, so that it can be sent.
 #[expect(clippy::result_large_err, reason = "it is no error, and is sent at once")]
 pub(super) fn find_cached(call: Call, cluster: &Cluster) -> Result<UntypedExecution, Call> {
     let key = call.arguments.cache_key();

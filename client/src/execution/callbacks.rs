@@ -1,11 +1,10 @@
-//! The thread that runs `on_done` callbacks. They are user code and may block. On the thread that
-//! delivers outcomes, a callback that waits for another outcome would deadlock.
+//! The thread that runs `on_done` callbacks. Callbacks are user code and may block, so they need their own thread. On the thread that delivers outcomes, a callback that waited for another outcome would deadlock.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
 
-/// A callback that is due.
+/// A callback whose execution has ended, and which is ready to run.
 pub(super) type Callback = Box<dyn FnOnce() + Send>;
 
 /// The queue needs no bound: it holds at most the callbacks that the user has registered.
@@ -21,10 +20,10 @@ static CALLBACK_QUEUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
     allhands_os::own_threads::spawn(thread, run).ok().map(|_| sender)
 });
 
-/// Runs `callback` on the callback thread, or here if that thread could not start.
+/// Runs `callback` on the callback thread, or on the current thread if the callback thread could not start.
 pub(super) fn schedule(callback: Callback) {
     match CALLBACK_QUEUE.as_ref() {
-        // The thread lives as long as the process.
+        // Sending cannot fail, because the callback thread lives as long as the process.
         Some(sender) => _ = sender.send(callback),
         None => callback(),
     }

@@ -1,10 +1,6 @@
-//! Executions as arguments. A parameter of type `T` accepts an execution of a `T`, of a `Result` of
-//! it, or of an execution of it. A `Vec` or a slice accepts several executions.
+//! Passes executions as arguments. A parameter of type `T` accepts an `Execution<T>`, an `Execution<Result<T, E>>` or an `Execution<Execution<T>>`. A `Vec` or slice parameter accepts several executions.
 //!
-//! If the parameter is a value, the argument is a stand-in. The cluster starts the task when the
-//! outcome exists, and the executor builds the argument with the [`Conversion`] that the stand-in
-//! names. If the parameter is itself an `Execution`, the argument is the handle, and the task does
-//! not wait.
+//! If the parameter is a plain value, the call carries a placeholder (a stand-in) for it. The cluster starts the task once the execution has ended, and the executor replaces the placeholder by applying a [`Conversion`] to the outcome. If the parameter is itself an `Execution`, the call carries the handle, and the task starts without waiting.
 
 use std::any::type_name;
 use std::marker::PhantomData;
@@ -24,8 +20,7 @@ use crate::function::into_arg::IntoArg;
 use crate::payload::{ArgWriter, EncodeError};
 use crate::task_ref::Slice;
 
-/// Builds an argument from outcomes. Each conversion has an entry in the program, by which
-/// executors find it.
+/// Builds an argument from the outcomes of other tasks. Executors find each conversion through its [`Entry`], as they find user functions.
 pub(crate) trait Conversion: 'static {
     /// The type of each outcome.
     type Reads: Serialize + DeserializeOwned + 'static;
@@ -48,21 +43,21 @@ impl<C: Conversion> ConversionEntry<C> {
     const ENTRY: &'static Entry = &Entry::builtin::<C, C::Writes>(fill::convert_outcomes::<C>);
 }
 
-/// The value of one outcome.
+/// Passes the value of one outcome unchanged.
 struct Same<T>(PhantomData<T>);
-/// The `Ok` value of one outcome.
+/// Passes the `Ok` value of one outcome.
 struct OkOf<T, E>(PhantomData<(T, E)>);
-/// A `Vec` to be lent as a slice.
+/// Passes the `Vec` of one outcome to a slice parameter.
 struct Lent<T>(PhantomData<T>);
-/// The `Ok` value of one outcome, lent as a slice.
+/// Passes the `Ok` value of one outcome to a slice parameter.
 struct OkLent<T, E>(PhantomData<(T, E)>);
-/// The values of several outcomes.
+/// Passes the values of several outcomes as a `Vec`.
 struct Many<T>(PhantomData<T>);
-/// The values of several outcomes, lent as a slice.
+/// Passes the values of several outcomes to a slice parameter.
 struct ManyLent<T>(PhantomData<T>);
-/// The `Ok` values of several outcomes.
+/// Passes the `Ok` values of several outcomes as a `Vec`.
 struct OkMany<T, E>(PhantomData<(T, E)>);
-/// The `Ok` values of several outcomes, lent as a slice.
+/// Passes the `Ok` values of several outcomes to a slice parameter.
 struct OkManyLent<T, E>(PhantomData<(T, E)>);
 
 fn one<T>(read: Vec<T>) -> Result<T, String> {
@@ -126,8 +121,7 @@ fn put<'a, C: Conversion>(
     let refused = |cause: &str| EncodeError::new(type_name::<C::Writes>(), &cause);
     match type_probe::classify::<C::Reads>() {
         TypeKind::Value => {}
-        // The parameter wants the inner execution. Pass a handle that follows the outer one,
-        // without waiting.
+        // The task returns another execution, and the parameter takes that inner execution. Pass a handle that resolves to it later, so that nothing waits now.
         TypeKind::Execution => {
             let handle = |promise| Execution::from_untyped(UntypedExecution::for_final_outcome(promise));
             let handles: Vec<Execution<()>> = promises.map(handle).collect();
@@ -210,7 +204,7 @@ of_many! {
     [T, E] &Vec<Execution<Result<T, E>>> => Slice<T>: OkManyLent<T, E>, Value;
 }
 
-/// Passes the handle. The task fetches the outcome itself.
+/// Passes the handle instead of the value. The receiving task fetches the outcome itself.
 #[diagnostic::do_not_recommend]
 impl<T> IntoArg<Execution<T>> for &Execution<T>
 where

@@ -20,8 +20,7 @@ use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
 use crate::init_check;
 
-/// The source of outcomes for a handle whose cluster was unknown when it was decoded. It searches
-/// for a session again on each use.
+/// The source of outcomes for a handle that was decoded while this process had no session with the handle's cluster. Each use checks again whether such a session exists.
 #[derive(Debug)]
 struct SessionlessSource;
 
@@ -89,13 +88,12 @@ pub(crate) fn source_for_handle(cluster: ClusterId) -> (Arc<dyn OutcomeSource>, 
     }
 }
 
-/// The error for a task that cannot call or wait.
+/// The error for a task that cannot submit a call or wait for an outcome.
 pub(super) fn in_task_error(error: TaskCallError) -> Error {
     Error::new(ErrorKind::InTask(error.to_string()))
 }
 
-/// Blocks until `signal` is set for one of the outcomes `on`. Returns `false` if `deadline` passes
-/// first.
+/// Blocks until `signal` is set, which happens when an outcome that `awaited` lists arrives. Returns `false` if `deadline` passes first.
 ///
 /// # Errors
 /// The task of this thread cannot wait, or was cancelled.
@@ -143,14 +141,14 @@ pub(super) fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
     }
 }
 
-/// Call this before a non-blocking check of `promise`: a task has to ask for the outcome first.
+/// In a task, asks the cluster whether the outcome of `promise` is ready. Call this before a non-blocking check, because a task receives only the outcomes that it requests.
 pub(super) fn poll_cluster(promise: &Arc<Promise>) {
     if executor::is_executor() {
         calls::poll_outcome(promise);
     }
 }
 
-/// The error for an execution whose cluster this process has no session with.
+/// The error for an execution when this process has no session with the execution's cluster.
 pub(super) fn no_session_error(cluster: ClusterId) -> Error {
     match init_check::executor_arguments() {
         Err(error) => error,

@@ -1,5 +1,4 @@
-//! Builds arguments from outcomes: in an executor, through the trampoline of a [`Conversion`], or
-//! on the caller's thread for `n_jobs(1)`.
+//! Builds a call's arguments from the outcomes of other tasks, by applying a [`Conversion`]. This runs in an executor or, with `n_jobs(1)`, on the caller's thread.
 
 use std::borrow::Cow;
 
@@ -15,8 +14,7 @@ use crate::function::call::Call;
 use crate::function::entry::{CallStatus, Entry};
 use crate::payload::{Codec, decode_checked, encode};
 
-/// Encodes the argument that `C` builds from outcomes. Each string is one outcome: a codec byte,
-/// then the value.
+/// Encodes the argument that `C` builds from outcomes. Each element of `strings` is one outcome: a codec byte, then the value.
 pub(crate) fn convert_outcomes<C: Conversion>(
     codec: Codec,
     strings: &[&[u8]],
@@ -55,8 +53,7 @@ pub(crate) fn convert_outcomes<C: Conversion>(
     }
 }
 
-/// Waits for the outcomes that a call depends on, and returns its arguments with the stand-ins
-/// replaced.
+/// Waits for the outcomes that a call depends on, and returns the call's arguments with each placeholder replaced by its value.
 ///
 /// # Errors
 /// A dependency failed, or its value cannot be converted. The call must not run.

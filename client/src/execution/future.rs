@@ -1,4 +1,4 @@
-//! `.await` on an execution.
+//! Implements `.await` on an execution.
 
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use crate::error::TaskError;
 #[must_use = "a future does nothing until it is awaited"]
 pub struct Outcome<R> {
     of: Execution<R>,
-    /// In a task: registers the wait while the outcome is pending.
+    /// Inside a task, this guard marks the task as waiting until the outcome arrives.
     awaiting: Option<AwaitGuard>,
 }
 
@@ -49,7 +49,7 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
         if result.is_some() {
             *awaiting = None;
         } else if before != Arc::as_ptr(of.untyped.promise()) {
-            // The call was repeated, so there is another outcome to await.
+            // The cached result was stale and the call was submitted again, so await the new outcome.
             *awaiting = None;
             return self.poll(context);
         } else if awaiting.is_none() {

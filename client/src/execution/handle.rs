@@ -1,4 +1,4 @@
-//! Serialises an execution as a [handle](crate::payload::handle) on its task.
+//! Serialises an execution as a [handle](crate::payload::handle): the ids of its task and its cluster.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -41,7 +41,7 @@ impl<'de, R> Deserialize<'de> for Execution<R> {
     }
 }
 
-/// Reads a handle from any form in which a format presents a byte string.
+/// Deserialises a handle, whether the format presents it as bytes, as a sequence or as a newtype.
 struct HandleVisitor;
 
 impl<'de> Visitor<'de> for HandleVisitor {
@@ -101,7 +101,7 @@ pub(super) fn with_outer_execution<R>(
     read()
 }
 
-/// Restores the previous origin, even if a user's `Deserialize` panics.
+/// Restores the previous outer execution on drop, even if a user's `Deserialize` panics.
 struct OuterExecutionGuard(Option<OuterExecution>);
 
 impl Drop for OuterExecutionGuard {
@@ -114,7 +114,7 @@ impl Drop for OuterExecutionGuard {
 fn promise_for_handle(awaited: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterKeepAlive) {
     referenced::enable();
     let origin = OUTER_EXECUTION.with_borrow(Clone::clone);
-    // A zero cluster id means that the writer did not know its cluster. It matches any cluster.
+    // A zero cluster id matches any cluster. It means that the process that encoded the handle did not know the id.
     let is_same_cluster = |origin: &OuterExecution| {
         let outer_cluster = origin.promise.cluster();
         cluster == outer_cluster || cluster == ClusterId::default() || outer_cluster == ClusterId::default()

@@ -1,5 +1,4 @@
-//! Several executions at once: waiting for some of them, taking them as they end, and submitting
-//! calls as results are taken.
+//! Works with several executions at once: waits for some or all, yields results as they finish, and submits calls lazily as results are consumed.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -22,10 +21,10 @@ use crate::error::{Result as ClusterResult, RunError, TaskError, TaskErrorKind};
 use crate::function::delayed::Delayed;
 use crate::progress::ProgressDisplay;
 
-/// How many outcomes a task requests at a time while it waits for all of a long list.
+/// How many outcomes a task requests at a time while it waits for every execution in a list.
 const OUTCOMES_PER_WAIT: usize = 32;
 
-/// When [`wait`] returns.
+/// The condition on which [`wait`] returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
     /// When all executions have ended.
@@ -41,8 +40,7 @@ pub enum Until {
 pub struct Waited {
     /// The ended executions, in the order of the list.
     ///
-    /// A task cannot wait if it was cancelled, or on a thread that it has started. Then all
-    /// executions are listed here, and their `result` returns at once.
+    /// Waiting is impossible in a cancelled task, and on a thread that a task has started. In those cases all executions are listed here, and their `result` returns at once.
     pub done: Vec<usize>,
     /// The executions that have not ended.
     pub open: Vec<usize>,
@@ -84,8 +82,7 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
     }
     match until {
         Until::All => {
-            // Wait for each in turn. Each wait also names the next few, so that their outcomes come
-            // along.
+            // Wait for each execution in turn. Each wait also requests the next few outcomes, so that they arrive together.
             for at in 0..executions.len() {
                 let near = || pending_outcomes(&executions[at..executions.len().min(at + OUTCOMES_PER_WAIT)]);
                 let ended =
@@ -126,9 +123,7 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
     Waited { done, open }
 }
 
-/// Chooses the executions that a task names when it waits for any of many. The first wait names all
-/// open ones. Later waits name at most [`BLOCKED_ON_MAX`]: from that number on, the task is also
-/// told about the others.
+/// Chooses which outcomes a task requests when it waits for any one of many executions. The first wait lists all unfinished executions. Later waits list at most [`BLOCKED_ON_OUTCOMES_MAX`], because a task that lists that many is also notified of the unlisted ones.
 #[derive(Debug, Default)]
 struct WaitCursor {
     has_named_all: bool,
@@ -163,7 +158,7 @@ impl EndedQueue {
     fn new<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Self {
         let ended = Self(Arc::default());
         for (place, promise) in promises.enumerate() {
-            // Weak, because a promise may outlive the reader of the queue.
+            // The reference is weak, because a promise may outlive the reader of the queue.
             let queue = Arc::downgrade(&ended.0);
             let put = move || {
                 let Some(queue) = queue.upgrade() else { return };
@@ -233,12 +228,12 @@ pub struct AsCompleted<R> {
     executions: Arc<[Execution<R>]>,
     ended: EndedQueue,
     remaining: Remaining,
-    /// An execution that has ended, but whose large result may still be on its way.
+    /// The index of the next execution to yield. It has ended, but a large result may still be in transit.
     next: Option<usize>,
     cursor: WaitCursor,
-    /// In a task: registers the wait, from the first pending poll on.
+    /// Inside a task, this guard marks the task as waiting. It is set when a poll first returns `Pending`.
     awaiting: Option<AwaitGuard>,
-    /// Set when this thread's task turns out to be unable to wait.
+    /// Why the task on this thread cannot wait, once a wait has failed.
     wait_error: Option<TaskCallError>,
     display: Option<ProgressDisplay>,
     /// The number of errors yielded so far.
@@ -324,8 +319,7 @@ impl<R: DeserializeOwned> AsCompleted<R> {
         Some(Some((place, result)))
     }
 
-    /// Yields the next remaining execution when the task cannot wait. An unfinished one gets
-    /// `error`.
+    /// Yields the next remaining execution when the current task cannot wait. If that execution is unfinished, its result is `error`.
     fn next_without_waiting(&mut self, error: TaskCallError) -> Option<(usize, Result<R, TaskError>)> {
         self.wait_error = Some(error);
         let place = self.remaining.first()?;

@@ -30,7 +30,7 @@ use crate::function::entry::{self, Entry};
 use crate::payload::released::shape::{self, Shape};
 use crate::payload::{Codec, DecodeFn, Decoder, decoded_result};
 
-/// The bytes of an outcome.
+/// The encoded bytes of an outcome, on the heap or in a memory-mapped blob.
 #[derive(Debug)]
 pub(super) enum OutcomeBytes {
     InMemory(Bytes),
@@ -51,8 +51,7 @@ impl OutcomeBytes {
 /// The prefix of the type name of an `Execution`.
 const EXECUTION_TYPE_PREFIX: &str = "allhands::execution::Execution<";
 
-/// Long enough for the dials to both replicas of a resident value to fail, and for fetching it
-/// through the leader.
+/// The timeout for fetching a resident value, which is held in the memory of two workers. It leaves time for both direct connections to fail, and then for a fetch through the leader.
 const RESIDENT_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An outcome's tag, codec and bytes.
@@ -62,11 +61,9 @@ fn undecodable_error(message: impl std::fmt::Display) -> TaskErrorKind {
     TaskErrorKind::Undecodable { message: message.to_string() }
 }
 
-/// Returns the outcome with all its bytes, or registers `waker`. A large outcome is fetched first,
-/// and gets the tag [`DONE`].
+/// Returns the outcome once all its bytes are in this process, and registers `waker` otherwise. A large value is first fetched from a worker, and is then returned with the tag [`DONE`].
 fn poll_raw_outcome(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
-    // If the outer execution returned an `Err`, there is no inner one, and the error has another
-    // type.
+    // For a flattened handle, check the outer execution first. If it returned `Err`, no inner execution exists, and the error must not be decoded as the inner result.
     if let Some(outer) = promise.flattened_parent()
         && let Settled::Outcome(Outcome { tag: FAILED, codec, bytes, .. }) = outer.poll(waker)?
     {
@@ -109,13 +106,13 @@ fn poll_raw_outcome(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawO
     Some(value.map(|value| (DONE, *codec, value)).map_err(lost))
 }
 
-/// The outcome that [`poll`] waits for. A task receives only the outcomes that it names.
+/// The outcome that [`poll_raw_outcome`] is still waiting for. A task must request that outcome explicitly to receive it.
 pub(super) fn pending_outcome(promise: &Arc<Promise>) -> Option<Awaited> {
     let mut needed = promise.flattened_parent().into_iter().chain([promise]);
     needed.find(|promise| promise.settled().is_none()).map(|promise| promise.awaited())
 }
 
-/// The function's own error.
+/// Wraps an encoded `Err` that the task's function returned.
 pub(super) fn function_error(codec: u8, bytes: &[u8]) -> TaskErrorKind {
     match Codec::from_byte(codec) {
         Some(codec) => TaskErrorKind::failed(Bytes::copy_from_slice(bytes), codec),
@@ -126,7 +123,7 @@ pub(super) fn function_error(codec: u8, bytes: &[u8]) -> TaskErrorKind {
     }
 }
 
-/// The error for a task that cannot wait for another.
+/// The error for a task that cannot wait for another task's outcome.
 pub(super) fn wait_error_kind(error: TaskCallError) -> TaskErrorKind {
     match error {
         TaskCallError::Cancelled => {
@@ -179,15 +176,14 @@ pub(super) fn block_until<T>(
     })
 }
 
-/// The outcomes of those `executions` that have not ended.
+/// Lists the outcomes to wait for: one for each execution that has not ended.
 pub(super) fn pending_outcomes<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
     let open =
         executions.iter().filter(|execution| execution.untyped.promise().settled().is_none());
     open.map(|execution| execution.untyped.promise().awaited()).collect()
 }
 
-/// Whether two type names certainly denote different types. This is known only for standard types:
-/// the reading program may define its own type for another program's result.
+/// Whether two type names certainly denote different types. Only names from the standard library prove this, because a program may read another program's result into an equivalent type with another name.
 fn types_certainly_differ(one: &str, other: &str) -> bool {
     let is_std = |name: &str| {
         let mut paths = name.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == ':'));
@@ -199,7 +195,7 @@ fn types_certainly_differ(one: &str, other: &str) -> bool {
     one != other && is_std(one) && is_std(other)
 }
 
-/// Describes the mismatch between a function's return type and `R`, if there certainly is one.
+/// Describes how a function's return type differs from the `expected` type. Returns `None` unless the types certainly differ.
 fn type_mismatch(
     ReturnType { name, shape_hash }: &ReturnType,
     expected: &ExpectedType,
@@ -208,7 +204,7 @@ fn type_mismatch(
     if types_certainly_differ(name, wanted) {
         return Some(format!("the task returns `{name}`, but its result is read as `{wanted}`"));
     }
-    // A returned execution is followed, and its result has another type.
+    // If the function returns an execution, the outcome is that of the inner execution, so the function's return type says nothing about it.
     let is_known = *shape_hash != 0 && !name.contains(EXECUTION_TYPE_PREFIX);
     (is_known && (expected.shape)().digest.to_u64() != *shape_hash).then(|| {
         format!(
@@ -238,7 +234,7 @@ impl<R: DeserializeOwned> Execution<R> {
         self.untyped.poll_outcome(waker).map(|read| self.decode_outcome(read))
     }
 
-    /// Decodes an outcome.
+    /// Decodes a raw outcome into the function's result, or into the task's error.
     pub(super) fn decode_outcome(&self, read: Result<RawOutcome, TaskErrorKind>) -> Result<R, TaskError> {
         let expected = ExpectedType::of::<R>();
         let (read, value) =
@@ -273,8 +269,7 @@ impl UntypedExecution {
         self.wait_outcome_until(deadline).or_else(|| self.wait_resident_value())
     }
 
-    /// Waits briefly for the value, if the execution has ended with a resident one. Programs expect
-    /// a result of this size to be readable as soon as the execution is done.
+    /// If the execution has ended but its value is still in the memory of workers (resident), waits briefly for the fetch. Programs expect such a medium-sized result to be readable as soon as the execution is done.
     pub(super) fn wait_resident_value(&self) -> Option<Result<RawOutcome, TaskErrorKind>> {
         self.promise()
             .resident_location()
@@ -314,7 +309,7 @@ impl UntypedExecution {
         decode: DecodeFn<'_>,
     ) -> Result<(), TaskError> {
         let (tag, codec, value) = read.map_err(|kind| self.task_error(kind))?;
-        // A followed chain of executions may have ended in an `Err` on the way.
+        // This handle resolves through a chain of returned executions, and a task in the middle of the chain may have returned `Err`.
         if tag == FAILED && self.promise().awaited().follow && !(expected.is_result)() {
             return Err(self.task_error(function_error(codec, value.bytes())));
         }
@@ -339,8 +334,7 @@ impl UntypedExecution {
         read.map_err(|message| self.task_error(undecodable_error(message)))
     }
 
-    /// The message for a result that does not decode as `R`. It names the function's return type,
-    /// if that is known.
+    /// The message for a result that does not decode as the type `wanted`. The message names the function's return type, if that is known.
     fn decode_error_message(&self, wanted: &str, error: &dyn std::fmt::Display) -> String {
         match self.promise().return_type_name() {
             Some(returns) if returns != wanted => {

@@ -18,11 +18,10 @@ use crate::function::call::{Call, CallOverrides};
 use crate::function::entry::Entry;
 use crate::prepare::{Offloader, PreparedCall, caller_of};
 
-/// An argument above this size is stored once as a blob, as for a `Parallel`.
+/// An argument above this size is stored as a blob instead of being sent inline. `Parallel` has the same default.
 const OFFLOADED_BYTES_MIN: usize = 1 << 20;
 
-/// Submitted calls share a batch if they have the same function and options, and the same variables
-/// and directory.
+/// Submitted calls share a batch if they have the same function, options, environment variables and working directory.
 #[derive(Debug, Clone)]
 struct BatchKey {
     entry: &'static Entry,

@@ -1,7 +1,6 @@
 //! Computes a cached result again if its type has changed since it was stored.
 //!
-//! A type's digest does not capture every change, so the cache key cannot always detect one. In
-//! that case the call is kept until its outcome is known to fit the type.
+//! The cache key contains a digest of the result type, but for some types the digest misses changes. For those types the call is retained until its outcome has been checked against the current type, so that the call can be repeated.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -43,12 +42,12 @@ pub(crate) fn recompute(mut call: Call, cluster: Option<&Cluster>) -> Result<Unt
 }
 
 impl UntypedExecution {
-    /// The promise in which the outcome arrives: that of the repeated call, if there is one.
+    /// The promise in which the outcome arrives. If the call was repeated, this is the promise of the repetition.
     pub(crate) fn promise(&self) -> &Arc<Promise> {
         self.stale_check.as_ref().and_then(|recheck| recheck.repeated_promise.get()).unwrap_or(&self.original_promise)
     }
 
-    /// The cluster to send to. The inner `None` means the worker of this thread's task.
+    /// Where a repeated call goes: to a cluster or, for `Some(None)`, to the worker of this thread's task. Returns `None` if the session has ended.
     fn resubmit_destination(&self) -> Option<Option<Cluster>> {
         if executor::is_executor() {
             Some(None)
@@ -57,8 +56,7 @@ impl UntypedExecution {
         }
     }
 
-    /// Checks `read`, which is the first outcome. Returns whether the call was repeated, now or
-    /// earlier.
+    /// Repeats the call if its first outcome no longer matches the result type. Returns whether the call was repeated, now or earlier.
     pub(super) fn repeat_if_stale(&self, (tag, codec, value): &RawOutcome) -> bool {
         let Some(recheck) = &self.stale_check else { return false };
         // The lock is held to the end, so that no other thread reads the stale result meanwhile.
@@ -78,8 +76,7 @@ impl UntypedExecution {
         recheck.repeated_promise.get().is_some()
     }
 
-    /// The promise for another task to depend on. That task cannot check for a stale result, so a
-    /// cached outcome is awaited and checked here.
+    /// Returns the promise to use when this execution is an argument of another task. The dependent task cannot detect a stale result, so a cached outcome is awaited and checked here first.
     pub(super) fn dependency_promise(&self) -> &Arc<Promise> {
         let Some(recheck) = &self.stale_check else { return &self.original_promise };
         let unchecked = || recheck.unchecked_call.lock().unwrap_or_else(PoisonError::into_inner);
@@ -98,7 +95,7 @@ impl UntypedExecution {
         self.promise()
     }
 
-    /// Whether `lookup` finds nothing in the cache, so that this build computes the result.
+    /// Whether `lookup` finds nothing in the cache. The current build then computes the result, which cannot be stale.
     fn is_cache_miss(&self, lookup: &Call) -> bool {
         let Some(Ok(found)) =
             self.resubmit_destination().map(|destination| send(lookup, destination.as_ref()))

@@ -106,7 +106,7 @@ impl Cluster {
     }
 }
 
-/// Submits `call` to the cluster `on`, or else to its own or the default one.
+/// Submits `call` to the cluster `on`. Without `on`, uses the cluster that the call is bound to, or else the default cluster.
 pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<UntypedExecution> {
     if let Some(source) = call.take_error() {
         return Err(into_error(RunFailure::Argument { index: 0, source }));

@@ -1,7 +1,6 @@
-//! Detects, without a value, whether a type is an execution or a `Result` of one.
+//! Detects, from a type alone, whether it is `Execution<_>` or `Result<Execution<_>, _>`.
 //!
-//! The cluster follows returned executions to their final outcome. So an argument of these types
-//! cannot be built from an outcome, only from a handle.
+//! When a task returns an execution, the cluster gives dependent tasks the inner execution's final value. So an argument of these types cannot be built from an outcome, and must be passed as a handle.
 
 use std::fmt;
 
@@ -68,7 +67,7 @@ struct TypeKindProbe {
     is_inside_result: bool,
 }
 
-/// What a probe has found. It is returned as an error, which stops the deserialisation.
+/// The kind of type that a probe has detected. The probe returns it as an error, to stop the deserialisation.
 #[derive(Debug)]
 struct DetectedKind(TypeKind);
 

@@ -1,4 +1,4 @@
-//! Waiting for any of a set of executions that changes meanwhile.
+//! Waits for any execution in a set, while other threads may add and remove executions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,8 +12,7 @@ use super::outcome::block_until;
 use super::{Execution, delivery};
 use crate::error::Result;
 
-/// A set of executions, each with a number. Any thread may change the set, but only one may wait at
-/// a time.
+/// A set of executions, each identified by a number that the caller chooses. Any thread may change the set, but only one thread may wait at a time.
 #[derive(Debug, Clone, Default)]
 pub struct Watch(Arc<Mutex<State>>);
 

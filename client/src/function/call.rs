@@ -1,4 +1,4 @@
-//! A call in bytes: a function's entry, its encoded arguments and its options.
+//! A type-erased call: the function, its encoded arguments and its options.
 //!
 //! `Parallel`, `submit`, calls in tasks and Python all send this type. It has no type parameter, so
 //! the code that handles it is compiled once, in this crate, and not again in each program.
@@ -34,7 +34,7 @@ use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, EncodeError};
 /// Encodes all arguments of a call.
 pub(crate) type EncodeArguments<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>;
 
-/// A call that has not been made.
+/// A call that has not been submitted yet.
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
     pub(crate) entry: &'static Entry,
@@ -52,7 +52,7 @@ pub(crate) trait CallSource {
     fn size_hint(&self) -> (usize, Option<usize>);
 }
 
-/// Rarely used fields of a call, boxed to keep it small.
+/// Rarely used fields of a [`Call`]. They are boxed, so that `Call` stays small.
 #[derive(Debug, Clone, Default)]
 struct RareFields {
     overrides: CallOverrides,
@@ -61,7 +61,7 @@ struct RareFields {
     arrays: Vec<handles::ReferencedArray>,
     /// Executions that the arguments depend on or contain.
     dependencies: Vec<ReferencedExecution>,
-    /// Bytes of the arrays that the caller has stored for this call.
+    /// The total size of the arrays that the caller has stored as blobs for this call.
     stored_array_bytes: usize,
     /// The cluster to submit to, if the call is bound to one.
     cluster: Option<Cluster>,
@@ -69,7 +69,7 @@ struct RareFields {
     cache_validator: Option<CacheValidator>,
 }
 
-/// The settings that a `Memory` gives to the calls of one function.
+/// The cache settings that a `Memory` (the user's handle on the result cache) applies to the calls of one function.
 #[derive(Debug)]
 pub(crate) struct MemoryCacheSettings {
     pub(crate) cluster: Cluster,
@@ -102,8 +102,7 @@ impl Call {
         call
     }
 
-    /// Appends an argument with handles on arrays and executions. `stored_bytes` of the arrays were
-    /// stored for this call.
+    /// Appends an argument that contains handles on arrays and executions. `stored_bytes` is the size of the arrays that were stored just for this call.
     pub(crate) fn put_handles(&mut self, put: EncodeArguments<'_>, stored_bytes: usize) {
         let (written, needs) = referenced::collect_executions(|| put(&mut ArgWriter::new(&mut self.arguments)));
         self.set_references(handles::take(), needs);
@@ -117,8 +116,7 @@ impl Call {
         self.rare_fields.get_or_insert_default().encode_error = Some(error);
     }
 
-    /// Encodes the arguments in their final place: copying freshly written bytes would stall on the
-    /// stores.
+    /// Encodes the arguments directly into the call. Encoding them elsewhere and then copying them would stall the processor on the recent writes.
     #[inline(always)]
     pub(super) fn encode_arguments(
         &mut self,
@@ -139,8 +137,7 @@ impl Call {
         }
     }
 
-    /// Encodes the arguments, and appends their key. With `is_owned`, the encoding of large
-    /// arguments may be postponed.
+    /// Encodes the arguments, and appends their cache key. With `is_owned`, the encoding of large arguments may be postponed.
     #[cold]
     fn encode_with_cache_key(&mut self, cached: &CacheSettings, put: EncodeArguments<'_>, is_owned: bool) {
         let arguments = &mut self.arguments;
@@ -156,7 +153,7 @@ impl Call {
         }
     }
 
-    /// Records what the arguments refer to.
+    /// Records the arrays and executions that the arguments refer to.
     #[cold]
     fn set_references(
         &mut self,
@@ -169,8 +166,7 @@ impl Call {
         extra.dependencies = apply_wait_mask(needs, waits);
     }
 
-    /// Caches the result with the settings in `memory`. `put` encodes the arguments again, for the
-    /// key.
+    /// Enables caching with the settings in `memory`. `put` encodes the arguments again, to compute the cache key.
     pub(super) fn enable_caching(&mut self, memory: &MemoryCacheSettings, put: EncodeArguments<'_>) {
         let extra = self.rare_fields.get_or_insert_default();
         extra.cluster = Some(memory.cluster.clone());
@@ -184,13 +180,12 @@ impl Call {
         extra.overrides.cache_settings = Some(Arc::clone(cached));
     }
 
-    /// Sets a digest that [`rekey`](Self::rekey) uses in place of the arguments.
+    /// Sets a digest from which [`derive_cache_key`](Self::derive_cache_key) computes the key, instead of hashing the arguments.
     pub(crate) fn set_key_digest(&mut self, digest: CacheKey) {
         self.arguments.set_cache_key(Some(digest)).unwrap_or_else(|error| self.set_encode_error(&error));
     }
 
-    /// Makes a call with already encoded arguments a cached one. `change` derives the final key
-    /// from the usual one.
+    /// Enables caching for a call whose arguments are already encoded. The cache key is computed as usual, and then passed through `change`.
     pub(crate) fn derive_cache_key(
         &mut self,
         cached: Arc<CacheSettings>,
@@ -208,7 +203,7 @@ impl Call {
             .map_err(|error| argument_error(self.entry, 0, &error))
     }
 
-    /// Mixes the call's inputs other than its arguments into its cache key.
+    /// Mixes the digest of the call's other inputs, such as files and environment variables, into its cache key.
     pub(crate) fn add_to_cache_key(&mut self, inputs: &InputsDigest) {
         if let Some(key) = self.arguments.cache_key() {
             self.set_key_digest(inputs.mix_into(key));
@@ -225,15 +220,14 @@ impl Call {
         self.cache_settings().map(|cached| &cached.caching)
     }
 
-    /// Whether the call may get a cached result of a type that has changed since.
+    /// Whether the call may get a cached result that was stored for an older version of its result type.
     pub(crate) fn may_be_stale(&self) -> bool {
         self.arguments.cache_key().is_some()
             && self.cache_read_settings().is_some()
             && self.cache_settings().is_some_and(|cached| cached.may_be_stale)
     }
 
-    /// A call that ends with the cached result of this one, or with no bytes if there is none. It
-    /// needs no worker.
+    /// Builds a call that only queries the cache, and needs no worker. Its value is the cached result of `self`, or is empty on a miss.
     pub(crate) fn to_cache_lookup(&self) -> Option<Self> {
         let mut lookup = Self::with_arguments(
             entry::identity(),
@@ -247,7 +241,7 @@ impl Call {
         Some(lookup)
     }
 
-    /// The cache settings, if a cached result may be used: not for `refresh` or recurrent calls.
+    /// The cache settings, if the call may use a cached result. Calls with `refresh` and recurrent calls never do.
     pub(crate) fn cache_read_settings(&self) -> Option<&Caching> {
         let patch = self.rare_fields.as_ref().map(|extra| &extra.overrides);
         let anew = patch.is_some_and(|patch| patch.refresh || patch.options.recurs.is_some());
@@ -295,13 +289,12 @@ impl Call {
         self.rare_fields.as_ref().map(|extra| &extra.overrides).filter(|patch| !patch.is_empty())
     }
 
-    /// The options of the call, to set one.
+    /// Gives mutable access to the options that are set on this call.
     pub(crate) fn overrides_mut(&mut self) -> &mut CallOverrides {
         &mut self.rare_fields.get_or_insert_default().overrides
     }
 
-    /// The options that the call runs with: its own override those of its `#[task]`, which
-    /// override `defaults`.
+    /// The options that the call runs with. Options on the call override those of the `#[task]` attribute, which override `defaults`.
     pub(crate) fn effective_options(&self, defaults: &CallOptions) -> CallOptions {
         let mut options = defaults.clone();
         if let Some(task) = state_of(self.entry).task() {
@@ -327,7 +320,7 @@ impl Call {
         options: CallOptions,
         batch: BatchOptions,
     ) -> (Policy, BatchOptions) {
-        // A recurrent call's result has another type than its function's, so it is not cached.
+        // A recurrent call is not cached, because its result type differs from its function's return type.
         let mut caching = self.caching().filter(|_| options.recurs.is_none()).cloned();
         if let Some(caching) = &mut caching {
             caching.refresh |= self.overrides().is_some_and(|patch| patch.refresh);
@@ -335,7 +328,7 @@ impl Call {
         options.encode(caching, batch)
     }
 
-    /// The policy of the call, on top of `defaults`.
+    /// The call's policy. Options that the call does not set come from `defaults`.
     pub(crate) fn policy(&self, defaults: &CallOptions) -> Policy {
         self.encode_options(self.effective_options(defaults), BatchOptions::default()).0
     }
@@ -353,8 +346,7 @@ impl Call {
         self.entry.name()
     }
 
-    /// The batch specification for a call that is submitted alone. The variables in `env` come
-    /// before the call's own.
+    /// The batch specification for a call that is submitted alone. The environment variables in `env` are listed first, so the call's own variables override them.
     pub(crate) fn batch_spec(&self, name: FunctionName, env: Vec<(String, String)>) -> BatchSpec {
         let base = self.overrides().and_then(|patch| patch.parallel_options.as_deref());
         let call_options =

@@ -40,8 +40,7 @@ use crate::payload::{ArgWriter, Codec, DecodeError, Decoder, EncodeError};
 /// Closures must not capture. `cargo build` reports it, but `cargo check` misses references and
 /// `Copy` values.
 ///
-/// A captured value of size zero is not detected. Do not capture proof tokens (CPU features,
-/// "initialised" markers): they would be re-created in another process.
+/// The check cannot detect a captured value of size zero. Do not capture zero-sized tokens that vouch for something, such as a CPU feature or an initialisation: the token would be re-created in another process, where the guarantee may not hold.
 #[inline]
 #[track_caller]
 pub fn delayed<F, A, K>(f: F) -> F::Call<<F::Ret as Ret<K>>::Value>
@@ -97,7 +96,7 @@ where
     Delayed::from_owned(entry, args, IntoArgs::put_all, IntoArgs::give_all)
 }
 
-/// A call that has not been made, of a function that returns `R`.
+/// A call that has not been submitted yet. `R` is the function's return type.
 ///
 /// Nothing runs until the call is passed to [`Parallel`](crate::Parallel). Options set on the call
 /// override the function's `#[task]`, which overrides the batch's policy:
@@ -126,8 +125,7 @@ impl<R: DeserializeOwned> Delayed<R> {
         delayed
     }
 
-    /// Builds a call that owns `args`. `put` encodes them, but may postpone large ones until the
-    /// call is sent. `give` then moves those into the call.
+    /// Builds a call that owns `args`. `put` encodes the arguments, but may postpone large ones until the call is sent. `give` then moves the postponed arguments into the call.
     #[inline]
     pub(crate) fn from_owned<X>(
         entry: &'static Entry,
@@ -184,8 +182,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> TypedCallSource<R, I> {
         Self { calls: calls.fuse().peekable(), decoder: None }
     }
 
-    /// The decoder of the results. Only a call knows it, so this may take the first one from the
-    /// iterator.
+    /// The decoder of the results. The decoder comes from a call, so this method may peek at the iterator's first call.
     #[inline]
     pub(crate) fn decoder(&mut self) -> Decoder<R> {
         if self.decoder.is_none() {
@@ -220,7 +217,7 @@ pub struct Parts<'a, R> {
     pub key: Option<CacheKey>,
     /// Reads the result.
     pub decode: fn(Codec, &[u8]) -> Result<R, DecodeError>,
-    /// The policy, on top of the default one.
+    /// The call's policy, with defaults for the options that it does not set.
     pub policy: Policy,
     /// The function's display name.
     pub label: String,
@@ -228,7 +225,7 @@ pub struct Parts<'a, R> {
     pub text: String,
 }
 
-/// The parts of a call.
+/// Exposes the internals of a call to tests and benchmarks.
 pub fn parts<R>(delayed: &Delayed<R>) -> Parts<'_, R> {
     let call = &delayed.call;
     let policy = call.policy(&CallOptions::UNSET);

@@ -5,8 +5,7 @@
 //! of its module, so it is the same in every process that runs the same executable. A code address
 //! would not work as a name: a release build merges functions with equal code.
 //!
-//! An offset from another process is trusted only if it lies in a readable segment of the file, is
-//! aligned, and the record there carries the magic and points into executable code.
+//! An offset from another process is trusted only after four checks: it lies in a readable segment of the executable, it is aligned, the record there starts with the magic bytes, and the record's function pointer points into executable code.
 //!
 //! This file holds the crate's `unsafe`: reading the process's own ELF headers and records, and
 //! re-creating a function of size zero.
@@ -47,7 +46,7 @@ const RESULT_TYPE_NAME_BYTES_MAX: usize = 256;
 /// the future unpolled. It does not catch panics.
 pub type BeginFn = fn(&'static Entry, Codec, &[&[u8]]) -> CallFuture;
 
-/// See [`Args::rewrite`].
+/// Decodes arguments and encodes them again. See [`Args::rewrite`].
 type ReencodeFn = fn(Codec, &[&[u8]], u8, &mut ArgWriter<'_>) -> Result<(), BadArgument>;
 
 /// Formats encoded arguments, with the names of their parameters if known.
@@ -56,7 +55,7 @@ pub type TextFn = fn(codec: Codec, args: &[&[u8]], parameter_names: &[&str]) -> 
 /// The first bytes of every entry. Checked before an offset is trusted.
 const MAGIC: [u8; 16] = *b"\x7fallhands-entry\x01";
 
-/// The record of one function of the program.
+/// The static record of one function: its type information, and how to call it with encoded arguments.
 #[repr(C)]
 pub struct Entry {
     magic: [u8; 16],
@@ -75,7 +74,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// The trampoline.
+    /// Returns the trampoline, which decodes the arguments, calls the function and encodes the result.
     pub const fn call(&self) -> CallFn {
         self.trampoline
     }
@@ -106,13 +105,12 @@ impl Entry {
         (self.argument_formatter)(codec, args, self.parameter_names)
     }
 
-    /// The function's type.
+    /// The `TypeId` of the function item or closure.
     pub(crate) fn type_id(&self) -> TypeId {
         (self.type_id)()
     }
 
-    /// The `#[task]` that generated this entry. For an entry from `delayed`, ask the
-    /// [`registry`](crate::function::registry).
+    /// The `#[task]` that generated this entry. It is `None` for an entry that `delayed` created, whose task is in the [`registry`](crate::function::registry).
     pub(crate) const fn generating_task(&self) -> Option<&'static Task> {
         self.task
     }
@@ -129,7 +127,7 @@ impl Entry {
         (self.reencode)(codec, args, skipped, writer)
     }
 
-    /// The codec of its calls.
+    /// The codec for this function's arguments and results.
     pub(crate) fn codec(&self) -> Codec {
         if extension::function_name(self).is_some() { Codec::Bincode } else { Codec::Described }
     }
@@ -157,7 +155,7 @@ impl Entry {
     ///
     /// # Errors
     ///
-    /// The name is not that of a record of this program.
+    /// This program has no function with that name.
     pub fn resolve(name: FunctionName) -> Result<&'static Self, UnknownFunction> {
         extension::find(name).or_else(|| Self::find_in_executable(name)).ok_or(UnknownFunction { name })
     }
@@ -176,15 +174,13 @@ impl Entry {
         // program, which is mapped for as long as the process lives.
         let magic = unsafe { record.cast::<[u8; 16]>().read_volatile() };
         let call = std::ptr::with_exposed_provenance::<usize>(address + offset_of!(Self, trampoline));
-        // SAFETY: as above, further on in the record; read as a number, not as a function yet.
+        // SAFETY: this field lies inside the same aligned, readable record. It is read as an integer, because it is not yet known to be a function pointer.
         let call = unsafe { call.read_volatile() };
         let code = call.wrapping_sub(program.header_address) as u64;
         if magic != MAGIC || !program.contains(code, 1, SegmentPermission::Execute) {
             return None;
         }
-        // SAFETY: the record is aligned, lies in this program, and has the magic followed by a
-        // pointer into code. Only a static entry, as `TypedEntry` makes it, looks like this, and
-        // those are never written.
+        // SAFETY: the record is aligned, lies in this program, and has the magic bytes followed by a pointer into code. Only a static `Entry` has this content, and static entries are never written.
         Some(unsafe { &*record })
     }
 }
@@ -206,8 +202,7 @@ impl Entry {
         }
     }
 
-    /// Formats encoded arguments in parentheses, without the cache key. `stand_ins` has a bit for
-    /// each stand-in.
+    /// Formats encoded arguments in parentheses, without the cache key. `stand_ins` has a bit for each argument that is only a placeholder for its value.
     pub(crate) fn arguments_text(&self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
         let args = &args[..args.len().min(usize::from(self.arity()))];
         match stand_ins {
@@ -216,7 +211,7 @@ impl Entry {
         }
     }
 
-    /// The `#[task]` on the function.
+    /// The settings from the function's `#[task]` attribute, if it has one.
     pub(crate) fn task(&'static self) -> Option<&'static Task> {
         state_of(self).task()
     }
@@ -255,7 +250,7 @@ pub(crate) fn for_promise(promise: &promise::Promise) -> Option<&'static Entry> 
     function.downcast_ref()
 }
 
-/// A name is not that of a function of this program.
+/// The error for a function name that this program does not contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
     "the worker's copy of the program does not contain the requested function (module {}, \
@@ -264,24 +259,24 @@ pub(crate) fn for_promise(promise: &promise::Promise) -> Option<&'static Entry> 
     name.offset
 )]
 pub struct UnknownFunction {
-    /// The name.
+    /// The name that was not found.
     pub name: FunctionName,
 }
 
 /// Compile-time information that `#[task]` generates for its function.
 pub trait Marker {
-    /// The task.
+    /// The settings from the `#[task]` attribute, or `None` for a plain function.
     const TASK: Option<&'static Task>;
-    /// The names of its parameters.
+    /// The names of the function's parameters.
     const PARAMETERS: &'static [&'static str];
-    /// The type and the name of the user's function, if the entry is that of a closure around it.
+    /// If `#[task]` wraps the user's function in a closure, the type id and the name of the wrapped function.
     const WRAPS: Option<WrappedFunction> = None;
 }
 
 /// Functions that return the type id and the name of a wrapped function.
 pub(crate) type WrappedFunction = (fn() -> TypeId, fn() -> &'static str);
 
-/// Marks a function that came through `delayed`.
+/// The marker for a function that was passed to `delayed`, where no `#[task]` information is known at compile time.
 #[derive(Debug)]
 pub(crate) enum NotATask {}
 
@@ -328,19 +323,14 @@ where
                 return CallStatus::BadArgument { position, message };
             }
         };
-        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null address holds one.
-        // It is inhabited: the only ways to this code, `of` and `Function::into_call`, were given a
-        // value. It is `Copy + Send + Sync`, so one more of it on this thread is no more
-        // than a copy; a captured proof about another process is the documented exception.
+        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null pointer to it is valid. `F` is inhabited, because this code is reached only through `of` and `Function::into_call`, which take a value. `F` is `Copy + Send + Sync`, so creating a value here equals copying one. `delayed` documents the exception: zero-sized tokens that vouch for another process.
         let function: &F = unsafe { NonNull::dangling().as_ref() };
         let value = function.invoke(args).into_value();
         result::write(has_key.then_some(Self::ENTRY), codec, &value, out)
     }
 }
 
-/// Lets `#[task]` detect whether the future of an `async fn` is `Send`. If it is, `begin` resolves
-/// to the inherent method, otherwise to [`Stays`]. A trait bound would be checked too early: the
-/// future of an `async fn` that submits itself is not known yet at that point.
+/// Lets `#[task]` detect whether the future of an `async fn` is `Send`. For a `Send` future, `begin` resolves to the inherent method, and otherwise to [`Stays`]. A trait bound would not work for a recursive `async fn`, because the compiler would check the bound before it knows the future's type.
 #[derive(Debug)]
 pub struct Begins<F, A, K>(PhantomData<(F, A, K)>);
 
@@ -356,7 +346,7 @@ where
 
 /// The fallback for a future that is not `Send`.
 pub trait Stays {
-    /// Returns `None`.
+    /// Returns `None`, because a future that is not `Send` must stay on one thread.
     fn begin(&self) -> Option<BeginFn>;
 }
 
@@ -386,9 +376,7 @@ where
                 return Box::pin(std::future::ready((refused, Vec::new())));
             }
         };
-        // SAFETY: `F` has size 0 (asserted by `begin`, the only way to this code), so any aligned
-        // non-null address holds one. It is inhabited: `of` was given a value. It is
-        // `Copy + Send + Sync + 'static`, so one more of it on this thread is no more than a copy.
+        // SAFETY: `F` has size 0 (asserted by `begin`, the only way to this code), so any aligned non-null pointer to it is valid. `F` is inhabited, because `of` was given a value. `F` is `Copy + Send + Sync + 'static`, so creating a value here equals copying one.
         let function: &F = unsafe { NonNull::dangling().as_ref() };
         let future = function.invoke(args);
         Box::pin(async move {
@@ -399,7 +387,7 @@ where
     }
 }
 
-/// The record of a predicate on failures of a task that returns `R`.
+/// Holds the [`Entry`] of the retry predicate `F`, for a task that returns `R`.
 struct PredicateEntry<F, R, K>(PhantomData<(F, R, K)>);
 
 impl<R, K, F: RetryWhen<R, K>> PredicateEntry<F, R, K> {
@@ -427,9 +415,7 @@ impl<R, K, F: RetryWhen<R, K>> PredicateEntry<F, R, K> {
 
     /// Returns `Done` to retry, `Failed` not to.
     fn call(codec: Codec, strings: &[&[u8]], _: &mut Vec<u8>) -> CallStatus {
-        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null address holds one.
-        // It is inhabited: the only way to this code, `for_predicate`, was given a value. It is
-        // `Copy + Send + Sync + 'static`, so one more of it on this thread is no more than a copy.
+        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null pointer to it is valid. `F` is inhabited, because this code is reached only through `for_predicate`, which takes a value. `F` is `Copy + Send + Sync + 'static`, so creating a value here equals copying one.
         let predicate: &F = unsafe { NonNull::dangling().as_ref() };
         let should_retry =
             predicate::parse_failure(strings).and_then(|judged| predicate.judge(codec, judged));
@@ -441,12 +427,12 @@ impl<R, K, F: RetryWhen<R, K>> PredicateEntry<F, R, K> {
     }
 }
 
-/// The entry of a predicate.
+/// Returns the entry by which executors find a retry predicate.
 pub(crate) const fn for_predicate<R, F: RetryWhen<R, K>, K>(_predicate: &F) -> Predicate {
     Predicate(PredicateEntry::<F, R, K>::ENTRY)
 }
 
-/// The entry of a predicate, for `#[task]`, which knows only the function's return type `O`.
+/// Returns the entry of a retry predicate. `#[task]` uses this form, because it knows only the function's declared return type `O`.
 pub const fn judge_of_output<O: Ret<L>, L, F: RetryWhen<O::Value, K>, K>(
     predicate: &F,
 ) -> Predicate {
@@ -480,15 +466,15 @@ where
 
 /// Where the executable's file segments lie in memory.
 struct ElfImage {
-    /// Address of its ELF header.
+    /// The address of the executable's ELF header.
     header_address: usize,
     segments: Vec<ElfSegment>,
 }
 
 struct ElfSegment {
-    /// Offset of its first byte from the ELF header, in memory.
+    /// The segment's offset from the ELF header, in memory.
     start: u64,
-    /// How many of its bytes come from the file.
+    /// How many of the segment's bytes are backed by the file.
     file_size: u64,
     flags: u32,
 }
@@ -510,16 +496,16 @@ unsafe extern "C" {
     fn getauxval(kind: u64) -> u64;
 }
 
-/// `getauxval`: the address of the executable's program headers.
+/// The `getauxval` key for the address of the executable's program headers.
 const AT_PHDR: u64 = 3;
-/// Program header: a segment that is mapped.
+/// The type of a program header that describes a loadable segment.
 const PT_LOAD: u32 = 1;
-/// Bytes of an ELF header, and of a program header of the same class.
+/// The size of the header of a 64-bit ELF file.
 const ELF_HEADER_BYTES: usize = 64;
 const PROGRAM_HEADER_BYTES: usize = 56;
 
 impl ElfImage {
-    /// The executable, if this library is part of it.
+    /// The image of the running executable, or `None` if this code was linked into a shared library.
     fn current() -> Option<&'static Self> {
         static PROGRAM: LazyLock<Option<ElfImage>> = LazyLock::new(ElfImage::read);
         PROGRAM.as_ref()
@@ -546,7 +532,7 @@ impl ElfImage {
             .chunks_exact(PROGRAM_HEADER_BYTES)
             .filter(|entry| u32_at(entry, 0) == Some(PT_LOAD))
             .collect();
-        // The header is the start of the file: the segment with file offset 0 says where it is.
+        // The ELF header is at the start of the file, so the segment with file offset 0 gives the header's virtual address.
         let first = loads.iter().find(|load| u64_at(load, 8) == Some(0))?;
         let origin = u64_at(first, 16)?;
         let segments = loads.iter().map(|load| {
@@ -559,7 +545,7 @@ impl ElfImage {
         Some(Self { header_address, segments: segments.collect::<Option<_>>()? })
     }
 
-    /// Whether the bytes from `offset` on lie in one segment with that access.
+    /// Whether the range of length `bytes` at `offset` lies within one segment that permits `access`.
     fn contains(&self, offset: u64, bytes: usize, access: SegmentPermission) -> bool {
         self.segments.iter().any(|segment| {
             let inside = offset.checked_sub(segment.start);

@@ -1,9 +1,6 @@
 //! Conversions from a caller's values to the parameters of a `#[task]` function.
 //!
-//! One rule keeps type inference working: conversions start from references and arrays, never from
-//! a second *owned* type of the same constructor, and never go between numbers. (One owned
-//! conversion into `Vec<T>` breaks `vec![]` for every `Vec` parameter; `u32` into `u64` breaks
-//! every literal.)
+//! To keep type inference working, conversions start from references and arrays. A conversion between two owned `Vec` types would make `vec![]` ambiguous for every `Vec` parameter, and a conversion such as `u32` into `u64` would make every integer literal ambiguous.
 
 use std::path::{Path, PathBuf};
 
@@ -15,8 +12,7 @@ use crate::task_ref::Slice;
 
 /// A value that can be passed for a parameter of type `T`.
 ///
-/// The argument is encoded directly from the borrow: a slice is not copied into a `Vec` first.
-/// `put` takes a reference because a cached call is encoded again for its key.
+/// The argument is encoded directly from the borrow: a slice is not copied into a `Vec` first. `put` takes a reference because the arguments of a cached call are encoded a second time, for the cache key.
 #[diagnostic::on_unimplemented(
     message = "cannot pass `{Self}` as a task argument of type `{T}`",
     label = "expected `{T}`, or an `&Execution<{T}>`",
@@ -26,7 +22,7 @@ use crate::task_ref::Slice;
          would copy the array into each call"
 )]
 pub trait IntoArg<T> {
-    /// Whether [`give`](Self::give) does anything.
+    /// Whether [`give`](Self::give) moves the value into the call, which allows `put` to postpone the encoding.
     #[doc(hidden)]
     const GIVES: bool = false;
 
@@ -107,7 +103,7 @@ macro_rules! paths {
 
 paths! { &str, &Path, &PathBuf, }
 
-/// A tuple of arguments for a function of arguments `A`.
+/// A tuple of values that can be passed to a function whose parameter types are the tuple `A`.
 #[diagnostic::on_unimplemented(
     message = "the arguments `{Self}` do not match the function's parameters `{A}`",
     label = "expected a tuple for `{A}`",

@@ -1,4 +1,4 @@
-//! The items of `map` and its relatives: owned values, or references that [`borrowed`] has wrapped.
+//! The input items of `map` and similar methods: owned values, or references that [`borrowed`] has wrapped.
 //!
 //! The wrapper is needed because `&str` implements `Deserialize` for some lifetimes, and the
 //! compiler ignores lifetimes when it chooses between implementations. So no trait can take both
@@ -18,8 +18,7 @@ use super::registry::{Task, state_of};
 use super::{Arg, Args, CapturesNothing, Ret};
 use crate::payload::{ArgWriter, EncodeError};
 
-/// Lets [`map`](crate::Parallel::map) and its relatives take references. They are encoded from
-/// where they are, so nothing needs `Clone`. The function gets a reference to the task's own copy.
+/// Lets [`map`](crate::Parallel::map) and similar methods take references. Each item is encoded directly from its reference, so nothing needs `Clone`. The function gets a reference to the task's own copy.
 ///
 /// An item may be `&T`, `&str`, `&[T]` or `&Path`, a pair of these, or a pair from `enumerate`.
 ///
@@ -34,14 +33,13 @@ pub fn borrowed<I: IntoIterator<Item: Lendable>>(items: I) -> Borrowed<I::IntoIt
     Borrowed(items.into_iter())
 }
 
-/// References as items. See [`borrowed`].
+/// An iterator of references, wrapped so that `map` accepts it. See [`borrowed`].
 #[derive(Debug, Clone)]
 #[must_use = "pass this to `Parallel::map`, for example"]
 pub struct Borrowed<I>(I);
 
 impl<I: Iterator<Item: Lendable>> Borrowed<I> {
-    /// The calls of `f` with each item, for [`run_iter`](crate::Parallel::run_iter),
-    /// [`reduce`](crate::Parallel::reduce) and the other methods that take calls.
+    /// Builds one call of `f` for each item. Pass the calls to [`run_iter`](crate::Parallel::run_iter), [`reduce`](crate::Parallel::reduce) or another method that takes calls.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -61,8 +59,7 @@ impl<I: Iterator<Item: Lendable>> Borrowed<I> {
     }
 }
 
-/// What [`map`](crate::Parallel::map) and its relatives take: anything that yields owned serde
-/// values, or [`borrowed`] references.
+/// The input of [`map`](crate::Parallel::map) and similar methods: anything that yields owned serde values, or [`borrowed`] references.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` does not yield items for tasks",
     label = "not an iterator of owned serde values",
@@ -70,7 +67,7 @@ impl<I: Iterator<Item: Lendable>> Borrowed<I> {
     note = "an item must implement `serde::Serialize` and `serde::Deserialize`"
 )]
 pub trait Items {
-    /// An item in the program.
+    /// The type of an item in the calling program, before it is encoded.
     type Item: Serialize;
 
     #[doc(hidden)]
@@ -86,7 +83,7 @@ pub trait Items {
     #[doc(hidden)]
     fn give(_item: Self::Item, _writer: &ArgWriter<'_>) {}
 
-    /// Whether `give` does anything.
+    /// Whether `give` moves the item into the call, which allows `put` to postpone the encoding.
     #[doc(hidden)]
     const GIVES: bool = false;
 }
@@ -126,10 +123,10 @@ impl<I: Iterator<Item: Lendable>> Items for Borrowed<I> {
     }
 }
 
-/// An item of `I`, as a task's function gets it.
+/// The type in which the user's function receives an item of `I`: a value or a reference.
 pub(crate) type ItemParameter<'a, I> = <<I as Items>::Form as Form>::Lent<'a>;
 
-/// An item of `I`, as a task decodes it.
+/// The owned type into which a task decodes an item of `I`.
 pub(crate) type DecodedItem<I> = <<I as Items>::Form as Form>::Decoded;
 
 /// A type that a task can borrow: any argument, `str`, `[T]` or `Path`.
@@ -139,7 +136,7 @@ pub(crate) type DecodedItem<I> = <<I as Items>::Form as Form>::Decoded;
     note = "it must own its data, and implement `serde::Serialize` and `serde::Deserialize`"
 )]
 pub trait Referent: Serialize + 'static {
-    /// The task's own copy.
+    /// The owned type into which the task decodes its copy, such as `String` for `str`.
     type Owned: Arg + Borrow<Self>;
 
     #[doc(hidden)]
@@ -210,7 +207,7 @@ impl<T: Referent + ?Sized, U: Referent + ?Sized> Lendable for (&T, &U) {
     type Form = (ByReference<T>, ByReference<U>);
 }
 
-/// How a task hands a decoded item to its function.
+/// How a task passes a decoded item to the user's function: by value or by reference.
 pub trait Form: 'static {
     type Decoded: Arg;
     type Lent<'a>;
@@ -266,15 +263,14 @@ impl<T: Referent + ?Sized, U: Referent + ?Sized> Form for (ByReference<T>, ByRef
 /// `#[task]` of `F`.
 pub(crate) struct ForwardsTo<F>(PhantomData<F>);
 
-/// Marks a closure that wraps `F`, and gets only its name. It must not share the cache of `F`,
-/// whose keys cover only the arguments of `F`.
+/// Marks a closure that wraps `F` and takes over only the name of `F`. The closure must not share cached results with `F`, because the cache keys of `F` cover only the arguments of `F`.
 pub(crate) struct WrapperOf<F>(PhantomData<F>);
 
 impl<F: CapturesNothing> Marker for ForwardsTo<F> {
     const TASK: Option<&'static Task> = None;
     const PARAMETERS: &'static [&'static str] = &[];
     const WRAPS: Option<WrappedFunction> = {
-        // This comes before the check of the closure, so that the error is reported once.
+        // Check `F` for captures before the wrapping closure is checked, so that the compiler reports the error only once.
         let () = F::CHECKED;
         Some((typeid::of::<F>, type_name::<F>))
     };
@@ -289,7 +285,7 @@ impl<F: CapturesNothing> Marker for WrapperOf<F> {
     };
 }
 
-/// The entry of `f`, a closure around the user's function that `W` marks.
+/// Returns the entry of the closure `f`. The marker `W` names the user's function that `f` wraps.
 #[track_caller]
 pub(crate) fn wrapper_entry<W: Marker, T: Arg, F, R, K>(f: F) -> &'static Entry
 where
@@ -301,7 +297,7 @@ where
     entry
 }
 
-/// The calls of `f` with each item. `W` marks the user's function.
+/// Builds one call of `f` for each item. The marker `W` names the user's function that `f` wraps.
 #[track_caller]
 pub(crate) fn calls_for_items<I, W, F, R, K>(
     items: I,

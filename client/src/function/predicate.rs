@@ -1,9 +1,7 @@
 //! Predicates on a task's outcome: whether a failure is retried ([`RetryWhen`]), and whether a
 //! recurrent task has finished ([`Recurs`]).
 //!
-//! They run in the executor right after the task, because the types are known there. The cluster
-//! sees only their verdict. Like a task's function, each has a record in the program and is sent by
-//! name.
+//! The predicates run in the executor right after the task, because only there are the types known. The cluster sees only the verdict. An executor finds a predicate by name, as it finds a task's function.
 
 use std::fmt::Display;
 use std::hash::{Hash, Hasher};
@@ -44,7 +42,7 @@ pub trait RetryWhen<R, K>: NoCapture {
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub enum EncodedFailure<'a> {
-    /// The whole `Result`.
+    /// The encoded `Result` that the function returned, which is an `Err`.
     Returned(&'a [u8]),
     /// A panic's message.
     Panicked(&'a [u8]),
@@ -101,7 +99,7 @@ pub trait Recurs: Serialize + DeserializeOwned + 'static {
     /// The call's result: `T`, or `Result<T, E>`.
     type Value: Serialize + DeserializeOwned + 'static;
 
-    /// The call's result, or `None` for another round.
+    /// Returns the call's final result, or `None` if the task must run again.
     #[doc(hidden)]
     fn value(self) -> Option<Self::Value>;
 }
@@ -137,7 +135,7 @@ pub(crate) fn parse_failure<'a>(strings: &[&'a [u8]]) -> Option<EncodedFailure<'
     }
 }
 
-/// The trampoline of [`Recurs`].
+/// Decodes the result of one round of a recurrent task. Encodes the final value into `out`, or returns `Again` if there is none yet.
 pub(crate) fn unwrap_recurrent_result<R: Recurs>(
     codec: Codec,
     strings: &[&[u8]],

@@ -1,8 +1,6 @@
 //! The program's `#[task]` functions, and this process's state for each function that it calls.
 //!
-//! `#[task]` puts a [`Task`] into a slice that the linker collects. So `delayed(f)` can find, by
-//! the type of `f`, the name and policy from its attribute. The result is kept per entry in a
-//! `FunctionState`: consecutive calls of one function pay for one comparison each.
+//! `#[task]` puts a [`Task`] into a slice that the linker collects. `delayed(f)` searches that slice by the type of `f` for the attribute's name and policy. What it finds is cached in a `FunctionState`, so consecutive calls of one function cost one pointer comparison each.
 
 mod cached;
 mod state;
@@ -25,13 +23,13 @@ pub static TASKS: [Task];
 /// The data that `#[task(...)]` generates for a function.
 #[derive(Debug)]
 pub struct Task {
-    /// Its stable name: the path of the function, or `name = "..."`.
+    /// The task's stable name: the path of the function, or `name = "..."`.
     pub name: &'static str,
-    /// Digest of its source.
+    /// The digest of the function's source code.
     pub digest: Digest,
     /// The options in the attribute.
     pub options: CallOptions,
-    /// `cache`, `cache(...)`
+    /// The settings from `cache` or `cache(...)` in the attribute. `None` if results are not cached.
     pub caching: Option<TaskCaching>,
     /// A bit for each argument whose executions must end before the task starts.
     pub wait: u8,
@@ -43,14 +41,14 @@ pub struct Task {
     pub begin: Option<fn() -> Option<BeginFn>>,
 }
 
-/// `cache(...)`
+/// The settings in `#[task(cache(...))]`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct TaskCaching {
-    /// `version = 2`, `key = "program"`
+    /// How the function is versioned, as set by `version = 2` or `key = "program"`.
     pub version: Version,
-    /// `namespace = "fx"`
+    /// The cache namespace, as set by `namespace = "fx"`.
     pub namespace: &'static str,
-    /// `max_age = "1h"`
+    /// The maximum age of a usable result, as set by `max_age = "1h"`.
     pub max_age_ms: Option<u64>,
     /// `ignore(...)`: a bit for each argument that is left out of the key.
     pub ignored: u8,
@@ -59,11 +57,11 @@ pub struct TaskCaching {
 /// How the cache tells versions of a function apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
-    /// The digest of its source.
+    /// The version is the digest of the function's source code.
     Source,
     /// An explicit version.
     Number {
-        /// `version = 2`
+        /// The number in the attribute, as in `version = 2`.
         number: u32,
         /// The digest of the sources in `depends_on`.
         depends_on: Option<Digest>,

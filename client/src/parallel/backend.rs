@@ -1,5 +1,4 @@
-//! How the calls of a `Parallel` reach the cluster: through this process's session or, inside a
-//! task, through the worker. The rest of a call works alike in both cases.
+//! Connects a `Parallel` to the cluster: through this process's session or, inside a task, through the worker. All other code is the same in both cases.
 
 use std::future::poll_fn;
 use std::sync::{Arc, MutexGuard};
@@ -19,12 +18,10 @@ use crate::cluster::Cluster;
 use crate::error::{PartialOutcomes, RunError};
 use crate::prepare::caller_of;
 
-/// The number of slots that a task assumes, because it does not know its cluster. It sizes the
-/// window.
+/// The cluster size to assume inside a task, where the real number of slots is unknown. It determines how many calls may be in flight.
 const ASSUMED_SLOTS: u32 = 256;
 
-/// How long a task yields its slot when it checks whether its calls have ended. Those calls may
-/// need the slot.
+/// How long a task gives up its slot when it checks whether the calls that it submitted have ended. Those calls may need the slot to run.
 const END_CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The connection through which a `Parallel` sends its tasks, and the cluster that runs them.
@@ -63,13 +60,12 @@ impl Backend {
         self.cluster.as_ref()
     }
 
-    /// The store for arrays and large arguments. It is `None` in a task, because the worker stores
-    /// the arrays of a task and of its calls.
+    /// The store for arrays and large arguments. It is `None` inside a task, where the worker stores them.
     pub(super) fn blobs(&self) -> Option<&SessionBlobs> {
         self.cluster.as_ref().map(Cluster::blobs)
     }
 
-    /// Slots of the cluster.
+    /// The number of slots in the cluster. Inside a task, this is an assumed number.
     pub(super) fn slots(&self) -> u32 {
         self.cluster.as_ref().map_or(ASSUMED_SLOTS, Cluster::slots)
     }
@@ -84,15 +80,14 @@ impl Backend {
         self.cluster.as_ref()?.session().worker_names().name(worker?)
     }
 
-    /// Tells the carrier about new data in `outbox`, if `notify` asks for that.
+    /// Tells the transport that `outbox` has new data to send, if `notify` requires it.
     pub(super) fn notify(&self, notify: Notify, outbox: &Arc<Outbox>) {
         self.transport.notify(notify, outbox);
     }
 }
 
 impl Run {
-    /// Whether the call is over. A task gets outcomes only while it waits, so it waits briefly
-    /// here.
+    /// Whether the run is over. Inside a task, this waits briefly first, because a task receives outcomes only while it waits.
     pub(crate) fn has_ended(&self) -> bool {
         if self.backend.is_inside_task() && !self.is_over() {
             drop(self.wait(WaitCondition::End, Some(END_CHECK_TIMEOUT)));
@@ -109,7 +104,7 @@ impl Run {
         Arc::clone(&self.backend.transport).wait(&self.inbox, wanted, timeout)
     }
 
-    /// Registers a waker for `wanted`. Returns `false` if it is met already.
+    /// Registers `waker` to be woken when the condition `wanted` is met. Returns `false` if the condition is already met.
     pub(crate) fn wake_when(&self, wanted: WaitCondition, waker: &Waker) -> bool {
         Arc::clone(&self.backend.transport).register_waker(&self.inbox, wanted, waker)
     }

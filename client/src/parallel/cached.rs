@@ -1,5 +1,4 @@
-//! What a `Parallel` does for its cached calls: it adds its options to their keys, and computes
-//! stale results again.
+//! Handles the cached calls of a `Parallel`: mixes the run's files, environment and initializer into each cache key, and recomputes stale results.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,7 +32,7 @@ pub(super) struct CachedCalls {
     stale_checks: Mutex<BTreeMap<usize, StaleCheck>>,
 }
 
-/// A call whose cached result may be of a type that has changed.
+/// A call whose cached result may have been stored for an older version of its result type.
 #[derive(Debug)]
 enum StaleCheck {
     Unchecked(Box<Call>),
@@ -69,8 +68,7 @@ impl CachedCalls {
         }
     }
 
-    /// The environment variable that the tasks need to compute the keys of their own cached calls,
-    /// if any.
+    /// The environment variable that passes the settings digest to tasks, for the cache keys of the calls that they submit. `None` if tasks do not need it.
     pub(super) fn digest_env_variable(&mut self) -> Result<Option<(String, String)>> {
         let digest = if InputsDigest::is_needed_by_tasks() { self.settings_digest()? } else { None };
         Ok(digest.as_ref().map(InputsDigest::to_env_variable))
@@ -117,8 +115,7 @@ impl CachedCalls {
 }
 
 impl Run {
-    /// Checks the cached results that have arrived for `range` of a part. Stale ones are computed
-    /// again, all at once.
+    /// Checks the cached results that have arrived for `range` of one batch. Resubmits each stale call without waiting, so that they are recomputed in parallel.
     pub(super) fn recompute_stale(&self, part: u32, range: TaskRange, outcomes: &Outcomes) {
         if !self.cached_calls.has_stale_checks {
             return;
@@ -155,8 +152,7 @@ impl Run {
         }
     }
 
-    /// Waits for the value of the call with this `index` and gives it to `decode`, if the call was
-    /// repeated.
+    /// If the call with this `index` was resubmitted, waits for its new value and passes the value to `decode`. Otherwise returns `None`.
     #[cold]
     pub(super) fn read_resubmitted(
         &self,

@@ -1,4 +1,4 @@
-//! `feed`: a source of calls that is read on a thread of its own, so that no result waits for it.
+//! `feed` reads a source of calls on a separate thread, so that a blocking source never delays results.
 
 use std::panic::resume_unwind;
 use std::pin::Pin;
@@ -35,8 +35,7 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// The thread reads two calls beyond [`pre_dispatch`](Self::pre_dispatch). When the results are
-    /// dropped, it ends at its next call. If it panics, so does the reader of the results.
+    /// The thread reads up to two calls more than [`pre_dispatch`](Self::pre_dispatch) allows. After the results are dropped, the thread ends when the source yields its next call. A panic on the thread is propagated to the reader of the results.
     pub fn feed<R, I>(&self, calls: impl FnOnce() -> I + Send + 'static) -> Feed<R, M>
     where
         R: 'static,
@@ -47,8 +46,7 @@ impl<M: OnError> Parallel<M> {
         let gate = Arc::new(FeedGate::default());
         let open = OpenGateOnDrop(Arc::clone(&gate));
         let thread = thread::spawn(move || {
-            // Dropped in reverse order, also by a panic: the channel is closed before the gate
-            // opens.
+            // These two locals are dropped in reverse order, even on a panic. So the channel is closed before the reader is woken.
             let open = &{ open };
             let send = send;
             for (index, call) in calls().into_iter().enumerate() {
@@ -101,8 +99,7 @@ impl<R, M: OnError> Feed<R, M> {
     }
 }
 
-/// The outcomes of a [`Feed`]. Its run opens with the first call, which says where the calls run
-/// and how results are read.
+/// The outcomes of a [`Feed`]. The run is opened only when the first call arrives, because that call determines where the tasks run and how results are decoded.
 struct FeedResults<R, M> {
     unopened_feed: Option<Box<Feed<R, M>>>,
     results: Option<Results<R, ReceivedCalls<R>>>,
@@ -142,7 +139,7 @@ impl<R, M: OnError> Stream for FeedResults<R, M> {
     }
 }
 
-/// The calls that the thread has read.
+/// An iterator over the calls that the feeding thread sends through the channel.
 #[derive(Debug)]
 struct ReceivedCalls<R> {
     receiver: Receiver<Delayed<R>>,
@@ -154,7 +151,7 @@ impl<R> Iterator for ReceivedCalls<R> {
 
     fn next(&mut self) -> Option<Delayed<R>> {
         let next = self.receiver.recv().ok();
-        // A source that has panicked must not look like one that has ended.
+        // Propagate a panic of the source, so that it is not mistaken for the end of the calls.
         if let Some(Err(panic)) = self.thread.take_if(|_| next.is_none()).map(JoinHandle::join) {
             resume_unwind(panic);
         }

@@ -1,5 +1,4 @@
-//! Tells the reader of a [`Feed`](super::Feed) whether its thread has the next call, so that the
-//! reader never blocks on the source.
+//! Tells the reader of a [`Feed`](super::Feed) whether the feeding thread has produced the next call, so that the reader never blocks on the source.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -28,9 +27,7 @@ impl FeedGate {
         self.waker.wake();
     }
 
-    /// Waits for the call with this index. `register_other` registers the waker for a second event,
-    /// or returns `false` if that event has already happened. With a `waker`, this does not block,
-    /// and returns whether the caller must wait to be woken.
+    /// Waits until the call with this index is ready, or another event happens. `register_other` registers a waker for that event, and returns `false` if the event has already happened. Given a `waker`, this method does not block, and returns `true` if the caller should wait to be woken.
     pub(super) fn wait(
         &self,
         index: usize,

@@ -1,8 +1,6 @@
 //! `run`: sends all calls, keeps all outcomes, and decodes them in order at the end.
 //!
-//! The caller is not woken for every segment: only when the window has room again, when a failure
-//! ends the call, and at the end. `run_async` differs only in how it waits, and `start` leaves the
-//! outcomes to a [`Batch`](super::batch::Batch).
+//! The caller is woken only when more calls may be sent, when a failure ends the run, and at the end. `run_async` differs only in how it waits, and `start` hands the outcomes to a [`Batch`](super::batch::Batch).
 
 use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
 
@@ -17,13 +15,10 @@ use crate::function::call::CallSource;
 use crate::indices::IndexSpan;
 use crate::progress::ProgressDisplay;
 
-/// The most argument bytes in flight for one call. It equals a session's limit on uncommitted
-/// bytes, so that one call can use the whole link. It is enough for half a second of the smallest
-/// tasks.
+/// The limit on argument bytes in flight for one run. It equals a session's limit on uncommitted bytes, so one run can use the whole connection. For the smallest tasks, this is half a second of work.
 pub(super) const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 
-/// After the window was full, the caller resumes when a quarter is free: one wake-up for many
-/// segments.
+/// After the limit on bytes in flight is reached, sending resumes only when this much is free. One wake-up then sends many segments.
 const FREE_BYTES_TO_RESUME: usize = IN_FLIGHT_BYTES_MAX / 4;
 
 /// Runs all calls, and gives their outcomes to `sink`.
@@ -62,12 +57,12 @@ enum RunTarget {
 pub(super) enum SendPause {
     /// A segment was sent. The caller may show progress, or let other futures run.
     Yield,
-    /// The window is full until this condition is met.
+    /// Too much is in flight. Sending can resume when this condition is met.
     WindowFull(WaitCondition),
 }
 
 impl CollectingRun {
-    /// With `hold`, the outcomes stay in the inbox until [`finish`](Self::finish).
+    /// Opens the run. With `hold`, all outcomes are buffered until [`finish`](Self::finish).
     pub(super) fn open(
         plan: RunConfig<'_>,
         source: &mut dyn CallSource,
@@ -93,7 +88,7 @@ impl CollectingRun {
         Ok(Self { target, calls, window, display: options.progress_display(total), send_error: None })
     }
 
-    /// Sends the calls as the window allows. Returns when all are sent, or the call is over.
+    /// Sends all calls, blocking whenever too much is in flight. Returns early if the run is over.
     pub(super) fn send_all(&mut self, source: &mut dyn CallSource) {
         while let Some(pause) = self.send_until_pause(source) {
             if let SendPause::WindowFull(wanted) = pause {
@@ -102,7 +97,7 @@ impl CollectingRun {
         }
     }
 
-    /// Sends calls until the next pause. Returns `None` when all are sent, or the call is over.
+    /// Sends calls until sending must pause. Returns `None` when all calls are sent, or the run is over.
     pub(super) fn send_until_pause(&mut self, source: &mut dyn CallSource) -> Option<SendPause> {
         let RunTarget::Cluster(run) = &mut self.target else { return None };
         let sent = send_until_pause(run, &mut self.calls, source, self.window);
@@ -111,7 +106,7 @@ impl CollectingRun {
         Some(pause)
     }
 
-    /// Waits until `wanted` is met, or the call is over.
+    /// Waits until the condition `wanted` is met, or the run is over.
     fn wait(&mut self, wanted: WaitCondition) {
         let (RunTarget::Cluster(run), None) = (&self.target, &self.send_error) else { return };
         loop {
@@ -134,7 +129,7 @@ impl CollectingRun {
         }
     }
 
-    /// Completes when the call is over.
+    /// Completes when the run is over.
     pub(super) async fn wait_for_end(&mut self) {
         let (RunTarget::Cluster(run), None) = (&self.target, &self.send_error) else { return };
         while !run.is_over() {
@@ -160,8 +155,7 @@ impl CollectingRun {
         }
     }
 
-    /// Gives all outcomes to `sink`. If a function's own `Err` ends the call, that is the last
-    /// value.
+    /// Gives all outcomes to `sink`. If the run ends because a function returned `Err`, that `Err` is the last value that `sink` gets.
     pub(super) fn finish(
         mut self,
         source: &mut dyn CallSource,
@@ -215,7 +209,7 @@ impl CollectingRun {
     }
 }
 
-/// Sends calls until the next pause. Returns `None` when all are sent, or the call is over.
+/// Sends calls until sending must pause. Returns `None` when all calls are sent, or the run is over.
 fn send_until_pause(
     run: &mut Run,
     calls: &mut CallReader,
@@ -266,13 +260,12 @@ fn has_too_few_in_flight(run: &Run) -> bool {
     least > 0 && run.appended_count as u64 - run.inbox.lock_state().finished_tasks < least
 }
 
-/// How far the iterator is consumed ahead.
+/// Limits how many calls, or how many bytes of arguments, are in flight.
 #[derive(Debug, Clone, Copy)]
 struct SendWindow {
-    /// The most tasks in flight.
+    /// The maximum number of tasks in flight. With `None`, bytes are limited instead.
     max_tasks: Option<usize>,
-    /// Count uncommitted bytes instead of unfinished ones. Used by `start`, which takes no outcomes
-    /// while it sends.
+    /// Whether arguments stop counting once the cluster has committed them, instead of once their tasks finish. `start` needs this, because it reads no outcomes while it sends.
     frees_on_commit: bool,
 }
 
@@ -285,7 +278,7 @@ impl SendWindow {
             // bytes.
             Some(tasks) => {
                 let ahead = tasks - (tasks / 4).max(1);
-                // The tasks of an incomplete range would never end.
+                // With a fixed `batch_size`, the cluster starts only full ranges. Do not wait for the tasks of a partial range, which would never finish.
                 let ahead = ahead.max(run.min_in_flight().saturating_sub(1));
                 let wanted = WaitCondition::Finished(run.appended_count.saturating_sub(ahead) as u64);
                 (wanted, wanted)
@@ -303,7 +296,7 @@ impl SendWindow {
     }
 }
 
-/// Why failures have ended a call.
+/// The error for a run that failed tasks have stopped. `at_first` means that a single failure was enough.
 fn stop_reason(at_first: bool, failures: u64, first: TaskError) -> RunFailure {
     if at_first { RunFailure::Task(first) } else { RunFailure::TooManyFailures { failures, first } }
 }
@@ -338,17 +331,17 @@ pub(super) fn deliver_outcomes(
     Err(RunError::new(reason, run.partial_results(arrived)))
 }
 
-/// Where the outcomes of neighbouring tasks are.
+/// Where to read the outcomes of a span of consecutive tasks.
 enum OutcomeLocation<'a> {
     Segment(&'a ArrivedSegment),
-    /// The outcomes have not arrived. Row 0 stands for task `task` of part `part`.
+    /// The outcomes have not arrived. The gap begins at task `task` of the batch `part`.
     Missing {
         part: u32,
         task: u32,
     },
 }
 
-/// Reads all outcomes in the order of the call. `arrived` is sorted by part and range.
+/// Reads all outcomes in the order in which the calls were given. `arrived` must be sorted by part and range.
 fn read_in_order(
     run: &Run,
     arrived: &[ArrivedSegment],

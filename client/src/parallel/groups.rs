@@ -1,25 +1,23 @@
 //! Cuts the calls that a task makes into groups, each of which is sent together.
 //!
-//! A task that runs again must make the same batches, or their work would be done twice. So groups
-//! depend only on the count of calls, never on time or on a full window as in a program. Early
-//! groups are small, so that they start soon. Later ones are larger, so that they cost less.
+//! A task that is retried must submit the same batches as before, or the cluster could not reuse their results. So group boundaries depend only on the number of calls, never on timing or back pressure. Early groups are small, so that work starts soon. Later groups are larger, to reduce overhead.
 
 use allhands_common::limit::SEGMENT_TASKS_MAX;
 
 use super::Options;
 
-/// The size of the first group. A smaller one is not worth a batch.
+/// The size of the first group. Fewer calls would not justify the overhead of a batch.
 const FIRST_GROUP_SIZE: usize = 16;
 
-/// The largest group when results are taken while calls are sent: a quarter of the calls in flight.
+/// The maximum group size if results are consumed while calls are still being sent. It is a quarter of the calls in flight.
 const STREAMING_GROUP_SIZE_MAX: usize = 1024;
 
 /// The boundaries between the groups of a task's calls.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CallGroups {
-    /// The total count of calls at which the open group is complete.
+    /// The current group is complete when the run has this many calls in total.
     pub(super) current_end: usize,
-    /// The size of the open group. 0 if calls are not grouped.
+    /// The number of calls in the current group, or 0 if calls are not grouped.
     pub(super) current_size: usize,
     /// The size of the largest group. Each size is rounded up to a multiple of `multiple_of`.
     max_size: usize,
@@ -27,10 +25,10 @@ pub(super) struct CallGroups {
 }
 
 impl CallGroups {
-    /// No groups, for a program: the session decides when to send.
+    /// Disables grouping. This is used outside tasks, where the session decides when to send.
     pub(super) const DISABLED: Self = Self { current_end: usize::MAX, current_size: 0, max_size: 0, multiple_of: 1 };
 
-    /// With `hold`, no results are taken before the end.
+    /// Starts the first group. `hold` means that results are read only at the end of the run, which allows larger groups.
     pub(super) fn new(options: &Options, hold: bool) -> Self {
         let max_size = match options.pre_dispatch {
             Some(tasks) => (tasks / 4).max(1),

@@ -21,18 +21,16 @@ use crate::function::{Args, Function, NoCapture, Ret};
 use crate::payload::{ArgWriter, Arguments, compact_form_is_lossy};
 use crate::shared::put::store_bytes;
 
-/// Arguments above this size are stored as a blob instead of in an environment variable, because
-/// every batch repeats its variables.
+/// Arguments above this size are stored as a blob instead of in an environment variable, because the environment is sent again with every batch.
 const INLINE_ARGUMENT_BYTES_MAX: usize = 1 << 10;
 
-/// The longest name that an error shows.
+/// The maximum length of the initializer's name in error messages.
 const LABEL_BYTES_MAX: usize = 200;
 
 /// The call of an initializer, encoded.
 #[derive(Debug)]
 pub(crate) struct Initializer {
-    /// A digest of the function's name and of the arguments in canonical form. The results of tasks
-    /// depend on it.
+    /// A digest of the function's name and of the arguments in canonical form. It goes into cache keys, because an initializer can affect results.
     pub(crate) digest: [u8; 32],
     name: FunctionName,
     label: String,
@@ -42,8 +40,7 @@ pub(crate) struct Initializer {
 }
 
 impl<M: OnError> Parallel<M> {
-    /// Has each process call `f` once, before the first task that it runs for this `Parallel`. Use
-    /// it to set statics, which tasks do not get from `main`.
+    /// Makes each executor process call `f` once, before its first task of this `Parallel`. Use this to initialise statics, because executors do not run the body of `main`.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -54,12 +51,9 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// `arguments` is a tuple, as for [`call`], and may have any size. Tasks share a process only
-    /// if their initializers and arguments are the same, so with `n_jobs(1)` they run on the
-    /// cluster. The calls that they make have the same initializer, unless they name another.
+    /// `arguments` is a tuple, as for [`call`], and may have any size. Tasks share a process only if their initializers and initializer arguments are equal, so they run on the cluster even with `n_jobs(1)`. Calls that a task submits inherit the initializer, unless they set their own.
     ///
-    /// If `f` panics or returns an `Err`, the tasks fail with that error. Its time does not count
-    /// towards a [`timeout`](Self::timeout).
+    /// If `f` panics or returns an `Err`, the tasks fail with that error. The time spent in `f` does not count towards a [`timeout`](Self::timeout).
     #[track_caller]
     pub fn initializer<F, A, K, X>(mut self, f: F, arguments: X) -> Self
     where
@@ -93,7 +87,7 @@ impl Initializer {
         let canonical = canonical.map_err(|why| refused(&why))?;
         let name = call.function_name().map_err(|why| refused(&why))?;
         let path = call.entry.type_name();
-        // The closures of one function have the same path.
+        // All closures in one function have the same path, so their offset must tell them apart.
         let offset = if path.contains("{{closure}}") { name.offset } else { 0 };
         let mut digest = blake3::Hasher::new_derive_key("allhands 2026 initializer");
         digest.update(path.as_bytes()).update(&[0]).update(&offset.to_le_bytes());
@@ -109,8 +103,7 @@ impl Initializer {
         Ok(Self { digest, name, label, encoded_arguments: segment.finish(), arrays: call.arrays().to_vec() })
     }
 
-    /// Returns the environment variable that passes the initializer to tasks on `cluster` or, with
-    /// `None`, to the calls of a task. Adds the arrays that it needs to `arrays`.
+    /// Returns the environment variable that passes the initializer to executors. `cluster` is `None` inside a task. Appends the arrays that the initializer needs to `arrays`.
     pub(super) fn to_env_variable(
         &self,
         cluster: Option<&Cluster>,
@@ -134,8 +127,7 @@ impl Initializer {
     }
 }
 
-/// Identifies this run of the program. A later run must not reuse its processes, since the
-/// initializer may have read files that have changed.
+/// Identifies this run of the program. A later run must not reuse this run's executors, since the initializer may have read files that have changed.
 fn program_run_id() -> String {
     static RUN_ID: LazyLock<[u8; 16]> = LazyLock::new(|| random_id().unwrap_or_default());
     match is_executor() {

@@ -1,6 +1,4 @@
-//! `n_jobs(1)`: tasks run in the caller's thread, for debugging. Arguments and results are encoded
-//! and decoded as they are on a cluster, so that a fault of a serde type shows here as well. A call
-//! with an option that a thread cannot honour goes to the cluster.
+//! Implements `n_jobs(1)`, which runs tasks on the caller's thread, for debugging. Arguments and results are still encoded and decoded, so serialisation bugs show up here too. A call goes to the cluster if one of its options cannot be enforced on the caller's thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +34,7 @@ pub(super) struct InlineRunner {
     map_context: MapContext,
     /// Whether a function's own `Err` counts as a failure.
     err_is_failure: bool,
-    /// A made-up batch id for the context, so that it is decoded only once.
+    /// A synthetic batch id. The decoded `map_with` context is cached by batch id, so it is decoded only once.
     batch: BatchId,
     /// The number of tasks that were started so far.
     pub(super) started_count: usize,
@@ -64,8 +62,7 @@ impl InlineRunner {
         }
     }
 
-    /// Runs a task, with the retries that its policy allows. `decode` gets its result, even if that
-    /// is an `Err` that counts as a failure.
+    /// Runs a task, with the retries that its policy allows. `decode` receives the task's result, even an `Err` that counts as a failure.
     pub(super) fn run(&mut self, mut call: Call, decode: DecodeFn<'_>) -> Result<TaskResult, RunFailure> {
         let index = self.started_count;
         self.started_count += 1;
@@ -97,7 +94,7 @@ impl InlineRunner {
                     failures = 0;
                     back_off(Duration::from_millis(policy.round_wait_ms()));
                 }
-                // Inline calls are not forwarded: a returned execution is the value.
+                // If an inline task returns an execution, the handle itself is the value. Only a cluster resolves such a handle to its result.
                 Ok(status @ (CallStatus::Done | CallStatus::Failed | CallStatus::Forwarded(_))) => {
                     let failed = self.err_is_failure && status == CallStatus::Failed;
                     return Ok(self.decode_last_result(call.codec(), failed, decode).map_err(|kind| {
@@ -139,7 +136,7 @@ impl InlineRunner {
         let plan =
             RunConfig { options, failure_limit: None, err_is_failure: *err_is_failure, map_context: map_context.clone() };
         let mut run = Run::open(plan, true).map_err(|error| RunFailure::Cluster(error.into()))?;
-        // Errors show the call's index, but the job expects only one task.
+        // Set the counter to `index` only while appending, so that errors show the call's original index. Afterwards the run must count just one task.
         run.appended_count = index;
         let append_result = run.append(&mut call, true);
         run.appended_count = 1;
@@ -178,11 +175,11 @@ impl InlineRunner {
             [] => None,
             _ => Some(fill::resolve_arguments(call)?),
         };
-        // This may itself run inside a task, whose context is restored below.
+        // The caller may itself be a task, so save its `map_with` context, and restore it below.
         let outer = context::swap(Some((self.map_context.context.clone(), self.batch)));
         let run = call.entry.call();
         drop(handles::take());
-        // Ignore the executions that the result names: the result does not leave this process.
+        // Discard the list of executions that the result refers to, because the result does not leave this process.
         let (status, _) = referenced::collect_executions(|| {
             task::run(
                 Vec::new(),
@@ -248,7 +245,7 @@ fn back_off(pause: Duration) {
 /// later.
 pub(super) struct PartialOutcomesBuilder {
     open_segment: SegmentBuilder,
-    /// The index in the call of the open segment's first task.
+    /// The index, in the whole run, of the first task in `open_segment`.
     first_index: usize,
     task_count: usize,
     /// Arrays that the open segment refers to.

@@ -1,19 +1,17 @@
-//! Reads the calls of a `Parallel` from their source. No call is held back while the next is read,
-//! because a source may block.
+//! Reads the calls of a `Parallel` from their source. Each call is handed on before the next is read, because the source may block.
 
 use std::sync::Arc;
 
 use super::gate::FeedGate;
 use crate::function::call::{Call, CallOptions, CallSource};
 
-/// The position in a source of calls. The source is passed to each method: as a field, it would
-/// keep the user's futures and iterators from being `Send`.
+/// Tracks the position in a source of calls. Each method takes the source as a parameter, because storing it here would make the futures and iterators that users get `!Send`.
 #[derive(Debug)]
 pub(super) struct CallReader {
-    /// The first call, if it was read to see where the calls run.
+    /// The first call, if it was read ahead to decide whether the calls can run inline.
     peeked_call: Option<Call>,
     is_inline: bool,
-    /// Set if another thread reads the source.
+    /// Reports whether the next call is ready. It exists only if another thread reads the source.
     pub(super) gate: Option<Arc<FeedGate>>,
     /// The number of reads from the source so far.
     pub(super) read_count: usize,
@@ -21,7 +19,7 @@ pub(super) struct CallReader {
 }
 
 impl CallReader {
-    /// `inline` is ignored if the first call needs a cluster.
+    /// `inline` asks to run the calls on this thread, and is ignored if the first call needs a cluster.
     pub(super) fn new(source: &mut dyn CallSource, inline: bool) -> Self {
         let peeked_call = if inline { source.next() } else { None };
         let is_inline = inline

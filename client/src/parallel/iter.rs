@@ -1,6 +1,4 @@
-//! `run_iter` and `run_unordered`: an iterator or stream of results that sends calls as far ahead
-//! as the window allows. Dropping it cancels the rest. The source may block, so it is asked for a
-//! call only while no result is ready.
+//! Implements `run_iter` and `run_unordered`: an iterator or stream of results that keeps a bounded number of calls in flight. Dropping it cancels the unfinished calls. The source may block, so the next call is read only while no result is ready.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,14 +22,12 @@ use crate::function::delayed::{TypedCallSource, Delayed};
 use crate::payload::{DecodeFn, decoded_result};
 use crate::progress::ProgressDisplay;
 
-/// How often a task checks its [`Gate`] while it waits for an outcome. It must poll, because only
-/// outcomes can wake a task.
+/// How often a task checks its [`FeedGate`] for new calls while it waits for an outcome. The task must poll, because only outcomes can wake it.
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The outcomes of a call, one by one.
+/// Yields the results of a `Parallel` run one by one, as an iterator or a stream.
 pub(super) struct Results<R, I: Iterator> {
-    /// This is dropped before `source`, so that the calls are cancelled even if dropping the source
-    /// is slow.
+    /// Declared before `source` so that it is dropped first. The calls are then cancelled promptly even if dropping the source is slow.
     reader: Box<OutcomeReader>,
     source: TypedCallSource<R, I>,
 }
@@ -56,7 +52,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
         error.into()
     }
 
-    /// The next outcome. With a `waker` it does not block.
+    /// Returns the next outcome. Blocks, unless a `waker` is given.
     #[inline]
     pub(super) fn poll(
         &mut self,
@@ -107,12 +103,12 @@ enum RunEngine {
     FailedToOpen(Option<Box<RunError>>),
 }
 
-/// Sends calls through a window, and reads their outcomes.
+/// Sends calls to a cluster, with a bounded number in flight, and reads their outcomes.
 pub(super) struct ClusterEngine {
     pub(super) run: UntypedRun,
     /// Why a call could not be sent. This error is yielded last.
     send_error: Option<RunFailure>,
-    /// Calls that were read from the iterator, but not sent because the `Parallel` call had ended.
+    /// The number of calls that were read from the iterator, but not sent because the run had ended.
     unsent_count: usize,
     /// The number of unsent calls whose errors were yielded.
     unsent_errors_yielded: usize,
@@ -133,7 +129,7 @@ impl OutcomeReader {
         })
     }
 
-    /// Gives the next value to `decode`. Without a `waker` it blocks until there is one.
+    /// Passes the next value to `decode`. Blocks until a value arrives, unless a `waker` is given.
     fn poll(
         &mut self,
         source: &mut dyn CallSource,
@@ -151,8 +147,7 @@ impl OutcomeReader {
         Poll::Ready(None)
     }
 
-    /// Waits until there may be something to do. Returns `true` if `waker` will be woken for that
-    /// instead.
+    /// Blocks until an outcome or a new call may be ready. Given a `waker`, registers it instead, and returns `true` if the caller should wait to be woken.
     fn wait(&mut self, waker: Option<&Waker>) -> bool {
         let mut run = match &mut self.engine {
             RunEngine::Cluster(cluster) => Some(&mut cluster.run),
@@ -272,7 +267,7 @@ impl ClusterEngine {
         Ok(Self { run, send_error: None, unsent_count: 0, unsent_errors_yielded: 0 })
     }
 
-    /// Reads the next outcome, and sends calls while there is none. Does not wait.
+    /// Returns the next outcome if one has arrived, and otherwise sends more calls. Does not wait.
     #[inline]
     pub(super) fn try_advance(
         &mut self,
@@ -292,7 +287,7 @@ impl ClusterEngine {
         }
     }
 
-    /// If the call has ended early, gives the calls that were never sent an outcome too.
+    /// If the run has ended early, yields an error for the next call that was never sent.
     fn report_unsent(
         &mut self,
         calls: &mut CallReader,
@@ -319,8 +314,7 @@ impl ClusterEngine {
         )
     }
 
-    /// Sends calls until the window is full. Returns `true` if it has stopped before that, because
-    /// outcomes have arrived.
+    /// Sends calls until the limit on calls in flight is reached. Returns `true` if it stopped early because outcomes have arrived.
     pub(super) fn fill_window(&mut self, calls: &mut CallReader, source: &mut dyn CallSource) -> bool {
         if calls.is_closed() {
             return false;
@@ -350,7 +344,7 @@ impl ClusterEngine {
             };
             match unsent {
                 Ok(unsent) => self.unsent_count += unsent,
-                // The earlier calls are in flight, and their outcomes come first.
+                // Report this error last, after the outcomes of the calls that are already in flight.
                 Err(reason) => {
                     self.send_error = Some(reason);
                     calls.close();

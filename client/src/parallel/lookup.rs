@@ -1,9 +1,6 @@
-//! Sends the calls that need a cache lookup first: those with `cache_validation`, and those of a
-//! named run that has earlier results.
+//! Sends the calls that need a cache lookup first: calls with `cache_validation`, and calls of a resumed run that has earlier results.
 //!
-//! A lookup costs a round trip, so it should cover many calls. But a call must not wait for the
-//! next one, and the source may block. So a second thread looks up and sends whatever has been
-//! read, while the caller's thread reads on.
+//! A lookup costs a round trip, so it should cover many calls. But waiting to collect calls could delay them indefinitely, because the source may block. So a second thread queries the cache for the calls read so far and sends them, while the caller's thread keeps reading.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, mpsc};
@@ -16,7 +13,7 @@ use super::run::{AppendStatus, Run, check_in_parallel};
 use crate::error::RunFailure;
 use crate::function::call::{Call, validate_cached_results};
 
-/// The most calls that one lookup thread handles. Their keys take 128 KiB.
+/// The maximum number of calls that one lookup thread handles. Their cache keys take 128 KiB.
 pub(super) const LOOKUP_CALLS_MAX: usize = 4096;
 
 /// A lookup thread accepts no more calls once their arguments reach this size, because they stay in
@@ -32,8 +29,7 @@ impl Run {
             || keys.is_some_and(|(keys, cluster)| keys.previous_results.may_have_results(cluster))
     }
 
-    /// Sends `call` without waiting for the cache. If the run is named, an earlier result is
-    /// counted later.
+    /// Sends `call` without waiting for a cache lookup. In a resumed run, a later lookup counts whether the call had an earlier result.
     #[inline]
     pub(super) fn append_without_lookup(
         &mut self,
@@ -46,8 +42,7 @@ impl Run {
         self.append_keyed(call, false)
     }
 
-    /// Looks up and sends `first`, and then calls from `more`, until `room` calls are sent or the
-    /// inbox meets `wanted`. Returns how many were not sent, because the run is over.
+    /// Queries the cache for `first` and for further calls from `more`, and sends them. Stops after `room` calls, or when the condition `wanted` is met. Returns how many calls could not be sent because the run was over.
     #[cold]
     pub(super) fn append_after_lookup(
         &mut self,
@@ -56,7 +51,7 @@ impl Run {
         wanted: WaitCondition,
         more: &mut dyn FnMut() -> Option<Call>,
     ) -> Result<usize, RunFailure> {
-        // A task cannot ask the cache, and only its own thread sends its calls.
+        // Inside a task, a second thread is of no use: a task cannot query the cache, and must send calls from its own thread.
         if self.backend.is_inside_task() || room <= 1 {
             return self.query_cache_and_send(vec![first]);
         }
@@ -86,7 +81,7 @@ impl Run {
         })
     }
 
-    /// Looks up `calls`, and sends them. Returns how many were not sent, because the run is over.
+    /// Queries the cache for `calls`, and sends them. Returns how many calls could not be sent because the run was over.
     fn query_cache_and_send(&mut self, mut calls: Vec<Call>) -> Result<usize, RunFailure> {
         let mut keyed = Vec::new();
         let mut ready = 0;
@@ -110,7 +105,7 @@ impl Run {
             ready += 1;
             Ok(())
         });
-        // A call that is repeated alone would lack its context.
+        // A stale call is resubmitted on its own, without the `map_with` context. So only runs without a context can repeat calls.
         let may_repeat = self.defaults().map_context.context.is_empty();
         if let (Some(keys), Some(cluster)) = (&mut self.resume_keys, self.backend.cluster()) {
             keys.previous_results.find_reusable(keyed, cluster, &mut |reused| {
@@ -119,7 +114,7 @@ impl Run {
                 }
             })?;
         }
-        // The calls before one that is refused are sent.
+        // If one call was rejected, still send the calls before it.
         calls.truncate(ready);
         validate_cached_results(&mut calls, self.backend.cluster());
         let mut unsent = 0;

@@ -14,8 +14,7 @@ use crate::function::items::{DecodedItem, Form, Items, ItemParameter, ForwardsTo
 use crate::function::{Arg, CapturesNothing, Ret};
 
 impl<M: OnError> Parallel<M> {
-    /// Runs `f` on each item, and returns the results in order. Wrap references in
-    /// [`borrowed`](crate::borrowed). For what `f` would capture, use [`with`](Self::with).
+    /// Runs `f` on each item, and returns the results in order. If the items are references, wrap them in [`borrowed`](crate::borrowed). `f` cannot capture variables, so pass shared values through [`with`](Self::with).
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -38,7 +37,7 @@ impl<M: OnError> Parallel<M> {
         self.run(calls_for_items::<I, ForwardsTo<F>, F, R, K>(items, f))
     }
 
-    /// [`with(&context)`](Self::with)`.map(items, f)`, for a context that is owned.
+    /// Runs `f` on each item, and passes it a reference to `context`. This is short for [`with(&context)`](Self::with)`.map(items, f)`.
     ///
     /// Unlike in rayon's `map_with`, `f` gets `&C` and not `&mut C`. Each process has its own copy,
     /// so changes would never reach the caller.
@@ -91,11 +90,9 @@ impl<M: OnError> Parallel<M> {
     }
 }
 
-/// These methods have no place for a failed task among their results, so the first failure ends
-/// them.
+/// These methods always stop at the first failure, because their return types cannot report individual failed tasks.
 impl Parallel {
-    /// Runs `f` on each item, for its effects on files or services. Items are read as tasks end, so
-    /// the memory needed does not grow with their number.
+    /// Runs `f` on each item, for its effects on files or services. Items are read as tasks end, so memory use does not grow with the number of items.
     ///
     /// # Errors
     /// A task failed, or the cluster is unavailable.
@@ -170,7 +167,7 @@ impl Parallel {
     {
         let test = move |item: DecodedItem<I>| I::Form::lend(item, |item| f(&item));
         let entry = wrapper_entry::<W, _, _, bool, _>(test);
-        // The items stay here while they are tested, so that a reference can be returned.
+        // Keep each original item until its task ends, so that the match can be returned even if it is a reference.
         let pending = RefCell::new(BTreeMap::new());
         let calls = items.into_items().enumerate().map(|(index, item)| {
             let call = Delayed::<bool>::new(entry, |writer| I::put(&item, writer));

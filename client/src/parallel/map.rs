@@ -29,7 +29,7 @@ use crate::payload::{
 use crate::shared::put::with_inline_cluster;
 use crate::shared::{Shared, put};
 
-/// Replaces the codec byte when a handle on a stored context follows.
+/// The first byte of an encoded context is normally its codec. This value instead means that the context is stored as a blob, and that a handle follows.
 const STORED_CONTEXT_TAG: u8 = u8::MAX;
 
 /// Encodes `context`, so that the calls of a `Parallel` with `options` can borrow it.
@@ -68,7 +68,7 @@ fn encode_context<C: Referent + ?Sized>(context: &C) -> Result<Bytes, EncodeErro
     Ok(bytes.into())
 }
 
-/// The canonical form of a context, if the keys of a named run need it.
+/// Encodes a context in canonical form, for the cache keys of a named run. Returns no bytes for other runs.
 fn canonical_form(options: &Options, context: EncodeFn<'_>) -> Result<Vec<u8>, RunError> {
     let mut bytes = Vec::new();
     if options.run_name().is_some() {
@@ -93,7 +93,7 @@ thread_local! {
     static LAST_CONTEXT: RefCell<Option<DecodedContext>> = const { RefCell::new(None) };
 }
 
-/// A decoded context.
+/// A decoded context, cached for the other tasks of its batch.
 struct DecodedContext {
     batch: BatchId,
     context: Rc<dyn Any>,
@@ -102,7 +102,7 @@ struct DecodedContext {
     file_arrays: Vec<Arc<Mapping>>,
 }
 
-/// The running task's context. It is cached for the next task.
+/// Returns the running task's context. The decoded value is cached for the next task on this thread.
 ///
 /// # Panics
 /// No task runs on this thread, or the context cannot be read. That fails the task.
@@ -142,8 +142,7 @@ fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
     match decode_context(bytes) {
         Some(Ok(context)) => context,
         Some(Err(error)) => {
-            // If the cause was an array that was not found, the task fails with that cause instead
-            // of the panic.
+            // If decoding failed because an array is missing, report that as the task's failure instead of the panic.
             task::force_failure(None);
             panic!("cannot decode the context of `map_with`: {error}")
         }

@@ -12,7 +12,7 @@ pub trait OnError: sealed::Sealed + Copy + Send + Sync + 'static {
     /// The return type of `run`, for tasks that return `R`.
     type Out<R>;
 
-    /// After how many failures the call ends.
+    /// The number of failed tasks that ends the run, or `None` for no limit.
     #[doc(hidden)]
     fn stop_after(self) -> Option<u32>;
 

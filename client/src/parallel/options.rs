@@ -37,30 +37,28 @@ impl From<u32> for BatchSize {
     }
 }
 
-/// Arguments beyond this are stored and sent once, as in joblib.
+/// The default of `max_nbytes`. As in joblib, a larger argument is stored once instead of being sent with each task.
 const DEFAULT_MAX_NBYTES: usize = 1 << 20;
 
-/// How long the results of a named run are used, unless it says otherwise: a week, so that they
-/// survive a weekend.
+/// How long the results of a named run stay usable by default: a week, so that they survive a weekend.
 const DEFAULT_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
 /// All options except the `OnError` mode.
 #[derive(Clone)]
 pub(crate) struct Options {
-    /// A `#[task]` and the call itself override these.
+    /// The default options for each call. Options on the `#[task]` or on the call take precedence.
     pub(crate) call_options: CallOptions,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) files: Vec<PathBuf>,
     pub(crate) outputs: Vec<PathBuf>,
-    /// The call that prepares each process, or why it cannot be sent.
+    /// The call that each executor process makes before its first task, or the reason why that call cannot be sent.
     pub(super) initializer: Option<Result<Arc<Initializer>, String>>,
-    /// Whether a Rust program has chosen `Prefer::Threads`. An interpreter leaves this unset, as
-    /// its executors have a lower thread limit.
+    /// Whether a Rust program has chosen `Prefer::Threads`, which raises the executors' thread limit. Python never sets this, because its executors need the lower limit.
     pub(super) raises_thread_limit: bool,
     pub(crate) name: Option<String>,
     /// The name under which a later program can resume these calls.
     pub(crate) resume_name: Option<String>,
-    /// Whether the run uses results of other builds, if the program says so.
+    /// Whether a resumed run may use results from other builds of the program. `None` if the program has not chosen.
     pub(crate) resume_any_build: Option<bool>,
     pub(crate) retention_ms: u64,
     pub(crate) pre_dispatch: Option<usize>,
@@ -69,19 +67,19 @@ pub(crate) struct Options {
     pub(crate) verbose: u32,
     pub(crate) progress: Option<Callback>,
     pub(crate) cluster: Option<Cluster>,
-    /// Set if other calls count towards the same `n_jobs`.
+    /// A number that this run shares with other calls, so that one `n_jobs` limit covers them all.
     pub(crate) call_number: Option<CallNumber>,
-    /// `ALLHANDS_N_JOBS` is set, but is 0 or not an integer.
+    /// Whether `ALLHANDS_N_JOBS` is set to 0 or to something other than an integer.
     is_n_jobs_invalid: bool,
 }
 
-/// The variable with the default for `n_jobs`.
+/// The environment variable that sets the default for `n_jobs`.
 const N_JOBS_VARIABLE: &str = "ALLHANDS_N_JOBS";
 
 impl Options {
     pub(super) fn new() -> Self {
         let mut call_options = CallOptions::UNSET;
-        // The variable applies to the program, not to calls that its tasks make.
+        // `ALLHANDS_N_JOBS` applies only to the main program, not to calls that tasks submit.
         let setting = std::env::var(N_JOBS_VARIABLE)
             .ok()
             .filter(|setting| !setting.is_empty() && !executor::is_executor());
@@ -109,8 +107,7 @@ impl Options {
         InputsDigest::compute(&self.env, &self.files, &self.outputs, self.initializer_digest())
     }
 
-    /// The options of batches on `cluster`, with the files and the initializer. Adds the
-    /// initializer's arrays to `arrays`, which must be kept until the tasks have ended.
+    /// Builds the batch options for `cluster`: the environment, the files and the initializer. Appends the initializer's arrays to `arrays`, which the caller must keep alive until the tasks have ended.
     pub(super) fn batch_options(
         &self,
         cluster: Option<&Cluster>,
@@ -128,8 +125,7 @@ impl Options {
         Ok(options)
     }
 
-    /// A digest of the initializer's name and arguments, if there is one. The results of tasks
-    /// depend on it.
+    /// A digest of the initializer's name and arguments, for cache keys. `None` if there is no initializer.
     pub(crate) fn initializer_digest(&self) -> Option<&[u8; 32]> {
         Some(&self.initializer.as_ref()?.as_ref().ok()?.digest)
     }
@@ -189,7 +185,7 @@ impl Options {
         self.resume_name.as_deref().filter(|_| !executor::is_executor())
     }
 
-    /// Validates the options. Invalid ones fail the call, so that the builder never panics.
+    /// Validates the options when the run starts, so that the builder's setters never have to panic.
     pub(crate) fn validate(&self, stop_after: Option<u32>) -> Result<(), RunFailure> {
         let Self { call_options, pre_dispatch, .. } = self;
         if self.is_n_jobs_invalid {
@@ -316,9 +312,7 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Chooses between processes (the default) and threads in one process. Threads suit tasks that
-    /// wait more than they compute. They get their [`n_jobs`](Self::n_jobs), up to 4,096 on each
-    /// worker.
+    /// Chooses between processes (the default) and threads in one process. Threads suit tasks that wait more than they compute. With threads, [`n_jobs`](Self::n_jobs) may exceed the number of slots, up to 4,096 tasks on each worker.
     pub fn prefer(mut self, prefer: Prefer) -> Self {
         self.options.call_options.prefer = Some(prefer);
         self.options.raises_thread_limit = prefer == Prefer::Threads;
@@ -406,8 +400,7 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Sets the priority. Of one identity's calls, those with a higher priority start first. The
-    /// default is 0.
+    /// Sets the priority. Among the calls of one user identity, those with a higher priority start first. The default is 0.
     pub fn priority(mut self, priority: i16) -> Self {
         self.options.call_options.priority = Some(priority);
         self
@@ -431,8 +424,7 @@ impl<M: OnError> Parallel<M> {
     /// Sets whether a call that takes far longer than its peers starts again on an idle worker. The
     /// default is `false`.
     ///
-    /// The first result counts, and the other call is cancelled. Both run at once, so their side
-    /// effects overlap. It cannot be combined with [`idempotent(false)`](Self::idempotent).
+    /// The first result counts, and the other copy is cancelled. Both copies run at once, so their side effects overlap. This option cannot be combined with [`idempotent(false)`](Self::idempotent).
     pub fn speculate(mut self, speculate: bool) -> Self {
         self.options.call_options.speculate = Some(speculate);
         self
@@ -451,17 +443,15 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Adds files or directories that the tasks read. On a cluster they are sent to the workers
-    /// that lack them, as they are at the start of each run, and tasks open them by their paths.
+    /// Adds files or directories that the tasks read. At the start of each run on a cluster, their current contents are sent to the workers that lack them. Tasks open the files by their usual paths.
     ///
-    /// They are read-only there. Credentials, `.env` and `.git` in a directory are left out.
+    /// The copies on workers are read-only. Credentials, `.env` and `.git` inside a directory are not sent.
     pub fn files(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
         self.options.files.extend(paths.into_iter().map(Into::into));
         self
     }
 
-    /// Adds files or directories that the tasks write. What a task writes there is in this
-    /// program's directory before its result is, also if its worker does not see that directory.
+    /// Adds files or directories that the tasks write. A task's output files reach this program before the task's result does, even if the worker does not share this program's file system.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -472,9 +462,7 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// On such a worker, a task finds the directories in its outputs, but only those files that are
-    /// named in [`files`](Self::files) too. Two tasks must not write different contents to one
-    /// path.
+    /// On a worker without the shared file system, the output directories exist, but contain only the files that are also listed in [`files`](Self::files). Two tasks must not write different contents to one path.
     pub fn outputs(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
         self.options.outputs.extend(paths.into_iter().map(Into::into));
         self
@@ -488,9 +476,7 @@ impl<M: OnError> Parallel<M> {
 
     /// Makes this a named run, which the program resumes when it is started again.
     ///
-    /// It then gets the finished results, waits for the calls that still run, and runs only those
-    /// that are missing or have failed. On a cluster, the calls that were sent go on when the
-    /// program is gone.
+    /// The restarted program gets the finished results, waits for the calls that are still running, and runs only the missing or failed calls. On a cluster, calls that were already sent keep running after the program exits.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -499,11 +485,7 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// A call is the same only if the build of the program, its arguments, its context, the working
-    /// directory, [`env`](Self::env), [`outputs`](Self::outputs) and the contents of its
-    /// [`files`](Self::files) are. Equal calls of one program are separate calls. With `n_jobs(1)`
-    /// the calls run on the cluster, one at a time. This option has no effect inside a task, where
-    /// it prints a warning.
+    /// A result is reused only if all of these are unchanged: the build of the program, the arguments, the context, the working directory, [`env`](Self::env), [`outputs`](Self::outputs) and the contents of [`files`](Self::files). Equal calls within one program each get their own result. With `n_jobs(1)` the calls run on the cluster, one at a time. Inside a task, this option only prints a warning.
     ///
     /// The run reports on standard error how many results it has reused, and how many results of
     /// [other builds](Self::resume_any_build) it has ignored.
@@ -513,8 +495,7 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Sets how long the results of a [named run](Self::resume) are used after they were computed.
-    /// The default is a week. They are in the result cache, which evicts them sooner if it is full.
+    /// Sets how long the results of a [named run](Self::resume) stay usable after they were computed. The default is a week. The results are stored in the result cache, which may evict them sooner when it is full.
     pub fn keep(mut self, time: Duration) -> Self {
         self.options.retention_ms = ceil_millis(time);
         self
@@ -560,7 +541,7 @@ impl<M: OnError> Parallel<M> {
         self.on_error(FailAfter(failures))
     }
 
-    /// [`on_error`](Self::on_error)`(Collect)`.
+    /// Returns a copy that collects failures instead of stopping at them.
     pub(super) fn with_collect_mode(&self) -> Parallel<Collect> {
         self.clone().on_error(Collect)
     }

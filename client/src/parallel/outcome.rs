@@ -1,5 +1,4 @@
-//! Decodes outcomes into values and errors. A successful task costs only its decoding: details such
-//! as arguments and worker names are looked up only for failures.
+//! Decodes outcomes into values and errors. A successful task costs only its decoding: details such as arguments and worker names are gathered only for failures.
 
 use allhands_calls::arrays::mapping::map_encoded_reference;
 use allhands_calls::inbox::{ArrivedSegment, PendingSegment};
@@ -19,7 +18,7 @@ use crate::error::{Error, TaskError, TaskErrorKind, batch_end_error};
 use crate::payload::{Codec, DecodeFn};
 
 impl Run {
-    /// Gives the value in `row` of a segment to `decode`. `index` is the task's index in the call.
+    /// Passes the value in `row` of a segment to `decode`. `index` is the task's index in the whole run.
     #[inline]
     pub(super) fn read_value(
         &self,
@@ -36,7 +35,7 @@ impl Run {
         self.read_segment_value(arrived, row, index, decode)
     }
 
-    /// Like [`read`](Self::read), but reads the value that has arrived even if it is stale.
+    /// Like [`read_value`](Self::read_value), but always reads the value in the segment, even if it is stale and its call was resubmitted.
     #[inline]
     pub(super) fn read_segment_value(
         &self,
@@ -62,7 +61,7 @@ impl Run {
         read.map_err(|kind| self.row_error(arrived, row, index, kind))
     }
 
-    /// Gives the large result that `reference` names to `decode`.
+    /// Maps the large result that is stored in the blob `reference`, and passes its bytes to `decode`.
     #[cold]
     fn read_blob_value(
         &self,
@@ -96,7 +95,7 @@ impl Run {
         arrived.outcomes.large_result_file(reference).ok()?.map_private().ok()
     }
 
-    /// The error of a row without a value, or with an `Err` that counts as a failure.
+    /// Decodes the error of the task in `row`. The task either has no value, or returned an `Err` that counts as a failure.
     #[cold]
     pub(super) fn decode_failure(&self, arrived: &ArrivedSegment, row: u32, index: usize) -> TaskError {
         let codec = Codec::from_byte(arrived.outcomes.codec());
@@ -121,7 +120,7 @@ impl Run {
         }
     }
 
-    /// The arrived failure with the lowest index in the call: its error, its segment and its row.
+    /// Finds the failed task with the lowest index among `arrived`. Returns its error, its segment and its row.
     pub(super) fn first_failure<'a>(
         &self,
         arrived: impl IntoIterator<Item = &'a ArrivedSegment>,
@@ -154,7 +153,7 @@ impl Run {
         self.task_error(arrived.part, task, index, pending, kind)
     }
 
-    /// The error of a task that has no outcome, in a part that is over.
+    /// The error for a task whose batch ended without an outcome for it.
     #[cold]
     pub(super) fn missing_outcome_error(&self, part: u32, task: u32) -> TaskError {
         let inbox_state = self.inbox.lock_state();
@@ -171,7 +170,7 @@ impl Run {
             }
         };
         let Failed { cause, worker, attempt, tries } = failed;
-        // Report the call's deadline: a later part got only the remaining time.
+        // Report the deadline that the user set. A batch that was opened later was given only the remaining time.
         let cause = match (cause, self.deadline_ms()) {
             (Cause::DeadlinePassed { .. }, Some(limit_ms)) => Cause::DeadlinePassed { limit_ms },
             (cause, _) => cause,

@@ -1,9 +1,6 @@
-//! The results that earlier starts of a program have left for a named run: counts them for the
-//! user, and uses those of other builds on request.
+//! Finds the cached results that earlier starts of the program left for a named run. Counts the reused results for the user and, on request, also reuses results from other builds.
 //!
-//! The cache lists each function with its version, which names the build. From these, a call's key
-//! in that build can be computed. A call takes that key if it has a result, and keeps its own
-//! otherwise.
+//! The cache lists each function with a version that identifies its build. That is enough to compute the key that a call would have had in that build. If a result exists under that key, the call adopts the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -50,40 +47,39 @@ pub(super) struct PreviousResults {
     retention_ms: u64,
     shared_inputs_digest: String,
     resume_any_build: Option<bool>,
-    /// Whether the run may have results. `None` until the cache was asked.
+    /// Whether the cache may hold results of this run. `None` until the cache has been queried.
     may_have_results: Option<bool>,
     other_builds: Vec<OtherBuildFunction>,
-    /// Calls that have a result of this build.
+    /// The number of calls that reuse a result from this build.
     reused_count: u64,
-    /// Calls that have no result.
+    /// The number of calls that have no cached result.
     miss_count: u64,
     /// The keys of calls that were sent without a lookup, and the time when the first such call was
     /// sent.
     uncounted_keys: Option<(Vec<CacheKey>, Instant)>,
 }
 
-/// A function of another build.
+/// A function for which another build of the program has cached results.
 #[derive(Debug)]
 struct OtherBuildFunction {
     listing: CachedFunction,
     cache_settings: Arc<CacheSettings>,
-    /// Whether its build has no other function of this name and rank. Release 0.1.1 has recorded no
-    /// ranks.
+    /// Whether this is the only function in its build with this name and rank. The rank numbers closures that share a name. Release 0.1.1 recorded no ranks, so its closures may be ambiguous.
     is_unique: bool,
-    /// Whether all its results are too old, so that they are not worth a notice.
+    /// Whether all the function's results are too old to use, so that the user need not be told about them.
     is_expired: bool,
-    /// Calls that use its results.
+    /// The number of calls that reuse a result of this function.
     reused_count: u64,
 }
 
-/// A call that has just got its key.
+/// A call that has its cache key, together with what is needed to compute its key in other builds.
 pub(super) struct KeyedCall<'a> {
     pub(super) call: &'a mut Call,
     /// The call's index in the run.
     pub(super) index: usize,
-    /// The arguments without the key, if there are other builds.
+    /// A copy of the arguments from before the key was added. It is made only if other builds have results.
     pub(super) arguments: Option<Arguments>,
-    /// How many equal calls came before it.
+    /// How many equal calls came before this call.
     pub(super) occurrence: u32,
     pub(super) idempotent: bool,
 }
@@ -96,7 +92,7 @@ pub(super) fn strip_location(label: &str) -> &str {
     label.rsplit_once(" (").filter(|_| has_location).map_or(label, |(name, _)| name)
 }
 
-/// Identifies a function across builds, by its name and its rank among the functions of that name.
+/// Identifies a function across builds, by its name and its rank. The rank numbers the closures that share a name.
 fn cross_build_identity<'a>(function: &'a str, version: &'a str) -> (&'a str, Option<&'a str>) {
     (strip_location(function), version.split_once('#').map(|(_, rank)| rank))
 }
@@ -107,7 +103,7 @@ fn build_id(listed: &CachedFunction) -> Option<&str> {
 }
 
 impl PreviousResults {
-    /// `shared` is the digest of what all calls get beside their arguments.
+    /// `shared` is the digest of the inputs that all calls have in common, such as files and environment variables.
     pub(super) fn new(run: &str, options: &Options, shared: &str) -> Self {
         Self {
             run_name: run.to_owned(),
@@ -163,7 +159,7 @@ impl PreviousResults {
                 version,
                 &self.shared_inputs_digest,
             );
-            // A killed program may have recorded no time.
+            // The time of last use may be zero if the program was killed before recording it.
             let is_expired =
                 listed.used_ms > 0 && now_ms.saturating_sub(listed.used_ms) > self.retention_ms;
             let listing = listed.clone();
@@ -179,8 +175,7 @@ impl PreviousResults {
         more > 0 || !functions.is_empty()
     }
 
-    /// Whether to use other builds' results. `None` if neither the program nor the variable sets
-    /// it.
+    /// Whether to use other builds' results. `None` if neither the program nor `ALLHANDS_RESUME` has chosen.
     fn any_build_setting(&self) -> Result<Option<bool>, RunFailure> {
         let variable = std::env::var_os(RESUME_VARIABLE).filter(|it| !it.is_empty());
         match variable.filter(|_| self.resume_any_build.is_none()) {
@@ -194,16 +189,14 @@ impl PreviousResults {
         }
     }
 
-    /// The age of the result under each key, if it is young enough to be used.
+    /// Returns the age in milliseconds of the result under each key, or `None` where the result is missing or too old.
     fn result_ages(&self, keys: Vec<CacheKey>, cluster: &Cluster) -> Result<Vec<Option<u64>>, RunFailure> {
         let found = find_cached_results(keys, Some(cluster)).map_err(RunFailure::Cluster)?;
         let ages = found.into_iter().map(|found| found.map(|it| it.age_ms));
         Ok(ages.map(|age| age.filter(|age| *age <= self.retention_ms)).collect())
     }
 
-    /// Counts the calls that have a result. If other builds are allowed, gives each remaining call
-    /// the key of another build's result, if there is one. `on_reuse` is called before a key is
-    /// replaced.
+    /// Counts the calls that have a cached result from this build. If other builds are allowed, redirects each remaining call to a matching result from another build, by replacing its key. `on_reuse` is called before each replacement.
     ///
     /// # Errors
     /// The cache does not answer.
@@ -223,8 +216,7 @@ impl PreviousResults {
         calls.retain(|_| ages.next().flatten().is_none());
         self.reused_count += (all - calls.len()) as u64;
 
-        // For each call with results of other builds: the best of them, which is the newest of a
-        // unique function.
+        // For each call, choose the best result from other builds: prefer functions that are identified unambiguously, and then the newest result.
         let mut best = BTreeMap::new();
         for (number, other) in
             self.other_builds.iter().enumerate().filter(|_| any_build == Some(true))
@@ -253,7 +245,7 @@ impl PreviousResults {
         Ok(())
     }
 
-    /// Notes a call that is sent without [`find`](Self::find), so that one lookup can count many.
+    /// Remembers the key of a call that is sent without [`find_reusable`](Self::find_reusable). A later lookup checks many such keys at once, to count the reused results.
     #[cold]
     pub(super) fn defer_reuse_count(&mut self, call: &Call, cluster: &Cluster) {
         if self.may_have_results(cluster) && call.cache_read_settings().is_some() {
@@ -265,22 +257,20 @@ impl PreviousResults {
         }
     }
 
-    /// Counts how many of the calls from `count_later` have reused a result. Results that are
-    /// younger than this run were computed by it, and do not count.
+    /// Queries the keys from `defer_reuse_count`, and adds the reused results to the count. A result that is newer than the start of this run was computed now, and does not count.
     pub(super) fn update_reuse_count(&mut self, cluster: &Cluster) {
         let Some((keys, begun)) = &mut self.uncounted_keys else { return };
         let found = find_cached_results(std::mem::take(keys), Some(cluster)).unwrap_or_default();
         let run_ms = begun.elapsed().as_millis() as u64;
-        // Both times are rounded to milliseconds.
+        // Leave a margin of 2 ms, because the result's age and the run's age are both rounded to milliseconds.
         let earlier = run_ms + 2..=run_ms.saturating_add(self.retention_ms);
         self.reused_count +=
             found.iter().flatten().filter(|it| earlier.contains(&it.age_ms)).count() as u64;
     }
 
-    /// Counts a call without a result. At the first one, tells the user that other builds have
-    /// results.
+    /// Counts a call without a cached result. At the first such call, tells the user if other builds have results.
     fn record_missing(&mut self, any_build: Option<bool>) {
-        // A program may use one name for many `Parallel` calls.
+        // Notify once for each name, because a program may use one name for many `Parallel` calls.
         static NOTIFIED_RUNS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
         self.miss_count += 1;
         if self.miss_count == 1
@@ -358,7 +348,7 @@ impl PreviousResults {
 }
 
 impl OtherBuildFunction {
-    /// The key of `keyed` in this build, if it is a call of the same function.
+    /// The cache key that `keyed` would have had in the other build, or `None` if it calls a different function.
     fn cache_key_for(&self, keyed: &KeyedCall<'_>) -> Option<CacheKey> {
         let Caching { function, version, .. } = keyed.call.caching()?;
         if cross_build_identity(function, version) != cross_build_identity(&self.listing.function, &self.listing.version) {

@@ -1,11 +1,10 @@
-//! Named runs: their calls are cached under keys that only the same call of the same run has.
+//! Cache keys for named runs, which a restarted program can resume. Each call gets a key that is unique to that call and that run.
 //!
 //! ```text
 //! call = the cache's key of the arguments, with the run's name, its variables, directory, files and context, and the build of the program
 //! key  = blake3-derive-key("allhands 2026 call of a run", call | how many equal calls came before, u32 LE)
 //! ```
-//! The cache does the rest: it has the finished results, and lets a call wait for an equal one that
-//! runs.
+//! The result cache does the rest: it holds the finished results, and makes a call wait if a call with the same key is still running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr;
@@ -24,11 +23,10 @@ use crate::function::call::Call;
 use crate::function::entry::Entry;
 use crate::function::registry::CacheSettings;
 
-/// The first half of a call's key, and its number among the equal calls of this process.
+/// The first 16 bytes of a call's key, and the number of equal calls that this process made before it.
 type Occurrence = ([u8; 16], u32);
 
-/// The calls that this process has made. An equal call gets a new key, even in another `Parallel`,
-/// because its result may be random.
+/// The calls that this process has made in named runs. A repeated call gets a new key, even in another `Parallel`, because the function may be non-deterministic.
 static OCCURRENCES: Mutex<BTreeSet<Occurrence>> = Mutex::new(BTreeSet::new());
 
 fn lock_occurrences() -> MutexGuard<'static, BTreeSet<Occurrence>> {
@@ -52,31 +50,31 @@ fn rank_suffix(run: &str, function: &str, offset: u64) -> String {
     }
 }
 
-/// The key of a call that has `number` equal ones before it.
+/// The cache key of a call that was preceded by `number` equal calls.
 pub(super) fn occurrence_key(call: CacheKey, number: u32) -> CacheKey {
     let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a run");
     CacheKey(hasher.update(&call.0).update(&number.to_le_bytes()).finalize().into())
 }
 
-/// Gives the calls of one named run their keys.
+/// Assigns cache keys to the calls of one named run.
 #[derive(Debug)]
 pub(super) struct NamedRunKeys {
     name: String,
     retention_ms: u64,
-    /// A digest of what all calls get beside their arguments.
+    /// A digest of the inputs that all calls have in common, such as files and environment variables.
     shared_inputs_digest: String,
-    /// The settings of the last call, with its function and label.
+    /// The function, label and cache settings of the previous call. The next call usually reuses the settings.
     last_settings: Option<(&'static Entry, Option<String>, Arc<CacheSettings>)>,
     occurrences: Vec<Occurrence>,
     pub(super) previous_results: PreviousResults,
 }
 
 impl NamedRunKeys {
-    /// `None` unless `options` name a run. `context` is that of `map_with`, in canonical form.
+    /// Returns `None` unless `options` make the run resumable. `context` is the `map_with` context in canonical form.
     pub(super) fn new(options: &Options, context: &[u8]) -> crate::Result<Option<Self>> {
         let Some(name) = options.run_name().map(str::to_owned) else { return Ok(None) };
         let mut shared = blake3::Hasher::new();
-        // The same relative path is another file in another directory.
+        // Include the working directory, because it determines what relative paths in the arguments mean.
         let directory = std::env::current_dir().ok();
         shared.update(format!("{:?}", (&options.env, directory)).as_bytes()).update(context);
         if let Some(digest) = options.initializer_digest() {
@@ -88,7 +86,7 @@ impl NamedRunKeys {
         if !options.outputs.is_empty() {
             shared.update(format!("{:?}", options.outputs).as_bytes());
         }
-        // An interpreter has put its variables into the keys already.
+        // Include the environment variables that the program has set. Python includes them in its own keys already.
         if program::SCRIPT.get().is_none() {
             let assigned = BTreeSet::from_iter(variables::assigned());
             for variable in &assigned {
@@ -107,7 +105,7 @@ impl NamedRunKeys {
         }))
     }
 
-    /// How many equal calls came before the last one that got a key.
+    /// How many equal calls preceded the call that most recently got a key.
     pub(super) fn last_occurrence(&self) -> u32 {
         self.occurrences.last().map_or(0, |(_, number)| *number)
     }
@@ -120,7 +118,7 @@ impl NamedRunKeys {
         self.previous_results.report_reuse(self.occurrences.len());
     }
 
-    /// Makes `call` a cached one, unless it is already.
+    /// Gives `call` a cache key for this run, unless the call is already cached.
     #[cold]
     pub(super) fn assign_key(
         &mut self,
@@ -140,7 +138,7 @@ impl NamedRunKeys {
                 let function = label.clone().unwrap_or_else(|| entry.label());
                 let name = entry.name().map_err(|source| RunFailure::Function { index, source })?;
                 let (version, rank) = match call.arguments.cache_key() {
-                    // An interpreter has put its function into the key already.
+                    // A call from Python already has a digest that covers its function, so it needs no version.
                     Some(_) => Default::default(),
                     None => {
                         let build = program::own_build_id().ok_or(RunFailure::InvalidOption(

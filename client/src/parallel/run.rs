@@ -1,5 +1,4 @@
-//! Sends the calls of one `Parallel` to a cluster, in *parts*: one batch for each distinct policy.
-//! Dropping it cancels the rest.
+//! Sends the calls of one `Parallel` to a cluster, in *parts*: one batch for each distinct policy. Dropping the [`Run`] cancels its unfinished tasks.
 //!
 //! The caller's thread pulls the iterator and writes arguments straight into the open segment of
 //! the part; nothing else is done per task, and no clock is read.
@@ -39,8 +38,7 @@ use crate::payload::Codec;
 use crate::prepare::{Offloader, PreparedCall};
 use crate::progress::ProgressDisplay;
 
-/// The most tasks in one part: half of what a batch's counters hold. Small in tests, so that they
-/// can exceed it.
+/// The maximum number of tasks in one part: half the range of a batch's `u32` counters. The limit is small in tests, so that a test can exceed it.
 pub(super) const PART_TASKS_MAX: u32 = if cfg!(test) { 20_000 } else { 1 << 31 };
 
 /// A running `Parallel` call.
@@ -48,67 +46,64 @@ pub(crate) struct Run {
     pub(super) backend: Backend,
     pub(super) inbox: Arc<Inbox>,
     pub(super) parts: Vec<OpenBatch>,
-    /// The target of the last task without options of its own.
+    /// Where the most recent task without its own options went. This avoids a search for the next task.
     last_default_target: Option<AppendTarget>,
-    /// The options and target of the last task with options of its own.
+    /// Where the most recent task with its own options went, together with those options.
     last_override_target: Option<(CallOverrides, AppendTarget)>,
-    /// The defaults of the next task.
+    /// The default settings for the tasks that are appended next.
     defaults: Arc<PartDefaults>,
     started_at: Instant,
     /// The number of tasks that were taken from the iterator.
     pub(super) appended_count: usize,
-    /// Tasks that had ended at the last check of the window.
+    /// The number of tasks that had finished at the last call of `poll_finished`.
     pub(super) finished_at_last_check: u64,
-    /// Keeps the arrays and executions that unfinished tasks refer to.
+    /// Keeps alive the arrays and executions that unfinished tasks refer to.
     pub(super) keep_alives: KeepAlives,
     offloader: Offloader,
-    /// How many of the inbox's segments were already released from `keep_alives`.
+    /// The number of outcome segments in the inbox whose tasks have already been removed from `keep_alives`.
     released_segments: usize,
     /// Whether segments were sent since the last call of [`take_sent_flag`](Self::take_sent_flag).
     has_sent_segments: bool,
     groups: CallGroups,
-    /// How many threaded calls may wait for each other, and so must be in flight whatever their
-    /// size.
+    /// The number of threads that `n_jobs` requests. This many calls must be in flight regardless of their size, because they may wait for each other.
     requested_threads: usize,
-    /// This run's share of the job's expected task count. `None` in a task, and once all tasks are
-    /// appended.
+    /// Tells the job's progress display how many tasks this run will have. `None` inside a task, and after all tasks are appended.
     expected_total: Option<plan::Plan>,
     /// The cache keys of a named run. `None` for other runs.
     pub(super) resume_keys: Option<Box<NamedRunKeys>>,
     pub(super) cached_calls: CachedCalls,
 }
 
-/// How a `Parallel` is to run.
+/// The settings with which a `Parallel` run is opened.
 pub(super) struct RunConfig<'a> {
     pub(super) options: &'a Options,
-    /// After how many failures it ends.
+    /// The number of failed tasks that ends the run, or `None` for no limit.
     pub(super) failure_limit: Option<u32>,
     /// Whether a function's own `Err` counts as a failure.
     pub(super) err_is_failure: bool,
     pub(super) map_context: MapContext,
 }
 
-/// The settings of a part, unless its calls override them. Calls with other defaults go to other
-/// parts.
+/// The default settings of a part (one batch of the run). Individual calls may override them. Calls with different defaults never share a part.
 #[derive(Debug, Clone)]
 pub(super) struct PartDefaults {
     pub(super) call_options: CallOptions,
-    /// The variables and files of the batch.
+    /// The environment variables and files that the batch's tasks get.
     pub(super) batch_options: BatchOptions,
     name: Option<String>,
     pub(super) map_context: MapContext,
 }
 
-/// What `map_with` adds to a call.
+/// The context value that `with` or `map_with` shares with all tasks of a run.
 #[derive(Debug, Clone, Default)]
 pub(super) struct MapContext {
     /// The encoded context.
     pub(super) context: Bytes,
     /// Arrays that the context refers to.
     pub(super) arrays: Vec<handles::ReferencedArray>,
-    /// The display name of an interpreter's function, which has no entry of its own.
+    /// The display name of a Python function. The `Entry` cannot supply it, because Python functions share one entry.
     pub(super) label: Option<String>,
-    /// The context in canonical form. Empty unless the run is named.
+    /// The context in canonical form, for cache keys. Empty unless the run is resumable.
     pub(super) canonical_context: Vec<u8>,
 }
 
@@ -122,7 +117,7 @@ impl MapContext {
 /// One part of the call: a batch of tasks with one policy.
 pub(super) struct OpenBatch {
     pub(super) outbox: Arc<Outbox>,
-    /// The encoded options of its calls, without the variables and files of `defaults`.
+    /// The encoded options of the part's calls, without the environment variables and files in `defaults`.
     encoded_options: (Policy, BatchOptions),
     pub(super) defaults: Arc<PartDefaults>,
     /// The part's functions, indexed by their number.
@@ -141,25 +136,23 @@ struct AppendTarget {
     function_number: u8,
 }
 
-/// The result of adding a task to the call.
+/// Whether a task was added to the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AppendStatus {
     /// The task will be sent.
     Accepted,
-    /// The call is over, so the task was not added.
+    /// The run is over, so the task was not added.
     Stopped,
 }
 
 impl Run {
-    /// Creates a call without tasks. With `hold`, outcomes are kept until the end instead of being
-    /// taken one by one.
+    /// Opens a run that has no tasks yet. With `holds_all_outcomes`, outcomes are buffered until the end instead of being read one by one.
     pub(super) fn open(plan: RunConfig<'_>, holds_all_outcomes: bool) -> Result<Self, RunError> {
         let RunConfig { options, failure_limit, err_is_failure, mut map_context } = plan;
         let mut call_options = options.call_options.clone();
         let unreadable = |error| RunError::new(RunFailure::Cluster(error), PartialOutcomes::default());
         let resume_keys = NamedRunKeys::new(options, &map_context.canonical_context).map_err(unreadable)?.map(Box::new);
-        // The cluster must not stop a named run on failures, since the run may outlive its program.
-        // Only the program stops it.
+        // For a named run, only the program enforces the failure limit. The cluster must keep running the tasks after the program has exited.
         call_options.fail_after = failure_limit.filter(|_| resume_keys.is_none());
         call_options.errors_count = Some(err_is_failure);
         let failure_limit = failure_limit.map(u64::from);
@@ -237,12 +230,12 @@ impl Run {
         self.defaults.call_options.deadline_ms
     }
 
-    /// The defaults of the next task.
+    /// The default settings for the tasks that are appended next.
     pub(super) const fn defaults(&self) -> &Arc<PartDefaults> {
         &self.defaults
     }
 
-    /// Gives the following tasks these defaults.
+    /// Sets the default settings for all tasks that are appended from now on.
     #[inline]
     pub(super) fn set_defaults(&mut self, defaults: &Arc<PartDefaults>) {
         if !Arc::ptr_eq(&self.defaults, defaults) {
@@ -252,7 +245,7 @@ impl Run {
         }
     }
 
-    /// Slots of the cluster.
+    /// The number of slots in the cluster.
     pub(super) fn slots(&self) -> u32 {
         self.backend.slots()
     }
@@ -262,15 +255,14 @@ impl Run {
         self.backend.worker_name(worker)
     }
 
-    /// Adds a task to the call. `last` says that no other task follows.
+    /// Adds a task to the run. `last` says that no other task follows.
     #[inline]
     pub(super) fn append(&mut self, call: &mut Call, last: bool) -> Result<AppendStatus, RunFailure> {
         self.finalize_cache_key(call, self.appended_count)?;
         self.append_keyed(call, last)
     }
 
-    /// Gives the call with this `index` its final key in the cache, if it needs one. This must
-    /// happen only once.
+    /// Computes the final cache key of the call with this `index`, if the call needs one. Call this only once for each call.
     #[inline]
     pub(super) fn finalize_cache_key(&mut self, call: &mut Call, index: usize) -> Result<(), RunFailure> {
         if call.arguments.has_cache_key() {
@@ -287,7 +279,7 @@ impl Run {
         Ok(())
     }
 
-    /// As [`append`](Self::append), after [`complete_key`](Self::complete_key).
+    /// Like [`append`](Self::append), for a call that has already passed through [`finalize_cache_key`](Self::finalize_cache_key).
     #[inline]
     pub(super) fn append_keyed(
         &mut self,
@@ -312,9 +304,7 @@ impl Run {
         Ok(self.push_to_outbox(call.codec(), target, tag, (bytes, 0), (call.arguments.iter(), &[]), last))
     }
 
-    /// Adds a task whose only argument is `string`, without building a [`Call`]. Returns `None` if
-    /// a `Call` is needed: the argument is large, the run is named, or the function differs from
-    /// the last task's.
+    /// A fast path that adds a task whose only argument is the encoded `string`, without building a [`Call`]. Returns `None` if a `Call` is needed: the argument is large, the run is resumable, or the function differs from the previous task's.
     #[inline]
     pub(super) fn try_append_encoded(&mut self, entry: &Entry, string: &[u8]) -> Option<AppendStatus> {
         let target = self.last_default_target.filter(|target| ptr::eq(target.entry, entry))?;
@@ -335,7 +325,7 @@ impl Run {
     ) -> Result<AppendStatus, RunFailure> {
         let cluster = self.backend.cluster();
         let index = Some(self.appended_count);
-        // Consecutive calls often use slices of the same array, which is provided only once.
+        // Consecutive calls often use slices of the same array. `keep_alives` shows which arrays are already available to workers, so each is offered only once.
         let mut prepared =
             PreparedCall::new(call, cluster, &mut self.offloader, &self.keep_alives, index)?;
         let mut held = std::mem::take(&mut prepared.keep_alives);
@@ -400,15 +390,14 @@ impl Run {
         self.has_sent_segments = true;
     }
 
-    /// Sends the open segments, even in a task.
+    /// Sends the partly filled segments of all parts. Unlike `flush`, this also does so inside a task.
     pub(super) fn send_open_segments(&self) {
         for part in &self.parts {
             self.backend.notify(part.outbox.flush(), &part.outbox);
         }
     }
 
-    /// Finds or creates the part and the function number for a task whose function or options
-    /// differ from the last one's.
+    /// Finds or creates the part and the function number for a task whose function or options differ from the previous task's.
     #[cold]
     fn find_target(&mut self, call: &Call) -> Result<AppendTarget, RunFailure> {
         if let (Some((last_patch, target)), Some(patch)) = (&self.last_override_target, call.overrides())
@@ -423,9 +412,9 @@ impl Run {
         check_in_parallel(call)?;
         let mut call_options = call.effective_options(&self.defaults.call_options);
         call_options.validate().map_err(RunFailure::InvalidOption)?;
-        // `memo` and `defer` in `#[task]` apply only to submitted calls.
+        // Ignore `memo` and `defer` from `#[task]`. They apply only to calls that are submitted one by one.
         call_options.equal_calls = None;
-        // Once encoded, an option that is set to its default equals one that is not set.
+        // Compare options in encoded form, where an explicit default equals an unset option.
         let encoded_options = call.encode_options(call_options.clone(), BatchOptions::default());
         let shared = &self.defaults.map_context;
         let function = || function_spec(entry, name, shared.label(entry));
@@ -498,7 +487,7 @@ impl Run {
 
     fn cache_target(&mut self, call: &Call, part_index: usize, function_number: u8) -> AppendTarget {
         let target = AppendTarget { entry: call.entry, part_index, function_number };
-        // One task's own options do not apply to the next task.
+        // Remember the two cases separately, so that a task without its own options never reuses the target of a task with them.
         match call.overrides() {
             None => self.last_default_target = Some(target),
             Some(patch) => self.last_override_target = Some((patch.clone(), target)),
@@ -514,7 +503,7 @@ impl Run {
         }
     }
 
-    /// Marks the end of the tasks.
+    /// Declares that no more tasks will be appended.
     pub(super) fn seal(&mut self) {
         self.finalize_total();
         self.inbox.lock_state().sealed = true;
@@ -528,7 +517,7 @@ impl Run {
         }
     }
 
-    /// Acknowledges outcome segments of a part.
+    /// Tells the cluster that outcome segments of a part were consumed, so that it can send more.
     pub(super) fn acknowledge(&self, part: usize, segments: u32, bytes: usize) {
         let outbox = &self.parts[part].outbox;
         self.backend.notify(outbox.record_consumed(segments, bytes), outbox);
@@ -540,18 +529,13 @@ impl Run {
         inbox_state.is_over() || inbox_state.has_reached_failure_limit(self.inbox.rules())
     }
 
-    /// The fewest tasks that must be in flight before the caller may wait. With a fixed
-    /// `batch_size` that is one range per part: an incomplete range would wait for the caller, and
-    /// the caller for it. In a task it is at least one group.
+    /// The minimum number of tasks that must be in flight before the caller may block. With a fixed `batch_size`, each part needs one full range, because the cluster does not start a partial range, and blocking would deadlock. Inside a task, at least one group of calls is needed.
     pub(super) fn min_in_flight(&self) -> usize {
         let size = self.defaults.call_options.batch_size.map_or(0, |size| size as usize);
         size.saturating_mul(self.parts.len().max(1)).max(self.groups.current_size + self.requested_threads)
     }
 
-    /// Prevents a deadlock before the caller waits. With several parts and a fixed `batch_size`,
-    /// the caller may wait for a range that is never filled. Once nothing else is in flight, this
-    /// seals such parts, so that their short ranges run. Until then it returns the count of ended
-    /// tasks at which to call it again. In a task, every group is complete.
+    /// Prevents a deadlock before the caller blocks. With several parts and a fixed `batch_size`, a part may end in a partial range, which the cluster does not start. If only such ranges remain, seals their parts so that they run. Otherwise returns the number of finished tasks at which to call this method again. Inside a task this is unnecessary, because whole groups are sent.
     pub(super) fn seal_stalled_parts(&mut self) -> Option<u64> {
         let size = self.defaults.call_options.batch_size?;
         if self.parts.len() < 2 || self.groups.current_size > 0 {
@@ -576,7 +560,7 @@ impl Run {
         self.is_over()
     }
 
-    /// Releases the data of tasks whose outcomes are held in the inbox until the end.
+    /// Releases the arguments' arrays and executions for finished tasks whose outcomes are still buffered in the inbox.
     fn release_finished_tasks(&mut self) {
         if self.keep_alives.is_empty() && !self.cached_calls.has_stale_checks() {
             return;
@@ -617,13 +601,13 @@ impl Run {
         (inbox_state.finished_tasks, inbox_state.failures)
     }
 
-    /// Whether segments were sent since the last call. If so, the caller should check the window.
+    /// Returns whether segments were sent since this method was last called. If so, the caller should check how much is in flight.
     #[inline]
     pub(super) const fn take_sent_flag(&mut self) -> bool {
         std::mem::replace(&mut self.has_sent_segments, false)
     }
 
-    /// Collects the finished outcomes for the call's error.
+    /// Collects the outcomes that have arrived, so that a `RunError` can offer them as partial results.
     pub(super) fn partial_results(
         &self,
         arrived: impl IntoIterator<Item = ArrivedSegment>,

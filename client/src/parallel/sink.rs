@@ -1,4 +1,4 @@
-//! Where the outcomes of a `Parallel` go when all of them are wanted at once.
+//! Collects all outcomes of a `Parallel` into one vector, for methods such as `run`.
 
 use super::OnError;
 use crate::error::TaskError;
@@ -6,7 +6,7 @@ use crate::payload::{Codec, DecodeError, Decoder};
 
 /// Collects outcomes, in order.
 pub(super) trait OutcomeSink {
-    /// Makes room for `tasks` outcomes. Called at most once, before the first.
+    /// Makes room for `tasks` outcomes. Called at most once, before any outcome is pushed.
     fn reserve(&mut self, tasks: usize);
 
     /// Decodes and appends a value.
@@ -16,7 +16,7 @@ pub(super) trait OutcomeSink {
     fn push_error(&mut self, error: TaskError) -> Result<(), TaskError>;
 }
 
-/// The [`Sink`] that builds what `run` returns.
+/// The [`OutcomeSink`] that builds the vector that `run` returns.
 pub(super) struct Collector<R, M: OnError> {
     decoder: Decoder<R>,
     pub(super) results: M::Out<R>,

@@ -1,6 +1,4 @@
-//! Yields outcomes one by one, in the order of the call or of arrival. This underlies `run_iter`,
-//! `run_unordered` and `Batch`. Taken outcomes are acknowledged, so memory stays bounded even if
-//! the results together do not fit into it.
+//! Yields outcomes one by one, in input order or in order of arrival. `run_iter`, `run_unordered` and `Batch` are built on this. The cluster sends more outcomes only as earlier ones are consumed, so memory use stays bounded however large the results are in total.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +14,10 @@ use crate::error::{RunFailure, RunError, TaskError, TaskErrorKind};
 use crate::indices::IndexSpan;
 use crate::payload::DecodeFn;
 
-/// A task's index in the call, and its error unless its value was decoded.
+/// A task's index in the run, with `Ok` if its value was decoded, or else its error.
 pub(super) type IndexedOutcome = (usize, Result<(), TaskError>);
 
-/// Reads one outcome.
+/// A closure that reads one outcome, given its segment, its row in the segment, and its task's index in the run.
 pub(super) trait ReadOutcome:
     FnMut(&Run, &ArrivedSegment, u32, usize) -> Result<(), TaskError>
 {
@@ -27,11 +25,11 @@ pub(super) trait ReadOutcome:
 
 impl<F: FnMut(&Run, &ArrivedSegment, u32, usize) -> Result<(), TaskError>> ReadOutcome for F {}
 
-/// The outcomes of a call that have arrived, but were not taken yet.
+/// Buffers a run's outcomes from their arrival until the caller takes them.
 pub(crate) struct OutcomeStream {
     pub(crate) run: Run,
     ordered: bool,
-    /// Pieces by the index of their first task or, if unordered, by arrival.
+    /// The buffered spans of outcomes. The key is the index of a span's first task or, if unordered, its arrival number.
     spans: BTreeMap<usize, OutcomeSpan>,
     current_span: Option<OutcomeSpan>,
     /// Tasks whose outcome has arrived, for each part.
@@ -45,11 +43,11 @@ pub(crate) struct OutcomeStream {
     pub(super) buffered_bytes: usize,
     /// The size of the largest result so far, in bytes.
     pub(super) largest_result_bytes: u64,
-    /// Once the call is over: the tasks without an outcome, as (part, task), in reverse order.
+    /// The tasks that never got an outcome, as (part, task), in reverse order. `None` until the run is over.
     missing_tasks: Option<Vec<(u32, u32)>>,
-    /// Whether the call is over and all its outcomes were moved here.
+    /// Whether the run is over and all its outcomes have been moved out of the inbox.
     is_over: bool,
-    /// Whether outcomes are kept until the end. They are then acknowledged on arrival.
+    /// Whether all outcomes are buffered until the end. If so, each segment is acknowledged as soon as it arrives.
     buffers_until_end: bool,
 }
 
@@ -58,11 +56,10 @@ pub(crate) struct OutcomeStream {
 struct SegmentCounts {
     received: u32,
     taken: u32,
-    /// Segments that were acknowledged.
     acknowledged: u32,
 }
 
-/// Outcomes of tasks that are contiguous in the call.
+/// The outcomes of consecutive tasks of the run, all within one segment.
 struct OutcomeSpan {
     segment: Arc<ArrivedSegment>,
     indices: IndexSpan,
@@ -89,7 +86,7 @@ impl OutcomeStream {
         }
     }
 
-    /// Whether an outcome was taken.
+    /// Whether the caller has taken at least one outcome.
     pub(crate) const fn has_taken_any(&self) -> bool {
         self.taken_count > 0
     }
@@ -99,7 +96,7 @@ impl OutcomeStream {
         self.buffers_until_end = true;
     }
 
-    /// Moves arrived outcomes here. Returns whether the call is over.
+    /// Moves newly arrived outcomes from the inbox into the buffer. Returns whether the run is over.
     pub(crate) fn receive_outcomes(&mut self) -> bool {
         self.drain_inbox();
         self.run.is_over()
@@ -142,7 +139,7 @@ impl OutcomeStream {
         self.next_missing_error()
     }
 
-    /// Ends the current piece. Acknowledges its segment if all of that was taken.
+    /// Drops the current span. Acknowledges its segment if no other span still uses the segment.
     fn finish_span(&mut self) {
         if let Some(piece) = self.current_span.take()
             && let Some(arrived) = Arc::into_inner(piece.segment)
@@ -163,20 +160,18 @@ impl OutcomeStream {
         }
     }
 
-    /// Acknowledges all buffered segments, although they were not taken. Otherwise flow control
-    /// could hold back the next outcome in order. The read-ahead window bounds how much is
-    /// buffered.
+    /// Acknowledges all buffered segments, even those that the caller has not taken. Otherwise flow control could hold back the very outcome that is due next. The limit on calls in flight still bounds the buffer.
     pub(super) fn acknowledge_buffered(&mut self) {
         for part in 0..self.segment_counts.len() {
             self.acknowledge(part, self.segment_counts[part].received, UNACKED_OUTCOME_BYTES_MAX);
         }
     }
 
-    /// Moves arrived outcomes from the inbox into `pieces`.
+    /// Moves newly arrived outcomes from the inbox into `spans`.
     fn drain_inbox(&mut self) {
         let received = {
             let mut inbox_state = self.run.inbox.lock_state();
-            // Read under the same lock, so that outcomes which arrived with the end are not missed.
+            // Check for the end under the same lock that takes the outcomes, so that the last outcomes are not missed.
             self.is_over = inbox_state.is_over() && inbox_state.sealed;
             inbox_state.unread_bytes = 0;
             std::mem::take(&mut inbox_state.unread_segments)
@@ -253,12 +248,12 @@ impl OutcomeStream {
         self.taken_count >= self.run.appended_count && self.is_over
     }
 
-    /// Returns the call and its buffered segments, to decode them all at once.
+    /// Returns the run and its buffered segments, so that the caller can decode them all at once.
     pub(crate) fn into_remaining(mut self) -> (Run, Vec<ArrivedSegment>) {
         self.current_span = None;
         self.drain_inbox();
         let pieces = std::mem::take(&mut self.spans);
-        // Several pieces may share a segment. The last of them yields it.
+        // Several spans may share a segment. `Arc::into_inner` returns the segment only for the last of them.
         let arrived = pieces.into_values().filter_map(|piece| Arc::into_inner(piece.segment));
         (self.run, arrived.collect())
     }

@@ -1,5 +1,4 @@
-//! A `Parallel` in bytes: open it, append calls while its window has room, read outcomes, drop it
-//! to cancel the rest.
+//! A `Parallel` run that works on encoded calls and results. The caller opens the run, appends calls while there is room, and reads outcomes. Dropping the run cancels its unfinished calls.
 //!
 //! The iterators and streams of `Parallel` are built on this, and so is the Python extension.
 //! Nothing here is generic over the user's types.
@@ -28,19 +27,18 @@ use crate::shared::SharedMut;
 
 pub use super::window::ReadAhead;
 
-/// Calls on a cluster, and their outcomes.
+/// A run of encoded calls on a cluster, with a bounded number of calls in flight.
 pub struct UntypedRun {
     pub(super) outcomes: OutcomeStream,
     window: ReadAheadWindow,
     /// The defaults of all parts, from the run's options.
     base_defaults: Arc<PartDefaults>,
     is_sealed: bool,
-    /// Calls that were appended after the run had stopped, and whose errors are not read yet. They
-    /// are numbered from the first such call.
+    /// Counts the calls that were appended after the run had stopped. `end` is their number, and `start` is how many of their errors were read.
     refused_calls: Range<usize>,
 }
 
-/// A function with what all its calls share. The calls of one part form one batch.
+/// A function, together with the context and settings that all its calls share. The calls of one part form one batch.
 #[derive(Debug, Clone)]
 pub struct Part {
     entry: &'static Entry,
@@ -54,11 +52,11 @@ pub struct UntypedCall {
     part: Part,
 }
 
-/// Maps the value that is being read copy-on-write, if it is in a file.
+/// A callback that returns a copy-on-write memory map of the current value, or `None` if the value is not in a file.
 pub type MapValue<'a> = &'a dyn Fn() -> Option<SharedMut<[u8]>>;
 
 impl UntypedRun {
-    /// Outcomes are read as they arrive. No failure ends the other calls: the reader decides.
+    /// Opens a run whose outcomes are read in order of arrival. A failure does not cancel the other calls: the reader decides when to stop.
     pub(crate) fn open(options: &Options, ahead: ReadAhead) -> Result<Self, RunError> {
         options.validate(None).map_err(run_error)?;
         let map_context = MapContext::default();
@@ -86,8 +84,7 @@ impl UntypedRun {
         })
     }
 
-    /// A part whose tasks run `entry`, are shown as `label`, and have `context` and the further
-    /// variables `env`.
+    /// Creates a part whose tasks run `entry`. The tasks are displayed as `label`, and get `context` and the additional environment variables `env`.
     pub(crate) fn new_part(
         &self,
         entry: &'static Entry,
@@ -110,8 +107,7 @@ impl UntypedRun {
         Ok(Part { entry, defaults: Arc::new(defaults) })
     }
 
-    /// Cancels the remaining calls because the run has failed. If it is named, this process may
-    /// resume it later.
+    /// Cancels the remaining calls because the run has failed. If the run is resumable, this process may resume it later.
     pub fn fail(self) {
         self.outcomes.run.mark_failed();
     }
@@ -121,7 +117,7 @@ impl UntypedRun {
         self.outcomes.run.set_total(total);
     }
 
-    /// Brings the window up to date. Call it before a series of appends.
+    /// Recomputes how many calls may be in flight. Call this before a series of appends.
     pub fn update_window(&mut self) {
         if self.outcomes.run.inbox.lock_state().is_over() {
             self.seal();
@@ -129,18 +125,18 @@ impl UntypedRun {
         self.window.update(&self.outcomes);
     }
 
-    /// Whether the window has room for another call.
+    /// Whether another call may be sent without exceeding the limits on calls and bytes in flight.
     #[inline]
     pub fn has_room(&self) -> bool {
         !self.is_sealed && self.window.has_room(&self.outcomes)
     }
 
-    /// How many more calls fit into the window, ignoring their size.
+    /// How many more calls may be in flight, ignoring their size.
     pub const fn room(&self) -> usize {
         self.window.max_tasks.saturating_sub(self.unread())
     }
 
-    /// Whether the window has grown, because the calls are quick.
+    /// Whether the limit on calls in flight was raised because the calls finish quickly.
     pub const fn has_grown(&self) -> bool {
         self.window.has_grown
     }
@@ -171,8 +167,7 @@ impl UntypedRun {
         Ok(())
     }
 
-    /// Sends a call of `part` whose function gets `string`. Faster than [`Part::call`] and
-    /// [`Self::append`].
+    /// Sends a call of `part` whose only argument is the encoded `string`. This is faster than [`Part::call`] followed by [`Self::append`].
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -206,7 +201,7 @@ impl UntypedRun {
         self.outcomes.run.append_without_lookup(call).inspect(|added| self.after_append(*added))
     }
 
-    /// As [`Run::append_after_lookup`], until the window is full or an outcome has arrived.
+    /// Like [`Run::append_after_lookup`]. Stops when the limit on calls in flight is reached, or an outcome arrives.
     pub(super) fn append_after_lookup(
         &mut self,
         first: Call,
@@ -219,12 +214,12 @@ impl UntypedRun {
         Ok(unsent)
     }
 
-    /// Lets the window take all further calls, whatever their number.
+    /// Removes the limit on the number of calls in flight. The limit on their bytes remains.
     pub(super) const fn remove_task_limit(&mut self) {
         self.window.remove_task_limit();
     }
 
-    /// Updates the window after a call was appended.
+    /// Checks the byte limit after a call was appended, and seals the run if it has stopped.
     #[inline]
     fn after_append(&mut self, added: AppendStatus) {
         let run = &mut self.outcomes.run;
@@ -241,14 +236,13 @@ impl UntypedRun {
         self.outcomes.run.flush();
     }
 
-    /// Marks the end of the calls.
+    /// Declares that no more calls will be appended.
     pub fn seal(&mut self) {
         self.is_sealed = true;
         self.outcomes.run.seal();
     }
 
-    /// Gives the next value that has arrived to `take`. Returns its task's index, and its error if
-    /// it has no value.
+    /// Passes the next available value to `take`. Returns the task's index, with an error if the task failed. Returns `None` if no outcome is ready.
     #[inline]
     pub fn read(
         &mut self,
@@ -288,7 +282,7 @@ impl UntypedRun {
             .can_stop_waiting(WaitCondition::Outcome, run.inbox.rules())
     }
 
-    /// Registers `waker` for when there is something to read. Returns `false` if there is already.
+    /// Registers `waker` to be woken when an outcome can be read. Returns `false` if an outcome is already available.
     pub fn wake_at_outcome(&mut self, waker: &Waker) -> bool {
         self.prepare_wait();
         self.outcomes.run.wake_when(WaitCondition::Outcome, waker)
@@ -308,7 +302,7 @@ impl std::fmt::Debug for UntypedRun {
 }
 
 impl Part {
-    /// A call whose function gets these strings.
+    /// Builds a call whose encoded arguments are `strings`.
     #[inline]
     pub fn call(&self, strings: &[&[u8]]) -> UntypedCall {
         UntypedCall { call: Call::from_encoded(self.entry, strings), part: self.clone() }
@@ -316,8 +310,7 @@ impl Part {
 }
 
 impl UntypedCall {
-    /// Sets the digest of the function and the arguments, which every call of a named run needs. It
-    /// is appended to the call's byte strings.
+    /// Sets a digest of the function and the arguments. A named run needs the digest for the call's cache key. The digest is sent after the arguments.
     #[must_use]
     pub fn with_digest(mut self, digest: Option<[u8; 32]>) -> Self {
         if let Some(digest) = digest {
@@ -326,8 +319,7 @@ impl UntypedCall {
         self
     }
 
-    /// Appends a string with the encoded `handles` on arrays and executions, which the cluster then
-    /// keeps for the task. `stored_bytes` of the arrays were stored for this call.
+    /// Appends `handles` as a further argument, so that the cluster keeps their arrays and executions alive for the task. `stored_bytes` is the size of the arrays that were stored just for this call.
     #[must_use]
     pub fn with_handles(mut self, handles: &impl Serialize, stored_bytes: usize) -> Self {
         self.call.put_handles(&|writer| writer.put(handles), stored_bytes);

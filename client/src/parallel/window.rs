@@ -1,4 +1,4 @@
-//! How far the calls of a streamed `Parallel` are sent ahead of the outcomes that were taken.
+//! The window of a streaming `Parallel`: how many calls may be sent before their outcomes are consumed.
 
 use std::time::{Duration, Instant};
 
@@ -10,27 +10,24 @@ use super::Options;
 use super::gather::IN_FLIGHT_BYTES_MAX;
 use super::stream::OutcomeStream;
 
-/// The largest window, in tasks. A task may take no bytes but its index, so the byte limit is not
-/// enough.
+/// The maximum number of tasks in flight. The byte limit alone is not enough, because a task may have no argument bytes.
 const WINDOW_TASKS_MAX: usize = 1 << 20;
 
-/// With fewer free bytes than this for temporary files, the window starts small: the size of
-/// results is not known yet.
+/// If less disk space than this is available for results, the window starts small, because the size of the results is not known yet.
 const LOW_DISK_BYTES: u64 = 1 << 30;
 
-/// A *lap* is the time in which one window of calls is completed. The window grows if a lap is
-/// shorter than the target duration of this many ranges, plus `LAP_ROUND_TRIPS` round trips.
+/// A *lap* is the time that one full window of calls takes to finish. The window grows after a fast lap: one that is shorter than this many times the scheduler's target duration for a range, plus `FAST_LAP_ROUND_TRIPS` round trips.
 const FAST_LAP_RANGES: u64 = 5;
 const FAST_LAP_ROUND_TRIPS: u32 = 3;
 
-/// The size at which a window starts.
+/// The initial limit on calls in flight, and whether the limit may grow.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadAhead {
     /// The number of calls for each usable slot.
     pub per_slot: usize,
     /// The minimum number of calls, however few slots there are.
     pub calls: usize,
-    /// Whether it grows while calls are quick.
+    /// Whether the limit grows while calls finish quickly.
     pub grows: bool,
 }
 
@@ -48,20 +45,20 @@ impl ReadAhead {
 pub(super) struct ReadAheadWindow {
     initial_size: ReadAhead,
     policy: Policy,
-    /// The most tasks in flight.
+    /// The current limit on tasks in flight.
     pub(super) max_tasks: usize,
-    /// Whether it has grown because calls are quick, and not only because the cluster is large.
+    /// Whether the window has grown because calls finish quickly, rather than just because the cluster is large.
     pub(super) has_grown: bool,
-    /// This many tasks are sent regardless of their size, because every slot needs one.
+    /// This many tasks are sent regardless of their size, so that every slot has work.
     min_tasks: usize,
     /// Whether the bytes in flight have reached their limit.
     pub(super) is_at_byte_limit: bool,
-    /// Bytes that results may take among the temporary files.
+    /// How many bytes results may occupy in the temporary directory.
     disk_budget: u64,
     /// Whether the caller had to wait for an outcome in this lap.
     pub(super) has_caller_waited: bool,
     lap_started_at: Option<Instant>,
-    /// The count of taken outcomes at which this lap ends.
+    /// The current lap ends when the caller has taken this many outcomes in total.
     lap_end_count: usize,
 }
 
@@ -98,7 +95,7 @@ impl ReadAheadWindow {
     pub(super) fn update(&mut self, outcomes: &OutcomeStream) {
         let run = &outcomes.run;
         let ReadAhead { per_slot, calls, grows } = self.initial_size;
-        // Workers may have joined.
+        // Read the number of slots again, because workers may have joined.
         let slots = run.slots().max(1);
         let usable = match self.policy.prefer {
             Prefer::Processes => self.policy.concurrency_limit(slots).min(slots),
@@ -132,13 +129,12 @@ impl ReadAheadWindow {
         if let Some(lap) = self.lap_started_at.map(|begun| now - begun).filter(|_| self.has_caller_waited) {
             let factor = match lap {
                 lap if lap < fast / 16 => 8,
-                // The calls have hardly waited for a slot.
+                // A lap this short means that the calls hardly waited for a slot, so the cluster can take many more.
                 lap if lap < fast / 3 => 4,
                 lap if lap < fast => 2,
                 _ => 1,
             };
-            // Growth counts as due to quick calls only if a lap of two calls for each slot would be
-            // fast on a small cluster too.
+            // On a large cluster, even slow calls make the window grow. Attribute the growth to quick calls only if a lap with two calls per slot would also meet a small cluster's stricter threshold.
             self.has_grown |= factor > 1 && lap * 2 * slots < lap_of(RANGE_TARGET_MS) * self.max_tasks as u32;
             self.max_tasks = (factor * self.max_tasks).min(WINDOW_TASKS_MAX);
         }

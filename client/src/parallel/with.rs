@@ -1,5 +1,4 @@
-//! `with`: variants of `map` and similar methods whose function borrows a context, in place of what
-//! a rayon closure captures.
+//! Variants of `map` and similar methods whose function receives a shared context. The context replaces the variables that a closure would capture with rayon.
 
 use std::iter;
 
@@ -12,16 +11,14 @@ use crate::function::delayed::Delayed;
 use crate::function::items::{DecodedItem, Form, Items, ItemParameter, Referent, WrapperOf, calls_for_items, wrapper_entry};
 use crate::function::{Arg, CapturesNothing, Ret, Value};
 
-/// The size of a `fold` task is the number of earlier items divided by this. Thus a small input
-/// still makes many tasks, and a large one makes relatively few.
+/// Each `fold` task gets the number of items read so far, divided by this constant. A small input thus still makes many tasks, and a large input makes relatively few.
 const FOLD_SIZE_DIVISOR: usize = 64;
 
-/// The most items in a task of `fold`. More would save little, and make the last tasks long.
+/// The maximum number of items in one `fold` task. Larger tasks would save little overhead, and would delay the end of the run.
 const FOLD_TASK_ITEMS_MAX: usize = 1024;
 
 impl<M: OnError> Parallel<M> {
-    /// Shares `context` with all tasks. Each function that you pass to the methods of [`With`] gets
-    /// it as its first argument. For several values, pass a tuple or a struct.
+    /// Shares `context` with all tasks. Each function that you pass to a method of [`With`] receives the context as its first argument. For several values, pass a tuple or a struct.
     ///
     /// The context is sent once for each method that you call. It may have any size: a context
     /// above [`max_nbytes`](Self::max_nbytes) is stored, and each machine fetches it once.
@@ -46,7 +43,7 @@ pub struct With<'c, C: ?Sized, M = FailFast> {
     context: &'c C,
 }
 
-/// The calls of `f` with the context and each item.
+/// Builds one call of `f` for each item. `f` receives the context and the item.
 #[track_caller]
 fn calls_with_context<C, I, F, R, K>(items: I, f: F) -> impl Iterator<Item = Delayed<R::Value>>
 where
@@ -59,7 +56,7 @@ where
 }
 
 impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
-    /// As [`Parallel::map`].
+    /// Like [`Parallel::map`], but `f` also receives the context.
     #[track_caller]
     pub fn map<I, F, R, K>(&self, items: I, f: F) -> Result<M::Out<R::Value>, RunError>
     where
@@ -71,7 +68,7 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         self.parallel.run_with_context(calls_with_context::<C, I, F, R, K>(items, f), self.prepare_context()?)
     }
 
-    /// As [`Parallel::try_map`].
+    /// Like [`Parallel::try_map`], but `f` also receives the context.
     #[track_caller]
     pub fn try_map<I, F, R, K, T, E>(&self, items: I, f: F) -> Result<Vec<T>, TryError<E>>
     where
@@ -105,11 +102,9 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         self.reduce_calls(calls_with_context::<C, I, F, R, Value>(items, f), combine)
     }
 
-    /// Folds runs of neighbouring items with `f`, each from a clone of `identity`, and combines the
-    /// values as [`Parallel::reduce`] does. Returns `identity` if there are no items.
+    /// Folds groups of consecutive items with `f`, each starting from a clone of `identity`, and combines the values as [`Parallel::reduce`] does. Returns `identity` if there are no items.
     ///
-    /// Each run is one task. The first runs have one item, and later ones grow to 1,024. They
-    /// depend only on the number of items, so floating-point sums are reproducible.
+    /// Each group is one task. The first groups have one item, and later groups grow to 1,024. The grouping depends only on the number of items, so floating-point sums are reproducible.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -166,7 +161,7 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
 }
 
 impl<C: Referent + ?Sized> With<'_, C> {
-    /// As [`Parallel::for_each`].
+    /// Like [`Parallel::for_each`], but `f` also receives the context.
     #[track_caller]
     pub fn for_each<I, F, R, K>(&self, items: I, f: F) -> Result<(), RunError>
     where
@@ -178,7 +173,7 @@ impl<C: Referent + ?Sized> With<'_, C> {
         self.parallel.run_discarding_results(calls_with_context::<C, I, F, R, K>(items, f), self.prepare_context()?)
     }
 
-    /// As [`Parallel::filter_map`].
+    /// Like [`Parallel::filter_map`], but `f` also receives the context.
     #[track_caller]
     pub fn filter_map<I, F, R, K, T>(&self, items: I, f: F) -> Result<Vec<T>, RunError>
     where
@@ -190,7 +185,7 @@ impl<C: Referent + ?Sized> With<'_, C> {
         Ok(self.map(items, f)?.into_iter().flatten().collect())
     }
 
-    /// As [`Parallel::find_any`].
+    /// Like [`Parallel::find_any`], but `f` also receives the context.
     #[track_caller]
     pub fn find_any<I, F>(&self, items: I, f: F) -> Result<Option<I::Item>, RunError>
     where

@@ -1,8 +1,6 @@
 //! Large values behind an [`Arc`] are encoded once and decoded once, however many calls carry them.
 //!
-//! This applies only to arrays of numbers and to texts: they can be large, and cannot change while
-//! the `Arc` is held. A large [row](rows) that was moved into a call is also kept here until it is
-//! encoded.
+//! This applies only to arrays of numbers and to strings, which can be large and cannot change while the `Arc` is held. This module also holds a large [vector of numbers](rows) that was moved into a call, until the vector is encoded.
 
 use std::any::{Any, TypeId};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -16,7 +14,7 @@ use allhands_os::buffer::allocate_buffer;
 use super::described::rows::{self, NumberRow};
 use super::{Arg, Codec, DecodeError, EncodeFn, EncodeError, decode_argument};
 
-/// Smaller values are encoded each time, which is as fast as the lookup.
+/// Values below this size are encoded each time, because that is as fast as finding them in the cache.
 const CACHED_BYTES_MIN: usize = 64 << 10;
 
 /// How many recently decoded values an executor keeps.
@@ -29,14 +27,14 @@ pub(crate) struct LargeArgument {
     encoded_len: usize,
     /// The canonical form, once a cache key has needed it.
     canonical_form: OnceLock<Vec<u8>>,
-    /// The hash of the encoded value, once the key of a named run has needed it.
+    /// The hash of the encoded value. It is computed when a named run first needs it for a cache key.
     digest: OnceLock<[u8; 32]>,
     /// The blob that holds the encoded value, while that blob is in use.
     stored_blob: Mutex<Option<Weak<StoredBlob>>>,
     value: OnceLock<OriginalValue>,
 }
 
-/// The original value.
+/// The argument as the user passed it, before encoding.
 enum OriginalValue {
     /// A clone of the `Arc`. It keeps the address from being reused for another value.
     Arc(#[expect(dead_code, reason = "it is held")] Box<dyn Any + Send + Sync>),
@@ -60,7 +58,7 @@ impl LargeArgument {
         }
     }
 
-    /// The value, encoded.
+    /// Returns the encoded value. A moved vector is encoded on the first call.
     pub(crate) fn encoded(&self) -> &[u8] {
         self.encoded.get_or_init(|| {
             let row = match self.value.get() {
@@ -72,7 +70,7 @@ impl LargeArgument {
         })
     }
 
-    /// The hash of the encoded value. It is numbers or text, which have only one encoding.
+    /// The hash of the encoded value. Equal values have equal hashes, because numbers and strings have only one encoding.
     pub(crate) fn digest(&self) -> &[u8; 32] {
         self.digest.get_or_init(|| blake3::hash(self.encoded()).into())
     }
@@ -103,8 +101,7 @@ impl LargeArgument {
         Ok(())
     }
 
-    /// The value as a blob of `cluster`. Calls `store` unless the blob exists. Also returns whether
-    /// it was stored now.
+    /// Returns the blob that holds the value on `cluster`, and whether the blob is new. Calls `store` to create the blob if it does not exist.
     pub(crate) fn get_or_store<E>(
         &self,
         cluster: ClusterId,
@@ -128,7 +125,7 @@ impl std::fmt::Debug for LargeArgument {
     }
 }
 
-/// An `Arc` of a supported type.
+/// An `Arc` that holds an array of numbers or a string, so that its encoding can be cached.
 struct Recognised {
     address: usize,
     bytes: usize,
@@ -160,12 +157,10 @@ fn as_cacheable_arc(value: &dyn Any) -> Option<Recognised> {
 /// The identity of an encoded value: its `Arc`'s address and type, and the codec.
 type EncodingKey = (usize, TypeId, Codec);
 
-/// Encoded values that a call may still hold.
+/// The cache of encodings. An entry is usable for as long as some call holds its argument.
 static ENCODED_CACHE: Mutex<Vec<(EncodingKey, Weak<LargeArgument>)>> = Mutex::new(Vec::new());
 
-/// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is
-/// small or of another type. For the canonical codec, this only finds an existing encoding, in any
-/// codec.
+/// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is small or is not a supported `Arc`. With the canonical codec, nothing is created, and an existing entry of any codec is returned.
 pub(super) fn get_or_encode(
     codec: Codec,
     value: &dyn Any,
@@ -209,7 +204,7 @@ pub(super) fn get_or_encode(
     Ok(Some(argument))
 }
 
-/// A decoded value, and the content that it came from.
+/// A decoded value, and the id of the blob that it was decoded from.
 struct DecodedValue {
     content: Content,
     codec: Codec,
@@ -247,7 +242,7 @@ fn decode_blob_cached<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> R
     Ok(value)
 }
 
-/// Another handle on the value of type `kind` that was decoded from `content`.
+/// Returns a clone of the cached `Arc` of type `kind` that was decoded from `content`, if there is one.
 fn find_decoded(
     content: Content,
     codec: Codec,
@@ -259,7 +254,7 @@ fn find_decoded(
     Some(as_cacheable_arc(&*all.last()?.value)?.clone)
 }
 
-/// Keeps a handle on `value`, if it is a supported `Arc`.
+/// Adds a clone of `value` to the cache, if it is a supported `Arc`.
 fn cache_decoded(content: Content, codec: Codec, value: &dyn Any) {
     let Some(recognised) = as_cacheable_arc(value) else { return };
     let mut all = DECODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner);

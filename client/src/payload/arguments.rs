@@ -1,5 +1,4 @@
-//! The encoded arguments of one call: one byte string each, followed by the key if the call is
-//! cached. Small arguments need no heap allocation.
+//! The encoded arguments of one call: one byte string each, followed by the cache key if the call is cached. Small arguments need no heap allocation.
 
 use std::any::{Any, type_name};
 use std::cell::Cell;
@@ -23,19 +22,16 @@ use super::{Codec, EncodeFn, EncodeError, canonical, encoder, locks};
 /// The most arguments that a function may have.
 const ARGUMENTS_MAX: usize = 8;
 
-/// Bytes of arguments stored inline: seven numbers, a short string or a small struct. A larger
-/// buffer would have to be copied for every call, even one with a single number.
+/// The size of the inline buffer, which fits seven numbers, a short string or a small struct. The whole buffer is copied whenever a call is moved, so a larger one would slow down even the smallest calls.
 const INLINE_BYTES_MAX: usize = 64;
 
-/// An argument of this size is not copied out of the buffer that it was written in: copying it
-/// costs more than allocating the next buffer.
+/// From this size on, the call takes over the scratch buffer instead of copying the argument out of it. Allocating a new scratch buffer is then cheaper than the copy.
 const TAKE_SCRATCH_BYTES_MIN: usize = 4 << 10;
 
-/// From this size on, an argument's buffer is allocated in advance: growing it would copy it.
+/// From this size on, an argument's buffer is allocated at its full size in advance, to avoid the copies that growing would cause.
 const PREALLOCATE_BYTES_MIN: usize = 1 << 20;
 
-/// Spare capacity after a large argument, so that a few small ones and the key fit without a
-/// reallocation.
+/// Spare capacity after a large argument, so that a few small arguments and the cache key fit without a reallocation.
 const SPARE_CAPACITY_BYTES: usize = 256;
 
 /// The largest scratch buffer that a thread keeps for its next argument.
@@ -53,12 +49,11 @@ pub(crate) struct Arguments {
     /// A bit for each argument that is a placeholder for the outcomes of executions. In canonical
     /// form, the bits mark ignored arguments instead.
     stand_in_mask: u8,
-    /// Arguments that are encoded once for many calls, or when the call is sent. Their strings in
-    /// `buffer` are placeholders.
+    /// Large arguments that are held outside `buffer`, because many calls share their encoding, or because they are encoded only when the call is sent. Each has an empty string in `buffer`.
     large_arguments: Option<Box<[Option<Arc<LargeArgument>>; ARGUMENTS_MAX]>>,
 }
 
-/// Bytes that are stored inline until they outgrow it, then on the heap.
+/// A byte buffer that starts inline, and moves to the heap when it grows too large.
 #[derive(Clone)]
 struct SmallBuffer {
     inline: [u8; INLINE_BYTES_MAX],
@@ -127,8 +122,7 @@ fn encode_in_scratch(
     size: usize,
     buffer: &mut SmallBuffer,
 ) -> Result<(), EncodeError> {
-    // If a `Serialize` builds another call, that call finds the cell empty and allocates its own
-    // buffer.
+    // A user's `Serialize` may build another call. That nested call finds `SCRATCH` empty, and allocates its own buffer.
     let mut scratch = SCRATCH.take();
     scratch.clear();
     preallocate(&mut scratch, size);
@@ -163,8 +157,7 @@ impl Arguments {
         Ok(arguments)
     }
 
-    /// An empty list for the canonical form. `ignored` has a bit for each argument that is left out
-    /// of the key.
+    /// An empty list that collects the canonical form of arguments, for a cache key. `ignored` has a bit for each argument that is left out of the key.
     pub(crate) const fn for_cache_key(ignored: u8) -> Self {
         let mut arguments = Self::new(Codec::Canonical);
         arguments.stand_in_mask = ignored;
@@ -195,7 +188,7 @@ impl Arguments {
         self.has_cache_key
     }
 
-    /// The key of the call, if it has one.
+    /// The call's cache key. `None` if the call is not cached, or its key is empty.
     pub(crate) fn cache_key(&self) -> Option<CacheKey> {
         let last = self.string_at(self.string_count().checked_sub(1).filter(|_| self.has_cache_key)?);
         Some(CacheKey(last.try_into().ok()?))
@@ -205,7 +198,7 @@ impl Arguments {
         self.codec
     }
 
-    /// A bit for each argument that is a stand-in.
+    /// A bit for each argument that is a stand-in: a placeholder for the outcomes of other tasks.
     #[inline]
     pub(crate) const fn stand_in_mask(&self) -> u8 {
         self.stand_in_mask
@@ -221,7 +214,7 @@ impl Arguments {
         self.string_count as usize - self.has_cache_key as usize
     }
 
-    /// The call's row in a segment: one byte string per argument, then the key if there is one.
+    /// Yields the byte strings as they are sent: one for each argument, then the cache key if there is one.
     #[inline]
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         (0..self.string_count()).map(|place| self.string_at(place))
@@ -259,7 +252,7 @@ impl Arguments {
         self.large_arguments.as_ref()?.get(place)?.as_ref()
     }
 
-    /// Calls `run` with the byte strings as a slice of slices, as a function's entry takes them.
+    /// Calls `run` with the encoded arguments as a slice of byte slices, without the cache key.
     pub(crate) fn with_slices<R>(&self, run: impl FnOnce(&[&[u8]]) -> R) -> R {
         let mut slices = [&[][..]; ARITY_MAX];
         for (slice, bytes) in slices.iter_mut().zip(self.iter()) {
@@ -279,9 +272,9 @@ impl fmt::Debug for Arguments {
 #[derive(Debug)]
 pub struct ArgWriter<'a> {
     arguments: &'a mut Arguments,
-    /// Whether the caller moves the arguments into the call after all are written.
+    /// Whether the encoding of large arguments may be postponed, because the caller will move them into the call afterwards.
     is_moved: bool,
-    /// Whether the next argument can be moved that way.
+    /// Whether the next argument is owned, and so can be moved into the call.
     is_next_moved: bool,
 }
 
@@ -330,7 +323,7 @@ impl<'a> ArgWriter<'a> {
     ///
     /// # Panics
     ///
-    /// After eight arguments.
+    /// The call already has eight arguments.
     #[inline(always)]
     pub fn put<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
         self.put_encoded(&encoder(value), size_of_val(value), type_name::<T>())
@@ -364,7 +357,7 @@ impl<'a> ArgWriter<'a> {
     /// once, for all calls that carry it.
     #[inline(always)]
     pub(crate) fn put_owned<T: Arg>(&mut self, value: &T) -> Result<(), EncodeError> {
-        // Only such a type can be a `Vec` or an `Arc`.
+        // This compile-time test rules out most types that cannot be a `Vec` or an `Arc`.
         if const { needs_drop::<T>() && size_of::<T>() <= size_of::<Vec<u8>>() } {
             self.put_maybe_large(value, &encoder(value), type_name::<T>())
         } else if self.arguments.codec == Codec::Described
@@ -427,16 +420,14 @@ impl<'a> ArgWriter<'a> {
         self.end_argument(type_name::<()>())
     }
 
-    /// Appends a stand-in as the next argument. `filling` says how the argument is built from
-    /// outcomes.
+    /// Appends a placeholder as the next argument. `filling` tells the executor how to build the real argument from the outcomes of other tasks.
     ///
     /// # Errors
     ///
     /// As [`put`](Self::put).
     pub(crate) fn put_stand_in(&mut self, filling: ArgumentRecipe) -> Result<(), EncodeError> {
         if self.arguments.codec == Codec::Canonical {
-            // Only an ignored argument gets here: otherwise a call that depends on outcomes has no
-            // key.
+            // The cache must be ignoring this argument. Otherwise a call that depends on other tasks' outcomes would get no key at all.
             return self.put_ignored();
         }
         self.arguments.stand_in_mask |= 1 << self.arguments.string_count;
@@ -458,7 +449,7 @@ impl<'a> ArgWriter<'a> {
 
     fn put_large_argument(&mut self, external: Arc<LargeArgument>) -> Result<(), EncodeError> {
         let place = usize::from(self.arguments.string_count);
-        // A placeholder among the byte strings.
+        // An empty string holds the argument's position in the buffer.
         self.put_bytes(&[])?;
         self.arguments.large_arguments.get_or_insert_default()[place] = Some(external);
         Ok(())

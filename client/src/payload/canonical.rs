@@ -1,10 +1,7 @@
 //! The canonical form of a value: an encoding that is independent of the codec, from which cache
 //! keys are computed.
 //!
-//! It is never decoded. Each value starts with its kind, so that equal values of different types
-//! differ. Numbers are little-endian, floats are written as their bits. Names of types, fields and
-//! variants are included, so that a changed type gives other keys. Maps and sets whose type is
-//! known to have no order are written in the order of their entries' bytes.
+//! The canonical form is never decoded. Each value starts with a tag for its kind, so that equal values of different types differ. Numbers are little-endian, and floats are written as their bits. Names of types, fields and variants are included, so that a changed type gives different keys. The entries of unordered maps and sets are sorted by their bytes.
 //!
 //! The form stays small for any value. Arrays of numbers ([`array`]) and texts above 1 KiB are
 //! replaced by the id that they would have as a [blob](allhands_common::blob). In other sequences,
@@ -12,9 +9,7 @@
 //!
 //! # The key
 //!
-//! The client computes the key, because it knows the types. The key has 32 bytes and is the last
-//! string of the call's row. It is empty if an argument is or contains an execution, whose value is
-//! not known yet.
+//! The client computes the key, because only the client knows the types. The key has 32 bytes, and is sent after the call's arguments. The key is empty if an argument is or contains an execution, whose value is not known yet.
 //!
 //! ```text
 //! function = blake3-derive-key("allhands 2026 cached function",
@@ -33,9 +28,7 @@
 //! | shape of the result | the [digest](super::released::shape) that releases up to 0.1.1 have put there, so that their results are found; and the byte `01` where those cannot be trusted |
 //! | value | each argument, as below; one that `ignore` names is the byte `00` |
 //!
-//! The key does not depend on the call's codec, the iteration order of a `HashMap`, the machine or
-//! the compiler. The exception is *instance*, which the compiler writes: with another compiler, a
-//! generic task may be recomputed.
+//! The key does not depend on the call's codec, the iteration order of a `HashMap`, the machine or the compiler. The exception is *instance*, a type name that the compiler formats. So a generic task may be recomputed after a change of compiler.
 //!
 //! # Values
 //!
@@ -88,7 +81,7 @@ use super::described::with_depth_limit;
 use array::NumberType;
 use maps::{EntryCollector, UntypedMapSerializer, is_unordered_collection};
 
-/// A longer text is replaced by its blob id.
+/// A string above this size is replaced by its content hash, computed as for a blob id.
 const UNHASHED_TEXT_BYTES_MAX: usize = 1 << 10;
 
 /// When a sequence's elements reach this size, they are replaced by a hash.
@@ -133,20 +126,18 @@ enum Kind {
     Struct = 0x1f,
     StructVariant = 0x20,
     Field = 0x21,
-    /// A hash that replaces `PAGE_BYTES` or more of elements.
+    /// A hash that replaces `HASHED_PAGE_BYTES` or more of elements.
     HashedPage = 0x22,
     OrderedMap = 0x23,
     End = 0xff,
 }
 
 thread_local! {
-    /// How many more levels of nesting the stack can hold, while a canonical form is being written.
-    /// It is negative once the value has exceeded them.
+    /// How many more levels of nesting the stack can hold. It is `None` unless a canonical form is being written, and negative once a value has exceeded the limit.
     static DEPTH_LEFT: Cell<Option<i64>> = const { Cell::new(None) };
 }
 
-/// Whether this thread is writing a canonical form. A handle then serialises its content's
-/// identity, not its location.
+/// Whether this thread is writing a canonical form. If so, a handle on a shared array serialises the identity of its content instead of its location.
 pub(crate) fn is_encoding_canonical() -> bool {
     DEPTH_LEFT.get().is_some()
 }
@@ -168,7 +159,7 @@ fn encode_with(
     write: &dyn Fn(&mut Vec<u8>) -> Result<(), Refused>,
     out: &mut Vec<u8>,
 ) -> Result<(), Refused> {
-    /// Restores the levels, even if a user's `Serialize` panics.
+    /// Restores `DEPTH_LEFT` on drop, even if a user's `Serialize` panics.
     struct RestoreDepth(Option<i64>);
     impl Drop for RestoreDepth {
         fn drop(&mut self) {
@@ -187,7 +178,7 @@ fn encode_with(
     is_shallow.map_err(serde::ser::Error::custom).and(written)
 }
 
-/// Writes a value that is inside of another.
+/// Writes a nested value, and counts it against the depth limit.
 #[inline]
 fn write_nested<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<(), Refused> {
     let levels = DEPTH_LEFT.get();
@@ -236,7 +227,7 @@ impl serde::ser::Error for Refused {
     }
 }
 
-/// Writes one value.
+/// The serializer that writes the canonical form of one value.
 struct CanonicalSerializer<'a>(&'a mut Vec<u8>);
 
 impl<'a> CanonicalSerializer<'a> {
@@ -460,8 +451,7 @@ impl<'a> Serializer for CanonicalSerializer<'a> {
         Ok(())
     }
 
-    /// Selects a type's compact form. If that form omits data, `function/call/key.rs` adds the
-    /// human-readable form to the key.
+    /// Asks types for their compact representation. If the compact form omits data, `function/call/key.rs` also mixes the human-readable form into the key.
     fn is_human_readable(&self) -> bool {
         false
     }
@@ -493,8 +483,7 @@ impl Compound<'_> {
     }
 }
 
-/// Replaces the bytes from `page` on by their hash, if they fill a page. Returns the start of the
-/// current page.
+/// If at least `HASHED_PAGE_BYTES` follow the offset `page`, replaces them by their hash. Returns the offset at which the unhashed bytes begin.
 fn hash_full_page(out: &mut Vec<u8>, page: usize) -> usize {
     if out.len() - page < HASHED_PAGE_BYTES {
         return page;

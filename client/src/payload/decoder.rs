@@ -11,7 +11,7 @@ use super::{Codec, DecodeFn, DecodeError, decode};
 pub(crate) struct Decoder<R>(pub(crate) fn(Codec, &[u8]) -> Result<R, DecodeError>);
 
 impl<R> Decoder<R> {
-    /// The decoder for an empty source of calls. It is never called.
+    /// A placeholder for a run that has no calls, and so has no result to decode. It is never called.
     pub(crate) const PLACEHOLDER: Self = Self(|_, _| {
         Err(DecodeError::new(type_name::<R>(), &"no call has this type; this is a bug in allhands"))
     });
@@ -23,8 +23,7 @@ impl<R> Decoder<R> {
         Self(decode::<R>)
     }
 
-    /// Calls `read` with a [`Decode`] callback. Returns what `read` returns, and the value if one
-    /// was decoded.
+    /// Calls `read` with a [`DecodeFn`] callback. Returns what `read` returns, together with the value that the callback decoded, if any.
     #[inline]
     pub(crate) fn with_decode_callback<T>(self, read: impl FnOnce(DecodeFn<'_>) -> T) -> (T, Option<R>) {
         let mut value = None;
@@ -36,7 +35,7 @@ impl<R> Decoder<R> {
     }
 }
 
-/// The result of a task: `value`, which was decoded if `read` is `Ok`.
+/// Merges the status `read` and the decoded `value` into one `Result`. `value` must be `Some` if `read` is `Ok`.
 #[inline]
 pub(crate) fn decoded_result<R, E>(read: Result<(), E>, value: Option<R>) -> Result<R, E> {
     read.map(|()| value.expect("an outcome without an error has a value"))

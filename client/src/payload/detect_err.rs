@@ -18,21 +18,21 @@ use super::handle;
 /// The kinds of result that the cluster distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResultKind {
-    /// A value.
+    /// An ordinary value, which is neither an `Err` nor an execution.
     Value,
     /// A `Result::Err`.
     Failed,
-    /// An execution, or an `Ok` of one. That task's outcome becomes the result.
+    /// An execution, alone or in an `Ok`. The outcome of the execution's task becomes the result.
     Forwarded(TaskId),
 }
 
-/// Classifies `value`.
+/// Determines whether `value` is an `Err`, an execution or an ordinary value.
 #[inline]
 pub(crate) fn classify<T: Serialize + ?Sized>(value: &T) -> ResultKind {
     value.serialize(ResultKindProbe::TopLevel).unwrap_or(ResultKind::Value)
 }
 
-/// The status of a call that returned `value`, once the value is encoded.
+/// The status to report for a call whose return value `value` was encoded successfully.
 #[inline]
 pub(crate) fn call_status_of<T: Serialize + ?Sized>(value: &T) -> CallStatus {
     match classify(value) {
@@ -51,7 +51,7 @@ pub(crate) fn forwarded_task<T: Serialize + ?Sized>(value: &T) -> Option<TaskId>
     }
 }
 
-/// The serializer. The variant says which level of the value it inspects.
+/// A serializer that classifies a value instead of encoding it. The variant says which level of the value is being inspected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ResultKindProbe {
     /// The whole result.

@@ -10,7 +10,7 @@ use thiserror::Error;
 pub struct EncodeError {
     /// Type of the whole value.
     pub type_name: &'static str,
-    /// The message from its `Serialize`, or from the codec.
+    /// The error message from the value's `Serialize`, or from the codec.
     pub cause: String,
 }
 
@@ -27,7 +27,7 @@ impl EncodeError {
 pub struct DecodeError {
     /// The type that was wanted.
     pub type_name: &'static str,
-    /// The message from its `Deserialize`, or from the codec.
+    /// The error message from the type's `Deserialize`, or from the codec.
     pub cause: String,
 }
 
@@ -38,7 +38,7 @@ impl DecodeError {
     }
 }
 
-/// An argument of one call could not be written; kept in the `Delayed` until it is run.
+/// An argument of a call could not be encoded. The `Delayed` holds this error, which is reported when the call is run.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("cannot send argument {} of `{function}`: {cause}", position + 1)]
 pub struct ArgumentError {

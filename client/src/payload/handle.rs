@@ -3,8 +3,7 @@
 //! ```text
 //! version u8 | flags u8 | task 20 bytes | cluster 16 bytes
 //! ```
-//! A handle is one byte string in a newtype named [`NAME`]. That name identifies a result that *is*
-//! an execution ([`detect_err`](super::detect_err)).
+//! A handle is serialised as one byte string in a newtype named [`NEWTYPE_NAME`]. By that name, [`detect_err`](super::detect_err) recognises that a task has returned an execution.
 
 use allhands_common::execution::{Awaited, TASK_ID_BYTES};
 use allhands_common::id::{ClusterId, TaskId};
@@ -13,12 +12,12 @@ use allhands_common::id::{ClusterId, TaskId};
 pub(crate) const NEWTYPE_NAME: &str = "allhands::Execution";
 
 const FORMAT_VERSION: u8 = 1;
-/// Flag: follow forwarded outcomes to the final one.
+/// If this flag is set and the task returns another execution, the handle resolves to that execution's outcome.
 const FOLLOW_FLAG: u8 = 1;
 /// The length of a handle.
 pub(crate) const HANDLE_BYTES: usize = 2 + TASK_ID_BYTES + 16;
 
-/// The task that the bytes of a handle name.
+/// Extracts the task id from an encoded handle.
 pub(crate) fn decode_task_id(bytes: &[u8]) -> Option<TaskId> {
     decode_handle(bytes).map(|(awaited, _)| awaited.task)
 }

@@ -1,5 +1,4 @@
-//! Warns once if a lock, a cell or an atomic is sent to tasks. serde writes only its content, so
-//! each task changes a copy.
+//! Warns once if a lock, a cell or an atomic is sent to tasks. serde writes only the contained value, so each task would change its own copy.
 
 use std::cell::Cell;
 use std::sync::Once;
@@ -7,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use allhands_session::notice::notice;
 
-/// The modules of the types with interior mutability that have serde's traits.
+/// The path prefixes of serialisable types that have interior mutability.
 const MUTABLE_TYPE_MODULES: [&str; 11] = [
     "core::cell::",
     "core::sync::atomic::",
@@ -22,8 +21,7 @@ const MUTABLE_TYPE_MODULES: [&str; 11] = [
     "spin::",
 ];
 
-/// Pointer types that serde serialises transparently, so that the serializer never sees the
-/// pointee's type name alone.
+/// The name prefixes of pointer types that serde serialises transparently. The serializer sees only the pointer's type name, so these prefixes are stripped to find the pointee.
 const POINTER_TYPE_PREFIXES: [&str; 7] = [
     "&mut ",
     "&",
@@ -41,7 +39,7 @@ thread_local! {
     static IS_ENCODING_ARGUMENT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `write`, which writes an argument or a context.
+/// Runs `write`, which encodes an argument or a context, with the warning about interior mutability enabled.
 #[inline]
 pub(crate) fn with_mutability_warning<R>(write: impl FnOnce() -> R) -> R {
     /// Restores the flag, even if a user's `Serialize` panics.
@@ -55,14 +53,12 @@ pub(crate) fn with_mutability_warning<R>(write: impl FnOnce() -> R) -> R {
     write()
 }
 
-/// Checks the type of a value that is being written. This runs for every field, so a known type
-/// costs only one comparison.
+/// Checks the type of a value for interior mutability. This runs for every field that is written, so a type that was checked before costs only one comparison.
 #[inline]
 pub(super) fn check_mutability(type_name: &'static str) {
     // Skip the primitive types, whose names are short as they have no module path.
     if type_name.len() > "usize".len() {
-        // The length is included, because a name may share its address with a longer one that
-        // begins with it.
+        // Identify the name by address and length, because a string may share its address with a longer string that starts the same.
         let mark = type_name.as_ptr().addr() ^ type_name.len() << 48;
         let slot = &CHECKED_TYPES[mark.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55];
         if slot.load(Ordering::Relaxed) != mark && warn_if_mutable(type_name) {
@@ -71,7 +67,7 @@ pub(super) fn check_mutability(type_name: &'static str) {
     }
 }
 
-/// Returns whether the type needs no further check.
+/// Prints the warning if the type has interior mutability and is being sent to a task. Returns `true` if the type never needs to be checked again.
 #[cold]
 fn warn_if_mutable(type_name: &str) -> bool {
     static WARNING: Once = Once::new();

@@ -1,5 +1,4 @@
-//! Offloads large arguments (above `max_nbytes`) from the segment into the chunk store, and leaves
-//! a stand-in of 41 bytes.
+//! Moves large arguments (above `max_nbytes`) into the blob store. The call then carries a stand-in for each: a reference of 41 bytes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,7 +17,7 @@ use crate::payload::Arguments;
 /// After this many calls with equal large arguments, the user is advised to share them.
 const REPEATS_BEFORE_WARNING: u32 = 10;
 
-/// The most distinct large arguments whose repeats are counted.
+/// Repeats are counted for at most this many distinct large arguments.
 const TRACKED_ARGUMENTS_MAX: usize = 1024;
 
 /// Offloads the large arguments of one `Parallel`, or of one submitted call.
@@ -35,7 +34,7 @@ pub(crate) struct Offloader {
 #[derive(Debug)]
 pub(super) struct OffloadedArguments<'a> {
     pub(super) row_strings: Vec<Cow<'a, [u8]>>,
-    /// A bit for each argument that is a stand-in.
+    /// A bit mask of the arguments that are placeholders for a blob or for executions.
     pub(super) stand_in_mask: u8,
     /// Bytes that were newly stored for this task.
     pub(super) stored_bytes: usize,
@@ -70,7 +69,7 @@ impl Offloader {
         }
     }
 
-    /// A call whose arguments together are no larger than this needs no offloading.
+    /// The size in bytes above which an argument is offloaded.
     #[inline]
     pub(crate) const fn threshold(&self) -> usize {
         self.threshold

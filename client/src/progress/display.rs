@@ -16,7 +16,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between lines at `verbose(1)`. `verbose(n)` divides it by `n`.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A user's own display of progress.
+/// A function that the user supplies to display progress.
 pub(crate) type Callback = Arc<dyn Fn(&Progress) + Send + Sync>;
 
 /// Shows the progress of one call.
@@ -119,7 +119,7 @@ fn new_progress_bar(name: Option<&str>) -> ProgressBar {
     bar
 }
 
-/// Progress as one line.
+/// Formats progress as one line of text, for use when stderr is not a terminal.
 struct ProgressLine<'a>(&'a Progress);
 
 impl fmt::Display for ProgressLine<'_> {

@@ -17,7 +17,7 @@ use crate::payload::{
     skip_fallbacks,
 };
 
-/// The most axes of an array: more than any real use needs.
+/// The maximum number of axes of an array: more than any real use needs.
 const AXES_MAX: usize = 16;
 
 /// The serialised form: about a hundred bytes.
@@ -25,7 +25,7 @@ const AXES_MAX: usize = 16;
 #[serde(rename = "Shared")]
 struct Handle {
     content: Content,
-    /// The offset of the array's first byte in the content.
+    /// The offset of the array's first byte in the blob or file.
     offset: u64,
     shape: Vec<u64>,
     /// The size of an element, to detect a handle that is read with another type.
@@ -76,7 +76,7 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
     }
 }
 
-/// The byte range of an array of this shape that begins at byte `offset` of its content.
+/// Computes and validates the byte range of an array of `shape` that begins at byte `offset` of `content`.
 pub(super) fn byte_range<T: Pod>(
     offset: u64,
     shape: &[u64],

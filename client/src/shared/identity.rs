@@ -9,9 +9,7 @@ use serde::{Serialize, Serializer};
 use super::Shared;
 use crate::payload::canonical::array::{ArrayDigest, BlobIdBytes, NumberType};
 
-/// Writes the canonical form. A whole one-dimensional blob of numbers equals a `Vec` of them. Any
-/// other array is written as its blob, offset and shape. A file in place is hashed once to get its
-/// blob id.
+/// Writes the canonical form. A one-dimensional array of numbers that covers its whole blob has the same form as a `Vec` of those numbers. Any other array is written as its blob id, offset and shape. A file that is used in place is hashed once to get a blob id.
 pub(super) fn write_canonical<T: Pod, S: Serializer>(
     shared: &Shared<[T]>,
     serializer: S,

@@ -20,7 +20,7 @@ impl<T: Pod> SharedMut<[T]> {
         Self { pages, shape, element_type: PhantomData }
     }
 
-    /// Elements along each axis, the first one outermost.
+    /// The length of each axis, outermost first.
     pub fn shape(&self) -> &[usize] {
         &self.shape
     }

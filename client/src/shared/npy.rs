@@ -73,7 +73,7 @@ impl Header {
         if !raw_bytes.starts_with(b"\x93NUMPY") {
             return Err(no_npy(&"it does not start with NumPy's header"));
         }
-        // From version 2 on the length has four bytes.
+        // From version 2 of the format on, the header's length field has four bytes instead of two.
         let length = if raw_bytes[6] == 1 {
             usize::from(u16::from_le_bytes([raw_bytes[8], raw_bytes[9]]))
         } else {

@@ -43,7 +43,7 @@ impl Destination {
     }
 }
 
-/// Calls `run` with `cluster`, if there is one, as this thread's destination for arrays.
+/// Calls `run`. Meanwhile, `put` on this thread stores arrays in `cluster`, if one is given.
 pub(crate) fn with_inline_cluster<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -> R {
     struct InlineClusterGuard(Option<Cluster>);
     impl Drop for InlineClusterGuard {

@@ -41,7 +41,7 @@ use crate::error::{Error, ErrorKind, Result, chain};
 ///
 /// An `ArrayWriter<u8>` implements [`io::Write`].
 pub struct ArrayWriter<T: Pod> {
-    /// Elements along each axis but the first.
+    /// The length of each axis but the first.
     row_shape: Vec<u64>,
     elements_written: u64,
     /// `None` after a write has failed.
@@ -53,7 +53,7 @@ pub struct ArrayWriter<T: Pod> {
 enum Sink {
     /// The worker that runs this task.
     Worker(BlobStream),
-    /// A thread that writes them to this process's store.
+    /// A pipe to a thread that writes the bytes to this process's blob store.
     Local { pieces: PiecesWriter<PipeWriter>, store_thread: JoinHandle<Result<StoredBlob>> },
 }
 

@@ -15,11 +15,10 @@ use crate::function::entry::Entry;
 use crate::function::registry::{CacheSettings, TASKS};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, compact_form_is_lossy};
 
-/// The variable that passes an [`InputsDigest`] to tasks, whose own calls inherit it.
+/// The environment variable that passes an [`InputsDigest`] to tasks, so that the calls that they submit inherit the digest.
 const INPUTS_DIGEST_VARIABLE: &str = "ALLHANDS_GIVEN";
 
-/// A digest of a call's inputs other than its arguments: variables, named files, outputs and an
-/// initializer.
+/// A digest of what a call depends on besides its arguments: environment variables, input files, output paths and the initializer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct InputsDigest(blake3::Hash);
 
@@ -31,7 +30,7 @@ pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
 }
 
 impl InputsDigest {
-    /// Computes the digest, which reads the `files`. Returns `None` if there are no such inputs.
+    /// Computes the digest, reading the contents of `files`. Returns `None` if all inputs are empty and no digest is inherited.
     pub(crate) fn compute(
         env: &[(String, String)],
         files: &[PathBuf],
@@ -42,7 +41,7 @@ impl InputsDigest {
         if env.is_empty() && files.is_empty() && outputs.is_empty() && initializer.is_none() {
             return Ok(inherited);
         }
-        // The last value of a variable counts, and their order does not.
+        // The map sorts the environment variables, so their order does not affect the digest. For a repeated name, the last value wins.
         let env: BTreeMap<_, _> = env.iter().map(|(name, value)| (name, value)).collect();
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 given to a call");
         let mut add = |bytes: &[u8]| _ = hasher.update(&bytes.len().to_le_bytes()).update(bytes);
@@ -60,8 +59,7 @@ impl InputsDigest {
         Ok(Some(Self(hasher.finalize())))
     }
 
-    /// Whether a task of this program can make a cached call. Only the program itself has a
-    /// `Memory`.
+    /// Whether a task of this program can make a cached call. Only `#[task(cache)]` matters here, because tasks cannot use a `Memory`.
     pub(crate) fn is_needed_by_tasks() -> bool {
         TASKS.iter().any(|task| task.caching.is_some())
     }
@@ -103,9 +101,7 @@ fn extend_for_lossy_arguments(
     })
 }
 
-/// Sets the cache key in `arguments`. `named` has a bit for each argument that refers to an
-/// execution. The value of such an argument is not known yet, so the call gets no key unless the
-/// cache ignores that argument.
+/// Sets the cache key in `arguments`. `execution_mask` has a bit for each argument that refers to an execution. The value of such an argument is not known yet, so the call gets no key unless the cache ignores that argument.
 pub(super) fn set_cache_key(
     entry: &'static Entry,
     cached: &CacheSettings,
@@ -127,8 +123,7 @@ pub(super) fn set_cache_key(
     arguments.set_cache_key(key).map_err(|error| argument_error(entry, position, &error))
 }
 
-/// Computes the key of a call from its encoded arguments. They are decoded first, because the order
-/// of a map's entries must not count.
+/// Computes the cache key of a call from its encoded arguments. The arguments are decoded first, because the order of a map's entries must not affect the key.
 pub(super) fn from_encoded(
     entry: &'static Entry,
     cached: &CacheSettings,

@@ -1,6 +1,6 @@
 //! The options of a call, and their encoding for the cluster.
 //!
-//! A `Parallel`, a `#[task]`, a single call and Python's keywords all set the same type.
+//! `Parallel`, `#[task]`, single calls and Python's keyword arguments all store their options in [`CallOptions`].
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -71,7 +71,7 @@ impl CallOptions {
         record: None,
     };
 
-    /// These options, except where `other` sets its own.
+    /// Merges two sets of options. Each option that `other` sets replaces the one in `self`.
     pub(crate) fn overridden_by(self, other: &Self) -> Self {
         Self {
             retries: other.retries.or(self.retries),
@@ -99,8 +99,7 @@ impl CallOptions {
         }
     }
 
-    /// Splits the options into the two types that the cluster reads. The layout of `Policy` cannot
-    /// grow, so newer options are added to `batch`.
+    /// Splits the options into the two types that the cluster reads. The wire format of `Policy` is frozen, so newer options go into `BatchOptions`.
     pub(crate) fn encode(
         self,
         caching: Option<Caching>,
@@ -181,7 +180,7 @@ impl CallOptions {
     }
 }
 
-/// The resources that a call needs. `#[task]` cannot build a [`Resources`], which allocates.
+/// The resources that a call needs. `#[task]` uses the constant form, because a [`Resources`] allocates and so cannot be built in a `static`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallResources {
     Constant(TaskResources),
@@ -197,12 +196,12 @@ impl From<CallResources> for Resources {
     }
 }
 
-/// Resources as a constant.
+/// A form of [`Resources`] that can be built at compile time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TaskResources {
-    /// Slots.
+    /// The number of slots that the task occupies.
     pub cpus: u32,
-    /// Memory, in bytes; 0 = not counted.
+    /// The memory that the task needs, in bytes. Zero reserves none.
     pub memory_bytes: u64,
     /// Custom resources: name and count.
     pub custom: &'static [(&'static str, u32)],
@@ -215,8 +214,7 @@ impl From<TaskResources> for Resources {
     }
 }
 
-/// The name of a predicate between processes. The error can be dropped, because `function_name`
-/// reports it before a policy is built.
+/// The name by which other processes find a predicate. An error is ignored here, because `Call::function_name` reports it before a policy is built.
 fn predicate_name(predicate: Option<Predicate>) -> Option<FunctionName> {
     predicate.and_then(|predicate| predicate.name().ok())
 }

@@ -1,4 +1,4 @@
-//! What is set on one call: its options, its cache, and the `Parallel` that submits it.
+//! The settings of one call: its own options, its cache settings, and the options of the `Parallel` that submits it.
 
 use std::sync::{Arc, OnceLock};
 
@@ -8,31 +8,29 @@ use allhands_common::options::BatchOptions;
 use super::{CallOptions, InputsDigest};
 use crate::function::registry::CacheSettings;
 
-/// What distinguishes a call from other calls of its function, apart from the arguments.
+/// The settings in which one call differs from the defaults of its function.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct CallOverrides {
     pub(crate) options: CallOptions,
     pub(crate) cache_settings: Option<Arc<CacheSettings>>,
-    /// Ignore a cached result.
+    /// Whether to compute the result again even if it is cached.
     pub(crate) refresh: bool,
     pub(crate) parallel_options: Option<Arc<ParallelOptions>>,
 }
 
-/// The options of a `Parallel` that submits its calls one by one. A `#[task]` and the call itself
-/// override them.
+/// The options of a `Parallel` that submits its calls one by one. Options on the `#[task]` or on the call take precedence.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ParallelOptions {
     pub(crate) call_options: CallOptions,
-    /// The variables and files of the batches.
+    /// The environment variables and files that the tasks get.
     pub(crate) batch_options: BatchOptions,
     pub(crate) call_number: Option<CallNumber>,
-    /// The digest of other inputs that goes into the keys of cached calls.
+    /// The digest of files, environment variables and other inputs besides the arguments. It is mixed into cache keys.
     pub(crate) inputs_digest: Option<InputsDigest>,
 }
 
 impl ParallelOptions {
-    /// Submitted calls share batches that stay open. So the deadline applies to each task instead
-    /// of the batch, and there is no fixed batch size.
+    /// Adapts the options to calls that are submitted one by one. Such calls share long-lived batches, so the deadline applies to each task instead of the batch, and there is no fixed batch size.
     pub(crate) fn new(
         mut call_options: CallOptions,
         batch_options: BatchOptions,
@@ -49,7 +47,7 @@ impl CallOverrides {
         *self == Self::default()
     }
 
-    /// The number under which the cluster counts this call together with others, for `n_jobs`.
+    /// The number that identifies this call's `Parallel`. The cluster applies `n_jobs` to all calls with the same number together.
     pub(crate) fn call_number(&self) -> Option<&OnceLock<u32>> {
         self.parallel_options.as_ref()?.call_number.as_deref()
     }

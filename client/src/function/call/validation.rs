@@ -13,7 +13,7 @@ use super::Call;
 use crate::cluster::Cluster;
 use crate::error::Result;
 
-/// The caller's predicate on a cached result.
+/// The caller's predicate that decides whether a cached result may be used.
 #[derive(Clone)]
 pub(crate) struct CacheValidator(Arc<dyn Fn(&CachedResult) -> bool + Send + Sync>);
 
@@ -49,7 +49,7 @@ impl Call {
     }
 }
 
-/// Sets `refresh` on the calls whose cached result is rejected, or cannot be looked up.
+/// Sets `refresh` on each call whose validator rejects its cached result. If the cache cannot be queried, every call with a validator is refreshed.
 pub(crate) fn validate_cached_results(calls: &mut [Call], on: Option<&Cluster>) {
     let key_to_validate = |call: &Call| call.active_cache_validator().and_then(|_| call.arguments.cache_key());
     let found = find_cached_results(calls.iter().filter_map(key_to_validate).collect(), on).inspect_err(|error| {
@@ -58,7 +58,7 @@ pub(crate) fn validate_cached_results(calls: &mut [Call], on: Option<&Cluster>) 
     let mut found = found.unwrap_or_default().into_iter();
     for call in calls {
         let Some(CacheValidator(is_good)) = call.active_cache_validator() else { continue };
-        // A missing result is computed anyway.
+        // A cache miss needs no `refresh`, because the call runs anyway.
         let is_good = found.next().is_some_and(|found| found.as_ref().is_none_or(|it| is_good(it)));
         if !is_good && let Some(extra) = &mut call.rare_fields {
             extra.overrides.refresh = true;
@@ -66,7 +66,7 @@ pub(crate) fn validate_cached_results(calls: &mut [Call], on: Option<&Cluster>) 
     }
 }
 
-/// Looks up `keys` in the cache. Returns an empty list in a task, which cannot query the cache.
+/// Queries the cache for `keys`. Returns an empty list in a task, which cannot query the cache.
 pub(crate) fn find_cached_results(keys: Vec<CacheKey>, on: Option<&Cluster>) -> Result<Vec<Option<CachedResult>>> {
     if keys.is_empty() || executor::is_executor() {
         return Ok(Vec::new());

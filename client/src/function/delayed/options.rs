@@ -16,8 +16,7 @@ use crate::payload::Decoder;
 impl<R> Delayed<R> {
     /// Sets how often the task runs again after a panic, a timeout or an `Err`.
     ///
-    /// A retry reuses the successful calls that the task has made itself, and repeats the failed
-    /// ones.
+    /// If the task submits calls of its own, a retry reuses the results of the successful calls, and repeats the failed calls.
     pub fn retries(self, retries: u32) -> Self {
         self.with_overrides(|patch| patch.options.retries = Some(retries))
     }
@@ -38,7 +37,7 @@ impl<R> Delayed<R> {
         self.with_overrides(|patch| patch.options.queue_timeout_ms = Some(ceil_millis(timeout)))
     }
 
-    /// Starts the task no earlier than `delay` after its submit.
+    /// Starts the task no earlier than `delay` after it is submitted.
     ///
     /// For a [recurrent](Self::recurrent) call, this is also the pause between rounds.
     pub fn delay(self, delay: Duration) -> Self {
@@ -47,8 +46,7 @@ impl<R> Delayed<R> {
 
     /// Starts the task no earlier than `time`, or at once if `time` has passed.
     ///
-    /// The delay is computed now, by this machine's clock, but counts from the submit. So submit
-    /// the call soon.
+    /// `time` is converted to a delay now, by this machine's clock, but the delay starts only when the call is submitted. So submit the call soon.
     #[expect(
         clippy::disallowed_methods,
         reason = "the moment is one of the caller's clock on the wall"
@@ -62,8 +60,7 @@ impl<R> Delayed<R> {
 
     /// Limits the time from submit to result, including all waits, retries and rounds.
     ///
-    /// The deadline of a whole [`Parallel`](crate::Parallel::deadline) counts from the start of
-    /// that call instead.
+    /// In contrast, the deadline of a [`Parallel`](crate::Parallel::deadline) counts from the start of the whole run.
     pub fn deadline(self, deadline: Duration) -> Self {
         self.with_overrides(|patch| patch.options.task_deadline_ms = Some(ceil_millis(deadline)))
     }
@@ -98,7 +95,7 @@ impl<R> Delayed<R> {
     /// holds no resources during the pause. Set a [`deadline`](Self::deadline) if the task might
     /// never return `Some`: otherwise it runs until it is cancelled.
     ///
-    /// Each round submits its own calls. Calls from an earlier round keep running.
+    /// If the task submits other calls, each round submits them anew. Calls from an earlier round keep running.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -122,9 +119,7 @@ impl<R> Delayed<R> {
 
     /// Runs equal calls only once, and shares the result.
     ///
-    /// This applies to submitted calls with `memo`, the same function and the same arguments, from
-    /// this session or its tasks. A later call joins the first, unless the first has failed or all
-    /// handles on these calls are gone. Executions in the arguments are compared by identity.
+    /// Two submitted calls are equal if both use `memo`, have the same function and arguments, and come from this session or its tasks. The later call shares the earlier call's result, unless the earlier call has failed or all handles on it were dropped. Executions in the arguments are compared by identity.
     ///
     /// The shared call is cancelled only when all the calls that share it are cancelled.
     pub fn memo(self) -> Self {
@@ -167,9 +162,7 @@ impl<R> Delayed<R> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// `is_good` runs in this process, when the call is sent. A [`Parallel`](crate::Parallel) looks
-    /// up many results at once, and runs `is_good` on another thread. Where the cache cannot be
-    /// queried, as in a task, the call is always recomputed.
+    /// `is_good` runs in this process, when the call is sent. A [`Parallel`](crate::Parallel) queries many results at once, and runs `is_good` on another thread. Where the cache cannot be queried, as in a task, the call is always recomputed.
     ///
     /// To limit only the age, use `max_age`, which needs no extra request.
     pub fn cache_validation(

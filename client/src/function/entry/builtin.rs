@@ -37,7 +37,7 @@ impl<R: Recurs> RecurrenceEntry<R> {
     const ENTRY: &'static Entry = &Entry::builtin::<R, R::Value>(predicate::unwrap_recurrent_result::<R>);
 }
 
-/// The entry of the function that unwraps an `R`.
+/// The entry of the function that extracts the final value from a recurrent task's result `R`.
 pub(crate) const fn for_recurrence<R: Recurs>() -> Predicate {
     Predicate(RecurrenceEntry::<R>::ENTRY)
 }
@@ -51,7 +51,7 @@ static IDENTITY: Entry = Entry {
     },
     reencode: |_, _, _, _| Ok(()),
     argument_round_trips: &[],
-    // No name, so that it is never compared with the type that a caller expects.
+    // The type name is empty, so that it is never compared with the type that a caller expects.
     result_type: ResultType { name: || "", ..ResultType::of::<()>() },
     argument_formatter: |_, _, _| String::new(),
     parameter_names: &[],

@@ -1,5 +1,4 @@
-//! Functions of an interpreter's extension. They are identified by their index in a list, because
-//! the program and its executors may have different builds of the extension.
+//! The functions of the Python extension module. A function is identified by its index in a list, because the program and its executors may have different builds of the module.
 
 use std::any::TypeId;
 use std::sync::OnceLock;
@@ -13,10 +12,10 @@ use crate::payload::decode;
 
 const EXTENSION_MODULE_ID: u16 = 1;
 
-/// The index of the argument that holds the arguments as text.
+/// The position of the extra argument in which Python passes a readable description of the call's arguments.
 const TEXT_ARGUMENT_INDEX: usize = 3;
 
-/// All functions, if this library is part of an extension.
+/// The functions of the extension module. The list is unset in a Rust program.
 pub(crate) static FUNCTIONS: OnceLock<Vec<&'static Entry>> = OnceLock::new();
 
 pub(super) fn function_name(entry: &Entry) -> Option<FunctionName> {
@@ -29,8 +28,7 @@ pub(super) fn find(name: FunctionName) -> Option<&'static Entry> {
     list.get(usize::try_from(name.offset).ok()?).copied()
 }
 
-/// A copy of `entry` with the name and policy of `task`. The copy is leaked. It shows a call by its
-/// text argument, because only the interpreter can read the others.
+/// Leaks a copy of `entry` that has the name and policy of `task`. The copy displays a call by the description that Python has passed, because Rust cannot decode the real arguments.
 pub(crate) fn copy_with_task(entry: &Entry, task: Task) -> &'static Entry {
     let task = Some(&*Box::leak(Box::new(task)));
     let argument_formatter: TextFn = |codec, args, _| {
@@ -39,15 +37,13 @@ pub(crate) fn copy_with_task(entry: &Entry, task: Task) -> &'static Entry {
     Box::leak(Box::new(Entry { task, argument_formatter, ..*entry }))
 }
 
-/// A copy of `entry` whose calls have the name, policy and cache keys of those of `other`. The copy
-/// is leaked.
+/// Leaks a copy of `entry` that takes its name, policy and cache keys from `other`.
 pub(crate) fn copy_named_like(entry: &Entry, other: &Entry) -> &'static Entry {
     let Entry { task, argument_formatter, type_name, .. } = *other;
     Box::leak(Box::new(Entry { task, argument_formatter, type_name, ..*entry }))
 }
 
-/// A copy of `entry` that runs `call` on encoded strings. `K` tells it from other functions. The
-/// copy is leaked.
+/// Leaks a copy of `entry` that runs `trampoline` on the encoded arguments. The marker type `K` gives the copy a distinct type id.
 pub(crate) fn copy_with_trampoline<K: 'static>(entry: &Entry, trampoline: CallFn, argument_formatter: TextFn) -> &'static Entry {
     let type_id = TypeId::of::<K>;
     let arity = ARITY_MAX as u8;

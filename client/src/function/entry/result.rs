@@ -37,14 +37,13 @@ impl ResultType {
         }
     }
 
-    /// Registers the type's echo (a round trip through decoding and encoding), for code that can
-    /// only deserialise the type.
+    /// Registers the function that decodes and re-encodes this type (its echo), so that code with only a `Deserialize` bound can use it.
     pub(crate) fn register_echo(&self) {
         register_echo((self.type_id)(), self.echo);
     }
 }
 
-/// Appends an encoded result to `out`. `cached` is its function, if the call has a key.
+/// Appends an encoded result to `out`. If the result will be cached, `cached` is the function's entry.
 #[inline]
 pub(crate) fn write<R: Serialize>(
     cached: Option<&'static Entry>,
@@ -77,8 +76,7 @@ fn append_encoded(codec: Codec, encode: EncodeFn<'_>, out: &mut Vec<u8>) -> Resu
     })
 }
 
-/// Decodes and re-encodes a result that will later be checked for staleness. Otherwise a field with
-/// `skip_deserializing` would look like a change of the type.
+/// Decodes and re-encodes a result that will later be checked for staleness. Otherwise a field with `skip_deserializing` would be mistaken for a change of the type.
 #[cold]
 fn normalize_for_cache(entry: &'static Entry, start: usize, out: &mut Vec<u8>) {
     if state_of(entry).may_have_stale_results(entry)

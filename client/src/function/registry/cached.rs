@@ -38,7 +38,7 @@ impl CacheSettings {
         Self::new(entry, state, Some(declared), declared.namespace, declared.max_age_ms)
     }
 
-    /// The settings that a caller gives for any function. Missing ones come from its `#[task]`.
+    /// Builds the cache settings for any function. A `namespace` or `max_age_ms` of `None` falls back to the function's `#[task]`.
     pub(crate) fn with_overrides(
         entry: &'static Entry,
         namespace: Option<&str>,
@@ -52,7 +52,7 @@ impl CacheSettings {
         Self::new(entry, state, declared, namespace, max_age_ms)
     }
 
-    /// The settings of a function in the named run `run`, whose calls have `shared` in common.
+    /// The cache settings of a function in the named run named `run`. `shared` describes the inputs that all its calls have in common.
     pub(crate) fn for_named_run(
         run: &str,
         keep_ms: u64,
@@ -133,15 +133,13 @@ impl CacheSettings {
     }
 }
 
-/// Whether the program has another task that would get the same keys.
+/// Whether the program has another task that would get the same cache keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum KeyCollision {
     None,
-    /// Another task has the same name, as local functions of different functions can. Their paths
-    /// tell them apart.
+    /// Another task has the same name, which happens with tasks that are nested in different functions. The full paths tell the tasks apart.
     SameName,
-    /// Another task has the same path too, as functions in different blocks can. Only their offsets
-    /// in this build tell them apart.
+    /// Another task has the same name and path, which happens with tasks in different blocks of one function. Only their offsets in this executable tell the tasks apart.
     SamePath,
 }
 

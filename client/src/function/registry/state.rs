@@ -1,6 +1,4 @@
-//! This process's state for each function: its task, how it is cached, and where it was delayed.
-//! There is one record per entry. Records are never freed: functions are few and live as long as
-//! the program.
+//! This process's state for each function: its `#[task]` attribute, its cache settings, and where it was passed to `delayed`. There is one state for each `Entry`. States are never freed, because functions are few and live as long as the program.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -48,19 +46,18 @@ impl FunctionState {
         self.cache_settings.as_ref()
     }
 
-    /// The codec of its calls.
+    /// The codec for the function's arguments and results.
     #[inline]
     pub(crate) const fn codec(&self) -> Codec {
         self.codec
     }
 
-    /// The shape of the result of `entry`, whose state this is.
+    /// The structure of the function's result type, computed on first use. `entry` must be this function's entry.
     pub(crate) fn result_shape(&self, entry: &Entry) -> Shape {
         *self.result_shape.get_or_init(entry.result_type.shape)
     }
 
-    /// Whether another build may have cached a result of another type under the same key. Only a
-    /// task's keys outlast a build.
+    /// Whether another build may have cached a result of a different type under the same key. That requires `#[task]`, because the keys of other functions change with every build.
     pub(crate) fn may_have_stale_results(&self, entry: &Entry) -> bool {
         self.task.is_some() && self.codec == Codec::Described && !self.result_shape(entry).detects_all_changes
     }
@@ -73,7 +70,7 @@ impl FunctionState {
         }
     }
 
-    /// Where `delayed` was first called with it.
+    /// Where the function was first passed to `delayed`.
     pub(crate) fn call_site(&self) -> Option<&'static Location<'static>> {
         self.call_site.get().copied()
     }
@@ -81,8 +78,7 @@ impl FunctionState {
 
 /// Describes a function for a batch's spec.
 pub(crate) fn function_spec(entry: &'static Entry, name: FunctionName, label: String) -> Function {
-    // Only bincode needs a shape to be read safely. No other program reads the results of a task's
-    // calls.
+    // The shape lets another program check the result type before decoding. Only bincode needs that check, and never for calls that a task submits, whose results no other program reads.
     let state = state_of(entry);
     let needs_shape = state.codec == Codec::Bincode && !executor::is_executor();
     let return_type_hash = if needs_shape { state.result_shape(entry).digest.to_u64() } else { 0 };

@@ -21,11 +21,10 @@ use crate::payload::{Codec, DecodeFn, Decoder};
 use crate::progress::ProgressDisplay;
 use crate::shared::{Shared, put};
 
-/// Inside a task, a result above this size is stored, because the arguments of a task's calls are
-/// limited in size.
+/// When a reduction runs inside a task, a result above this size is stored as a blob. Otherwise a group of results could exceed the size limit on arguments.
 const IN_TASK_RESULT_BYTES_MAX: usize = CALL_BYTES_MAX / FAN_IN / 2;
 
-/// Calls on a cluster, whose results are read as pieces.
+/// The running calls of one level of the reduction tree. Each result is read as a value or, if large, as a handle.
 pub(super) struct LevelRun {
     /// This is `None` after `fail` has ended or detached the run.
     engine: Option<ClusterEngine>,
@@ -35,7 +34,7 @@ pub(super) struct LevelRun {
     failure_limit: Option<u32>,
 }
 
-/// A result that was read: its index, its handle if it is large, and its weight in bytes.
+/// A result's index, its handle if it is large, and the bytes that it counts towards the buffer limit.
 type ResultInfo = (usize, Option<Box<Long>>, usize);
 
 impl LevelRun {
@@ -60,7 +59,7 @@ impl LevelRun {
         self.engine.as_ref()?.run.outcomes.run.backend.cluster()
     }
 
-    /// Waits for the next result. Returns it with its index and its weight.
+    /// Waits for the next result. Returns its index, the result, and the bytes that it counts towards the buffer limit.
     pub(super) fn next<R>(
         &mut self,
         source: &mut dyn CallSource,
@@ -136,8 +135,7 @@ impl LevelRun {
         }
     }
 
-    /// Ends the run after a failure. With `keep_running`, the remaining calls are sent, and run
-    /// without a reader.
+    /// Ends the run after a failure. With `keep_running`, the remaining calls are still sent and run, and their results are discarded.
     pub(super) fn fail(&mut self, source: &mut dyn CallSource, keep_running: bool) {
         let Some(mut cluster) = self.engine.take() else { return };
         let skip = &mut |_: &Run, _: &ArrivedSegment, _, _| Ok(());
@@ -164,7 +162,7 @@ impl LevelRun {
         };
         match (keep_running, is_task) {
             (false, _) => {}
-            // Only a task's own thread gets the outcomes of its calls.
+            // Drain on this thread, because only a task's own thread receives the outcomes of the calls that the task submitted.
             (true, true) => drain(),
             // If the thread cannot start, the calls are cancelled.
             (true, false) => _ = std::thread::Builder::new().spawn(drain),
@@ -172,15 +170,14 @@ impl LevelRun {
     }
 }
 
-/// The handle of the large result in `row`, if that has stayed on its worker.
+/// Returns a handle on the result in `row`, if the result is large and was left on its worker.
 fn large_result_handle(arrived: &ArrivedSegment, row: u32) -> Option<Long> {
     let mapping = arrived.outcomes.result_on_worker(row)?;
     let bytes = Shared::new(Arc::clone(mapping), 0, &[mapping.content().bytes()]).ok()?;
     Some(Long { codec: Codec::from_byte(arrived.outcomes.codec())?.byte(), bytes })
 }
 
-/// Whether the result in `row` has handles on arrays. Such a result must be decoded, because a call
-/// keeps arrays alive only if it encodes their handles itself.
+/// Whether the result in `row` contains handles on arrays. Such a result cannot be passed on as raw bytes, because the next call keeps an array alive only if it has encoded the handle itself.
 fn has_arrays(arrived: &ArrivedSegment, row: u32) -> bool {
     let names = arrived.outcomes.result_refs(row).map(ResultRefs::decode);
     names.is_some_and(|names| !names.is_ok_and(|names| names.referenced_data.is_empty()))

@@ -14,10 +14,10 @@ use crate::parallel::Options;
 use crate::parallel::run::Run;
 use crate::payload::Decoder;
 
-/// Submits a call, and returns the one that takes its place.
+/// Submits a call on its own, and returns a replacement call that only forwards the result.
 pub(super) type ForwardFn = fn(Call, Option<&Cluster>) -> Result<Call>;
 
-/// The [`ForwardFn`] of calls that return `R`.
+/// Submits a call that returns `R`, and returns a replacement call that only forwards the result.
 pub(super) fn submit_and_forward<R: Arg>(call: Call, on: Option<&Cluster>) -> Result<Call> {
     let call = Delayed::<R> { call, decoder: Decoder::new() };
     let execution = match on {
@@ -33,12 +33,12 @@ pub(super) struct MergeableCalls {
     batch_options: BatchOptions,
     /// The options of submitted calls. They are built on first use, because that may read files.
     base_options: Option<Arc<ParallelOptions>>,
-    /// Why a call could not be submitted. The source has ended there.
+    /// Why a call could not be submitted. No further calls are read after that error.
     pub(super) submit_error: Option<Error>,
 }
 
 impl MergeableCalls {
-    /// The calls go to the cluster of `run`, and get its variables.
+    /// The calls will be submitted to the cluster of `run`, with the same environment variables.
     pub(super) fn new(forward: ForwardFn, run: &Run, options: &Options) -> Self {
         let mut options = options.clone();
         options.cluster = run.backend.cluster().cloned();

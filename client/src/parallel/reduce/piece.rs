@@ -1,5 +1,4 @@
-//! A result between two levels of a reduction: its value or, if that is large, a handle on its
-//! bytes.
+//! An intermediate result of a reduction: the value itself or, for a large value, a handle on its stored bytes.
 
 use serde::{Deserialize, Serialize};
 

@@ -18,25 +18,23 @@ use crate::function::entry::Entry;
 use crate::parallel::run::MapContext;
 use crate::parallel::{FailFast, OnError, Options, Parallel, run_error};
 
-/// The results that one task combines. Fewer would mean more tasks, more would make each task wait
-/// longer.
+/// The number of results that one task combines. A smaller number needs more tasks, and a larger number makes each task wait longer for its inputs.
 pub(super) const FAN_IN: usize = 16;
 
-/// A round begins when the complete groups hold this many results. That amortises the round trip,
-/// and still bounds the handles in memory.
+/// A round of combining tasks starts when the complete groups hold this many results. That amortises the round trip, and still bounds the number of results in memory.
 const RESULTS_PER_ROUND: usize = 16 << 10;
 
 /// A round also begins when the complete groups hold this many bytes.
 const BYTES_PER_ROUND: usize = 32 << 20;
 
-/// The results of one level of the tree that no task has taken yet.
+/// The results on one level of the tree that have not been combined yet.
 struct Level<R> {
-    /// The groups from number `first_group` on. `None` stands for one that is complete.
+    /// The groups that are still filling, starting with number `first_open_group`. `None` marks a group that has moved to `complete_groups`.
     open_groups: VecDeque<Option<ResultGroup<R>>>,
     first_open_group: usize,
     /// Complete groups, each with its number.
     complete_groups: Vec<(usize, ResultGroup<R>)>,
-    /// The total weight of the complete groups, in bytes.
+    /// The total size of the complete groups. A result that stays on a worker counts only with a fraction of its size.
     complete_bytes: usize,
     /// The number of results so far.
     result_count: usize,
@@ -58,7 +56,7 @@ impl<R> Level<R> {
         }
     }
 
-    /// Adds result number `index`. Returns whether a round is due.
+    /// Adds result number `index`. Returns whether enough groups are complete to start a round of combining tasks.
     fn add(&mut self, index: usize, piece: Piece<R>, bytes: usize) -> bool {
         let number = index / FAN_IN;
         let place = index % FAN_IN;
@@ -109,7 +107,7 @@ impl ReductionTree {
         let mut options = parallel.options.clone();
         let failure_limit = parallel.mode.stop_after();
         options.validate(failure_limit).map_err(run_error)?;
-        // The rounds count towards the same `n_jobs`.
+        // A shared call number makes one `n_jobs` limit cover both the user's calls and the combining tasks.
         options.call_number = Some(Arc::default());
         let keeps_running_on_failure = TypeId::of::<M>() == TypeId::of::<FailFast>();
         Ok(Self { options, map_context, failure_limit, keeps_running_on_failure, started_at: Instant::now() })
@@ -124,8 +122,7 @@ impl ReductionTree {
         self.fold(calls, &join_call_builder(join), join)
     }
 
-    /// Runs `calls`. `lowest` combines their results, and the function `join` those of the higher
-    /// levels.
+    /// Runs `calls` and combines the results. `lowest` builds the combining calls for the first level of the tree, and `join` is the function for all higher levels.
     pub(super) fn fold<R: Arg, A: Arg>(
         mut self,
         calls: impl Iterator<Item = Delayed<R>>,
@@ -153,8 +150,7 @@ impl ReductionTree {
         all().inspect_err(|_| run.fail(source, self.keeps_running_on_failure))
     }
 
-    /// Runs a round on `level`. Its results go to `levels[to]`, and further up if that makes a
-    /// round due.
+    /// Combines the complete groups of `level`, and adds the results to `levels[to]`. Repeats this upwards for each level that fills up in turn.
     fn combine_upwards<R: Arg, A: Arg>(
         &self,
         level: &mut Level<R>,
@@ -191,8 +187,7 @@ impl ReductionTree {
         Ok(None)
     }
 
-    /// Combines the complete groups of `level`. Returns each result with the number of its group,
-    /// and its weight.
+    /// Combines the complete groups of `level`. Returns the group number, the result and the result's size for each group.
     fn run_round<R, A: Arg>(
         &self,
         level: &mut Level<R>,
@@ -219,14 +214,14 @@ impl ReductionTree {
         let run =
             LevelRun::open(&self.options, self.map_context.clone(), self.failure_limit, source, forward)?;
         let options = &mut self.options;
-        // A named run has its own session, which owns its large results.
+        // Use the same session for the combining tasks. A named run has a separate session, which owns the large results.
         options.cluster = run.cluster().cloned();
         options.resume_name = None;
         options.pre_dispatch = None;
         options.call_options.batch_size = None;
         options.verbose = 0;
         options.progress = None;
-        // A group may exceed the size limit of a call.
+        // Always store large arguments as blobs, because a group of results may exceed the size limit of a call.
         options.max_nbytes.get_or_insert(CALL_BYTES_MAX / 2);
         Ok(run)
     }

@@ -1,6 +1,4 @@
-//! The canonical form of an array of numbers: the element type, and the id that its bytes would
-//! have as a blob. So a `Vec`, a slice and a [`Shared`](crate::Shared) with equal contents are
-//! equal, and a `Shared` need not be read.
+//! The canonical form of an array of numbers: the element type, and the content hash (blob id) of its bytes. So a `Vec`, a slice and a [`Shared`](crate::Shared) with equal contents get the same cache key. A `Shared` already knows its blob id, and need not be read.
 
 use std::num::NonZero;
 use std::sync::mpsc::{TrySendError, sync_channel};
@@ -16,7 +14,7 @@ use super::numbers::{FillBufferFn, buffer_filler};
 /// The most threads that hash one array.
 const HASH_THREADS_MAX: usize = 4;
 
-/// An array of more chunks is hashed by several threads.
+/// An array with more chunks than this is hashed by several threads.
 const SINGLE_THREAD_CHUNKS_MAX: usize = 4;
 
 const CHUNK_SIZE: usize = CHUNK_BYTES as usize;
@@ -65,7 +63,7 @@ pub(crate) struct ArrayDigest {
     pub(crate) blob_id: BlobId,
 }
 
-/// A blob's id, as bytes.
+/// Serialises a blob id as a byte string.
 pub(crate) struct BlobIdBytes<'a>(pub(crate) &'a BlobId);
 
 impl Serialize for BlobIdBytes<'_> {
@@ -94,8 +92,7 @@ pub(super) fn hash_numbers(
     Ok(ArrayDigest { element_type: number, byte_len: manifest.bytes(), blob_id: manifest.id() })
 }
 
-/// Hashes an array that is given as little-endian bytes, in place. A large one is hashed by several
-/// threads.
+/// Hashes an array that is given as little-endian bytes, without copying it. A large array is hashed by several threads.
 pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<ArrayDigest, Refused> {
     let mut chunks = vec![ChunkId([0; 32]); bytes.len().div_ceil(CHUNK_SIZE)];
     let threads = match chunks.len() {
@@ -120,8 +117,7 @@ pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<ArrayDigest
     Ok(ArrayDigest { element_type: number, byte_len: manifest.bytes(), blob_id: manifest.id() })
 }
 
-/// Hashes about `expected` bytes of numbers. They are copied chunk by chunk, because there is only
-/// an iterator.
+/// Hashes the numbers that `fill` produces, copying one chunk at a time. `expected` is an estimate of their total size in bytes.
 fn compute_manifest(fill: FillBufferFn<'_>, expected: usize) -> Result<Manifest, Refused> {
     if expected <= SINGLE_THREAD_CHUNKS_MAX * CHUNK_SIZE {
         let mut bytes = 0;
@@ -146,8 +142,7 @@ fn compute_manifest(fill: FillBufferFn<'_>, expected: usize) -> Result<Manifest,
     hash_in_parallel(fill)
 }
 
-/// This thread copies chunks and the others hash them. If they fall behind, this thread hashes too.
-/// Buffers are reused: allocating one takes longer than filling it.
+/// Hashes a large array: the current thread copies chunks, and other threads hash them. If those threads fall behind, the current thread hashes too. Buffers are reused, because allocating a buffer takes longer than filling it.
 fn hash_in_parallel(fill: FillBufferFn<'_>) -> Result<Manifest, Refused> {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let others = cores.min(HASH_THREADS_MAX) - 1;
@@ -158,7 +153,7 @@ fn hash_in_parallel(fill: FillBufferFn<'_>) -> Result<Manifest, Refused> {
         lock(&hashed).push((index, id));
         lock(&spare).push(buffer);
     };
-    // Enough chunks to keep the others busy while this thread hashes one.
+    // The channel holds enough chunks to keep the other threads busy while this thread hashes a chunk itself.
     let (sender, receiver) = sync_channel(2 * others);
     let receiver = Mutex::new(receiver);
     let hash_chunks = || {

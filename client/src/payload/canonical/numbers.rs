@@ -9,7 +9,7 @@ use serde::ser::{Impossible, Serialize, Serializer};
 /// written.
 pub(super) type FillBufferFn<'a> = &'a mut dyn FnMut(&mut [u8]) -> Result<usize, OtherNumber>;
 
-/// Returns a [`Fill`] that copies from `numbers`, each of which has `bytes` bytes.
+/// Returns a [`FillBufferFn`] that copies from `numbers`. `bytes` is the size of each number.
 pub(super) fn buffer_filler(
     bytes: usize,
     numbers: impl Iterator<Item: Serialize>,
@@ -69,7 +69,7 @@ impl serde::ser::Error for OtherNumber {
     }
 }
 
-/// Returns the bytes of a number, little-endian.
+/// A serializer that accepts only a number of `BYTES` bytes, and returns it in little-endian order.
 struct NumberSerializer<const BYTES: usize>;
 
 macro_rules! numbers {
@@ -148,7 +148,7 @@ impl<const BYTES: usize> Serializer for NumberSerializer<BYTES> {
         Err(OtherNumber)
     }
 
-    /// Matches the codec that the numbers are written in.
+    /// Returns `false`, as the serializer of the canonical form does.
     #[inline(always)]
     fn is_human_readable(&self) -> bool {
         false

@@ -7,8 +7,7 @@ use super::depth;
 use super::error::Result;
 use super::parse::{Parser, ValueHeader};
 
-/// Whether the values are the same, but for the order of collections: a `HashSet` has a new one
-/// each time that it is read.
+/// Whether two encodings hold the same value, ignoring the order of collections. A `HashSet`, for example, has a different order each time it is decoded.
 pub(crate) fn is_same_value(one: &[u8], other: &[u8]) -> bool {
     one == other
         || one.len() == other.len() && unordered_digest(one).is_some_and(|one| Some(one) == unordered_digest(other))

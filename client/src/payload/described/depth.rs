@@ -1,9 +1,8 @@
-//! Bounds the nesting of values. serde recurses, so a deep value is written or read again on a
-//! stack of its own.
+//! Limits how deeply values may be nested. serde is recursive, so a value that is too deep for the caller's stack is processed again on a larger stack.
 
 use super::error::{Error, Result};
 
-/// The deepest value. Each struct, variant, collection, newtype and `Some` is a level.
+/// The maximum nesting depth of a value. Each struct, variant, collection, newtype and `Some` is a level.
 pub(super) const NESTING_DEPTH_MAX: u32 = 32_768;
 
 /// The levels of nesting that run on the caller's own stack. This equals serde_json's recursion
@@ -51,7 +50,7 @@ impl DepthBudget {
     }
 }
 
-/// Calls `attempt` with more levels, and a stack that holds them, until the value is not too deep.
+/// Calls `attempt` on a larger stack with a larger depth budget. If the value is still too deep, tries once more with the maximum.
 #[cold]
 pub(super) fn retry_on_larger_stack(
     attempt: &mut dyn FnMut(DepthBudget) -> Result<()>,
@@ -66,7 +65,7 @@ pub(super) fn retry_on_larger_stack(
     }
 }
 
-/// Calls `attempt` with as many levels as the value needs.
+/// Calls `attempt` on the current stack, and again on larger stacks if the value is too deep.
 pub(super) fn with_enough_stack(attempt: &mut dyn FnMut(DepthBudget) -> Result<()>) -> Result<()> {
     match attempt(DepthBudget::ON_CALLER_STACK) {
         Err(error) if error.is_too_deep() => retry_on_larger_stack(attempt),
@@ -74,8 +73,7 @@ pub(super) fn with_enough_stack(attempt: &mut dyn FnMut(DepthBudget) -> Result<(
     }
 }
 
-/// Runs another serializer over a value. `attempt` gets the levels that its stack holds, and
-/// returns `false` if it needs more.
+/// Like `with_enough_stack`, for a serializer that counts its own depth. `attempt` gets the number of levels that the stack can hold, and returns `false` if the value is deeper.
 ///
 /// # Errors
 /// The value is too deep.

@@ -4,7 +4,7 @@ use std::fmt::{self, Display};
 
 use super::depth::NESTING_DEPTH_MAX;
 
-/// One pointer wide, so that the result of a small value stays in registers.
+/// An encoding or decoding error. It is boxed, so that a `Result` of a small value fits in registers.
 #[derive(Debug)]
 pub(crate) struct Error(Box<Cause>);
 
@@ -27,7 +27,7 @@ impl Error {
         Self(Box::new(Cause::Other(text.to_string())))
     }
 
-    /// The error for bytes that no writer of this release produces.
+    /// The error for input that this release's encoder cannot have produced.
     #[cold]
     pub(super) fn malformed() -> Self {
         Self::from_message(

@@ -1,10 +1,6 @@
 //! Decodes a value, and falls back to other read modes if the usual one does not work.
 //!
-//! The usual mode suits nearly all types. But a `Deserialize` need not mirror its `Serialize`: it
-//! may know a field by another name, accept only a map, or have a compact form that loses data.
-//! Such a type works with serde_json, or with bincode. So if the usual mode fails or is ambiguous,
-//! their behaviour is tried as well. The right mode is the one whose value, encoded again (its
-//! *echo*), gives the same bytes.
+//! The usual mode suits nearly all types. But a `Deserialize` need not mirror its `Serialize`: it may know a field by another name, accept only a map, or have a compact form that loses data. Such a type may still work with serde_json or with bincode. So if the usual mode fails or is ambiguous, modes that imitate those formats are tried. A mode is right if encoding its value again (the *echo*) reproduces the input.
 
 use std::any::TypeId;
 use std::cell::Cell;
@@ -23,11 +19,10 @@ use super::read::{Ambiguity, Reader};
 use super::transcode::to_bincode;
 use super::write::encode;
 
-/// A way to read a value.
+/// The rules by which an encoded value is presented to a type's `Deserialize`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadMode {
-    /// Matches fields by name. Where a value has two forms, serde's internal buffers get the
-    /// readable one, and other types the compact one.
+    /// Matches fields by name. If a value was written in both compact and human-readable form, serde's internal buffers get the readable form, and other types get the compact form.
     Usual,
     /// Like `Usual`, but every type gets the compact form.
     Compact,
@@ -40,10 +35,10 @@ pub enum ReadMode {
     Bincode,
 }
 
-/// Reads a value of some type, and encodes it again. `None` if either fails.
+/// A round trip for one type: decodes a value, and encodes it again. Returns `None` if either step fails.
 pub(crate) type Echo = fn(&[u8], Option<ReadMode>) -> Option<Vec<u8>>;
 
-/// The [`Echo`] of `T`. Without a `mode`, the value is read as [`decode`] does.
+/// Decodes `bytes` as a `T`, and encodes the value again. Without a `mode`, the mode is chosen as in [`decode`].
 pub(crate) fn echo<T: Serialize + DeserializeOwned>(
     bytes: &[u8],
     mode: Option<ReadMode>,
@@ -59,8 +54,7 @@ pub(crate) fn echo<T: Serialize + DeserializeOwned>(
     encode(&value?, &mut again).ok().map(|()| again)
 }
 
-/// Whether the value's compact form loses data, as that of a `SocketAddrV6` loses its scope. `echo`
-/// belongs to the value's type.
+/// Whether the value's compact form loses data. For example, a compact `SocketAddrV6` omits its scope. `echo` is the round trip for the value's type.
 pub(crate) fn compact_form_is_lossy(bytes: &[u8], echo: Echo) -> bool {
     let mut has_two_forms = false;
     _ = depth::with_enough_stack(&mut |levels| {
@@ -72,11 +66,10 @@ pub(crate) fn compact_form_is_lossy(bytes: &[u8], echo: Echo) -> bool {
         && !echo(bytes, Some(ReadMode::Compact)).is_some_and(|again| is_same_value(bytes, &again))
 }
 
-/// The [`Echo`] of each result type of this process's functions. They are registered here, because
-/// code that reads a result has no `Serialize` bound.
+/// The round-trip function of each result type in this process. The registry is needed because code that reads a result has no `Serialize` bound.
 static ECHOES_BY_TYPE: Mutex<BTreeMap<TypeId, Echo>> = Mutex::new(BTreeMap::new());
 
-/// Registers the echo of a type for [`decode`].
+/// Registers a type's round-trip function, with which [`decode`] checks a read mode.
 pub(crate) fn register_echo(type_id: TypeId, echo: Echo) {
     ECHOES_BY_TYPE.lock().unwrap_or_else(PoisonError::into_inner).insert(type_id, echo);
 }
@@ -89,13 +82,12 @@ thread_local! {
     static SKIP_FALLBACKS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Marks the value that this thread is reading as failing for a cause outside its bytes, so that no
-/// other mode is tried.
+/// Tells the decoder on this thread not to try other read modes. Call this when decoding fails for an external reason, such as a missing array.
 pub(crate) fn skip_fallbacks() {
     SKIP_FALLBACKS.set(true);
 }
 
-/// Reads one value, which must take all of `bytes`. `echo` is that of `T`, if the caller has it.
+/// Decodes one value. Trailing bytes are an error. `echo` is the round-trip function of `T`, if the caller has it.
 #[inline]
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], echo: Option<Echo>) -> Result<T> {
     let mut value = None;
@@ -104,7 +96,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], echo: Option<Echo>) -> R
     value.ok_or_else(Error::malformed)
 }
 
-/// What a value is read from.
+/// One of the two deserializers that the read modes use.
 enum AnyDeserializer<'a, 'de> {
     Described(&'a mut Reader<'de>),
     Bincode(&'a mut BincodeReader<'de>),
@@ -120,8 +112,7 @@ impl AnyDeserializer<'_, '_> {
     }
 }
 
-/// Reads a value, and keeps it where its caller finds it. The code that takes this is compiled
-/// once, and not for each type.
+/// A closure that deserialises a value, and stores it for the caller. Code that takes this closure is not generic, and so is compiled only once.
 type DeserializeFn<'a> = &'a mut dyn FnMut(AnyDeserializer<'_, '_>) -> Result<()>;
 
 #[inline]
@@ -164,7 +155,7 @@ fn read_in_mode(bytes: &[u8], mode: ReadMode, read: DeserializeFn<'_>) -> Result
     Ok(ambiguity)
 }
 
-/// Reads the value again in another mode, unless the `usual` result was right.
+/// Decodes the value again in other modes if `usual`, the result of the usual mode, is an error or is ambiguous.
 #[cold]
 fn try_other_modes(
     bytes: &[u8],
@@ -185,8 +176,7 @@ fn try_other_modes(
     let ambiguity = match (all.into_iter().skip(usual.is_err().into()).find(is_right), usual) {
         (Some(ReadMode::Usual), _) => return Ok(()),
         (Some(other), _) => return read_in_mode(bytes, other, read).map(drop),
-        // The type itself loses data, as with `skip_deserializing`. Matching by name is then the
-        // safe choice.
+        // No mode reproduces the input, so the type itself loses data, as with `skip_deserializing`. Keep the usual mode's value, which matched fields by name.
         (None, Ok(ambiguity)) => ambiguity,
         (None, Err(error)) => read_in_mode(bytes, ReadMode::Compact, read)
             .or_else(|_| read_in_mode(bytes, ReadMode::Json, read))

@@ -1,8 +1,6 @@
-//! Builds the table of layouts while a value is written.
+//! Builds the table of layouts (the field names of structs, and the names of variants) while a value is written.
 //!
-//! serde names a struct's fields only as it writes them. So the layouts form a trie with a node for
-//! each name. A thread reuses that trie for all values, and a struct that it has seen before costs
-//! one pointer comparison for each field.
+//! serde reveals a struct's field names one at a time, as it writes the fields. So the layouts are stored in a trie, with a node for each name. Each thread reuses its trie for all values, so a struct that was written before costs one pointer comparison for each field.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -12,11 +10,10 @@ use rustc_hash::FxBuildHasher;
 use super::error::{Error, Result};
 use super::{NAME_BYTES_MAX, write_varint};
 
-/// The most nodes of a trie that a thread keeps. Only a type that creates and leaks names at run
-/// time can reach this.
+/// A thread discards its trie once it has more nodes than this. Only a type that creates and leaks names at run time can reach the limit.
 const TRIE_NODES_MAX: usize = 1 << 16;
 
-/// The index of a node in the trie, which stands for the field names of a struct so far.
+/// The index of a trie node. The node represents the sequence of field names that a struct has written so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct NamePath(u32);
 
@@ -30,8 +27,7 @@ struct TrieNode {
     parent: (NamePath, &'static str),
     /// The child that was visited last, with its name.
     last_child: Option<(&'static str, NamePath)>,
-    /// The layout that ended here last time: its kind, its count or index, and its place in
-    /// [`Names::layouts`].
+    /// Caches the most recent layout that ended at this node: its kind, its field count or variant index, and its index in [`LayoutTableBuilder::layouts`].
     last_layout: Option<(u8, u32, u32)>,
 }
 
@@ -62,8 +58,7 @@ thread_local! {
 }
 
 impl LayoutTableBuilder {
-    /// Takes this thread's `Names`, with an empty table. If another value is written before they
-    /// are put back, it gets a new instance.
+    /// Takes this thread's builder, with an empty table. A nested encoding that starts before the builder is put back gets a new builder.
     #[inline]
     pub(super) fn take() -> Box<Self> {
         let mut names =
@@ -92,7 +87,7 @@ impl LayoutTableBuilder {
             out.push(u8::try_from(bytes).unwrap_or(u8::MAX));
         }
         if self.nodes.len() <= TRIE_NODES_MAX {
-            // The thread may be ending.
+            // Ignore the error: thread-local storage is unavailable while the thread exits.
             _ = THREAD_BUILDER.try_with(|kept| kept.set(Some(self)));
         }
     }
@@ -149,7 +144,7 @@ impl LayoutTableBuilder {
         Ok(place)
     }
 
-    /// A layout's entry in a table.
+    /// Encodes a layout as an entry of the table.
     fn encode_entry(&self, kind: u8, number: u32, mut path: NamePath) -> Result<Vec<u8>> {
         let mut backwards = Vec::new();
         while path != NamePath::EMPTY {

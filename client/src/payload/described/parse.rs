@@ -11,10 +11,10 @@ use super::{
     DATA_VARIANT, number_width,
 };
 
-/// The tag that the reader gives to [`Parser::name`]. It never occurs in encoded bytes.
+/// A pseudo-tag which says that the current value is the field or variant name in [`Parser::current_name`]. It never occurs in encoded bytes.
 pub(super) const NAME_TAG: Tag = Tag::MAX;
 
-/// Bytes that are read from the front.
+/// The unread part of a byte slice. Each read consumes bytes from the front.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Cursor<'de>(pub(super) &'de [u8]);
 
@@ -67,7 +67,7 @@ impl<'de> Cursor<'de> {
         self.take(count)
     }
 
-    /// The next name of a layout.
+    /// Reads the next field or variant name of a layout.
     #[inline]
     pub(super) fn read_name(&mut self) -> Result<&'de [u8]> {
         let name = self.read_string()?;
@@ -82,7 +82,7 @@ pub(super) struct Layout<'de> {
     /// The count of fields, or the index of the variant.
     pub(super) count_or_index: u32,
     pub(super) names: Cursor<'de>,
-    /// A field list of the deserialised type that is already known to match these names.
+    /// Caches the list of fields, from the type being deserialised, that was last found to match `names`.
     pub(super) matched_fields: Option<&'static [&'static str]>,
 }
 
@@ -97,19 +97,19 @@ impl Layout<'_> {
     }
 }
 
-/// The elements of a sequence or tuple that are still to come.
+/// Describes the unread elements of a sequence or tuple.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SequenceHeader {
     pub(super) count: usize,
-    /// In a row, the tag of all elements.
+    /// For a packed sequence of numbers (a row), the tag that all elements share. `None` if each element has its own tag.
     pub(super) element_tag: Option<Tag>,
     pub(super) is_tuple: bool,
 }
 
-/// One value, without the values inside of it.
+/// The outermost level of a value. Any nested values are still unread.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ValueHeader<'de> {
-    /// A value without others inside: its tag, and its bytes without a count.
+    /// A scalar or a string: its tag, and its bytes without a length prefix.
     Leaf(Tag, &'de [u8]),
     Some,
     Sequence(SequenceHeader),
@@ -134,7 +134,7 @@ impl ValueHeader<'_> {
 
 #[derive(Debug)]
 pub(super) struct Parser<'de> {
-    /// The unread bytes of the value. They end in the table until that has been parsed.
+    /// The unread bytes. They include the trailing table of layouts until that table has been parsed.
     pub(super) rest: Cursor<'de>,
     pub(super) depth_budget: DepthBudget,
     /// The name of a field or variant that is being read as a value.
@@ -171,7 +171,7 @@ impl<'de> Parser<'de> {
         }
     }
 
-    /// The layout that a tag from [`LAYOUT`] on stands for.
+    /// Returns the layout that `tag` refers to. `tag` must be at least [`FIRST_LAYOUT_TAG`].
     #[inline]
     pub(super) fn layout(&mut self, tag: Tag) -> Result<&mut Layout<'de>> {
         if self.layouts.is_empty() {
@@ -202,7 +202,7 @@ impl<'de> Parser<'de> {
         Ok(())
     }
 
-    /// The layout of a struct or variant with this tag, if it is one.
+    /// Returns the layout if `tag` denotes a struct or a variant, and `None` otherwise.
     #[inline]
     pub(super) fn try_layout(&mut self, tag: Tag) -> Result<Option<Layout<'de>>> {
         Ok(match tag {
@@ -213,7 +213,7 @@ impl<'de> Parser<'de> {
         })
     }
 
-    /// The elements of a sequence, tuple or row with this tag, if it is one.
+    /// Reads the element count if `tag` denotes a sequence, a tuple or a packed row of numbers. Returns `None` otherwise.
     #[inline]
     pub(super) fn read_sequence_header(&mut self, tag: Tag) -> Result<Option<SequenceHeader>> {
         let (element_tag, is_tuple) = match tag {
@@ -225,13 +225,13 @@ impl<'de> Parser<'de> {
         Ok(Some(SequenceHeader { count: self.rest.read_count()?, element_tag, is_tuple }))
     }
 
-    /// The bytes of all `items`, if they are a row.
+    /// Reads the bytes of all elements at once, if they are packed numbers.
     #[inline]
     pub(super) fn read_packed_numbers(&mut self, items: SequenceHeader) -> Result<Option<&'de [u8]>> {
         items.element_tag.and_then(number_width).map(|width| self.rest.take(items.count * width)).transpose()
     }
 
-    /// Reads the value with this tag, up to the values inside of it.
+    /// Reads the outermost level of the value with this tag, and leaves nested values unread.
     pub(super) fn read_header(&mut self, tag: Tag) -> Result<ValueHeader<'de>> {
         Ok(match tag {
             UNIT | FALSE | TRUE | NONE | GAP => ValueHeader::Leaf(tag, &[]),
@@ -247,8 +247,7 @@ impl<'de> Parser<'de> {
         })
     }
 
-    /// Reads the value with this tag, and calls `visit` for each of its parts, except for the
-    /// numbers in rows.
+    /// Reads the value with this tag, and calls `visit` for it and for every nested value, except for packed numbers.
     pub(super) fn walk(&mut self, tag: Tag, visit: &mut dyn FnMut(&ValueHeader<'de>)) -> Result<()> {
         let part = self.read_header(tag)?;
         visit(&part);
@@ -284,8 +283,7 @@ impl<'de> Parser<'de> {
         self.walk(tag, &mut |_| ())
     }
 
-    /// Rewinds to the position `earlier`. That cursor may still include the table, so it is
-    /// shortened to the current end.
+    /// Rewinds to the position `earlier`. If the table of layouts was parsed in the meantime, its bytes stay excluded.
     pub(super) fn rewind(&mut self, earlier: Cursor<'de>) -> Result<()> {
         let length = self.rest.0.as_ptr_range().end.addr() - earlier.0.as_ptr().addr();
         self.rest = Cursor({ earlier }.take(length)?);
@@ -296,8 +294,7 @@ impl<'de> Parser<'de> {
     #[inline]
     pub(super) fn finish(&mut self) -> Result<()> {
         if !self.rest.0.is_empty() && self.layouts.is_empty() {
-            // The remaining bytes may be an unused table, if the writer has discarded the only part
-            // that had a layout.
+            // The remaining bytes may be a table of layouts that nothing refers to. That happens if the writer discarded the only nested value that used a layout.
             self.layout(FIRST_LAYOUT_TAG)?;
         }
         if self.rest.0.is_empty() { Ok(()) } else { Err(Error::malformed()) }

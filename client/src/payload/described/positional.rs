@@ -1,7 +1,6 @@
-//! Reads bincode's bytes, with integers of fixed size.
+//! A defensive deserializer for bincode's format, with fixed-size integers.
 //!
-//! The bytes may be of another type than the one that reads them. bincode's own decoder would then
-//! allocate any length that they claim, count to 2^64 for a `Vec<()>`, or overflow the stack.
+//! The input may have been written for a different type. On such input, bincode's own decoder could allocate any length that the bytes claim, count to 2^64 for a `Vec<()>`, or overflow the stack.
 
 use serde::de::value::U32Deserializer;
 use serde::de::{
@@ -13,7 +12,7 @@ use super::depth::{self, DepthBudget};
 use super::error::{Error, Result};
 use super::parse::Cursor;
 
-/// Reads one value that bincode has written, which must take all of `bytes`.
+/// Decodes one value that bincode has written. Trailing bytes are an error.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let mut value = None;
     depth::with_enough_stack(&mut |levels| {
@@ -28,7 +27,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
 pub(super) struct BincodeReader<'de> {
     rest: Cursor<'de>,
     depth_budget: DepthBudget,
-    /// How many more elements all collections may have. An element may take no bytes.
+    /// How many more elements all collections together may have. The input's length is no limit, because an element may take no bytes.
     elements_left: usize,
 }
 
@@ -200,7 +199,7 @@ impl<'de> Deserializer<'de> for &mut BincodeReader<'de> {
     }
 }
 
-/// The elements of a sequence, or the entries of a map.
+/// Gives a visitor a known number of sequence elements or map entries.
 struct CountedAccess<'a, 'de> {
     reader: &'a mut BincodeReader<'de>,
     remaining: usize,

@@ -1,7 +1,6 @@
-//! The deserializer.
+//! The deserializer of the self-describing format.
 //!
-//! Each program compiles it again for each of its types. So a method calls only the visitor's
-//! methods that suit what was asked for, and leaves the rest to code without type parameters.
+//! The generic methods here are compiled again for each of a program's types. To keep that code small, each method calls only the visitor methods that suit the requested type, and delegates other cases to non-generic code.
 
 mod access;
 mod any;
@@ -20,13 +19,13 @@ use super::{
     TRUE, COMPACT_AND_READABLE, Tag, U8, U16, U32, U64, U128, UNIT, rows, number_width,
 };
 
-/// Why a value that was read without an error may still not be the one that was written.
+/// Why a successfully decoded value may still differ from the value that was encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Ambiguity {
     None,
     /// A part of the value had both a compact and a human-readable form.
     CompactOrReadable,
-    /// The type does not know a field or variant, and has another name in its place.
+    /// The input has a field or variant name that the type does not know, and the type has a different name that may be meant.
     PossiblyRenamed,
 }
 
@@ -35,10 +34,9 @@ pub(super) struct Reader<'de> {
     parser: Parser<'de>,
     /// Whether to read as serde_json would.
     as_json: bool,
-    /// Whether every type gets the human-readable form of a value that has two forms.
+    /// Whether to always choose the human-readable form of a value that was written in both compact and readable form.
     forces_readable_form: bool,
-    /// Whether serde's internal buffers, which tagged enums and flattened structs use, get the
-    /// compact form too.
+    /// Whether to choose the compact form even for serde's internal buffers, which tagged enums and flattened structs use.
     forces_compact_form: bool,
     /// Whether the key of a map is being read. serde_json has only string keys, so strings and
     /// numbers convert into each other there.
@@ -62,7 +60,7 @@ impl<'de> Reader<'de> {
         }
     }
 
-    /// Checks the result `done` of deserialising, and that all bytes were read.
+    /// Completes a deserialisation whose result is `done`. Fails if the value was too deep, or if bytes are left over.
     #[inline]
     pub(super) fn finish(&mut self, done: Result<()>) -> Result<Ambiguity> {
         if self.parser.depth_budget.is_exceeded() {
@@ -88,8 +86,7 @@ impl<'de> Reader<'de> {
         value
     }
 
-    /// Returns the position after the value with this tag, if it has two forms. Only one form is
-    /// read, so the reader must jump there afterwards.
+    /// If the value was written in both compact and readable form, returns the position after both. Only one form is read, so the reader must jump to that position afterwards.
     #[inline]
     fn end_of_both_forms(&mut self, tag: Tag) -> Result<Option<Cursor<'de>>> {
         if tag == COMPACT_AND_READABLE { self.scan_past_forms().map(Some) } else { Ok(None) }
@@ -167,7 +164,7 @@ thread_local! {
     static FIELD_MATCHES: RefCell<[FieldMatch; 16]> = const { RefCell::new([const { (&[], Vec::new()) }; 16]) };
 }
 
-/// Whether `names` are just `fields`, in their order.
+/// Whether the encoded `names` equal `fields`, in the same order.
 fn names_match(names: Cursor<'_>, fields: &'static [&'static str]) -> bool {
     let compare = || {
         let mut rest = names;
@@ -204,8 +201,7 @@ impl<'a, 'de> Value<'a, 'de> {
         Self { reader, tag, asked_human_readable: Cell::new(false) }
     }
 
-    /// Skips `Some` wrappers and selects one of two forms, for a type that does not expect an
-    /// option. Returns the inner tag.
+    /// Unwraps any `Some` layers, and chooses between the compact and the readable form. Returns the tag of the inner value. Use this only for a type that does not expect an option.
     #[inline]
     fn peel(&mut self) -> Result<Tag> {
         if matches!(self.tag, SOME | COMPACT_AND_READABLE) {
@@ -214,7 +210,7 @@ impl<'a, 'de> Value<'a, 'de> {
         Ok(self.tag)
     }
 
-    /// The text of this value, if it is one.
+    /// Reads this value as a string, or returns `None` if it is of another type.
     #[inline]
     fn try_read_str(&mut self) -> Result<Option<&'de str>> {
         let bytes = match self.peel()? {
@@ -225,7 +221,7 @@ impl<'a, 'de> Value<'a, 'de> {
         parse_utf8(bytes).map(Some)
     }
 
-    /// The elements of this value, if it has some. Bytes are a sequence, as in serde_json.
+    /// Starts to read this value as a sequence, or returns `None` if it is of another type. A byte string counts as a sequence, as in serde_json.
     #[inline]
     fn try_read_sequence(&mut self) -> Result<Option<SequenceHeader>> {
         let tag = self.peel()?;
@@ -245,8 +241,7 @@ impl<'a, 'de> Value<'a, 'de> {
     }
 }
 
-/// Skips `Some` wrappers and selects one of two forms. serde_json writes `Some(x)` as `x`, so a
-/// type may write one and read the other.
+/// Unwraps any `Some` layers, and chooses between the compact and the readable form. serde_json writes `Some(x)` as plain `x`, so a type may serialise an option and deserialise a plain value.
 #[cold]
 fn skip_wrappers(reader: &mut Reader<'_>, mut tag: Tag) -> Result<Tag> {
     while matches!(tag, SOME | COMPACT_AND_READABLE) {
@@ -401,7 +396,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
         name: &'static str,
         visitor: V,
     ) -> Result<V::Value> {
-        // serde_json's `RawValue` writes a struct, asks for a newtype, and takes only a map.
+        // serde_json's `RawValue` needs a special case. It serialises as a struct and requests a newtype, but its visitor accepts only a map.
         if name == "$serde_json::private::RawValue" {
             return self.deserialize_map(visitor);
         }
@@ -418,7 +413,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
         let Some(mut items) = self.try_read_sequence()? else { return Err(self.unexpected_type_error(&visitor)) };
         let mut row = None;
         if items.element_tag.is_some_and(rows::is_plain_vec_visitor::<V, V::Value>) {
-            // The visitor builds an empty vector, which then gets the numbers.
+            // Let the visitor build an empty vector, and then copy all numbers into it at once.
             row = self.reader.parser.read_packed_numbers(items)?;
             items.count = 0;
         }

@@ -1,7 +1,6 @@
-//! Moves vectors and slices of numbers ("rows") by one copy, wherever they are in a value.
+//! Encodes and decodes vectors and slices of numbers ("rows") with a single memory copy, wherever they are in a value.
 //!
-//! serde passes them number by number, and stable Rust cannot specialise. But a collection's type
-//! is known where it is written and read, so its `TypeId` tells the rows from the rest.
+//! serde passes the numbers one by one, and stable Rust has no specialisation. But the serializer and the deserializer do see the collection's type, so they recognise rows by their `TypeId`.
 #![expect(unsafe_code, reason = "casts a generic type to the type that it was found to be")]
 
 use std::any::{Any, TypeId, type_name};
@@ -25,7 +24,7 @@ macro_rules! each_number {
 /// The maximum size of a row's header, which is a tag and a count.
 const HEADER_BYTES_MAX: usize = 11;
 
-/// The numbers of a vector or slice.
+/// A vector or slice of numbers, borrowed as bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NumberRow<'a> {
     tag: Tag,
@@ -36,22 +35,21 @@ pub(crate) struct NumberRow<'a> {
 }
 
 impl<'a> NumberRow<'a> {
-    /// The numbers of `collection`, if it is a vector of them, or a reference to such a vector or
-    /// slice.
+    /// Borrows the numbers of `collection`. Returns `None` unless it is a `Vec`, a `&Vec` or a slice of a primitive number type.
     #[inline]
     pub(super) fn from_collection<C>(collection: &'a C) -> Option<Self> {
-        // SAFETY: the address and the id are those of the `C` that is borrowed for `'a`.
+        // SAFETY: the pointer and the type id both come from `collection`, which is borrowed for `'a`.
         unsafe { Self::from_raw(std::ptr::from_ref(collection).cast(), typeid::of::<C>()) }
     }
 
-    /// Like [`of`](Self::of), for a value whose type is erased.
+    /// Like [`from_collection`](Self::from_collection), for a value whose type is erased.
     pub(crate) fn from_any(value: &'a dyn Any) -> Option<Self> {
-        // SAFETY: the address and the id are those of the value that is borrowed for `'a`.
+        // SAFETY: the pointer and the type id both come from `value`, which is borrowed for `'a`.
         unsafe { Self::from_raw(std::ptr::from_ref(value).cast(), value.type_id()) }
     }
 
     /// # Safety
-    /// `value` is borrowed for `'a`, and has the type `kind` but for its lifetimes.
+    /// `value` must point to a value that is borrowed for `'a`, and whose type id is `kind` when lifetimes are ignored.
     #[inline]
     unsafe fn from_raw(value: *const (), kind: TypeId) -> Option<Self> {
         macro_rules! find {
@@ -80,7 +78,7 @@ impl<'a> NumberRow<'a> {
         out.extend_from_slice(self.bytes);
     }
 
-    /// The encoding of a value that is only this row.
+    /// Encodes this row as a complete value, in a new buffer.
     pub(crate) fn encoded(self) -> Vec<u8> {
         let mut out = allocate_buffer(HEADER_BYTES_MAX + self.bytes.len());
         self.write(&mut out);
@@ -93,7 +91,7 @@ impl<'a> NumberRow<'a> {
     }
 }
 
-/// Takes the numbers out of `value`, if it is a vector of them.
+/// If `value` is a vector of numbers, moves its contents into a box, and leaves it empty.
 pub(crate) fn take_number_vec(value: &mut dyn Any) -> Option<Box<dyn Any + Send + Sync>> {
     macro_rules! find {
         ($number:ident, $tag:ident) => {
@@ -106,8 +104,7 @@ pub(crate) fn take_number_vec(value: &mut dyn Any) -> Option<Box<dyn Any + Send 
     None
 }
 
-/// Passes the encoding of `value` to `write` if it is a number, and returns whether it is. An
-/// optimised build decides that at compile time.
+/// If `value` is a number, passes its encoding to `write` and returns `true`. An optimised build resolves the type test at compile time.
 #[inline(always)]
 pub(crate) fn write_number(value: &dyn Any, write: impl FnOnce(&[u8])) -> bool {
     macro_rules! find {
@@ -124,8 +121,7 @@ pub(crate) fn write_number(value: &dyn Any, write: impl FnOnce(&[u8])) -> bool {
     false
 }
 
-/// Whether `V` is serde's own visitor for a vector `T` of the numbers with this tag. Another
-/// visitor may do more than collect.
+/// Whether `T` is a vector of the number type `tag`, and `V` is serde's own visitor for it. A custom visitor must not be bypassed, because it may do more than collect the numbers.
 #[inline]
 pub(super) fn is_plain_vec_visitor<V, T>(tag: Tag) -> bool {
     is_number_vec(typeid::of::<T>(), tag) && is_serde_visitor(type_name::<V>())
@@ -149,15 +145,15 @@ fn is_serde_visitor(visitor: &str) -> bool {
     visitor.starts_with("serde_core::") || visitor.starts_with("serde::")
 }
 
-/// Sets `vector`, for which [`is_plain_vec_visitor`] holds, to the numbers in `bytes`.
+/// Replaces the contents of `vector` by the numbers in `bytes`. `T` must have passed [`is_plain_vec_visitor`].
 #[inline]
 pub(super) fn fill_number_vec<T>(vector: &mut T, bytes: &[u8]) {
-    // SAFETY: the address and the id are those of the `T` that is borrowed mutably.
+    // SAFETY: the pointer and the type id both come from `vector`, which is borrowed mutably.
     unsafe { fill_raw_vec(std::ptr::from_mut(vector).cast(), typeid::of::<T>(), bytes) }
 }
 
 /// # Safety
-/// `vector` is borrowed mutably, and has the type `kind` but for its lifetimes.
+/// `vector` must point to a mutably borrowed value whose type id is `kind` when lifetimes are ignored.
 unsafe fn fill_raw_vec(vector: *mut (), kind: TypeId, bytes: &[u8]) {
     macro_rules! find {
         ($number:ident, $tag:ident) => {
@@ -172,7 +168,7 @@ unsafe fn fill_raw_vec(vector: *mut (), kind: TypeId, bytes: &[u8]) {
     each_number!(find);
 }
 
-/// The bytes need not be aligned. The loop compiles to a copy, and writes each page once.
+/// Copies possibly unaligned `bytes` into a new vector of numbers. The loop compiles to a plain copy, without zeroing the memory first.
 fn numbers<N: Pod>(bytes: &[u8]) -> Vec<N> {
     bytes.chunks_exact(size_of::<N>()).map(bytemuck::pod_read_unaligned).collect()
 }

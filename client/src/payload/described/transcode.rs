@@ -5,7 +5,7 @@ use super::error::{Error, Result};
 use super::parse::{Cursor, Parser, ValueHeader};
 use super::{BYTES, CHAR, FALSE, GAP, NONE, TEXT, TRUE, Tag};
 
-/// The value in bincode, if bincode can hold it.
+/// Converts an encoded value to bincode. Fails if bincode cannot represent the value, as when a field was skipped.
 pub(super) fn to_bincode(bytes: &[u8], levels: DepthBudget) -> Result<Vec<u8>> {
     let mut parser = Parser::new(bytes, levels);
     let mut out = Vec::new();
@@ -32,7 +32,7 @@ fn transcode(parser: &mut Parser<'_>, tag: Tag, out: &mut Vec<u8>) -> Result<()>
         ValueHeader::StructOrVariant(layout) if !layout.is_struct() => out.extend(layout.count_or_index.to_le_bytes()),
         ValueHeader::Sequence(_) | ValueHeader::StructOrVariant(_) | ValueHeader::CompactAndReadable => {}
     }
-    // Of two forms, the first is the compact one.
+    // If the value was written in both compact and readable form, keep only the compact form, which comes first.
     let mut left = if matches!(part, ValueHeader::CompactAndReadable) { 1 } else { part.child_count() };
     parser.read_children(&part, &mut |parser, tag| match left.checked_sub(1) {
         Some(fewer) => {

@@ -1,4 +1,4 @@
-//! The serializer.
+//! The serializer of the self-describing format.
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -19,11 +19,10 @@ use super::{
 };
 use crate::payload::locks;
 
-/// The fewest elements that are packed into a row of untagged numbers. Most shorter tuples mix
-/// types anyway.
+/// A sequence of numbers is packed, without a tag for each element, only from this length on. Most shorter tuples mix types anyway.
 const PACKED_ELEMENTS_MIN: usize = 8;
 
-/// Appends `value` to `out`. After an error, `out` ends in garbage.
+/// Appends the encoding of `value` to `out`. After an error, `out` may end with a partial encoding.
 #[inline]
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<()> {
     encode_with(&|writer| writer.value(value), out)
@@ -81,9 +80,7 @@ impl<'w> Writer<'w> {
         }
     }
 
-    /// Adds the readable form to the compact one, which was `written` from `start` on. Tagged enums
-    /// and flattened structs read their content from a buffer that claims to be readable, and a
-    /// writer cannot see that it is inside of one.
+    /// Serialises a value a second time, in human-readable form, after its compact form at `start`. Both forms are needed: inside a tagged enum or a flattened struct, serde always expects the readable form, and the writer cannot tell whether the value is in such a place.
     #[cold]
     fn append_readable_form(
         &mut self,
@@ -170,8 +167,7 @@ impl<'w> Writer<'w> {
         Ok(())
     }
 
-    /// Begins a sequence, tuple or map. The `claimed_count` length is corrected at the end if it is
-    /// wrong.
+    /// Begins a sequence, tuple or map. If `claimed_count` turns out to be wrong, the count is corrected at the end.
     #[inline]
     fn begin_elements(&mut self, tag: Tag, claimed_count: usize) -> Result<Elements<'_, 'w>> {
         self.depth_budget.enter()?;
@@ -371,7 +367,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
 /// Writes the elements of a sequence or tuple, or the entries of a map.
 struct Elements<'a, 'w> {
     writer: &'a mut Writer<'w>,
-    /// The offsets of the tag and of the first element.
+    /// The offset of the collection's tag in the output.
     tag_offset: usize,
     first_element_offset: usize,
     claimed_count: usize,
@@ -403,7 +399,7 @@ impl Elements<'_, '_> {
     }
 }
 
-/// Removes the tags of the `count` elements from `first` on, if they are numbers of one type.
+/// Packs the `count` elements at offset `first` by removing their tags, if all are numbers of one type. Updates the collection's tag at `start`.
 fn pack_numbers(out: &mut Vec<u8>, start: usize, first: usize, count: usize) {
     fn pack<const WIDTH: usize>(elements: &mut [u8], count: usize) {
         for at in 0..count {
@@ -479,7 +475,7 @@ impl SerializeMap for Elements<'_, '_> {
 /// Writes the fields of a struct.
 struct Fields<'a, 'w> {
     writer: &'a mut Writer<'w>,
-    /// The offset of the tag, which is known only at the end.
+    /// The offset of the struct's tag. The tag is filled in at the end, when all field names are known.
     tag_offset: usize,
     field_names: NamePath,
     field_count: u32,

@@ -1,11 +1,7 @@
 //! The *shape* of a type: the digest by which releases up to 0.1.1 told result types apart, in
 //! cache keys and in detached jobs.
 //!
-//! The digest is needed to find and check what those releases have stored, and must not change. It
-//! is computed by running the type's `Deserialize` on dummy values (zero, "", one element, each
-//! variant in turn), and recording what it requests. A type may reject those values, as a date
-//! does, which hides its remaining parts. So this also determines how far the digest can be
-//! trusted.
+//! The digest is needed to find and check what those releases have stored, and must not change. It is computed in *walks*: each walk runs the type's `Deserialize` on dummy values (zero, "", one element, each variant in turn), and records what the type requests. Some types, such as dates, reject the dummy values, which hides the fields that follow. So this module also determines how far the digest can be trusted.
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -21,22 +17,20 @@ use serde::de::{
 
 use crate::source::Digest;
 
-/// Levels of nesting that are walked: a recursive type has no end.
+/// The maximum nesting depth that is explored. Without a limit, the walk of a recursive type would never end.
 const DEPTH_MAX: u8 = 12;
-/// The most values in one walk. This ends the walk of a wide recursive type.
+/// The maximum number of values that one walk visits. This stops the walk of a recursive type with many branches.
 const STEPS_PER_WALK_MAX: u32 = 4096;
-/// The most walks of one type. Each walk takes the next variant of every enum.
+/// The maximum number of times that one type is deserialised. Each walk chooses the next variant of every enum.
 const WALKS_MAX: u32 = 64;
 
 /// The digest of a type, and how far it can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shape {
     pub(crate) digest: Digest,
-    /// Whether a result that an old release has stored under this digest is either read correctly,
-    /// or detected as incompatible.
+    /// Whether results that an old release stored under this digest are safe to use: each is either decoded correctly, or detected as incompatible.
     pub(crate) trusts_old_results: bool,
-    /// Whether the digest changes with every change of the type, so that a result under it need not
-    /// be checked.
+    /// Whether every change of the type changes the digest, so that a cached result need not be checked against the type.
     pub(crate) detects_all_changes: bool,
 }
 
@@ -58,7 +52,7 @@ fn probe_shape(deserialize: &dyn Fn(ShapeProbe<'_, '_>) -> Option<Stop>) -> Shap
         let probe = ShapeProbe { walk: &mut state, depth: 0, part: None };
         match catch_unwind(AssertUnwindSafe(|| deserialize(probe))) {
             Ok(None) => {}
-            // Such results are in CBOR, which names its fields.
+            // The type needs a self-describing format. Old releases stored such results in CBOR, which includes the field names.
             Ok(Some(Stop::NeedsSelfDescribing)) => {
                 let trusts_old_results = !seen.has_null_in_option;
                 return Shape { digest: Digest(seen.digest), trusts_old_results, detects_all_changes: false };
@@ -69,7 +63,7 @@ fn probe_shape(deserialize: &dyn Fn(ShapeProbe<'_, '_>) -> Option<Stop>) -> Shap
         walk += 1;
     }
     let trusts_old_results = seen.declared_parts.is_subset(&seen.visited_parts);
-    // The numbers of variants that `skip_deserializing` has shifted show only in a real value.
+    // With an enum, the digest can miss a change: `skip_deserializing` shifts the variants' indices, which only a real value reveals.
     let detects_all_changes = trusts_old_results && is_accepted && !seen.has_enum;
     Shape { digest: Digest(seen.digest), trusts_old_results, detects_all_changes }
 }
@@ -83,9 +77,7 @@ struct PanicSilencer(bool);
 
 impl PanicSilencer {
     fn begin() -> Self {
-        // The hook is installed each time, since the program may have replaced it. That is not
-        // allowed while unwinding. With `panic = "abort"`, a panic ends the program, so its message
-        // must be shown.
+        // Install the hook each time, since the program may have replaced it. A hook cannot be set while the thread is unwinding. With `panic = "abort"`, a panic ends the program, so its message must not be hidden.
         if cfg!(panic = "unwind") && !std::thread::panicking() {
             let before = panic::take_hook();
             panic::set_hook(Box::new(move |info| {
@@ -108,26 +100,27 @@ impl Drop for PanicSilencer {
 /// in the parent.
 type PartId = (&'static str, usize);
 
-/// What all walks have seen.
+/// What is known about the type, accumulated over all walks.
 #[derive(Default)]
 struct Observations {
     digest: u128,
-    /// `parts` are all parts that the type declares. `reached` are those that the digest covers.
+    /// All fields, elements and variants that the type declares.
     declared_parts: BTreeSet<PartId>,
+    /// The parts that a walk has visited, and that the digest therefore covers.
     visited_parts: BTreeSet<PartId>,
-    /// Whether it has an enum other than `Result`.
+    /// Whether the type contains an enum other than `Result`.
     has_enum: bool,
     /// Whether the type has an `Option` whose content CBOR may write as null, just like `None`.
     has_null_in_option: bool,
 }
 
 struct Walk<'a> {
-    /// Which variant enums take in this walk.
+    /// The index of the variant that every enum takes in this walk.
     variant_index: u32,
     steps: u32,
     /// The largest number of variants in an enum so far.
     max_variants: u32,
-    /// Whether this walk is in the `Err` of a whole result, which is never cached.
+    /// Whether this walk is inside the `Err` of a top-level `Result`. Errors are never cached, so their type need not be fully covered.
     is_inside_err: bool,
     observations: &'a mut Observations,
 }
@@ -136,7 +129,7 @@ struct Walk<'a> {
 #[derive(Debug, PartialEq)]
 enum Stop {
     NeedsSelfDescribing,
-    /// The walk has exceeded `DEPTH_MAX` or `STEPS_MAX`, or the type rejects the dummy values.
+    /// The walk has exceeded `DEPTH_MAX` or `STEPS_PER_WALK_MAX`, or the type rejects the dummy values.
     Aborted,
 }
 
@@ -174,9 +167,9 @@ impl<'a, 'w> ShapeProbe<'a, 'w> {
         seen.visited_parts.extend(self.part);
     }
 
-    /// Records that the value which the visitor `of` reads has `count` parts.
+    /// Records that the value has `count` fields, elements or variants. `visitor_name` identifies the value's type.
     fn record_parts(&mut self, visitor_name: &'static str, count: usize) {
-        // The handle of a shared array is a released format, and does not change.
+        // Skip this library's own types, such as the handle of a shared array, because their format never changes.
         let is_ours =
             ["allhands_common::", "allhands::shared::handle::"].map(|it| visitor_name.starts_with(it));
         if !self.walk.is_inside_err && !is_ours.contains(&true) {
@@ -190,13 +183,13 @@ impl<'a, 'w> ShapeProbe<'a, 'w> {
         self.walk.observations.has_null_in_option |= is_in_option && !self.walk.is_inside_err;
     }
 
-    /// Descends into the single part of the value that the visitor `of` reads.
+    /// Descends into the content of an option or a newtype. `visitor_name` identifies the outer type.
     fn enter(mut self, visitor_name: &'static str) -> Self {
         self.record_parts(visitor_name, 1);
         Self { depth: self.depth + 1, part: Some((visitor_name, 0)), ..self }
     }
 
-    /// Begins a tuple of `count` elements, for a visitor `of` that has `parts`.
+    /// Starts a sequence or tuple with `count` dummy elements. `parts` is the number of elements that the type declares.
     fn begin_elements(
         mut self,
         visitor_name: &'static str,
@@ -365,7 +358,7 @@ impl<'de> Deserializer<'de> for ShapeProbe<'_, '_> {
         self.walk.observations.has_enum |= name != "Result" && !self.walk.is_inside_err;
         let count = u32::try_from(variants.len()).unwrap_or(u32::MAX);
         self.walk.max_variants = self.walk.max_variants.max(count);
-        // All enums use the same index, so the number of walks is that of the largest enum.
+        // All enums take the same variant index, so the enum with the most variants determines the number of walks.
         let variant = self.walk.variant_index % count.max(1);
         let part = Some((type_name::<V>(), variant as usize));
         if (self.depth, name, variant) == (0, "Result", 1) {
@@ -383,7 +376,7 @@ impl<'de> Deserializer<'de> for ShapeProbe<'_, '_> {
     }
 }
 
-/// Elements of a sequence, fields of a struct, entries of a map.
+/// Supplies dummy values for the elements of a sequence, the fields of a struct, or the entries of a map.
 struct DummyElements<'a, 'w> {
     walk: &'a mut Walk<'w>,
     depth: u8,
@@ -446,7 +439,7 @@ impl<'de, 'a, 'w> EnumAccess<'de> for VariantChoice<'a, 'w> {
         let index: U32Deserializer<Stop> = self.variant.into_deserializer();
         let variant = seed.deserialize(index);
         if variant.is_err() {
-            // The list of variants has their aliases too.
+            // serde lists aliases among the variants, so a rejected index belongs to an alias. Count it as visited.
             self.probe.walk.observations.visited_parts.extend(self.probe.part);
         }
         Ok((variant?, self.probe))

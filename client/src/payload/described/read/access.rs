@@ -72,7 +72,7 @@ impl<'de> SeqAccess<'de> for &mut ElementAccess<'_, 'de> {
 pub(super) struct EntryAccess<'a, 'de> {
     reader: &'a mut Reader<'de>,
     remaining: usize,
-    /// The keys, if they are names of fields.
+    /// The field names, if a struct or variant is being read as a map. `None` for a real map.
     field_names: Option<Cursor<'de>>,
 }
 
@@ -150,8 +150,7 @@ pub(super) struct VariantReader<'a, 'de> {
 }
 
 impl<'a, 'de> VariantReader<'a, 'de> {
-    /// The variant with this tag, if it is one. As in serde_json, a text or a map of one entry will
-    /// do.
+    /// Starts to read the value with this tag as an enum variant, or returns `None` if it cannot be one. As in serde_json, a string or a map with one entry is accepted too.
     pub(super) fn parse(
         reader: &'a mut Reader<'de>,
         tag: Tag,
@@ -161,7 +160,7 @@ impl<'a, 'de> VariantReader<'a, 'de> {
         let (name, has_content) = match (tag, parser.try_layout(tag)?) {
             (_, Some(mut layout)) if !layout.is_struct() || layout.count_or_index == 1 => {
                 let name = layout.names.read_name()?;
-                // `#[serde(other)]` would silently accept an unknown name.
+                // Flag an unknown variant name here, because `#[serde(other)]` would accept it without an error.
                 let matches_name = |known: &&str| known.as_bytes() == name;
                 let at_same_index = variants.get(layout.count_or_index as usize);
                 if at_same_index.is_some_and(|known| !matches_name(known))

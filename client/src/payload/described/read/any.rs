@@ -1,8 +1,7 @@
 //! Reads a value for a type that calls `deserialize_any`, or that requests another type than was
 //! written.
 //!
-//! Such types are designed for serde_json, so they get what it would give them, except that `Some`
-//! and the exact bits of floats are preserved.
+//! Such types are usually designed for serde_json, so values are presented as serde_json would present them. The exceptions are `Some` and the exact bits of floats, which are preserved.
 
 use serde::de::{Deserializer, Error as _, Expected, Unexpected, Visitor};
 
@@ -14,7 +13,7 @@ use crate::payload::described::{
     UNIT, UNIT_VARIANT, number_width,
 };
 
-/// A number in the widest type that every visitor takes.
+/// A decoded number. Integers are widened to 64 bits, which every visitor accepts, or to 128 bits if they need more.
 #[derive(Debug, Clone, Copy)]
 enum Number {
     Unsigned(u64),
@@ -64,8 +63,7 @@ pub(super) fn decode_char(bytes: [u8; 4]) -> Result<char> {
     char::from_u32(u32::from_le_bytes(bytes)).ok_or_else(Error::malformed)
 }
 
-/// The string that serde_json writes for a value of another type: a `char`, a unit variant, or the
-/// key of a map.
+/// Reads a `char`, a unit variant or a map key, and converts it to the string that serde_json would have written.
 #[cold]
 pub(super) fn read_as_string(reader: &mut Reader<'_>, tag: Tag) -> Result<String> {
     let part = reader.parser.read_header(tag)?;
@@ -86,7 +84,7 @@ pub(super) fn read_as_string(reader: &mut Reader<'_>, tag: Tag) -> Result<String
     text.ok_or_else(|| type_mismatch(&part, &"a string"))
 }
 
-/// The error for the value with this tag, where a type has `expected` something else.
+/// Builds the error for a value with this tag when the visitor has `expected` another type.
 pub(super) fn unexpected_type_error(parser: &mut Parser<'_>, tag: Tag, expected: &dyn Expected) -> Error {
     parser.read_header(tag).map_or_else(|error| error, |part| type_mismatch(&part, expected))
 }
@@ -122,8 +120,7 @@ impl<'de> Value<'_, 'de> {
 
     pub(super) fn visit_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         let as_json = self.reader.as_json;
-        // A caller that has not called `is_human_readable` is taken for serde's internal buffer,
-        // which always reports itself as human-readable.
+        // If the caller has not called `is_human_readable`, assume that it is serde's internal buffer. That buffer always claims to be human-readable, so it needs the readable form.
         let is_compact = self.asked_human_readable.get() || self.reader.forces_compact_form;
         if as_json {
             self.peel()?;
@@ -137,7 +134,7 @@ impl<'de> Value<'_, 'de> {
             FALSE | TRUE => self.deserialize_bool(visitor),
             CHAR if !as_json => self.deserialize_char(visitor),
             CHAR | TEXT | NAME_TAG => self.deserialize_str(visitor),
-            // serde's buffer gets bytes as a sequence: an untagged enum would take them for a text.
+            // serde's internal buffer skips this arm, and gets bytes as a sequence. Otherwise an untagged enum would mistake the bytes for a string.
             BYTES if is_compact => self.deserialize_bytes(visitor),
             MAP => self.deserialize_map(visitor),
             tag if number_width(tag).is_some() => self.number(visitor),
