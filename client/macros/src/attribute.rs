@@ -20,7 +20,7 @@ use crate::units;
 pub(crate) struct TaskAttribute {
     pub(crate) name: Option<LitStr>,
     pub(crate) retries: Option<u32>,
-    /// First and longest wait, in milliseconds.
+    /// The first and the maximum delay before a retry, in milliseconds.
     pub(crate) backoff: Option<(u64, u64)>,
     /// The predicate that decides whether a failure is retried.
     pub(crate) retry_when: Option<Path>,
@@ -44,18 +44,18 @@ pub(crate) struct TaskAttribute {
     crate_path: Option<Path>,
 }
 
-/// `resources(...)`
+/// The parsed argument `resources(...)`.
 pub(crate) struct Resources {
     pub(crate) cpus: u32,
     pub(crate) memory_bytes: u64,
     pub(crate) custom: Vec<(String, u32)>,
 }
 
-/// `wait`, `wait(...)`
+/// The parsed argument `wait` or `wait(...)`: which `Execution` arguments must finish before the task starts.
 pub(crate) enum WaitFor {
-    /// For all executions among the arguments.
+    /// The task waits for every `Execution` among its arguments.
     All,
-    /// For the executions in these parameters.
+    /// The task waits only for the `Execution`s in these parameters.
     Only(Vec<Ident>),
 }
 
@@ -227,8 +227,7 @@ fn parse_wait(meta: &ParseNestedMeta<'_>) -> syn::Result<WaitFor> {
     Ok(WaitFor::Only(names.into_iter().collect()))
 }
 
-/// `codec = "..."` has no effect, except that it is part of the digest, and so of the keys of
-/// cached results.
+/// Parses `codec = "..."`. The value does not affect encoding, but it is hashed into the source digest, and thus into cache keys.
 fn parse_codec(meta: &ParseNestedMeta<'_>) -> syn::Result<String> {
     let name: LitStr = meta.value()?.parse()?;
     match name.value().as_str() {
@@ -349,7 +348,7 @@ impl TaskAttribute {
         })
     }
 
-    /// The expression for the digest `own`, with the digests from `depends_on` mixed in.
+    /// Generates the expression that mixes the digests of the `depends_on` tasks into the digest expression `own`.
     pub(crate) fn digest_with_dependencies(&self, own: &Tokens, private: &Tokens) -> Tokens {
         let others = self.depends_on.iter().map(
             |other| quote_spanned!(other.span()=> <#other as #private::Source>::DIGEST.to_bytes()),
@@ -357,7 +356,7 @@ impl TaskAttribute {
         quote!(#own #(.bytes(&#others))*)
     }
 
-    /// A bit for each argument whose executions must end before the task starts.
+    /// Returns a mask with one bit set for each parameter whose `Execution`s must finish before the task starts.
     pub(crate) fn wait_mask(&self, parameters: &[Parameter]) -> syn::Result<u8> {
         match &self.wait {
             None => Ok(0),

@@ -1,13 +1,8 @@
 //! Computes the part of a task's source digest that depends only on its tokens.
 //!
-//! The hash covers the kind, length and text of each token, so the digest does not change with the
-//! compiler, with line ends, comments or whitespace. Runs of joint punctuation are cut greedily by
-//! rustc's list of operators: `a && b` differs from `a & &b`, and no other spacing counts. Groups
-//! without delimiters (from `macro_rules`) are transparent; a trailing comma in a group and doc
-//! comments do not count. `TokenStream::to_string()` differs between compilers: it is never hashed.
+//! The hash covers the kind, length and text of each token, so it does not depend on the compiler, line ends, comments or whitespace. Adjacent punctuation is split greedily into rustc's operators, so `a && b` differs from `a & &b`. Invisible group delimiters (from `macro_rules`), trailing commas and doc comments are ignored. `TokenStream::to_string()` is never hashed, because it differs between compilers.
 //!
-//! A macro sees code before `cfg`s are evaluated and files are included. The expression that
-//! [`constant`] generates mixes their values in at compile time.
+//! A macro sees code before `cfg`s are evaluated and files are included. So the expression that [`quote_digest`] generates mixes in the `cfg` values and file contents at compile time.
 
 use std::iter::Peekable;
 
@@ -94,13 +89,13 @@ impl TokenHasher {
         self.hash_token(b'G', close);
     }
 
-    /// Hashes a run of punctuation, and handles the attribute that it opens, if any.
+    /// Hashes a sequence of adjacent punctuation. If the sequence ends with the `#` or `#!` of an attribute, also handles that attribute.
     fn hash_punctuation(&mut self, run: &str, rest: &mut Peekable<IntoIter>) {
         let before = run.strip_suffix("#!").or_else(|| run.strip_suffix('#'));
         let Some(before) = before else {
             return self.hash_operators(run);
         };
-        // Whether `#` and `!` are joint is not the same everywhere.
+        // The `#` and `!` of an inner attribute may arrive as joint or as separate tokens, so accept both.
         let mut ahead = rest.clone();
         let apart = run.ends_with('#') && ahead.next_if(|token| is_punct(token, '!')).is_some();
         let Some(TokenTree::Group(group)) = ahead.next() else {

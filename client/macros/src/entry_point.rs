@@ -1,7 +1,4 @@
-//! `#[main]` and `#[test]`. Both insert a first statement that turns the process into an executor,
-//! if it was started as one. `#[main]` also notes how `main` ends, and shuts the default cluster
-//! down. `#[test]` also registers the test, so that tests without the attribute can start executors
-//! through it.
+//! `#[main]` and `#[test]`. Both insert a first statement that runs tasks instead of the function if a worker started the process as an executor. `#[main]` also reports how `expand_main` ends, and shuts the default cluster down. `#[test]` also registers the test as an entry point for executors, which plain `#[test]` functions can then use too.
 
 use proc_macro2::TokenStream as Tokens;
 use quote::quote;
@@ -9,9 +6,7 @@ use syn::{Attribute, Error, ItemFn, ReturnType, Type};
 
 use crate::attribute::parse_crate_path;
 
-/// Generates `fn main() { enter; <the original, renamed>; }`, with attributes such as
-/// `#[tokio::main]` on the inner function. The guard outlives that function, and shuts down
-/// afterwards.
+/// Generates a `expand_main` that calls `enter_main` and then the original function, which keeps attributes such as `#[tokio::main]`. The guard that `enter_main` returns shuts the cluster down after the original function ends.
 pub(crate) fn expand_main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     let krate = parse_crate_path(attribute, "allhands::main")?;
     let function = parse_function(item, "#[allhands::main] goes on `fn main()`")?;
@@ -38,7 +33,7 @@ pub(crate) fn expand_main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens
     }))
 }
 
-/// `#[test] fn name() { enter_test("path::of::name"); ... }`
+/// Generates a `#[test]` function that calls `enter_test` with the test's path, and then runs the original body.
 pub(crate) fn expand_test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     let krate = parse_crate_path(attribute, "allhands::test")?;
     let function = parse_function(item, "#[allhands::test] goes on a function without parameters")?;
@@ -79,8 +74,7 @@ fn parse_function(item: Tokens, message: &str) -> syn::Result<ItemFn> {
     }
 }
 
-/// Generates a wrapper with the same name and return type. It runs `first`, and then the code that
-/// `last` builds around the call of the original function.
+/// Generates a wrapper with the name and return type of `function`. The wrapper runs the statements `first`, and then calls the original function. `last` may add code around that call.
 fn wrap_function(
     function: &ItemFn,
     outer: &Tokens,

@@ -1,5 +1,4 @@
-//! Checks that a function's signature can be that of a task, and finds the type that each parameter
-//! sends.
+//! Checks that a function's signature is valid for a task, and finds the type that is sent to workers for each parameter.
 
 use proc_macro2::Span;
 use quote::format_ident;
@@ -16,16 +15,15 @@ const PARAMETERS_MAX: usize = 8;
 
 /// One parameter of a task.
 pub(crate) struct Parameter {
-    /// The name in generated functions: the parameter's own if its pattern is an identifier,
-    /// otherwise `argN`.
+    /// The parameter's name in generated functions. It is the original name if the pattern is an identifier, and `argN` otherwise.
     pub(crate) name: Ident,
     /// The parameter's type, without its outer reference.
     pub(crate) ty: Type,
-    /// Whether the function takes a reference to it.
+    /// Whether the function takes this parameter by reference.
     pub(crate) is_reference: bool,
 }
 
-/// The parameters of a function that can be a task.
+/// Returns the function's parameters, or an error if the signature is not valid for a task.
 pub(crate) fn parse_parameters(function: &ItemFn) -> syn::Result<Vec<Parameter>> {
     let signature = &function.sig;
     let mut errors = Errors::default();
@@ -137,7 +135,7 @@ impl VisitMut for MakeLifetimesStatic {
     }
 
     fn visit_type_bare_fn_mut(&mut self, _: &mut syn::TypeBareFn) {
-        // A `fn` pointer binds its own lifetimes.
+        // A `fn` pointer type binds its own lifetimes, so leave those unchanged.
     }
 }
 
@@ -173,7 +171,7 @@ pub(crate) fn generics_without_lifetimes(signature: &Signature) -> Generics {
     generics
 }
 
-/// Combines all errors into one.
+/// Accumulates errors, so that the compiler reports all of them at once.
 #[derive(Default)]
 struct Errors(Option<Error>);
 

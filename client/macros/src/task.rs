@@ -1,7 +1,4 @@
-//! Generates the items that `#[task]` adds beside an unchanged function `f`. An empty enum `f`
-//! carries `f::delayed`; it does not clash with the function, because types have their own
-//! namespace. An unnamed constant holds the task's record, its registration and the checks of its
-//! types.
+//! Generates the items that `#[task]` adds beside an unchanged function `f`. An empty enum, also named `f`, provides `f::delayed`; the names do not clash, because types have their own namespace. An unnamed constant holds the task's registration and the compile-time checks of its types.
 
 use proc_macro2::TokenStream as Tokens;
 use quote::{quote, quote_spanned};
@@ -44,12 +41,13 @@ pub(crate) fn expand(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
 
 struct TaskGenerator<'a> {
     krate: Tokens,
+    /// The path of the module `allhands::__private`, which generated code calls.
     private: Tokens,
     name: &'a Ident,
     output: Type,
     generics: Generics,
     parameters: Vec<Parameter>,
-    /// A bit for each argument whose executions must end before the task starts.
+    /// A mask with one bit set for each parameter whose `Execution`s must finish before the task starts.
     wait: u8,
     /// A bit for each argument that is left out of the cache key.
     ignored: u8,
@@ -76,7 +74,7 @@ impl TaskGenerator<'_> {
         }
     }
 
-    /// The task's record, in the program's list of tasks.
+    /// Generates the static that describes the task, and registers it in the program's list of tasks.
     fn quote_registration(&self, item: Tokens) -> Tokens {
         let Self { private, name, attribute, wait, ignored, output, .. } = self;
         let full_name = match &attribute.name {
@@ -92,7 +90,7 @@ impl TaskGenerator<'_> {
         let options = attribute.quote_call_options(private, output);
         let caching = attribute.quote_caching(private, *ignored);
         let begin = self.quote_async_begin();
-        // A generic function has many types, known only where it is used.
+        // A generic function has no single type id: its instances are known only where it is called.
         let function = (!self.is_generic()).then(|| quote!(#private::type_id_of(&#name)));
         quote! {
             impl #private::Source for #name {
@@ -144,7 +142,7 @@ impl TaskGenerator<'_> {
         }
     }
 
-    /// For a function with reference parameters: a wrapper that takes owned values and lends them.
+    /// Generates a wrapper that takes owned values and passes references to the function. The result is empty if the function has no reference parameters.
     fn quote_owning_wrapper(&self) -> Tokens {
         if !self.takes_references() {
             return Tokens::new();
@@ -179,8 +177,7 @@ impl TaskGenerator<'_> {
         let names: Vec<&Ident> = self.parameters.iter().map(|parameter| &parameter.name).collect();
         let types: Vec<Tokens> =
             self.parameters.iter().map(|parameter| self.owned_type(parameter)).collect();
-        // Inference finds the kind of result. A generic function is called with a turbofish,
-        // though, which leaves no room for an extra parameter. So its kind is always `Value`.
+        // The kind of result (the parameter of `Ret`) is normally inferred through an extra type parameter. Users call a generic task with a turbofish, which an extra parameter would break, so a generic task's kind is always `Value`.
         let mut generics = self.generics.clone();
         let kind = if self.is_generic() {
             quote!(#krate::Value)
@@ -258,7 +255,7 @@ impl TaskGenerator<'_> {
         }
     }
 
-    /// Checks each type separately, so that an error points at it even if the task is never used.
+    /// Generates a separate trait check for each parameter type and for the return type. A compile error then points at the offending type, even if the task is never called.
     fn quote_type_checks(&self) -> Tokens {
         let Self { krate, output, generics, .. } = self;
         let bounds = &generics.where_clause;
@@ -311,7 +308,7 @@ impl TaskGenerator<'_> {
         }
     }
 
-    /// The function that takes the owned values: the wrapper, or the user's own.
+    /// The function to call with owned arguments: the generated wrapper if there are reference parameters, and the user's function otherwise.
     fn callee(&self) -> Tokens {
         let name = self.name;
         if self.takes_references() { quote!(__allhands_lend) } else { quote!(#name) }

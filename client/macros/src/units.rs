@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use syn::LitStr;
 
-/// `"30s"` in milliseconds, rounded up.
+/// Parses a duration such as `"30s"` into milliseconds, rounded up.
 pub(crate) fn parse_millis(text: &LitStr) -> syn::Result<u64> {
     let time = humantime::parse_duration(&text.value()).ok().and_then(ceil_millis);
     time.ok_or_else(|| {
@@ -15,7 +15,7 @@ pub(crate) fn parse_millis(text: &LitStr) -> syn::Result<u64> {
     })
 }
 
-/// `"2GiB"` in bytes.
+/// Parses a size such as `"2GiB"` into bytes.
 pub(crate) fn parse_bytes(text: &LitStr) -> syn::Result<u64> {
     // The parser saturates, so `u64::MAX` means overflow.
     let size = text.value().parse::<ByteSize>().ok().filter(|size| *size != ByteSize(u64::MAX));

@@ -1,4 +1,4 @@
-//! `cache` and `cache(...)` in `#[task(...)]`.
+//! Parses the argument `cache` or `cache(...)` of `#[task(...)]`.
 
 use proc_macro2::{Span, TokenStream as Tokens};
 use quote::quote;
