@@ -10,15 +10,13 @@ use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 
 use super::{Action, Client, Peer, RESEND_WINDOW};
 
-/// Acknowledgements are delayed so that they can travel with another message, until this many
-/// batches are waiting. That many fit in one frame.
+/// Acknowledgements are delayed so that they can be sent with another message, but only until this many batches have one pending. This many acknowledgements fit in one frame.
 const UNSENT_BATCHES_MAX: usize = 64;
 
-/// Acknowledgements are sent at once when they cover this many bytes. An eighth of the delivery
-/// window keeps outcomes flowing.
+/// Acknowledgements are sent at once when they cover this many bytes of outcomes. This is an eighth of what the leader sends without acknowledgement, so delivery does not stall.
 const UNACKNOWLEDGED_BYTES_MAX: usize = UNACKED_OUTCOME_BYTES_MAX / 8;
 
-/// The maximum number of batches in one message. Each adds 16 bytes and a number to the log entry.
+/// The maximum number of batches in one `Acknowledge` message. Each batch adds its 16-byte id and a segment count to the log entry.
 const BATCHES_PER_MESSAGE_MAX: usize = 1024;
 
 /// Acknowledgements that are not sent yet, or that may not be committed yet.
@@ -26,7 +24,7 @@ const BATCHES_PER_MESSAGE_MAX: usize = 1024;
 pub(crate) struct Acknowledgements {
     /// Batches whose acknowledgement is not sent.
     pub(crate) unsent_batches: Vec<BatchId>,
-    /// The bytes of outcomes that the waiting acknowledgements cover.
+    /// The total size of the outcomes that the unsent acknowledgements cover.
     pub(crate) unacknowledged_bytes: usize,
     /// The final acknowledgements of finished batches, with the time at which each was sent.
     pub(crate) recent_final_acks: VecDeque<(Instant, BatchId, u32)>,

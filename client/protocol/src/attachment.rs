@@ -1,5 +1,4 @@
-//! Detached jobs: opening one, or attaching to another client's and reading its batches a few at a
-//! time.
+//! Opens a session's job. A session can also attach to a detached job (one that outlives its program), and read that job's batches a few at a time.
 
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -22,12 +21,11 @@ use super::{Action, Client, Config, JobState, Peer};
 pub enum JobKind {
     /// An ordinary job. It opens with the first batch and ends with the session.
     Ordinary,
-    /// A job that outlives the session. Its outcomes stay for `retention_ms` after it is over.
+    /// A job that outlives the session. The cluster keeps the outcomes for `retention_ms` after the job ends.
     Detached { retention_ms: u64 },
     /// A detached job that another session has opened.
     Attach(JobId),
-    /// A detached job for named runs. Their results are in the cache, so it keeps none once it is
-    /// over.
+    /// A detached job for named runs, which a later program can resume. Their results go to the cache, so the job itself retains no outcomes after it ends.
     NamedRuns,
 }
 
@@ -43,7 +41,7 @@ impl JobKind {
 pub struct AttachedJob {
     pub job: JobId,
     pub name: String,
-    /// Its batches in order, without those called by tasks. Empty if this session opened the job.
+    /// The job's batches in order, except those that tasks submitted. The list is empty if this session opened the job.
     pub batches: Vec<JobBatch>,
 }
 
@@ -56,13 +54,13 @@ pub(crate) struct Attachment {
     is_caller_notified: bool,
     /// Batches waiting to be read, in order.
     queued_batches: VecDeque<BatchId>,
-    /// Batches being read.
+    /// The inbox of each batch whose outcomes are being read.
     active_reads: SortedMap<BatchId, Inbox>,
     /// Whether the caller waits for the job's summary.
     wants_summary: bool,
     /// Why the job was refused or lost.
     refusal_reason: Option<String>,
-    /// Coordinators that have the program.
+    /// The coordinators that have stored the program's executable.
     program_holders: SortedSet<Peer>,
 }
 
@@ -95,9 +93,7 @@ impl Client {
         self.send(peer, message, out);
     }
 
-    /// Offers the program to the leader, so that it arrives before the first call. A detached job's
-    /// program is then offered to the other coordinators, which fetch it from the leader. So it is
-    /// uploaded once.
+    /// Offers the program's executable to the leader, so that it arrives before the first call. For a detached job, the other coordinators get the offer afterwards, and fetch the executable from the leader. The client thus uploads it only once.
     pub(crate) fn offer_program(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let leads = self.leader == Some(peer);
         let is_wanted = match self.config.job_kind {
@@ -131,7 +127,7 @@ impl Client {
         }
     }
 
-    /// Whether `request` is the unanswered request for the job.
+    /// Whether `request` is the pending request to open or attach to the job.
     pub(crate) fn is_pending_job_request(&self, request: RequestId) -> bool {
         request == self.job_request_id && self.job == JobState::Requested
     }
@@ -200,7 +196,7 @@ impl Client {
         }
     }
 
-    /// When the session stops waiting for a leader's response about a detached job.
+    /// The time at which the session gives up waiting for a leader to respond about a detached job.
     pub(crate) fn attachment_deadline(&self) -> Option<Instant> {
         let waits = self.attachment.wants_summary
             || !self.attachment.active_reads.is_empty()
@@ -210,7 +206,7 @@ impl Client {
         (attaches && waits).then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
-    /// Ends the reading if no leader has appeared in time.
+    /// Fails the reads of the attached job's batches if no leader has appeared by the deadline.
     pub(crate) fn time_out_attachment(&mut self, out: &mut Vec<Action>) {
         if self.attachment_deadline().is_some_and(|until| until <= self.now) {
             self.end_attached_batches(
@@ -236,9 +232,7 @@ impl Client {
         self.start_queued_reads(out);
     }
 
-    /// Handles an expired lease. A session that was attached to another session's job reattaches
-    /// and keeps reading. A session that opened a detached job loses it, except that a job for
-    /// named runs is replaced by a new one.
+    /// Handles an expired lease, which means that the program was disconnected for too long. A session that was attached to another session's job reattaches and keeps reading. A session that opened a detached job can no longer submit to that job. For named runs, a new job is opened.
     pub(crate) fn on_lease_expired(&mut self, out: &mut Vec<Action>) {
         match (self.config.job_kind, self.job) {
             (_, JobState::Refused) => {}
@@ -287,7 +281,7 @@ impl Client {
         self.resume_attachment(peer, out);
     }
 
-    /// Repeats the job's cancel, the reads and the summary request, for a new leader or session.
+    /// Resends the job's cancellation, the read requests and the summary request, after the leader or the session has changed.
     pub(crate) fn resume_attachment(&mut self, peer: Peer, out: &mut Vec<Action>) {
         self.attachment.listed_batches.clear();
         if !matches!(self.job, JobState::Open(_)) {
@@ -387,7 +381,7 @@ impl Client {
         self.attachment.wants_summary = false;
     }
 
-    /// Sends the job's cancel, if the caller has cancelled it.
+    /// Sends `CancelJob` to the leader, if the caller has cancelled the job.
     pub(crate) fn send_job_cancel(&mut self, out: &mut Vec<Action>) {
         if let (Some(peer), JobState::Open(job)) = (self.leader, self.job)
             && let Some(reason) = self.job_cancel_reason.clone()

@@ -1,6 +1,4 @@
-//! Requests outcomes that the leader does not push: those in batches of other sessions or of tasks,
-//! and forwarded ones. Each request goes to each leader once. A task of the session's own batch is
-//! requested only after it is committed.
+//! Requests the outcomes that the leader does not send by itself: those of batches that other sessions or tasks submitted, and those that one task forwards from another. Each request is sent once to each leader. The outcome of one of this session's own tasks is requested only after the task is committed.
 
 use alloc::vec::Vec;
 

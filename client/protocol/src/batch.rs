@@ -1,5 +1,4 @@
-//! One batch as its submitter sees it: an outbox of what a new leader would need again, and an
-//! inbox of outcomes.
+//! The client's state of one batch. The outbox holds the input that must be resent to a new leader, and the inbox tracks the outcomes received.
 
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
@@ -21,24 +20,25 @@ use bytes::Bytes;
 
 use allhands_common::sorted::SortedMap;
 
-/// A batch that is not over, or whose last acknowledgement is not sent.
+/// The state of a batch, from when it is opened until its final acknowledgement is sent.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) sequence: u32,
-    /// The sequence number of the first batch of the same call.
+    /// The sequence number of the first batch that the same `Parallel` call opened.
     pub(crate) first_sequence: u32,
     pub(crate) spec: Arc<BatchSpec>,
+    /// The encoded data that all tasks of the batch share.
     pub(crate) context: Bytes,
     pub(crate) opened_at: Instant,
     pub(crate) outbox: Outbox,
     pub(crate) inbox: Inbox,
-    /// Whether its tasks are executions, whose outcomes stay in the cluster.
+    /// Whether the cluster keeps the batch's outcomes for `Execution` handles. Such a batch is called a kept batch.
     pub(crate) keeps_outcomes: bool,
-    /// Whether this process may still hold one of those executions.
+    /// Whether this process may still hold an `Execution` handle on one of the batch's tasks.
     pub(crate) has_handles: bool,
-    /// The reason, if it was cancelled. Outcomes that still arrive are dropped.
+    /// Why the batch was cancelled, if it was. Outcomes that arrive after a cancellation are dropped.
     pub(crate) cancel_reason: Option<String>,
-    /// Since when the leader has not known the batch, although it was committed.
+    /// When a leader first failed to list this batch, although the batch was committed.
     pub(crate) unknown_to_leader_since: Option<Instant>,
     /// The tasks whose large values the program has dropped.
     pub(crate) dropped_values: RangeSet,
@@ -58,7 +58,7 @@ pub(crate) struct Outbox {
     /// The `order` of the last committed segment, plus one.
     pub(crate) committed_order_end: u64,
     pub(crate) open_state: SendState,
-    /// Whether any leader may know the batch. If so, a cancel must be sent.
+    /// Whether the batch was ever sent to a leader. If so, cancelling the batch requires a message.
     pub(crate) was_sent: bool,
     pub(crate) seal_state: SendState,
     pub(crate) cancel_state: SendState,
@@ -73,14 +73,14 @@ pub(crate) struct Outbox {
 /// The state of a message that is sent once to each leader until it is known to be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum SendState {
-    /// Not needed (yet).
+    /// There is nothing to send yet.
     #[default]
     Idle,
-    /// To be sent.
+    /// The message must be sent.
     Due,
     /// Sent to the current leader.
     Sent,
-    /// Committed.
+    /// The leader has confirmed that the message is committed.
     Committed,
 }
 
@@ -100,17 +100,16 @@ pub(crate) struct PendingSegment {
     pub(crate) task_count: u32,
     pub(crate) segment: Bytes,
     pub(crate) dependencies: Vec<Dependency>,
-    /// The data that its tasks map.
+    /// The blobs that the segment's tasks need on their worker.
     pub(crate) needs: Option<Box<SegmentNeeds>>,
-    /// Its position among all segments of the session.
+    /// The segment's position among all segments that the session has appended.
     pub(crate) order: u64,
 }
 
-/// The leader's approximate memory for one run of a segment's `needs`.
+/// The approximate memory that the leader uses for each entry in a segment's `needs.runs`.
 const NEEDS_ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// The leader's approximate memory per segment besides its bytes: the message, and the command that
-/// waits for its entry.
+/// The approximate memory that the leader uses per segment in addition to the payload: for the message, and for the command that waits to enter the log.
 const SEGMENT_OVERHEAD_BYTES: usize = 512;
 
 impl PendingSegment {
@@ -120,7 +119,7 @@ impl PendingSegment {
         Some(FromClient::Needs { batch, first_task: self.first_task, needs })
     }
 
-    /// The bytes that it takes of the session's send credit.
+    /// How many bytes this segment counts against the session's limit on uncommitted data.
     pub(crate) fn credit_bytes(&self) -> usize {
         let runs = self.needs.as_ref().map_or(0, |needs| needs.task_runs.len());
         let dependencies = self.dependencies.len() * size_of::<Dependency>();
@@ -139,16 +138,16 @@ pub(crate) struct Inbox {
     pub(crate) consumed_segments: u32,
     /// Sizes of the segments that are delivered and not consumed.
     unconsumed_sizes: VecDeque<usize>,
-    /// Whether the batch is in `Acknowledgements::waiting`.
+    /// Whether the batch is in `Acknowledgements::unsent_batches`.
     pub(crate) is_ack_queued: bool,
-    /// The total number of segments, and the failure of the tasks that have no outcome.
+    /// The batch's end as the leader reported it: the total number of segments, and the failure that applies to all tasks without an outcome.
     pub(crate) reported_end: Option<(u32, Option<Failed>)>,
     /// Whether the caller was told that the batch has ended.
     pub(crate) has_ended: bool,
 }
 
 impl Batch {
-    /// Whether the caller still waits for its end.
+    /// Whether the caller is still waiting for the batch to end.
     pub(crate) const fn is_awaited(&self) -> bool {
         self.cancel_reason.is_none() && !self.inbox.has_ended
     }
@@ -158,12 +157,12 @@ impl Batch {
         self.spec.policy.deadline_ms.map(|limit| self.opened_at + Duration::from_millis(limit))
     }
 
-    /// Whether all outcomes are consumed and the process holds none of its executions.
+    /// Whether all outcomes are consumed, and the process holds no `Execution` handle on the batch's tasks.
     pub(crate) fn is_done(&self) -> bool {
         !self.has_handles && self.inbox.is_finished()
     }
 
-    /// Whether a leader may know it, and it is not over.
+    /// Whether the batch was sent to a leader and has not ended.
     pub(crate) const fn is_open(&self) -> bool {
         self.outbox.was_sent && !self.inbox.has_ended
     }
@@ -252,8 +251,7 @@ impl Inbox {
         Some(self.unconsumed_sizes.drain(..sizes).sum())
     }
 
-    /// Returns `Some` exactly once: when the end is known and all segments are delivered. It holds
-    /// the failure of the tasks without an outcome.
+    /// Returns `Some` exactly once, when the batch's end is known and all segments are delivered. The inner value is the failure that applies to all tasks without an outcome.
     pub(crate) fn take_end(&mut self) -> Option<Option<Failed>> {
         match &mut self.reported_end {
             Some((segments, rest)) if !self.has_ended && *segments <= self.received_segments => {

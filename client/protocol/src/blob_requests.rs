@@ -1,5 +1,4 @@
-//! Large results that this process needs. It requests their holders once, again if fetching fails,
-//! and from each new leader.
+//! Asks the leader which workers hold the large results (blobs) that this process needs. A request is repeated if fetching fails, and for each new leader.
 
 use alloc::vec::Vec;
 

@@ -1,6 +1,4 @@
-//! Cancellations of groups, and of batches that the session does not track, such as calls made by
-//! tasks. They are not acknowledged, so they are resent if the leader changes before it can have
-//! committed them.
+//! Cancellations of groups, and of batches that the session does not track, such as calls made by tasks. The leader does not acknowledge these cancellations, so recent ones are resent whenever the leader changes.
 
 use alloc::vec::Vec;
 
@@ -12,13 +10,13 @@ use super::{Action, Client, Peer, RESEND_WINDOW};
 /// The maximum number of cancellations that are kept for resending. Each takes about 60 bytes.
 const PENDING_CANCELS_MAX: usize = 1 << 12;
 
-/// A cancel that may have been lost with a leader.
+/// A cancellation that is kept for resending, in case the leader fails before committing it.
 #[derive(Debug)]
 pub(crate) struct PendingCancel {
     message: FromClient,
     /// The number of segments that callers had appended before the cancellation.
     segments_before: u64,
-    /// When it was sent to the current leader.
+    /// When the cancellation was sent to the current leader.
     sent_at: Option<Instant>,
 }
 
@@ -39,8 +37,7 @@ impl Client {
         });
     }
 
-    /// Resends the cancels to a new leader. A group cancel must spare later submissions, so it is
-    /// dropped if one of those is committed: the cancel is then committed too.
+    /// Resends the cancellations to a new leader. A group's cancellation must not affect calls that were submitted after it. So it is not resent once a later call is committed, which proves that the cancellation is committed too.
     pub(crate) fn resend_cancels(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let committed = self.batches.values().map(|batch| batch.outbox.committed_order_end).max();
         let committed = committed.unwrap_or(0);

@@ -1,8 +1,6 @@
-//! Direct links: the client keeps large arguments for workers to fetch, and receives large outcomes
-//! from them. The log has stubs of both.
+//! Direct links between the client and workers. The client keeps large arguments for workers to fetch, and receives large outcomes straight from workers. The replicated log holds only small placeholders for both, called stubs.
 //!
-//! Arguments stay here only while some worker has a link. So a program that reaches neither workers
-//! nor the relay sends everything through the log.
+//! The client keeps arguments only while it has a link to some worker. So a program that can reach neither workers nor a coordinator's relay sends everything through the log.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -24,16 +22,13 @@ use bytes::Bytes;
 use super::batch::{Batch, PendingSegment};
 use super::{Action, Client, JobKind, JobState, Peer};
 
-/// The maximum size of all arguments that stay here. Further ones go to the coordinators' disks.
+/// The maximum total size of the arguments that the client keeps in memory. Further arguments go through the log.
 const ARGUMENT_BYTES_MAX: usize = 256 << 20;
 
-/// The maximum size of all outcomes that wait for their stubs, twice what one batch may have
-/// unread. Further ones are declined.
+/// The maximum total size of the outcomes that have arrived before their stubs. This is twice the limit on one batch's unread outcomes. Further outcomes are declined.
 const OUTCOME_BYTES_MAX: usize = 512 << 20;
 
-/// Fetching a range's arguments costs a round trip, however small they are. It is worth that if
-/// each task has this many bytes, plus [`TASK_BYTES_PER_MS`] for each millisecond of the round
-/// trip.
+/// The minimum size of one task's arguments for which a worker's extra round trip to fetch them pays off. The minimum grows by [`TASK_BYTES_PER_RTT_MS`] for each millisecond of round-trip time.
 const DIRECT_TASK_BYTES_MIN: usize = 512;
 const TASK_BYTES_PER_RTT_MS: usize = 256;
 
@@ -58,7 +53,7 @@ pub enum WorkerEvent {
     Down,
 }
 
-/// The direct links of a client, and the segments that stubs stand for.
+/// A client's direct links, and the full argument and outcome segments for which the log has only stubs.
 #[derive(Debug, Default)]
 pub(crate) struct DirectLinks {
     /// Whether a leader has said that the log accepts stubs.
@@ -67,14 +62,14 @@ pub(crate) struct DirectLinks {
     links: SortedMap<WorkerLinkId, (Duration, bool)>,
     /// When the leader was last asked for a worker to dial.
     worker_requested_at: Option<Instant>,
-    /// Until when large arguments wait for the first link. Later probes do not delay them.
+    /// Large arguments are held back until this time, in the hope that a first link comes up. Later attempts to dial a worker hold nothing back.
     first_link_deadline: Option<Instant>,
     batches: SortedMap<BatchId, BatchSegments>,
     argument_bytes: usize,
     outcome_bytes: usize,
 }
 
-/// The segments that one batch's stubs stand for. Each stays until all its tasks have an outcome.
+/// The full segments behind one batch's stubs. A segment is kept until all its tasks have an outcome.
 #[derive(Debug, Default)]
 struct BatchSegments {
     /// The argument segments, by the index of their first task.
@@ -112,8 +107,7 @@ impl DirectLinks {
         self.first_link_deadline
     }
 
-    /// Returns the segment that committed outcomes stand for. Returns `None` for a stub whose
-    /// segment has not arrived.
+    /// Returns the full segment if `outcomes` is a stub, and `outcomes` itself otherwise. Returns `None` for a stub whose segment has not arrived. Also frees stored segments that are no longer needed.
     pub(crate) fn resolve_outcomes(
         &mut self,
         batch: BatchId,
@@ -195,7 +189,7 @@ impl DirectLinks {
         });
     }
 
-    /// Whether the arguments of `pending` should stay here, over a link with this round trip.
+    /// Whether workers should fetch the arguments of `pending` directly from the client, given the link's round-trip time.
     fn should_bypass_log(&self, pending: &PendingSegment, round_trip: Duration) -> bool {
         let bytes = pending.segment.len();
         let task_bytes_min = DIRECT_TASK_BYTES_MIN + TASK_BYTES_PER_RTT_MS * round_trip.as_millis() as usize;
@@ -229,7 +223,7 @@ impl Client {
             return true;
         }
         let may_bypass = |Batch { keeps_outcomes, spec, .. }: &&mut Batch| {
-            // The replicated state compares the arguments of equal calls.
+            // With `memo` or `defer`, the coordinators compare the calls' arguments, so those arguments must be in the log.
             spec.policy.may_bypass_log()
                 && (!keeps_outcomes || self.resident_values.is_allowed && spec.policy.equal_calls.is_none())
         };
@@ -312,14 +306,14 @@ impl Client {
                 }
                 return;
             }
-            // The session's shell prints task output itself.
+            // The session's I/O loop prints task output itself.
             WorkerEvent::Received(WorkerToClient::Printed(_)) => return,
             WorkerEvent::Received(WorkerToClient::WantArguments(wanted)) => {
                 ClientToWorker::Arguments(direct.serve_arguments(wanted))
             }
             WorkerEvent::Received(WorkerToClient::Outcomes { attempt, batch, range, segment }) => {
                 let is_kept = match self.batches.get(&batch) {
-                    // No stub of this batch will be read.
+                    // The batch is cancelled or has ended, so its outcomes will never be read and need not be stored.
                     Some(batch_state) if !batch_state.is_awaited() => {
                         self.config.job_kind == JobKind::Ordinary
                     }

@@ -1,4 +1,4 @@
-//! The events and actions of the [`Client`](crate::Client): closed enums of plain data.
+//! The inputs (events) and outputs (actions) of the [`Client`](crate::Client) state machine.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -27,12 +27,11 @@ use bytes::Bytes;
 use super::attachment::AttachedJob;
 use super::direct::{WorkerEvent, WorkerLinkId};
 
-/// The link to one coordinator, by its index in the list of addresses. Stable for the life of the
-/// session.
+/// Identifies a coordinator by its index in the list of addresses. The index does not change during a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer(pub usize);
 
-/// What happens to a session.
+/// An input to the client's state machine, from the caller, the network or the clock.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
     /// A link is connected, for the first time or again.
@@ -47,17 +46,16 @@ pub enum Event {
     Received { peer: Peer, message: ToClient },
     /// The caller opens a batch.
     OpenBatch {
-        /// Derived from `sequence`.
+        /// The batch's id, which is derived from `sequence`.
         batch: BatchId,
         /// The batch's number within the session.
         sequence: u32,
-        /// The `sequence` of the call's first batch.
+        /// The `sequence` of the first batch that the same `Parallel` call opened.
         first_sequence: u32,
         spec: Arc<BatchSpec>,
         /// The data that all tasks share, which `map_with` sends only once.
         context: Bytes,
-        /// Whether its tasks are executions, whose outcomes stay in the cluster until the batch is
-        /// released. Segments of kept batches are sent in the order in which they were given.
+        /// Whether this is a kept batch: the cluster keeps its outcomes for `Execution` handles until the batch is released. Segments of all kept batches are sent in the order in which they were appended.
         keeps_outcomes: bool,
     },
     /// The caller adds tasks to a batch, after those of the last `Append`.
@@ -68,7 +66,7 @@ pub enum Event {
         segment: Bytes,
         /// The other tasks that these tasks depend on.
         dependencies: Vec<Dependency>,
-        /// The blobs that the tasks map.
+        /// The blobs that the tasks need on their worker.
         needs: Option<Box<SegmentNeeds>>,
     },
     /// The caller will add no more tasks to the batch.
@@ -82,18 +80,18 @@ pub enum Event {
     /// The caller cancels a batch.
     Cancel {
         batch: BatchId,
-        /// Shown to the user.
+        /// The reason for the cancellation, which is shown to the user.
         reason: String,
     },
     /// The caller cancels some tasks of a batch. The others go on.
     CancelTasks { batch: BatchId, range: TaskRange },
     /// The caller cancels all calls of a group, including those made by tasks.
     CancelGroup { group: String },
-    /// Nobody in this process has an execution of a kept batch any more.
+    /// This process has dropped its last `Execution` handle on the batch, so the cluster may delete the outcomes.
     ReleaseBatch { batch: BatchId },
     /// The process has dropped its last handle on this task, whose value takes `bytes` on workers.
     DropValue { task: TaskId, bytes: u64 },
-    /// Fetch a resident value. It is urgent if a caller waits for it.
+    /// The caller wants a resident value, which is a result held in workers' memory. The fetch is urgent if the caller is blocked on it.
     FetchValue { value: ResidentRef, is_urgent: bool },
     /// The value need not be fetched after all.
     CancelValueFetch(ValueId),
@@ -105,12 +103,12 @@ pub enum Event {
     OfferBlobs { blobs: Vec<Offer> },
     /// The process no longer serves these blobs.
     WithdrawBlobs { blobs: Vec<BlobId> },
-    /// Calls of a detached job refer to these blobs.
+    /// Workers must keep copies of these blobs, because calls of a detached job refer to them.
     PersistBlobs { blobs: Vec<PersistRequest> },
     /// The process needs a result that a worker stores, and asks for its holders. May be repeated.
     WantBlob {
         blob: BlobRef,
-        /// Asks for a relay, because the named holders cannot be reached.
+        /// Whether to fetch through a coordinator's relay, because the workers that hold the blob are unreachable.
         via_relay: bool,
     },
     /// A request to the result cache.
@@ -123,12 +121,11 @@ pub enum Event {
     UnwantBlob { blob: BlobId },
     /// The process has one more handle on each of these results.
     Pin { blobs: Vec<KeepRequest> },
-    /// A lost result that the process has handles on was recomputed by this worker. `None` if it
-    /// cannot be recomputed.
+    /// The worker `by` has recomputed a lost result that this process has handles on. `by` is `None` if the result cannot be recomputed.
     Recomputed { blob: BlobId, by: Option<WorkerId> },
     /// The process has one handle fewer on each of these results.
     Unpin { blobs: Vec<BlobId> },
-    /// The blobs that these tasks' outcomes refer to are fetched or kept.
+    /// The process has fetched or pinned the blobs in these tasks' outcomes, so workers may delete the unpinned ones.
     BlobsFetched { batch: BatchId, tasks: TaskRange },
     /// Read the outcomes of these batches of the attached job.
     ReadBatches { batches: Vec<BatchId> },
@@ -138,20 +135,20 @@ pub enum Event {
     RequestJobSummary,
     /// Cancel the job.
     CancelJob {
-        /// Shown to the user.
+        /// The reason for the cancellation, which is shown to the user.
         reason: String,
     },
     /// An event on a direct link.
     Worker(WorkerLinkId, WorkerEvent),
     /// The worker of an [`Action::Dial`] cannot be reached.
     WorkerUnreachable { worker: String },
-    /// Time has passed.
+    /// A timer has fired, so deadlines and heartbeats must be checked.
     Tick,
-    /// The last handle is gone.
+    /// The program has dropped its last handle on the cluster, so the session ends.
     Detach,
 }
 
-/// One thing that a session's shell must do.
+/// An output of the client's state machine, which the session's I/O loop must carry out.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Send a message to a coordinator.
@@ -170,21 +167,21 @@ pub enum Action {
     DialRelay { job: JobId, relay: Holder, worker: String },
     /// Send a message on a direct link.
     SendToWorker { link: WorkerLinkId, message: ClientToWorker },
-    /// This many tasks of a batch are committed.
+    /// The first `tasks` tasks of the batch are committed to the replicated log.
     Committed { batch: BatchId, tasks: u32 },
     /// A batch has ended, and delivers no more outcomes.
     EndBatch { batch: BatchId, end: BatchEnd },
-    /// The cluster's number of slots. Reported at each attach and each change.
+    /// The number of tasks that the cluster can run at once. It is reported whenever it changes, and whenever a leader accepts the session.
     SlotCount(u32),
     /// The names of workers.
     WorkerNames(Vec<(WorkerId, String)>),
     /// Log lines and progress from tasks.
     Notes(Vec<Note>),
-    /// A worker wants a blob that is offered: dial it.
+    /// The worker `by` wants a blob that this process offers, so connect to that worker.
     BlobWanted { blob: BlobId, by: Holder },
-    /// The holders of a wanted result, and whether each has all of it. Empty if there are none.
+    /// The nodes that hold a requested blob, each with whether it has the whole blob. The list may be empty.
     BlobHolders { blob: BlobId, holders: Vec<(Holder, bool)> },
-    /// Cache hits of a kept batch. They are delivered again once they are committed.
+    /// Outcomes of submitted calls that were found in the result cache, delivered early. They are delivered again once they are committed.
     CacheHits {
         batch: BatchId,
         range: TaskRange,
@@ -193,11 +190,11 @@ pub enum Action {
     },
     /// A response from the result cache.
     CacheResponse { request_id: u64, response: CacheResponse },
-    /// A task needs a result that was kept for this process and has no holder left: recompute it.
+    /// A task needs a result that this process has pinned, but no worker holds the result any more. The process must recompute it.
     BlobLost(BlobId),
     /// Awaited outcomes have arrived.
     AwaitedOutcomes(Vec<OutcomeReply>),
-    /// A resident value has arrived, or never will.
+    /// The fetch of a resident value has ended, with the value's bytes or an error message.
     ValueFetched(ValueId, Result<Bytes, String>),
     /// The session has opened its detached job, or attached to another's.
     JobOpen(AttachedJob),
@@ -207,13 +204,12 @@ pub enum Action {
     JobRefused(String),
     /// The job's summary.
     JobSummary(JobSummary),
-    /// The placement of persisted blobs has changed.
+    /// The leader reports how far workers have got with storing a detached job's blobs.
     PlacementsChanged(Vec<(BlobId, Placement)>),
-    /// Calls made by tasks start or stop needing these offered blobs. Needed blobs must stay even
-    /// without a handle.
+    /// Calls that tasks have made now need, or no longer need, these offered blobs. The process must keep serving a needed blob even after dropping its own handles.
     HoldBlobs {
         blobs: Vec<BlobId>,
-        /// Whether they are needed.
+        /// Whether the blobs are now needed.
         held: bool,
     },
     /// A new session id replaces the expired one. Batch ids derive from it from now on.
@@ -222,6 +218,6 @@ pub enum Action {
     BlobRequestsResent,
     /// Tell the user that calls wait for a first worker.
     WarnNoWorkers,
-    /// Send this piece of the program.
+    /// Send this piece of the program's executable to a coordinator.
     SendProgram { peer: Peer, program: ProgramId, piece: Piece },
 }

@@ -1,12 +1,8 @@
-//! The program's half of the protocol. The shell around it, in the crate `allhands-session`, owns
-//! links and clocks.
+//! The client side of the protocol, as a deterministic state machine. The I/O loop in the crate `allhands-session` drives it, and owns the connections and clocks.
 //!
-//! Everything not known to be committed is kept and resent to each new leader. Resending is
-//! idempotent, because a batch is identified by its id and an append by its position. Each batch's
-//! outcome segments are numbered: duplicates are dropped, and early ones wait.
+//! Everything not known to be committed is kept and resent to each new leader. Resending is idempotent, because a batch is identified by its id and an append by its position. Each batch's outcome segments are numbered, so duplicates are dropped and out-of-order segments are buffered.
 //!
-//! `receive` handles messages from coordinators, and `send` produces messages to them. Nothing here
-//! survives the process: the calls of a program that dies are cancelled when its lease runs out.
+//! The module `receive` handles messages from coordinators, and `send` produces messages to them. No state is persisted: if a program dies, the cluster cancels its calls when its lease expires.
 //!
 //! Events go in, actions come out, and time is an argument. `no_std` keeps clocks, sockets and
 //! threads out, so that the simulator drives the same code as the session.
@@ -79,13 +75,12 @@ use allhands_common::sorted::SortedMap;
 /// The client sends the leader a message at least this often.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
 
-/// A leader is assumed to have committed final acknowledgements and cancels after this long. Until
-/// then, a new leader gets them again.
+/// A leader is assumed to have committed a final acknowledgement or a cancellation this long after it was sent. If the leader changes earlier, the message is resent.
 const RESEND_WINDOW: Duration = Duration::from_secs(10);
 
-/// The most batches open at a leader at a time, besides [`KEPT_BATCHES_MAX`] kept ones. An attach
-/// lists them all, with at most 21 bytes each, and must fit a frame's head of 6 MiB.
+/// The maximum number of batches that a session has open at once, not counting up to [`KEPT_BATCHES_MAX`] batches of executions. The `Attach` message lists all open batches, at up to 21 bytes each, and must fit the 6 MiB limit of a frame's head.
 pub const BATCHES_MAX: usize = (1 << 18) - KEPT_BATCHES_MAX;
+/// The maximum number of open kept batches, whose outcomes the cluster keeps for `Execution` handles.
 pub const KEPT_BATCHES_MAX: usize = 1 << 16;
 
 /// The identity and settings of a session.
@@ -111,17 +106,17 @@ pub struct Config {
 pub struct Client {
     config: Config,
     now: Instant,
-    /// Connected links.
+    /// The coordinators that are connected, each with its id if that is known.
     peers: SortedMap<Peer, Option<CoordinatorId>>,
-    /// The highest term heard of.
+    /// The highest Raft term that the client has seen.
     term: Term,
-    /// The leader of that term, once it has accepted the session.
+    /// The leader of `term`, once that leader has accepted the session.
     leader: Option<Peer>,
     leaderless_since: Instant,
-    /// The peer that reported the previous session as expired, until a leader accepts the new one.
+    /// The coordinator that reported the previous session as expired. This is cleared when a leader accepts the new session.
     expiry_reported_by: Option<Peer>,
     job: JobState,
-    /// The reason, if the caller has cancelled the job. Sent to each leader.
+    /// Why the caller has cancelled the job, if it has. The cancellation is resent to each new leader.
     job_cancel_reason: Option<String>,
     attachment: Attachment,
     /// Number of the request that opens the job, or attaches to it.
@@ -135,9 +130,9 @@ pub struct Client {
     pending_cancels: VecDeque<PendingCancel>,
     /// Blobs that this process serves to others.
     offered_blobs: SortedMap<BlobId, Offer>,
-    /// Blobs that workers must keep for a detached job, and do not keep yet.
+    /// The blobs that a detached job needs on workers, and that workers have not stored yet.
     blobs_to_persist: SortedMap<BlobId, PersistRequest>,
-    /// Results whose holders this process has asked for, with their lengths.
+    /// The blobs that this process has asked the leader to locate, with their sizes in bytes.
     wanted_blobs: SortedMap<BlobId, u64>,
     /// Unanswered requests to the result cache.
     cache_requests: SortedMap<u64, CacheRequest>,
@@ -222,14 +217,13 @@ impl Client {
         own.into_iter().chain(self.resident_values.fetcher.next_deadline()).min()
     }
 
-    /// When fetches of resident values stop waiting for a leader.
+    /// The time at which pending fetches of results from workers' memory fail if there is still no leader.
     fn value_fetch_deadline(&self) -> Option<Instant> {
         (!self.resident_values.fetcher.is_idle())
             .then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
-    /// When a batch stops waiting for a leader. Without a leader, the client also enforces the
-    /// batch's deadline.
+    /// The time at which `batch` fails if there is still no leader. This includes the user's deadline for the batch, which a leader would otherwise enforce.
     fn leader_deadline(&self, batch: &Batch) -> Instant {
         let timeout_at = batch.opened_at.max(self.leaderless_since) + self.config.leader_timeout;
         batch.deadline().map_or(timeout_at, |deadline| deadline.min(timeout_at))
@@ -308,10 +302,10 @@ impl Client {
                     outbox.cancelled_tasks.insert(range);
                     outbox.unsent_cancels.insert(range);
                 }),
-                // The batch was called by a task, or has ended and forwarded to another execution.
+                // The session does not track these tasks: either a task submitted the batch, or the batch has ended and its tasks' results depend on other executions.
                 Some(_) | None => self.send_cancel(FromClient::CancelTasks { batch, range }, out),
             },
-            // The session's own batches are also cancelled one by one.
+            // The caller also cancels each of the session's own batches in the group separately.
             Event::CancelGroup { group } => {
                 self.send_cancel(FromClient::CancelGroup { group }, out);
             }
@@ -364,7 +358,7 @@ impl Client {
             unknown_to_leader_since: None,
         };
         self.batches.insert(batch, opened);
-        // A kept batch is opened with its first segment.
+        // A batch that keeps its outcomes is not queued yet, because it is opened together with its first segment.
         if !keeps_outcomes {
             self.send_queue.entries.push_back(QueueEntry::WholeBatch(batch));
         }
@@ -390,7 +384,7 @@ impl Client {
         }
     }
 
-    /// Changes a batch's outbox and queues the batch, unless it is over.
+    /// Applies a change to a batch's outbox, and queues the batch for sending. Does nothing if the batch has ended.
     fn update_outbox(&mut self, id: BatchId, change: impl FnOnce(&mut Outbox)) {
         let Some(batch) = self.batches.get_mut(&id).filter(|batch| !batch.inbox.has_ended) else {
             return;
@@ -471,7 +465,7 @@ impl Client {
         }
     }
 
-    /// The end of a batch that has waited too long for a leader.
+    /// Returns the `BatchEnd` to report for a batch that has waited too long for a leader.
     fn batch_end_on_timeout(&self, batch: &Batch) -> BatchEnd {
         let limit_ms = batch.spec.policy.deadline_ms;
         match limit_ms.filter(|_| batch.deadline().is_some_and(|deadline| deadline <= self.now)) {

@@ -1,4 +1,4 @@
-//! Notices that calls wait in a cluster without workers.
+//! Warns the user when calls are waiting in a cluster that has no workers.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -7,8 +7,7 @@ use allhands_common::time::Instant;
 
 use super::{Action, Batch, Client};
 
-/// How long calls wait for a first worker before the user is told. A cluster that is just starting
-/// needs less.
+/// How long calls wait for a first worker before the user is warned. A cluster that is just starting gets its workers sooner.
 pub(crate) const NO_WORKERS_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]

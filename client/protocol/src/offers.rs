@@ -1,4 +1,4 @@
-//! Blobs that this process offers. Changes are sent at once, and the full list after each attach.
+//! Tells the leader which blobs this process can serve to workers. Changes are sent at once, and each new leader gets the full list.
 
 use alloc::vec::Vec;
 

@@ -1,5 +1,4 @@
-//! Blobs that workers must keep for a detached job. They are sent to each leader until workers keep
-//! them.
+//! Asks for workers to store the blobs that a detached job needs. The requests are resent to each new leader until workers have stored the blobs.
 
 use alloc::vec::Vec;
 
@@ -17,7 +16,7 @@ impl Client {
         }
     }
 
-    /// Resends all persisted blobs: a new leader does not know who waits for them.
+    /// Resends all pending requests, because a new leader does not know which program is waiting for which blob.
     pub(crate) fn resend_persist_requests(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let blobs: Vec<PersistRequest> = self.blobs_to_persist.values().copied().collect();
         self.send_persist(peer, &blobs, out);

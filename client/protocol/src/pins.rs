@@ -12,7 +12,7 @@ use allhands_common::wire::client::{FromClient, KeepRequest};
 
 use super::{Action, Client, Peer};
 
-/// The maximum number of task ranges in one message, which then has at most 16 KiB.
+/// The maximum number of task ranges in one `Fetched` message. This limits the message to 16 KiB.
 const FETCHED_RANGES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ pub(crate) struct Pins {
     blobs: BTreeMap<BlobId, CountedPin>,
     /// Whether `blobs` ever had an entry.
     has_ever_pinned: bool,
-    /// Tasks whose results were fetched or kept, not yet reported to their workers.
+    /// The tasks whose results this process has fetched or pinned, and has not reported yet.
     unreported_fetches: BTreeMap<BatchId, RangeSet>,
 }
 
@@ -63,8 +63,7 @@ impl Client {
         }
     }
 
-    /// Notes that worker `by` has recomputed a lost blob. `None` means that it cannot be
-    /// recomputed.
+    /// Records that the worker `by` has recomputed a lost blob. `by` is `None` if the blob cannot be recomputed.
     pub(crate) fn on_recomputed(
         &mut self,
         blob: BlobId,
@@ -80,7 +79,7 @@ impl Client {
         }
     }
 
-    /// Asks the shell to recompute a lost blob that a task needs, if this process keeps it.
+    /// Asks the session to recompute a lost blob that a task needs, if this process has pinned the blob.
     pub(crate) fn on_blob_lost(&self, blob: BlobId, out: &mut Vec<Action>) {
         if self.pins.blobs.contains_key(&blob) {
             out.push(Action::BlobLost(blob));
@@ -131,12 +130,12 @@ impl Client {
         }
     }
 
-    /// Notes that the blobs in these tasks' outcomes are fetched or kept.
+    /// Records that the blobs in these tasks' outcomes have been fetched or pinned.
     pub(crate) fn mark_fetched(&mut self, batch: BatchId, tasks: TaskRange) {
         self.pins.unreported_fetches.entry(batch).or_default().insert(tasks);
     }
 
-    /// Reports fetched tasks. If the message is lost, the workers drop the blobs with the batch.
+    /// Reports the tasks whose results have been fetched. If the message is lost, workers delete those blobs later, when the batch is removed.
     pub(crate) fn send_fetched(&mut self, peer: Peer, out: &mut Vec<Action>) {
         for (batch, tasks) in core::mem::take(&mut self.pins.unreported_fetches) {
             let tasks: Vec<TaskRange> = tasks.iter().collect();

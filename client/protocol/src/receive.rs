@@ -30,7 +30,7 @@ impl Client {
                 self.resync_with_leader(&batches.into_iter().collect(), peer, out);
             }
             ToClient::Leader { term, leader } => self.follow_leader(term, leader, out),
-            // The shell handles these: it owns the links and the files.
+            // The session's I/O loop handles these messages, because it owns the connections and the files.
             ToClient::Members(_) | ToClient::Tree(..) | ToClient::JobOutputs(_) => {}
             ToClient::AllowDirect => self.direct_links.stubs_allowed = true,
             ToClient::Reader(message) => self.on_reader_message(message, out),

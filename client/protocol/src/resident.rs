@@ -1,5 +1,4 @@
-//! Fetches [resident values](allhands_common::resident) from their replicas, and tells the leader
-//! which large values the program has dropped.
+//! Fetches [resident values](allhands_common::resident), which are results held in workers' memory. Also tells the leader which of these values the program has dropped.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -20,7 +19,7 @@ pub(crate) struct ResidentValues {
     /// Whether a leader has allowed resident values. All later leaders then allow them too.
     pub(crate) is_allowed: bool,
     pub(crate) fetcher: Fetcher,
-    /// The address of each replica that the leader was asked about.
+    /// The address of each worker that holds a wanted value, as the leader reported it.
     addresses: BTreeMap<WorkerId, Holder>,
     /// The links that are up, by the worker's name in its certificate.
     links: BTreeMap<String, WorkerLinkId>,
@@ -133,8 +132,7 @@ impl Client {
         }
     }
 
-    /// Queues the value requests and the dropped values again for a new leader, since the previous
-    /// one may not have forwarded them.
+    /// Queues the value requests and the reports of dropped values again for a new leader, because the previous leader may not have passed them on to workers.
     pub(crate) fn requeue_value_messages(&mut self) {
         self.resident_values.fetcher.on_leader_changed();
         let dropped = self.batches.iter().filter(|(_, batch)| !batch.dropped_values.is_empty());

@@ -1,4 +1,4 @@
-//! Sends messages to the leader, within the send credit, and resends them to a new leader.
+//! Sends messages to the leader, and resends them to a new leader. The send credit limits how many bytes may be sent but not yet committed.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -15,11 +15,10 @@ use bytes::Bytes;
 use super::batch::PendingSegment;
 use super::{Action, Batch, Client, JobKind, JobState, Peer, SendState};
 
-/// How long to keep asking a leader that does not list a committed batch. Its response may predate
-/// the batch or be a duplicate, but no response is delayed for this long.
+/// How long a leader may omit a committed batch from its list before the batch counts as lost. A single list may be stale or a duplicate, but no response is delayed for this long.
 pub(crate) const UNKNOWN_BATCH_GRACE: Duration = Duration::from_secs(10);
 
-/// What waits to be sent, and how much of the leader's credit is used.
+/// The batches that wait to be sent, and counters for the limits on what may be in flight.
 #[derive(Debug, Default)]
 pub(crate) struct SendQueue {
     /// Batches with something to send, in order.
@@ -28,8 +27,7 @@ pub(crate) struct SendQueue {
     held_back: VecDeque<BatchId>,
     /// The number of argument segments received from callers.
     pub(crate) appended_segments: u64,
-    /// Batches that were sent and are not over, which an attach must list. Kept batches do not
-    /// count: callers limit those.
+    /// The number of batches that were sent and have not ended. Batches of executions are not counted, because callers limit those separately.
     pub(crate) open_batches: usize,
     /// Argument bytes sent to the leader and not known to be committed.
     pub(crate) in_flight_bytes: usize,
@@ -38,11 +36,11 @@ pub(crate) struct SendQueue {
 /// An entry of the send queue: which part of a batch to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueueEntry {
-    /// Everything of a batch that is not kept.
+    /// Sends all pending messages of an ordinary batch.
     WholeBatch(BatchId),
-    /// One segment of a kept batch, by its `order`.
+    /// Sends one segment, identified by its `order`, of a kept batch (a batch of executions).
     Segment(BatchId, u64),
-    /// Everything of a kept batch except its segments.
+    /// Sends a kept batch's control messages (open, cancel and seal), but no segments.
     Control(BatchId),
 }
 
@@ -80,7 +78,7 @@ impl Client {
                 continue;
             }
             if self.has_unsent_dependencies(batch) {
-                // The tasks that it depends on may be further back in the queue.
+                // Move the batch to the back, because the tasks that it depends on may be later in the queue.
                 self.send_queue.entries.rotate_left(1);
                 deferred += 1;
                 if deferred >= self.send_queue.entries.len() {
@@ -114,8 +112,7 @@ impl Client {
         self.send_queue.entries.front().copied()
     }
 
-    /// Whether a batch's unsent segments depend on unsent tasks of this session. Never true of kept
-    /// batches, which are sent in order.
+    /// Whether a batch's unsent segments depend on unsent tasks of this session. This is never true for batches of executions, which are sent in the order of submission.
     fn has_unsent_dependencies(&self, batch: &Batch) -> bool {
         let unsent = batch.outbox.uncommitted.iter().skip(batch.outbox.sent_segments);
         let is_unsent = |dependency: &Dependency| {
@@ -138,13 +135,12 @@ impl Client {
             return true;
         };
         let Batch { sequence, first_sequence, spec, context, outbox, cancel_reason, keeps_outcomes, .. } = batch;
-        // A kept batch opens with its first segment. Opened empty, it could be referred to before
-        // it has a task.
+        // A batch of executions is opened together with its first segment. If it were opened empty, another call could refer to a task that the batch does not have yet.
         if *keeps_outcomes && cancel_reason.is_none() && outbox.is_untouched() {
             outbox.is_queued = false;
             return true;
         }
-        // If this entry's segment was committed meanwhile, no other segment takes its turn.
+        // A `Segment` entry sends only its own segment. If that segment was committed meanwhile, the entry sends none, so later segments keep their order.
         let has_turn = |pending: &PendingSegment| match entry {
             QueueEntry::WholeBatch(_) => true,
             QueueEntry::Segment(_, order) => pending.order == order,
@@ -227,7 +223,7 @@ impl Client {
                 dependencies: pending.dependencies.clone(),
             });
         }
-        // Task cancels and the seal follow the last segment, whichever queue entry sends that.
+        // Task cancellations and the seal are sent after the batch's last segment, by whichever queue entry sends that segment.
         outbox.is_queued &= matches!(entry, QueueEntry::Segment(..));
         if outbox.sent_segments < outbox.uncommitted.len() {
             return true;
@@ -257,8 +253,7 @@ impl Client {
         out.push(Action::Send { peer, message });
     }
 
-    /// Resynchronises with a leader that has listed the batches it knows: everything else is
-    /// resent.
+    /// Resynchronises with a leader. `task_counts` lists the batches that the leader knows, with their committed task counts. Everything that the leader lacks is resent.
     pub(crate) fn resync_with_leader(
         &mut self,
         task_counts: &SortedMap<BatchId, u32>,
@@ -279,7 +274,7 @@ impl Client {
                 batch.unknown_to_leader_since = None;
                 out.push(Action::Committed { batch: *id, tasks: *tasks });
             } else if batch.outbox.open_state == SendState::Committed && !batch.inbox.has_ended {
-                // The response may belong to an attach that predates the batch.
+                // The leader may be responding to an `Attach` that was sent before the batch existed, so allow a grace period.
                 let since = *batch.unknown_to_leader_since.get_or_insert(self.now);
                 if self.now - since >= UNKNOWN_BATCH_GRACE {
                     forgotten.push(*id);
@@ -305,8 +300,7 @@ impl Client {
     }
 }
 
-/// The send queue for a new leader: first the segments of kept batches, in their original order,
-/// then all the rest.
+/// Builds the send queue for a new leader. The segments of executions come first, in their original order, followed by all other messages.
 fn build_resend_queue(batches: &SortedMap<BatchId, Batch>) -> VecDeque<QueueEntry> {
     let kept = batches.iter().filter(|(_, batch)| batch.keeps_outcomes);
     let segments = kept.flat_map(|(id, batch)| {
