@@ -14,14 +14,14 @@ use allhands_store::in_place::FileInPlace;
 use crate::data_plane::DataPlane;
 use crate::holdings::LocalPutError;
 
-/// The worker of an embedded cluster. The program uses its store, so no blob has to travel.
+/// The worker of an embedded cluster, which runs inside this process. The program shares the worker's store, so blobs are never transferred.
 pub trait LocalWorker: Debug + Send + Sync {
     fn store(&self) -> Result<Store>;
 
     /// Takes ownership of a blob that `task` has produced.
     fn claim_blob(&self, task: TaskId, id: &BlobId) -> Option<Blob>;
 
-    /// Lets tasks map a file where it is.
+    /// Lets tasks memory-map a file in place, without copying it into the store.
     fn register_file(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>);
 }
 
@@ -40,12 +40,12 @@ enum WorkerAccess {
 }
 
 impl SessionBlobs {
-    /// For a cluster in this process.
+    /// Creates the blob access for an embedded cluster, which runs in this process.
     pub fn local(cluster: ClusterId, worker: impl LocalWorker + 'static) -> Self {
         Self { cluster, workers: WorkerAccess::Local(Arc::new(worker)) }
     }
 
-    /// For a cluster whose workers fetch from a store of this process.
+    /// Creates the blob access for a remote cluster, whose workers fetch blobs from this process.
     pub fn remote(data_plane: DataPlane) -> Self {
         Self { cluster: data_plane.cluster(), workers: WorkerAccess::Remote(Arc::new(data_plane)) }
     }
@@ -54,7 +54,7 @@ impl SessionBlobs {
         self.cluster
     }
 
-    /// Stores bytes for tasks to map.
+    /// Stores `bytes` as a blob that tasks can memory-map.
     pub fn put_bytes(&self, bytes: &[u8]) -> Result<StoredBlob> {
         self.put(|store| store.put_bytes(bytes))
     }
@@ -79,8 +79,7 @@ impl SessionBlobs {
         }
     }
 
-    /// Takes over a blob that `task` has left with a local worker. A cached result has no task, and
-    /// is found by its id.
+    /// Takes ownership of a blob that `task` has produced on the local worker. A cached result belongs to no task, so it is found by its id alone.
     pub fn claim_blob(&self, task: TaskId, id: &BlobId) -> Option<Blob> {
         self.local_worker()?.claim_blob(task, id).or_else(|| self.local_result(id))
     }
@@ -90,7 +89,7 @@ impl SessionBlobs {
         self.local_worker()?.store().ok()?.get(id)
     }
 
-    /// As [`claim`](Self::claim), for an array.
+    /// Like [`claim_blob`](Self::claim_blob), but returns the blob as an array.
     pub fn claim_array(&self, task: TaskId, id: &BlobId) -> Option<Arc<Mapping>> {
         Some(Mapping::from_task_result(StoredBlob::local(self.cluster, self.claim_blob(task, id)?)))
     }
@@ -110,7 +109,7 @@ impl SessionBlobs {
         }
     }
 
-    /// Makes an array that a call names available to the workers.
+    /// Makes an array in a call's arguments available to the workers.
     ///
     /// # Errors
     /// The array is in another cluster, or its file cannot be read.
@@ -147,7 +146,7 @@ impl SessionBlobs {
     }
 }
 
-/// A stub worker, for tests that play the coordinator.
+/// A worker that stores nothing, for tests that mock the coordinator.
 #[cfg(any(test, feature = "played"))]
 #[derive(Debug)]
 pub(super) struct NoWorker;

@@ -11,8 +11,7 @@ use allhands_protocol::Event;
 
 use super::Session;
 
-/// How long to wait for cache hits to be committed. That takes one log entry, so a call that takes
-/// longer is being computed after all.
+/// How long to wait for cache hits to be committed. Committing a hit takes only one log entry, so a call that is still pending after this time is being computed instead.
 const HIT_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The open requests of this process.
@@ -26,7 +25,7 @@ pub(super) struct CacheRequests {
 struct RequestTable {
     next_id: u64,
     responses: BTreeMap<u64, CacheResponse>,
-    /// Events that the loop has not seen.
+    /// The request events that the session's event loop has not taken yet.
     pending_events: Vec<Event>,
     session_end: Option<BatchEnd>,
 }
@@ -58,8 +57,7 @@ impl Session {
     /// No response arrives in time, the cache reports a failure, or the session has ended.
     pub fn query_cache(&self, request: CacheRequest, timeout: Duration) -> Result<CacheResponse> {
         if matches!(request, CacheRequest::Reduce { .. }) {
-            // The leader checks the cache again when a call is committed. Wait for that, or it
-            // would run calls whose results this request has removed.
+            // The leader checks the cache a second time when a call is committed. So wait for earlier cache hits to commit; otherwise this request could remove their results first, and the leader would run those calls.
             self.wait_for_cache_hit_commits(HIT_COMMIT_TIMEOUT);
         }
         let sent_at = Instant::now();

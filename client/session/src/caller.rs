@@ -1,4 +1,4 @@
-//! The session as the [`Caller`] of a program.
+//! Implements [`Caller`] for the session, so that a program's calls go through the session to the cluster.
 
 use std::sync::{Arc, MutexGuard};
 use std::task::Waker;

@@ -1,11 +1,6 @@
-//! The data plane serves chunks to workers, [fetches](super::fetching) large results from them, and
-//! owns the direct links. It has its own endpoint and threads, so that calls never wait behind bulk
-//! data. Both start on first use.
+//! The data plane serves chunks of blobs to workers, [fetches](super::fetching) large results from workers, and owns the direct links to them. It has its own endpoint and threads, so that calls never wait behind bulk data. The endpoint and threads start on first use.
 //!
-//! A program accepts no connections. When a worker wants one of its blobs, the leader tells the
-//! program ([`ToClient::BlobWanted`](allhands_common::wire::client::ToClient::BlobWanted)). The
-//! program dials the worker, which requests chunks over that connection. There is one such
-//! connection per worker. Fetching from a worker that was not dialled before opens another.
+//! A program accepts no connections. When a worker wants one of the program's blobs, the leader tells the program ([`ToClient::BlobWanted`](allhands_common::wire::client::ToClient::BlobWanted)). The program then dials the worker, which requests chunks over that connection. There is one such connection per worker. To fetch from a worker that was not dialled before, the program opens a new connection.
 
 pub mod trees;
 
@@ -49,7 +44,7 @@ const CONCURRENT_DIALS_MAX: usize = 64;
 /// again.
 const DIAL_QUEUE_MAX: usize = 1024;
 
-/// How long the node may take to shut down.
+/// How long the data plane's threads may take to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A request to connect to a worker, or to the relay.
@@ -114,7 +109,7 @@ impl DataPlane {
     /// Starts fetching a result. The session's loop is notified of success or failure.
     ///
     /// # Errors
-    /// As [`holdings`](Self::holdings).
+    /// Fails in the same cases as [`holdings`](Self::holdings).
     pub(super) fn start_fetch(&self, result: BlobRef) -> Result<(), Error> {
         self.holdings()?;
         match self.session.send_to_fetcher(FetchOrder::FetchWhole(result)) {
@@ -125,9 +120,7 @@ impl DataPlane {
         }
     }
 
-    /// Fetches the bytes `range` of `result` into this process's store, and waits for them. The
-    /// returned guard keeps them there. After that, a [`receive`](Holdings::receive) guard keeps
-    /// them while there is room.
+    /// Fetches the byte range `range` of `result` into this process's store, and blocks until it has arrived. The returned guard protects the bytes from eviction. Once that guard is dropped, a [`receive`](Holdings::receive) guard keeps the bytes only while the store has room.
     ///
     /// # Errors
     /// The bytes are lost, or unavailable for now.
@@ -155,8 +148,7 @@ impl DataPlane {
 impl TransferThreads {
     fn start(data_plane: &DataPlane, holdings: Holdings) -> Result<Self, Error> {
         let (wanted, wants) = mpsc::channel(DIAL_QUEUE_MAX);
-        // The session bounds this channel: it has at most `deliveries::FETCHES_MAX` fetches, and
-        // the leader's responses about them.
+        // The channel is bounded in practice: the session sends at most `deliveries::FETCHES_MAX` fetches at a time, plus the leader's responses about them.
         let (fetching, orders) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
         let (begun, begins) = blocking::sync_channel(1);
@@ -179,7 +171,7 @@ impl TransferThreads {
                         Err(error) => _ = begun.send(Err(Error::data_plane(chain(&error)))),
                     }
                 };
-                // This thread only owns the runtime, whose drop blocks.
+                // This thread does no work itself. It exists to own the runtime, because dropping a runtime blocks.
                 let lived = runtime_builder()
                     .build()
                     .and_then(|runtime| Ok(runtime.block_on(runtime.spawn(node))?));
@@ -240,7 +232,7 @@ impl LocalPeers {
     }
 }
 
-/// Serves until it is stopped.
+/// Runs the data plane's event loop until `stopped` fires.
 async fn serve(
     endpoint: Endpoint,
     holdings: Holdings,
@@ -251,7 +243,7 @@ async fn serve(
     mut stopped: oneshot::Receiver<()>,
 ) {
     let options = Options { addresses: Vec::new(), config: Config::default() };
-    // The reports are dropped: the log has the same information.
+    // The transfer's reports are discarded, because the same information is logged.
     let store = Arc::new(holdings.clone());
     let (transfer, _) = Transfer::start(endpoint.clone(), store, options);
     let neighbours = local_peers.as_ref().map(|local_peers| local_peers.neighbours.clone());
@@ -359,7 +351,7 @@ impl Connections {
                 self.established.insert(worker.to_owned(), connection.clone());
                 Some(connection)
             }
-            // The relay or the log carries what the link would have, so the user need not act.
+            // Without a direct link, the data goes through the relay or the replicated log instead, so the user needs no warning.
             Err(causes) if !wants_chunks => {
                 tracing::info!(
                     worker,

@@ -1,12 +1,8 @@
-//! A queue of outcomes that wait for large results. It decides when to fetch each result, and when
-//! to deliver.
+//! Queues outcomes until the large results that they refer to have been fetched from workers. The queue decides when to fetch each result, and when to deliver each outcome.
 //!
-//! A batch's outcomes are delivered in order, and its end after them, so waiting outcomes hold up
-//! later ones. Other batches are not held up. Undelivered outcomes are not acknowledged, so workers
-//! still keep their results.
+//! A batch's outcomes are delivered in order, followed by the batch's end. So an outcome that waits for a fetch delays later outcomes of the same batch, but not other batches. Undelivered outcomes are not acknowledged, so workers still keep their results.
 //!
-//! The queue does no I/O: the session's loop drives it. The leader bounds the queued bytes through
-//! each batch's credit. This module bounds the concurrent fetches.
+//! The queue does no I/O; the session's loop drives it. The leader's per-batch flow control limits how many bytes are queued, and this module limits the concurrent fetches.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,8 +21,7 @@ use allhands_common::segment::{Segment, SegmentError};
 /// for the leader to track.
 pub(super) const FETCHES_MAX: usize = 64;
 
-/// The maximum total size of concurrent fetches, unless there is only one. Early results are thus
-/// delivered before the last ones arrive.
+/// The maximum total size of concurrent fetches; a single fetch may exceed it. The limit lets the first results finish and be delivered while later ones are still to come.
 pub(super) const FETCH_BYTES_MAX: u64 = 256 << 20;
 
 /// Outcomes that wait for large results. `T` is a fetched result.
@@ -46,7 +41,7 @@ pub(super) struct DeliveryQueue<T> {
 #[derive(Debug)]
 struct PendingBlob {
     reference: BlobRef,
-    /// The waiting entries, by batch and number, without duplicates.
+    /// The queue entries that wait for this blob, each identified by its batch and entry number. No entry is listed twice.
     waiters: Vec<(BatchId, u64)>,
     is_fetching: bool,
 }
@@ -59,7 +54,7 @@ enum QueueEntry<T> {
 }
 
 impl<T> QueueEntry<T> {
-    /// The range and the segment, if this is entry `number`.
+    /// Returns the task range and the segment if this entry holds outcomes and has the given `number`.
     const fn match_entry(&self, number: u64) -> Option<(TaskRange, &Segment)> {
         match self {
             Self::Outcomes { number: entry_number, outcomes, .. } if *entry_number == number => {
@@ -141,8 +136,7 @@ impl<T: Clone> DeliveryQueue<T> {
         self.pending_blobs.contains_key(blob)
     }
 
-    /// A task that produced `blob`, if it may be rerun, and whether it is the only task with this
-    /// result.
+    /// Finds a task that produced `blob` and may be rerun. The flag says whether a rerun's outcome may replace the old one, which requires that no other task has this result and that the task wrote no output files.
     pub(super) fn rerunnable_producer(&self, blob: &BlobId) -> Option<(TaskId, bool)> {
         let needed = self.pending_blobs.get(blob)?;
         let (batch, number) = *needed.waiters.first()?;
@@ -228,7 +222,7 @@ impl<T: Clone> DeliveryQueue<T> {
         blob: BlobId,
         result: &Result<T, String>,
     ) -> Vec<(BatchId, Delivery<T>)> {
-        // A cancelled fetch may still have finished.
+        // The blob is unknown if its fetch was cancelled but finished anyway.
         let Some(needed) = self.remove_blob(&blob) else { return Vec::new() };
         let mut ready = Vec::new();
         for (batch, number) in needed.waiters {

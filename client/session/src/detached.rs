@@ -1,5 +1,4 @@
-//! The callers' side of detached jobs, which outlive their program: the job that this session has
-//! opened or attached to, and the outcomes read from its batches.
+//! The state that calling threads share with the session's loop for a detached job, which is a job that outlives its program. It holds the job that this session has opened or attached to, and the outcomes read from that job.
 
 mod persistence;
 
@@ -26,7 +25,7 @@ pub use persistence::PlacementError;
 /// The first pause between checks whether the whole job has ended.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
 
-/// The longest pause between those checks. Each check makes the leader scan every batch.
+/// The longest pause between checks whether the job has ended. Each check makes the leader scan every batch.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Callers' requests about the session's job, and the responses.
@@ -38,21 +37,21 @@ pub(super) struct DetachedJobs {
 
 #[derive(Debug, Default)]
 struct JobTable {
-    /// The job, or why there is none, once that is known.
+    /// The job, or the reason why it was refused. This is `None` until the leader responds.
     job: Option<Result<AttachedJob, String>>,
-    /// How many coordinators have its program.
+    /// How many coordinators have stored the job's executable.
     program_copies: usize,
     /// The blobs that workers must keep for the job's calls.
     persistence: JobBlobs,
-    /// The job's progress, once the latest request is answered.
+    /// The job's progress, or `None` while a request for it is pending.
     summary: Option<JobSummary>,
-    /// Events that the loop has not seen, in order.
+    /// The events that the session's loop has not taken yet, in order.
     pending_events: Vec<Event>,
-    /// Batches to read that the loop has not seen yet.
+    /// The batches that a caller wants to read, until the session's loop picks them up.
     requested_reads: BTreeMap<BatchId, BatchReader>,
-    /// Batches being read. Outcomes of any other batch were meant for a reader that is gone.
+    /// The batches being read. Outcomes of any other batch are dropped, because their reader has stopped.
     active_reads: BTreeMap<BatchId, BatchReader>,
-    /// Arrivals that were not taken yet, in order.
+    /// The outcomes and batch ends that the caller has not taken yet, in order.
     arrivals: VecDeque<Arrival>,
     session_end: Option<BatchEnd>,
 }
@@ -69,7 +68,7 @@ struct BatchReader {
 /// Outcomes of a batch, or its end.
 #[derive(Debug)]
 enum Arrival {
-    /// A segment of outcomes, of which the caller has taken the first `row`.
+    /// A segment of outcomes. The caller has taken the rows before `next_row`.
     Outcomes {
         range: TaskRange,
         next_row: u32,
@@ -77,7 +76,7 @@ enum Arrival {
         arrays: Arc<[Arc<Mapping>]>,
         batch: BatchId,
     },
-    /// The batch has ended with `end`, and the tasks `left` have no outcome.
+    /// The batch has ended with `end`, and the tasks in `unfinished` have no outcome.
     Ended { batch: BatchId, unfinished: RangeSet, end: BatchEnd },
 }
 
@@ -320,8 +319,7 @@ impl Session {
         self.update_job_table(|table| table.pending_events.push(Event::CancelJob { reason }));
     }
 
-    /// Starts reading batches of the job, each given with its number of tasks. See
-    /// [`next_read`](Self::next_read).
+    /// Starts reading batches of the job, each given with its number of tasks. See [`next_job_outcome`](Self::next_job_outcome).
     pub fn read_batches(&self, batches: impl Iterator<Item = (BatchId, u32)>) {
         self.update_job_table(|table| {
             let read = |tasks| BatchReader {
@@ -335,14 +333,12 @@ impl Session {
         });
     }
 
-    /// Waits for the next finished task of the batches being read. Returns `None` after the last
-    /// one. If the session ends, each remaining task is first returned with that end.
+    /// Waits for the next finished task of the batches being read, and returns `None` after the last one. If the session ends, each remaining task is returned with the reason for that end.
     pub fn next_job_outcome(&self) -> Option<(TaskId, Settled)> {
-        // When the session ends, every batch being read gets its end first.
+        // An error from `wait_for` loses no tasks: when the session ends, an end is first queued for every batch being read.
         let next = self.detached_job.wait_for(None, |table| {
             let next = table.take_next_finished();
-            // Wake the loop even if this call goes on to wait: consumed outcomes give the leader
-            // credit to send more.
+            // Wake the loop even if this call goes on to wait, because the leader sends more outcomes only after consumed ones are acknowledged.
             if !table.pending_events.is_empty() {
                 self.wake_loop.notify_one();
             }

@@ -1,5 +1,4 @@
-//! The embedded cluster: a coordinator and a worker on the session's own thread, with channels
-//! between them. Executors are real processes of this very program.
+//! The embedded cluster: a coordinator and a worker that run on the session's own thread, connected by in-memory channels. Tasks still run in separate processes, started from this program's executable.
 //!
 //! Only cached results and the history survive the process. A change is acknowledged as soon as it
 //! is applied in memory.
@@ -41,10 +40,10 @@ use history::History;
 const SHUTDOWN_TIMEOUT: Duration =
     allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_millis(300));
 
-/// The owner of this process's jobs and results. There is no certificate to name one.
+/// The owner name for this process's jobs and cached results. An owner normally comes from a certificate, but an embedded cluster has none.
 const OWNER_NAME: &str = "embedded";
 
-/// Why the cluster ended unexpectedly. Set before its channel closes.
+/// Why the cluster ended unexpectedly. The cause is set before the session's channel to the coordinator closes.
 pub(super) type ExitCause = Rc<OnceCell<String>>;
 
 /// A cluster on this thread.
@@ -74,7 +73,7 @@ impl EmbeddedCluster {
         self.history.is_some()
     }
 
-    /// Ends the cluster: first the executors, then the directories that they write to.
+    /// Shuts the cluster down. The executors are stopped before the directories that they write to are removed.
     pub(super) async fn shut_down(self) {
         if let Some((history, server)) = self.history {
             history.finish(&server).await;
@@ -141,8 +140,7 @@ pub(super) fn start(
     command.cache = std::path::absolute(&cache_directory).ok();
     if let Some(script) = SCRIPT.get() {
         command.exe.clone_from(&script.interpreter);
-        // Executors start with the current environment. Each call carries the variables that have
-        // changed since.
+        // Executors start with the process's current environment variables. Each call then carries the environment variables that have changed since.
         command.environment = Environment::Cleared(std::env::vars_os().collect());
     }
     let worker = Config {

@@ -7,8 +7,7 @@
 //!       └────── wants, fetched ───────┘
 //! ```
 //!
-//! The session's loop starts fetches, and relays their requests to the leader and its responses.
-//! The loop is notified however a fetch or this thread ends, so no caller waits forever.
+//! The session's loop starts fetches, and relays messages between the fetches and the leader. The loop is always notified when a fetch or this thread ends, even on failure, so no caller waits forever.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -38,7 +37,7 @@ pub(super) enum FetchOrder {
     FetchRange { result: BlobRef, range: Range<u64>, reply: SyncSender<Result<BlobGuard, LoadError>> },
     /// Cancel the fetch of a whole result.
     Cancel(BlobId),
-    /// The leader has named the holders of `blob`.
+    /// The leader has reported which nodes hold `blob`, each with whether it has the whole blob.
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
     /// The pending requests for holders were resent to a new leader.
     RequestsResent,
@@ -47,7 +46,7 @@ pub(super) enum FetchOrder {
 /// Why bytes of a result could not be fetched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LoadError {
-    /// No holder is left.
+    /// No worker has the result any more.
     Lost(String),
     /// A retry may succeed.
     Transient(String),
@@ -109,15 +108,15 @@ enum FetchError {
     Stopped { blob: BlobId },
 }
 
-/// The sources of results.
+/// The places from which a result can be fetched: the network, or other processes on this machine.
 #[derive(Debug, Clone)]
 struct BlobSources {
     transfer: Transfer,
-    /// Other stores of this machine.
+    /// The blob stores of other processes on this machine.
     neighbours: Option<Neighbours>,
 }
 
-/// The results that are being fetched.
+/// Runs the fetches of large results.
 #[derive(Debug)]
 pub(super) struct ResultFetcher {
     sources: BlobSources,
@@ -209,7 +208,7 @@ impl ResultFetcher {
         let sources = self.sources.clone();
         self.range_fetch_tasks.spawn(async move {
             let loaded = fetch_into_store(result, Some(range), sources, want).await;
-            // The channel has room for this one answer.
+            // The channel has room for this single response.
             _ = reply.try_send(loaded.map_err(LoadError::from));
             key
         });
@@ -221,8 +220,7 @@ impl ResultFetcher {
             () = join_whole_fetches(&mut self.whole_fetch_tasks, &mut self.whole_fetches, &self.session) => {}
             Some(ended) = self.range_fetch_tasks.join_next() => match ended {
                 Ok(key) => _ = self.range_fetches.remove(&key),
-                // The load panicked, which closed its caller's channel. Its inquiry stays in
-                // `loads`.
+                // The range fetch panicked, which closed its caller's channel. Its entry stays in `range_fetches`.
                 Err(error) => tracing::error!(
                     %error,
                     "a tokio task that downloads results panicked; this is a bug in allhands"
@@ -235,7 +233,7 @@ impl ResultFetcher {
 /// Results that are being fetched whole.
 type WholeFetches = BTreeMap<BlobId, (HolderInquiry, AbortHandle)>;
 
-/// Waits for the end of the fetch of a whole result.
+/// Reports each fetch of a whole result to the session as it ends. This future never completes.
 async fn join_whole_fetches(
     running: &mut JoinSet<(BlobId, Result<Arc<ReceivedBlob>, FetchError>)>,
     open: &mut WholeFetches,
@@ -249,8 +247,7 @@ async fn join_whole_fetches(
                     session.report_fetched(blob, result.map_err(LoadError::from));
                 }
             }
-            // The fetch was cancelled, or it panicked. After a panic it is still open, and must be
-            // reported.
+            // The fetch was cancelled, or it panicked. A panicked fetch is still listed in `open`, and its failure must be reported.
             Some(Err(error)) => {
                 let found = open.iter().find(|(_, (_, task))| task.id() == error.id());
                 if let Some(blob) = found.map(|(blob, _)| *blob) {
@@ -271,7 +268,7 @@ impl Drop for ResultFetcher {
     }
 }
 
-/// A query to the leader for the holders of a blob. Dropping this ends it.
+/// A query to the leader for the nodes that hold a blob. Dropping this value cancels the query.
 #[derive(Debug)]
 struct HolderQuery {
     blob: BlobRef,
@@ -296,8 +293,7 @@ async fn fetch_whole(
     check_complete(received).await?.map_err(|_| FetchError::LocalCopyMissing { blob })
 }
 
-/// Fetches `bytes` of a blob (`None`: all) into the store, from a process on this machine or from
-/// holders that the leader names.
+/// Fetches the range `byte_range` of a blob into the store, or the whole blob if `byte_range` is `None`. Tries processes on this machine first, and then the nodes that the leader reports.
 async fn fetch_into_store(
     reference: BlobRef,
     byte_range: Option<Range<u64>>,

@@ -1,11 +1,6 @@
-//! The blobs that this process holds for a remote cluster: bytes in its own store, and files in
-//! place. A blob is offered to the cluster while an [`OfferGuard`] guard on it exists. Handles and
-//! calls hold such guards. The session holds one when tasks have passed the blob to their own
-//! calls.
+//! The blobs that this process holds for a remote cluster. A blob is either in the process's own store, or is a user's file that is served in place. A blob is offered to the cluster while an [`OfferGuard`] for it exists. Array handles and calls hold such guards, and so does the session if tasks have passed the blob to further calls.
 //!
-//! The store is in a temporary directory, which is removed on drop. If the program is killed, the
-//! user's next program removes it. Nothing has to survive: a program's blobs end with it, except
-//! those that workers already keep for a [detached](super::detached) job.
+//! The store is in a temporary directory, which is removed on drop. If the program is killed, the user's next program removes the directory. Nothing has to survive: a program's blobs are needed only while it runs, and workers have their own copies for a [detached](super::detached) job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,7 +34,7 @@ struct HoldingsInner {
     store: Store,
     inventory: Mutex<Inventory>,
     session: Arc<Session>,
-    /// Declared last, so that it is removed after the store is closed.
+    /// This field is declared last, so that the directory is removed after the store is closed.
     _directory: Directory,
 }
 
@@ -47,13 +42,13 @@ struct HoldingsInner {
 struct Inventory {
     /// The number of guards on each offered blob.
     offer_counts: BTreeMap<BlobId, usize>,
-    /// Files in place, by content. Several files may have the same content.
+    /// The user's files that are served in place, by the hash of their content. Several files may have the same content.
     files_in_place: BTreeMap<BlobId, Vec<Arc<FileInPlace>>>,
     /// Blobs whose files were reported to the cluster as changed.
     reported_changed: BTreeSet<BlobId>,
     /// The number of guards on each result from a worker.
     received_counts: BTreeMap<BlobId, usize>,
-    /// Puts in progress. They may hold a blob that is not offered at the moment.
+    /// The number of `put` calls in progress. Such a call may be using a blob that is not offered yet, which must not be removed.
     puts_in_progress: usize,
     /// Blobs that are no longer offered, and are to be removed.
     to_remove: BTreeSet<BlobId>,
@@ -83,13 +78,13 @@ impl From<PutError> for LocalPutError {
 /// Why this process cannot hold a blob.
 #[derive(Debug, thiserror::Error)]
 pub enum HoldError {
-    /// It cannot be put into the store.
+    /// The blob cannot be written to the store.
     #[error(transparent)]
     Put(#[from] LocalPutError),
     /// The file cannot be used.
     #[error(transparent)]
     File(#[from] InPlaceError),
-    /// The limit of offers is reached.
+    /// The session already offers the maximum number of blobs.
     #[error(
         "this program already shares {SESSION_OFFERS_MAX} arrays and other large values with the \
          cluster, which is the limit: drop some, or combine them"
@@ -117,7 +112,7 @@ pub enum OpenError {
 pub struct OfferGuard {
     holdings: Holdings,
     blob: BlobId,
-    /// `None` for a file in place.
+    /// The blob in the store, or `None` if the blob is a user's file that is served in place.
     stored_blob: Option<Blob>,
     file: Option<Arc<FileInPlace>>,
 }
@@ -132,12 +127,12 @@ impl Holdings {
         Ok(Self(Arc::new(HoldingsInner { store, inventory, session, _directory: directory })))
     }
 
-    /// Keeps bytes and offers them.
+    /// Stores `bytes` as a blob, and offers the blob to the cluster.
     pub fn put_bytes(&self, bytes: &[u8]) -> Result<OfferGuard, HoldError> {
         self.put(|store| store.put_bytes(bytes))
     }
 
-    /// Offers the blob that `put` stores.
+    /// Calls the closure `put` to store a blob, and offers that blob to the cluster.
     pub fn put(
         &self,
         put: impl FnOnce(&Store) -> Result<Blob, PutError>,
@@ -147,8 +142,7 @@ impl Holdings {
         self.offer(blob_ref_of(blob.manifest()), Some(blob), None)
     }
 
-    /// Offers a file in place. The file is hashed now, unless its hash is known. Chunks are read
-    /// again when they are requested.
+    /// Offers a file to the cluster without copying it into the store. The file is hashed now, unless its hash is known. Its chunks are read again when workers request them.
     pub fn offer_file(&self, file: Arc<FileInPlace>) -> Result<OfferGuard, HoldError> {
         let manifest = file.manifest()?;
         self.offer(blob_ref_of(&manifest), None, Some(file))
@@ -209,7 +203,7 @@ impl HoldingsInner {
     fn remove_unoffered(&self, mut inventory: MutexGuard<'_, Inventory>) {
         let mut removed = Vec::new();
         for blob in std::mem::take(&mut inventory.to_remove) {
-            // Dropping the blob's last guard marks it for removal again.
+            // The blob is still in use as a fetched result. Dropping its last `ReceivedBlob` marks it for removal again.
             if inventory.received_counts.contains_key(&blob) {
                 continue;
             }
@@ -255,8 +249,7 @@ impl Holdings {
 }
 
 impl ReceivedBlob {
-    /// Returns the blob if all of it is here. If a file in place has the same content, blocks while
-    /// copying that file.
+    /// Returns the blob if it is complete in the local store. If a user's file has the same content, that file is copied into the store first, which blocks.
     pub(super) fn complete_blob(&mut self) -> Result<Option<&Blob>, HoldError> {
         let shared = &self.holdings.0;
         if self.blob.is_none() {
@@ -274,7 +267,7 @@ impl ReceivedBlob {
         Ok(self.blob.as_ref())
     }
 
-    /// Maps the bytes `range`, if they are all here.
+    /// Memory-maps the byte range `range`, if all of it is available locally.
     pub fn map(&self, range: Range<u64>) -> Option<Map> {
         let stored = |range| self.holdings.0.store.get(&self.id)?.map(range).ok();
         stored(range.clone()).or_else(|| self.copy_from_file(range.clone())?.blob().map(range).ok())
@@ -288,8 +281,7 @@ impl ReceivedBlob {
         stored(range.clone()).or_else(|| copied(range))
     }
 
-    /// Copies `bytes` into the store from a file in place with the same content. The file may
-    /// change, and a result must not.
+    /// Copies the range `bytes` into the store from a user's file with the same content. A copy is needed because the file may change, whereas a result must not.
     fn copy_from_file(&self, bytes: Range<u64>) -> Option<InUse> {
         let LentBlob { manifest, file, .. } = self.holdings.lend_file(self.id)?;
         let blob = self.holdings.0.store.reserve_part(&manifest, 0..0).ok()?;
@@ -385,7 +377,7 @@ impl Drop for OfferGuard {
     }
 }
 
-/// Serves chunks from files in place and the store. Fetched chunks go to the store.
+/// Serves chunks from the user's files and from the store. Fetched chunks are written to the store.
 impl ChunkStore for Holdings {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
         for file in self.files_with_content(blob) {
@@ -440,7 +432,7 @@ impl ChunkStore for Holdings {
     }
 }
 
-/// Lends files to workers on this machine.
+/// Passes open files to workers on this machine, so that they need no network transfer.
 impl Lender for Holdings {
     fn lend(&self, blob: BlobId) -> Option<LentBlob> {
         self.lend_file(blob).or_else(|| self.0.store.lend(blob))
@@ -452,7 +444,7 @@ impl Holdings {
         &self.0.store
     }
 
-    /// Lends a file in place whose content is `blob`.
+    /// Returns an open handle on a user's file whose content is `blob`.
     fn lend_file(&self, blob: BlobId) -> Option<LentBlob> {
         self.files_with_content(blob).iter().find_map(|file| {
             let manifest = file.manifest().ok().filter(|manifest| manifest.id() == blob)?;
@@ -468,9 +460,7 @@ impl Holdings {
         Some(all_chunks(&*file.manifest().ok()?))
     }
 
-    /// Handles a failed read of a file in place, which the requester sees as absent. If the file
-    /// has changed and there is no other source, tells the cluster, so that no task waits for the
-    /// blob.
+    /// Handles a failed read of a user's file; to the requester, the data appears to be missing. If the file has changed and there is no other copy, this tells the cluster, so that no task waits for the blob.
     fn handle_read_error(&self, blob: BlobId, file: &FileInPlace, error: &InPlaceError) {
         let shared = &self.0;
         let mut inventory = shared.inventory();

@@ -1,13 +1,8 @@
 //! A session: this process's connection to a cluster, and the thread that runs it.
 //!
-//! [`Client`](allhands_protocol::Client) decides what to send. The loop ([`run`]) owns links and
-//! clocks, and carries out the client's actions. The loop runs wherever `spawn_local` works. The
-//! embedded cluster shares its thread, because waking another thread costs as much as all the rest
-//! of a short call. A caller hands over a batch through its [`outbox`](allhands_calls::outbox) and
-//! finds the outcomes in its [`inbox`](allhands_calls::inbox). Changes are queued in the session,
-//! with one wake for any number of them.
+//! [`Client`](allhands_protocol::Client) decides what to send. The session's event loop ([`run`]) owns the links and clocks, and carries out the client's actions. The loop runs wherever `spawn_local` works. An embedded cluster shares the loop's thread, because waking another thread would double the cost of a short call. A caller submits a batch through an [`outbox`](allhands_calls::outbox), and receives the outcomes in an [`inbox`](allhands_calls::inbox). Callers queue their changes in the session, and one wake-up of the loop handles all queued changes.
 //!
-//! Nothing here survives the process. A program's state in the cluster ends with its lease.
+//! Nothing here survives the process. The cluster drops a disconnected program's state when the program's lease expires.
 
 mod append;
 pub mod blobs;
@@ -79,7 +74,7 @@ use crate::notice::notice;
 /// The settings of an embedded cluster.
 #[derive(Debug)]
 pub struct EmbeddedConfig {
-    /// 128 random bits.
+    /// The cluster's id, which is chosen at random.
     pub cluster: ClusterId,
     /// How many tasks run at once.
     pub slots: u32,
@@ -87,12 +82,11 @@ pub struct EmbeddedConfig {
     pub cache_dir: PathBuf,
     /// The size limit of the result cache.
     pub cache_bytes: u64,
-    /// The arguments for starting this program as an executor: its own or, in a test binary, those
-    /// that select a single `#[allhands::test]`.
+    /// The command-line arguments with which this program is started as an executor. Normally these are the program's own arguments. In a test binary, they select a single `#[allhands::test]`.
     pub executor_arguments: Vec<OsString>,
 }
 
-/// The callers' side of a session.
+/// The part of a session that calling threads share with the session's event loop.
 #[derive(Debug, Default)]
 pub struct Session {
     state: Mutex<State>,
@@ -101,7 +95,7 @@ pub struct Session {
     task_plans: Mutex<plan::PlanTotals>,
     /// Wakes the session's loop.
     wake_loop: Notify,
-    /// Wakes threads that wait for the first attach, or for its failure.
+    /// Wakes the threads that wait until a leader first accepts the session, or until connecting fails.
     attach_changed: Condvar,
     /// The cluster's number of slots, as the leader last reported it.
     slots: AtomicU32,
@@ -114,17 +108,17 @@ pub struct Session {
     /// The number of handles on blobs that workers keep for this process.
     pin_count: AtomicU32,
     worker_names: Mutex<WorkerNames>,
-    /// The memory taken by lineage.
+    /// Limits the memory used for lineage, the arguments that are kept so that tasks with lost results can be rerun.
     lineage_budget: lineage::MemoryBudget,
     /// Receivers of the tasks' log lines and progress.
     pub listeners: Listeners,
-    /// Set when a session with a remote cluster starts.
+    /// The kind of the session's job. It is set only for a remote cluster, when the session starts.
     job_kind: OnceLock<JobKind>,
     detached_job: DetachedJobs,
     cache_requests: CacheRequests,
-    /// Whether its cluster is embedded, and keeps a history.
+    /// Whether the session's cluster is embedded and records a job history.
     has_embedded_history: OnceLock<bool>,
-    /// Cached results of an embedded cluster.
+    /// Direct access to the result cache of an embedded cluster.
     #[cfg(feature = "embedded")]
     cache_lookup: OnceLock<Lookup>,
 }
@@ -136,7 +130,7 @@ type RecomputeResult = Result<(), String>;
 struct State {
     /// Batches with changes that the loop has not seen.
     changed_outboxes: Vec<Arc<Outbox>>,
-    /// New offers and withdrawals (`None`) that the loop has not seen, in order.
+    /// The changes to offered blobs that the loop has not handled yet, in order. `None` withdraws an offer.
     offer_changes: Vec<(BlobId, Option<Offer>)>,
     /// Tells the data plane which workers to dial.
     dial_sender: Option<mpsc::Sender<DialRequest>>,
@@ -144,21 +138,21 @@ struct State {
     direct_events: Vec<(WorkerLinkId, DirectEvent)>,
     /// Tells the data plane which results to fetch.
     fetch_sender: Option<mpsc::UnboundedSender<FetchOrder>>,
-    /// Events that start and end queries to the leader for a blob's holders, in order.
+    /// The queued events that start or cancel a query to the leader about which nodes hold a blob.
     holder_queries: Vec<Event>,
-    /// New handles on blobs that workers keep.
+    /// The pins that the loop has yet to send. Each makes workers keep a blob that this process has a new handle on.
     pending_pins: Vec<KeepRequest>,
-    /// Dropped handles on blobs that workers keep.
+    /// The blobs whose handles were dropped, and whose pins the loop has yet to release.
     pending_unpins: Vec<BlobId>,
     /// Finished fetches that the loop has not seen.
     finished_fetches: Vec<(BlobId, Result<Arc<ReceivedBlob>, LoadError>)>,
-    /// Arrivals whose output files have been written, and which the loop has not seen.
+    /// The outcomes whose output files have been written, and which the loop has yet to deliver.
     written_arrivals: Vec<outputs::Arrival>,
     /// Lost blobs to recompute, each with the channel for the response.
     recompute_requests: Vec<(BlobId, SyncSender<RecomputeResult>)>,
-    /// Stamps of trees that the loop has yet to send to all workers.
+    /// The stamps (identifiers) of file trees, for which the loop has yet to ask all workers whether they see the files.
     tree_probes: Vec<String>,
-    /// The last handle is gone.
+    /// Whether the last handle on the cluster was dropped, so that the loop must end.
     is_closing: bool,
     /// How the program ends, if that was known when the session was closed.
     program_exit: Option<Exit>,
@@ -166,7 +160,7 @@ struct State {
     end_reason: Option<BatchEnd>,
     /// A leader has accepted the session at least once.
     has_attached: bool,
-    /// Why each link is down, by peer.
+    /// Why the link to each coordinator is down, indexed by peer number.
     link_errors: Vec<Option<NoLink>>,
     /// How many coordinators there are.
     coordinator_count: usize,
@@ -243,7 +237,7 @@ impl Session {
         self.state().dial_sender = Some(dials);
     }
 
-    /// Has the data plane dial a worker. If the order is dropped, the worker asks again.
+    /// Asks the data plane to dial a worker. If the queue is full, the request is dropped, and the worker asks again later.
     fn request_dial(&self, order: DialRequest) {
         _ = self.state().dial_sender.as_ref().map(|dials| dials.try_send(order));
     }
@@ -393,7 +387,7 @@ impl Session {
         self.slots.load(Ordering::Relaxed)
     }
 
-    /// Asks an embedded cluster to have so many slots. Any other cluster keeps its own.
+    /// Asks an embedded cluster to run `slots` tasks at once. This has no effect on a remote cluster.
     pub fn resize(&self, slots: u32) {
         self.wanted_slots.send_replace(slots.max(1));
     }
@@ -401,7 +395,7 @@ impl Session {
     /// Waits until a leader first accepts the session.
     ///
     /// # Errors
-    /// No leader accepted it in time, or none can. The error has the cause for each address.
+    /// No leader accepted the session in time, or every address has failed permanently. The error has the cause for each address.
     pub fn wait_attached(&self, timeout: Duration) -> Result<(), Vec<Option<NoLink>>> {
         let until = Instant::now() + timeout;
         let mut state = self.state();

@@ -1,5 +1,4 @@
-//! The shared libraries of a Rust program. Workers get them as a tree, and they are a part of its
-//! build.
+//! The shared libraries of a Rust program. They are sent to workers with the executable, and count towards the id of the program's build.
 
 use std::path::{self, PathBuf};
 use std::sync::{LazyLock, OnceLock};
@@ -10,9 +9,7 @@ use allhands_store::tree::libraries::needed_by;
 
 static LOADED_LIBRARIES: OnceLock<Vec<PathBuf>> = OnceLock::new();
 
-/// Records which shared libraries the loader has loaded. Call this before the program can change
-/// its directory, since their paths may be relative. An interpreter does not call it: its libraries
-/// are a part of its environment.
+/// Records which shared libraries the dynamic loader has loaded. Call this before the program can change its working directory, since the paths may be relative. Python programs skip this, because their libraries are sent with the Python environment.
 pub fn record_loaded() {
     LOADED_LIBRARIES.get_or_init(|| {
         loaded::libraries().iter().filter_map(|it| path::absolute(it).ok()).collect()

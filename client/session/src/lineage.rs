@@ -1,9 +1,7 @@
 //! Lineage: everything needed to rerun a task whose output was lost with a worker.
 //! `shell/lineage.rs` does the rerun.
 //!
-//! A handle on an array holds the array's lineage. For an undelivered large result, the session
-//! does. The lineage in turn keeps alive the values that the arguments refer to. It lives in this
-//! process's memory, within a budget. If the budget is used up, lost data stays lost.
+//! A handle on an array holds the array's lineage, and the session holds the lineage of each undelivered large result. A lineage in turn keeps alive the values that the task's arguments refer to. Lineage is kept in this process's memory, within a budget. Results produced while the budget is used up cannot be recomputed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,14 +28,14 @@ pub const NO_LINEAGE_MESSAGE: &str = "The task was not rerun automatically, beca
 pub struct Lineage {
     spec: Arc<BatchSpec>,
     context: Bytes,
-    /// A segment of one task.
+    /// The task's encoded arguments, as a segment with one row.
     arguments: Bytes,
     /// Values that the arguments refer to.
     _keep_alives: Vec<KeepAlive>,
     _reservation: Reservation,
 }
 
-/// The bytes that the lineage of a session takes.
+/// Counts the bytes that a session's lineage uses, up to [`LINEAGE_BYTES_MAX`].
 #[derive(Debug, Clone, Default)]
 pub struct MemoryBudget(Arc<AtomicUsize>);
 
@@ -87,7 +85,7 @@ impl Lineage {
             n_jobs: -1,
             batch_size: None,
             fail_after: None,
-            // The cached result refers to the lost data.
+            // Bypass the cache, because the cached result refers to the lost data.
             caching: caching.map(|caching| Caching { refresh: true, ..caching }),
             ..self.spec.policy.clone()
         };
@@ -95,7 +93,7 @@ impl Lineage {
         (spec, self.context.clone(), self.arguments.clone())
     }
 
-    /// The executions whose values are among its arguments.
+    /// The other tasks whose results are among this task's arguments.
     pub(super) fn dependencies(&self) -> Vec<Dependency> {
         let Ok(segment) = Segment::parse(self.arguments.clone()) else { return Vec::new() };
         let mut strings = [&[][..]; ARITY_MAX];
@@ -106,7 +104,7 @@ impl Lineage {
             Some(StandIn::Outcomes(filling)) => filling.tasks,
             Some(StandIn::Blob(_)) | None => Vec::new(),
         };
-        // The task has already run, so it accepted each dependency as a value, even an `Err`.
+        // The task has already run once with these dependencies, so any returned value is acceptable, even an `Err`.
         let dependency = |target| Dependency { dependent_index: 0, target, kind: DependencyKind::ValueOrErr };
         (0..arity).filter(stands_in).flat_map(outcomes).map(dependency).collect()
     }

@@ -1,6 +1,4 @@
-//! The session's links to the coordinators. [`dial`](allhands_common::net::dial) keeps them up, and
-//! this module turns their events into [`LinkEvent`]s. The session's credit bounds the queue of
-//! outgoing messages.
+//! The session's links to the coordinators. [`dial`](allhands_common::net::dial) keeps the links connected, and this module turns their events into [`LinkEvent`]s. The queue of outgoing messages is bounded by the session's limit on uncommitted data.
 
 use std::cell::{Cell, RefCell};
 use std::future::{pending, ready};
@@ -42,7 +40,7 @@ pub enum LinkEvent {
     CoordinatorCount(usize),
 }
 
-/// Release of this library, for the other side's log.
+/// This library's version, which peers write to their logs.
 pub(super) const BUILD_VERSION: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// How long a link may take to end.
@@ -59,7 +57,7 @@ pub(super) struct Links {
 }
 
 impl Links {
-    /// Begins a link to each of `places`.
+    /// Starts a link to each of the coordinator addresses in `places`.
     pub(super) fn start(
         endpoint: Endpoint,
         places: Vec<HostPort>,
@@ -85,8 +83,7 @@ impl Links {
         self.tasks.borrow_mut().push(tokio::task::spawn_local(task));
     }
 
-    /// Keeps a link to the coordinator at `address` until the session ends. A connected link then
-    /// flushes its queue. An unconnected one is abandoned.
+    /// Keeps a link to the coordinator at `address` until the session ends. At that point a connected link flushes its queue, and a connection attempt is abandoned.
     async fn maintain_link(self: Rc<Self>, peer: Peer, address: HostPort) {
         let endpoint = self.endpoint.clone();
         let dialler = Dialler { endpoint, address, purpose: Purpose::Client, build_version: BUILD_VERSION };

@@ -1,6 +1,4 @@
-//! Passes the notes of tasks to the program's callbacks. Each callback has its own thread, so a
-//! slow one blocks nothing else. Without callbacks, log lines become `tracing` events. Forwarded
-//! output of tasks is printed.
+//! Passes notes (tasks' log lines and progress reports) to the program's callbacks. Each callback has its own thread, so a slow callback blocks nothing else. Without callbacks, log lines become `tracing` events. This module also prints what tasks write to standard output and standard error.
 
 use std::io;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
@@ -18,7 +16,7 @@ const QUEUED_NOTES_MAX: usize = 1024;
 pub struct Listeners {
     callbacks: Mutex<Vec<SyncSender<Note>>>,
     printer: Mutex<Option<Printer>>,
-    /// Counts the notes that wait for the printer: each holds a clone.
+    /// Each note that waits for the printer holds a clone of this `Arc`, so the strong count gives the queue's length.
     pending_prints: Arc<()>,
 }
 
@@ -39,7 +37,7 @@ impl Listeners {
         Ok(())
     }
 
-    /// Distributes notes from tasks.
+    /// Prints the notes that carry task output, and passes the rest to the callbacks, or to `tracing` if there are none.
     pub fn dispatch(&self, mut notes: Vec<Note>) {
         notes.retain(|note| !self.print_if_output(note));
         let mut listeners = lock(&self.callbacks);
@@ -58,7 +56,7 @@ impl Listeners {
         }
     }
 
-    /// Prints `note` if it carries a task's output. Returns whether it does.
+    /// Prints `note` if it carries a task's printed output, and returns `true` in that case.
     fn print_if_output(&self, note: &Note) -> bool {
         let (TaskMessage::Line(Line { text, .. }), Some(stream)) =
             (&note.said, note.field(PRINTED_FIELD).next())

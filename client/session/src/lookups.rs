@@ -1,6 +1,4 @@
-//! Compares what tasks on other machines have [looked up](allhands_calls::lookups) with what this
-//! program has, and builds a warning if they lack something. It reads the disk, so it runs on the
-//! thread that writes outputs.
+//! Builds warnings when remote tasks have [looked up](allhands_calls::lookups) files or environment variables that only this program has. The checks read the disk, so they run on the thread that writes output files.
 
 use std::path::{Path, PathBuf};
 
@@ -12,22 +10,20 @@ use crate::data_plane::trees;
 use crate::libraries;
 use crate::program::SCRIPT;
 
-/// Variables that describe a machine, a terminal or a login. Libraries read many of them, so they
-/// cause no warning. `*` matches any text.
+/// The environment variables that describe a machine, a terminal or a login. Libraries routinely read them, so reading one causes no warning. `*` matches any text.
 const MACHINE_ENV_PATTERNS: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
     FORCE_COLOR JPY_* KMP_* LANG LANGUAGE LC_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL MAMBA_* \
     MPLBACKEND NO_COLOR OLDPWD PAGER PIP_* PYCHARM* PYDEVD* PYENV_* PYTEST_* PYTHON* PY_COLORS \
     RUST_* SHELL SHLVL SSH_* SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP TZ USERNAME UV_* \
     VIRTUAL_ENV* VISUAL VSCODE_* WAYLAND_DISPLAY *_CA_BUNDLE *_PROXY *_proxy";
 
-/// Returns the subject and the text of the warning for a file lookup, if it needs one. `is_output`
-/// tells whether a path is a declared output.
+/// Returns the topic and the text of a warning about a file that a task has accessed, or `None` if no warning is needed. `is_output` tells whether a path is a declared output.
 pub(crate) fn file_warning(
     lookup: &Lookup,
     is_output: impl Fn(&Path) -> bool,
 ) -> Option<(String, String)> {
     let Lookup { kind, path, found_on_worker, detail } = lookup;
-    // On a shared file system the task has used this very file.
+    // On a shared file system, the task has used the same file that the program sees.
     let is_same = stamp::is_path_shared(found_on_worker, path, None);
     let has_other = !is_same && path.exists();
     let near = display_path(path);
@@ -94,7 +90,7 @@ pub(crate) fn file_warning(
     }
 }
 
-/// The warning for a variable that a task has found unset, if this program has it.
+/// Returns a warning if the environment variable `name`, which a task has found unset, is set in this program.
 pub(crate) fn env_variable_warning(name: &str) -> Option<String> {
     if name == "*" {
         return whole_environment_warning();
@@ -143,12 +139,10 @@ fn option_hint(what: &str, path: &Path) -> String {
     lookups::option_hint(what, path, SCRIPT.get().is_none())
 }
 
-/// Appends advice on sending the file at `path`. The advice names the entry of the working
-/// directory that contains the file.
+/// Appends advice on how to send the file at `path` to workers, and returns the warning's topic and text. For a file under the working directory, the advice names its top-level entry there.
 fn with_advice(path: &Path, what: String) -> (String, String) {
     let near = display_path(path);
-    // A file inside a listed directory was excluded on purpose, and is sent only if it is listed
-    // itself.
+    // If the user already sends a directory that contains this file, the file was filtered out on purpose. It is sent only if the user lists the file itself.
     let is_alone = near.is_absolute() || trees::listed_user_files().iter().any(|it| path.starts_with(it));
     let name = near.iter().next().filter(|_| !is_alone).map_or(near.as_path(), Path::new);
     let about = name.parent().filter(|_| name.is_absolute()).unwrap_or(name);

@@ -1,6 +1,4 @@
-//! The thread that writes the [outputs](allhands_calls::outputs) of tasks into the program's
-//! directory. Outcomes pass through it on their way to the caller, so a task's files and its
-//! warnings about missing files arrive before its result.
+//! The thread that writes the [output files](allhands_calls::outputs) of tasks into the program's directory. Outcomes pass through this thread on their way to the caller. So a task's files, and any warnings about missing files, arrive before the task's result.
 
 use std::io;
 use std::path::PathBuf;
@@ -21,7 +19,7 @@ use allhands_common::segment::Segment;
 
 use crate::warnings::Warnings;
 
-/// What arrives for callers, each with the arrays that it refers to.
+/// An item from the cluster that passes through the writer thread on its way to a caller. Outcomes carry the arrays that they refer to.
 #[derive(Debug)]
 pub(super) enum Arrival {
     Outcomes {
@@ -34,7 +32,7 @@ pub(super) enum Arrival {
     AwaitedOutcome(OutcomeReply, Vec<Arc<Mapping>>),
     /// The end of a batch, which must not overtake its outcomes.
     End(BatchId, BatchEnd),
-    /// The lookups of tasks, which must be checked before their outcomes are delivered.
+    /// The files that tasks have tried to access. They are checked for warnings before those tasks' outcomes are delivered.
     Lookups(Vec<Lookup>),
 }
 
@@ -47,8 +45,7 @@ pub(super) enum WriterCommand {
     Write(Arrival),
 }
 
-/// Starts the thread, which ends with the sender. `done` gets each arrival back, in order. The
-/// leader's credit limits how many wait.
+/// Starts the writer thread, which exits when the returned sender is dropped. `done` receives each arrival after its files are written, in order. The leader's flow control limits how many arrivals are queued.
 pub(super) fn start(
     warnings: Arc<Warnings>,
     done: impl Fn(Arrival) + Send + 'static,
@@ -81,7 +78,7 @@ fn process_arrival(receiver: &mut OutputReceiver, warnings: &Warnings, mut arriv
         Arrival::AwaitedOutcome(given, named) => {
             let outcome = Segment::parse(given.outcome.bytes.clone()).map_err(|it| it.to_string());
             let written = outcome.and_then(|it| write_output_files(receiver, given.awaited.task, it, named));
-            // The reader reports an empty segment as damaged.
+            // On failure the outcome becomes an empty segment, which the caller then reports as damaged.
             given.outcome = written.map(|it| it.bytes().clone()).unwrap_or_default().into();
         }
         Arrival::End(..) => {}
@@ -90,8 +87,7 @@ fn process_arrival(receiver: &mut OutputReceiver, warnings: &Warnings, mut arriv
     arrival
 }
 
-/// Writes the outputs of `outcomes`, and lets the workers drop the large archives among the `named`
-/// arrays.
+/// Writes the output files of `outcomes`. Large archives of files are removed from `arrays`, so that workers can delete them.
 fn write_output_files(
     receiver: &mut OutputReceiver,
     first: TaskId,

@@ -1,5 +1,4 @@
-//! Tracks the total number of tasks that a program expects to submit, and how the program exits.
-//! Both are shown with its job.
+//! Tracks how many tasks a program expects to submit in total, and how the program exits. Both appear in the job's status.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -7,7 +6,7 @@ use allhands_common::wire::report::Exit;
 
 use super::Session;
 
-/// The sum of a session's plans.
+/// The totals over all of a session's [`Plan`]s.
 #[derive(Debug, Default)]
 pub(super) struct PlanTotals {
     /// The total tasks of all plans of known size, including dropped ones. A `u128` cannot
@@ -15,14 +14,13 @@ pub(super) struct PlanTotals {
     expected_tasks: u128,
     /// The number of plans of unknown size.
     unknown_size_plans: usize,
-    /// Counts the session's jobs. It has a new one after its lease has expired.
+    /// Increases with each new job of the session, so that older plans are ignored. A session gets a new job after its lease expires.
     generation: u32,
     /// The number of single calls that were submitted in earlier jobs.
     calls_in_earlier_jobs: u64,
 }
 
-/// The expected number of tasks from one source of calls. A known number still counts after the
-/// plan is dropped.
+/// The expected number of tasks from one source of calls, such as a `Parallel`. A known number stays in the job's total after the plan is dropped.
 #[derive(Debug)]
 pub struct Plan {
     session: Arc<Session>,
@@ -54,10 +52,10 @@ impl Drop for Plan {
     }
 }
 
-/// How this process ends, once it knows.
+/// How this process exits, once that is known.
 static PROGRAM_EXIT: Mutex<Option<Exit>> = Mutex::new(None);
 
-/// Says how this process ends. Sessions that end from now on tell their clusters.
+/// Records how this process exits. Sessions that end afterwards report that to their clusters.
 pub fn exit_with(exit: Option<Exit>) {
     *PROGRAM_EXIT.lock().unwrap_or_else(PoisonError::into_inner) = exit;
 }
@@ -86,8 +84,7 @@ impl Session {
         *plans = PlanTotals { generation: plans.generation + 1, calls_in_earlier_jobs, ..PlanTotals::default() };
     }
 
-    /// The tasks of all plans, and the calls that were submitted one by one. `None` while a plan is
-    /// unknown.
+    /// The job's expected total: the tasks of all plans, plus the calls that were submitted one by one. Returns `None` while any plan's size is unknown.
     pub(super) fn planned_tasks(&self) -> Option<u64> {
         let submitted = self.submits.total_calls();
         let plans = self.plans();

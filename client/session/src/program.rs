@@ -1,7 +1,6 @@
-//! The user's executable: its description for the cluster, and its bytes on request.
+//! Describes the user's executable to the cluster, and reads its bytes when a coordinator requests them.
 //!
-//! The file is opened once, so that a rebuild while the program runs changes nothing: the process,
-//! the hash and the bytes that are shipped stay those of one build.
+//! The file is opened only once, so rebuilding the program while it runs has no effect: the hash and the uploaded bytes always match the running process.
 
 use std::fs::File;
 use std::io::{self, Seek, Write};
@@ -20,20 +19,20 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::libraries;
 
-/// The substitute for the executable when an interpreter has loaded this library.
+/// A launcher script that is sent instead of the executable when an interpreter, such as Python, has loaded this library.
 #[derive(Debug)]
 pub struct Script {
     /// The program's display name.
     pub name: String,
     /// The script that remote workers start. It begins with `#!`.
     pub text: String,
-    /// The program that an embedded cluster starts.
+    /// The interpreter that an embedded cluster starts to run tasks.
     pub interpreter: PathBuf,
-    /// Whether the script brings no machine code along, and so runs on any processor.
+    /// Whether the script needs no native code from this machine, and so runs on any CPU architecture.
     pub is_portable: bool,
 }
 
-/// Set before the first session, if this process is an interpreter.
+/// The launcher script. If this process is an interpreter, the script is set before the first session starts.
 pub static SCRIPT: OnceLock<Script> = OnceLock::new();
 
 /// The name of a session's own job, if a script has chosen one.
@@ -43,7 +42,7 @@ pub static JOB_NAME: Mutex<Option<String>> = Mutex::new(None);
 #[derive(Debug)]
 pub struct Executable {
     file: File,
-    /// `None` for an embedded cluster, which does not fetch the file.
+    /// The list of the file's chunk hashes. It is `None` for an embedded cluster, which does not fetch the file.
     manifest: Option<Manifest>,
     pub program: Program,
 }
@@ -73,8 +72,7 @@ impl Executable {
         Ok(Self { file, manifest: Some(manifest), program })
     }
 
-    /// Opens the executable for the embedded cluster, which starts the running file itself. The
-    /// name comes from the file's metadata, so nothing has to be read before the first task.
+    /// Opens the executable for the embedded cluster, which starts the running file directly. The program's id is derived from the file's metadata, so the file need not be read before the first task.
     ///
     /// # Errors
     /// The file or its metadata cannot be read.
@@ -104,7 +102,7 @@ impl Executable {
             Piece::Manifest => encode_manifest(manifest),
             Piece::Chunk(chunk) => read_chunk(&self.file, chunk),
             Piece::Compressed { chunk, base } => {
-                // A chunk that was compressed without its base decompresses with it all the same.
+                // If the base (an earlier build) is unavailable, compress without it. The coordinator can still decompress the chunk using the base.
                 let base = base.and_then(|base| builds.open(base).ok());
                 compress(&self.file, chunk, base.as_ref())
                     .or_else(|_| compress(&self.file, chunk, None))
@@ -112,14 +110,13 @@ impl Executable {
         }
     }
 
-    /// Keeps a copy of the file, as the base of a later upload. Blocks.
+    /// Saves a copy of the executable, so that the next build can be uploaded as a delta against it. This blocks.
     pub(crate) fn save_copy(&self, builds: &Builds) -> io::Result<()> {
         builds.save_copy(self.program.id, &self.file)
     }
 }
 
-/// Identifies one build: the id that a cluster would give this executable, unless it has shared
-/// libraries, which count too. The files are read once.
+/// Returns an id for this build. It is the executable's content hash, combined with the hashes of the program's shared libraries, if any. The files are read only once.
 pub fn own_build_id() -> Option<ProgramId> {
     static ID: LazyLock<Option<ProgramId>> = LazyLock::new(|| {
         let of_file = |path: &Path| Some(id_of(&manifest_of(&File::open(path).ok()?).ok()?));

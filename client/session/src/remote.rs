@@ -1,5 +1,4 @@
-//! An array that a task has left with a worker on another machine, and of which this process has a
-//! handle.
+//! This process's handle on an array that a task has produced, and that is stored on a remote worker.
 //!
 //! While a [`RemoteArray`] exists, the leader makes workers keep the array. Chunks are fetched only
 //! when they are read, and then stay in this process's store for later reads.
@@ -26,7 +25,7 @@ use crate::lineage::{Lineage, NO_LINEAGE_MESSAGE};
 pub struct RemoteArray {
     reference: BlobRef,
     producer: Producer,
-    /// `None` if the task cannot be rerun.
+    /// What is needed to rerun the task if the array is lost. It is `None` if the task cannot be rerun.
     lineage: Option<Arc<Lineage>>,
     /// Why a rerun failed to restore the array.
     rerun_error: OnceLock<String>,
@@ -38,15 +37,14 @@ pub struct RemoteArray {
 /// The task that produced an array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Producer {
-    /// `None` for a cached result.
+    /// The worker that ran the task, or `None` for a cached result.
     pub worker: Option<WorkerId>,
     pub batch: BatchId,
     pub task_index: u32,
 }
 
 impl RemoteArray {
-    /// The caller must already have counted the handle with the session. Dropping the value
-    /// releases it.
+    /// The caller must already have reserved a pin for the array in the session. Dropping the `RemoteArray` releases that pin.
     pub fn new(
         reference: BlobRef,
         producer: Producer,
@@ -171,8 +169,7 @@ fn with_remote_array<R>(
     remote.downcast_ref().map(inspect)
 }
 
-/// The lineage of the array `id`, or why its task is not rerun. Returns `None` if this process has
-/// no handle on it.
+/// Returns the lineage of the array `id`, or the reason why its task cannot be rerun. Returns `None` if this process has no handle on the array.
 pub(super) fn lineage_for(cluster: ClusterId, id: &BlobId) -> Option<Result<Arc<Lineage>, String>> {
     with_remote_array(cluster, id, |remote| remote.lineage().cloned())
 }

@@ -46,8 +46,7 @@ use crate::direct::LinkRequest;
 use crate::notice::notice;
 use crate::outputs::Arrival;
 
-/// The interval at which open segments are checked. It takes two checks to see that a segment is
-/// old and send it, so this is half of the 5 ms that a user would notice.
+/// How often partly filled segments of calls are checked. A segment is sent at its second check, so calls wait at most 5 ms, below what a user would notice.
 const FLUSH_INTERVAL: Duration = Duration::from_micros(2_500);
 
 /// The deadline when no timer is due.
@@ -75,7 +74,7 @@ struct Shell {
     reporting: PlanReporter,
     batches: BTreeMap<BatchId, ActiveBatch>,
     resubmitted_batches: ResubmittedBatches,
-    /// Outcomes that wait for results on other machines.
+    /// The outcomes that are queued until their large results have been fetched from workers.
     deliveries: DeliveryQueue<Arc<ReceivedBlob>>,
     /// Outcomes that wait for their files to be written.
     output_writer: OutputWriter,
@@ -85,9 +84,9 @@ struct Shell {
     reruns: BTreeMap<BatchId, Rerun>,
     /// The batches of finished reruns whose large result is still being fetched.
     unfetched_reruns: BTreeMap<BlobId, BatchId>,
-    /// Blobs of this process that calls made by tasks need.
+    /// Guards that keep this process serving its blobs while calls made by tasks need them.
     held_blobs: BTreeMap<BlobId, OfferGuard>,
-    /// Outboxes whose open segment is checked at the next flush.
+    /// The outboxes with a partly filled segment, which is checked at the next flush.
     outboxes_to_flush: Vec<Arc<Outbox>>,
     next_flush_at: Option<Instant>,
     /// When the last `Attach` was sent.
@@ -95,15 +94,15 @@ struct Shell {
     /// Events for the client's next step.
     events: Vec<Event>,
     actions: Vec<Action>,
-    /// Set to end the loop. Callers get this as the reason.
+    /// Setting this ends the loop. Waiting callers receive the value as the reason.
     end_reason: Option<BatchEnd>,
 }
 
 /// An unfinished batch.
 enum ActiveBatch {
-    /// All or part of one call.
+    /// A batch with all or some of the tasks of one `Parallel`.
     Parallel(ParallelBatch),
-    /// Calls of one task each.
+    /// A batch that is shared by several `Parallel`s with one task each.
     SingleCalls(SingleCalls),
 }
 
@@ -137,8 +136,7 @@ pub async fn run(session: Arc<Session>, parameters: LoopParameters) {
                 armed = NEVER;
             }
         }
-        // The alarm is only moved earlier. If it rings too early it is set again, so postponing a
-        // deadline costs nothing.
+        // The timer is only ever moved earlier. If it fires too early, it is simply set again, so postponing a deadline costs nothing.
         let next = shell.next_alarm();
         if next < armed {
             shell.set_alarm(alarm.as_mut(), next);
@@ -296,9 +294,7 @@ impl Shell {
         }
     }
 
-    /// Takes the single calls, and puts their events first. Call it after taking outboxes: their
-    /// tasks may name executions that were submitted a moment ago, and the cluster would not know
-    /// them.
+    /// Takes the events of individually submitted calls, and puts them before all other events. Call this after taking the outboxes' changes: their tasks may depend on calls that were submitted a moment ago, which must reach the cluster first.
     fn prepend_submit_events(&mut self) {
         let submits = self.session.take_submit_events(self.now());
         self.events.splice(..0, submits);
@@ -501,7 +497,7 @@ impl Shell {
 
     fn send(&self, peer: Peer, message: FromClient) {
         if let Some(link) = self.coordinator_senders.get(&peer) {
-            // A closed link is reported by its own event.
+            // A failed send is ignored, because a `LinkEvent::Down` reports the closed link.
             _ = link.send(message);
         }
     }
@@ -523,8 +519,7 @@ impl Shell {
 }
 
 impl ActiveBatch {
-    /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as
-    /// consuming.
+    /// Delivers outcomes to the batch's callers. If delivered outcomes are acknowledged at once, returns the new total of consumed segments.
     fn deliver(
         &mut self,
         range: TaskRange,

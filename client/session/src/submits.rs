@@ -1,14 +1,11 @@
-//! The callers' side of calls that are submitted one by one. Each becomes a task of a *kept* batch:
-//! the cluster keeps its outcomes until this process has dropped all executions of it.
+//! Calls that are submitted one by one. Each call becomes a task of a *kept* batch: the cluster keeps the batch's outcomes until this process has dropped all `Execution` handles on its tasks.
 //!
 //! ```text
 //! caller ── submit ──► the open batch of its specification ── events ──► the session's loop
 //!   ▲                                                                        │
 //!   └─── promise ◄──── deliver, given ◄──────────────────────────────────────┘
 //! ```
-//! A caller picks the task's id and writes its arguments into the open segment. It does so on its
-//! own thread, under one lock that is nearly always free. The loop is woken once for many calls,
-//! cuts the open segments, and takes the events in order. `open` decides which batch a call joins.
+//! The calling thread picks the task's id, and writes the arguments into the batch's current segment, under a single lock that is rarely contended. The session's loop is woken once for many calls. It finishes the current segments, and takes the queued events in order. The module `open_batches` decides which batch a call joins.
 
 mod batch;
 mod open_batches;
@@ -55,9 +52,9 @@ const UNCOMMITTED_CALLS_MAX: usize = 1 << 17;
 #[derive(Debug, Default)]
 pub struct SubmittedCalls {
     table: Mutex<SubmitTable>,
-    /// Wakes threads that wait for calls to be committed, or for room.
+    /// Wakes threads that wait for calls to be committed, or for capacity to submit more calls.
     room_available: Condvar,
-    /// Wakes threads that wait for all calls to end, or for cache hits to end.
+    /// Wakes threads that wait for all calls to end, or for cache hits to be committed.
     calls_ended: Condvar,
 }
 
@@ -65,13 +62,13 @@ pub struct SubmittedCalls {
 struct SubmitTable {
     /// Generates batch ids. It is set when the session begins.
     batch_ids: Option<BatchIdGenerator>,
-    /// The kept batches.
+    /// The batches whose outcomes the cluster keeps for `Execution` handles.
     batches: BTreeMap<BatchId, KeptBatch>,
     /// Batches that calls may join, oldest first.
     open_batches: Vec<OpenBatch>,
     /// Events that the loop has not seen, in order.
     events: Vec<Event>,
-    /// Whether the loop was already woken, or will poll when its pause ends.
+    /// Whether callers can skip waking the loop, because it was already woken or will poll at `next_poll_at`.
     is_loop_notified: bool,
     next_poll_at: Option<allhands_common::time::Instant>,
     /// Outcomes that were requested individually.
@@ -83,15 +80,15 @@ struct SubmitTable {
     /// Bytes of uncommitted calls.
     uncommitted_bytes: usize,
     uncommitted_calls: usize,
-    /// Batches that are not over.
+    /// The number of batches that have not ended, which is limited by [`KEPT_BATCHES_MAX`].
     unfinished_batches: usize,
     /// Calls that have not ended.
     running_calls: usize,
-    /// All calls so far.
+    /// The number of calls submitted since the session began.
     total_calls: u64,
     /// The number of threads that wait on `SubmittedCalls::room_available`.
     capacity_waiters: usize,
-    /// Whether the user was told that a call waits for batches to end.
+    /// Whether the user was warned that `submit` blocks because too many batches are unfinished.
     has_warned_of_batch_limit: bool,
     /// The number of threads that wait on `SubmittedCalls::calls_ended` for all calls.
     completion_waiters: usize,
@@ -156,7 +153,7 @@ impl SubmittedCalls {
         Ok(())
     }
 
-    /// Waits until all calls that were taken have ended.
+    /// Waits until all submitted calls have ended, or the session ends.
     fn wait_ended(&self) {
         let mut table = self.table();
         table.completion_waiters += 1;
@@ -177,8 +174,7 @@ impl SubmittedCalls {
 }
 
 impl SubmitTable {
-    /// Whether a call of `bytes` bytes can be accepted. A call longer than the whole window is
-    /// accepted alone.
+    /// Whether a call of `bytes` bytes can be accepted. A call larger than [`UNCOMMITTED_SUBMIT_BYTES_MAX`] is accepted only when no other call is uncommitted.
     const fn has_room(&self, bytes: usize) -> bool {
         let alone = self.uncommitted_calls == 0;
         let fits = self.uncommitted_bytes + bytes <= UNCOMMITTED_SUBMIT_BYTES_MAX
@@ -186,13 +182,13 @@ impl SubmitTable {
         (alone || fits) && self.unfinished_batches < KEPT_BATCHES_MAX
     }
 
-    /// Counts `calls` calls as ended. Returns whether a thread may wait for that.
+    /// Counts `calls` calls as ended. Returns whether waiting threads must be woken.
     const fn record_ended_calls(&mut self, calls: usize) -> bool {
         self.running_calls -= calls;
         self.running_calls == 0 && self.completion_waiters > 0 || self.cache_hit_waiters > 0
     }
 
-    /// Releases a sealed batch that has no promise left, and forgets it once it is over too.
+    /// Lets the cluster delete a sealed batch's outcomes once all its promises are dropped. The batch is removed from the table when it has also ended.
     fn release_if_unused(&mut self, id: BatchId) {
         let Some(batch) = self.batches.get_mut(&id) else { return };
         if batch.is_open || batch.live_promises > 0 {
@@ -246,7 +242,7 @@ impl Session {
         !waited.timed_out()
     }
 
-    /// The number of submitted calls that have not ended, and were not cancelled here.
+    /// The number of submitted calls that have neither ended nor been cancelled by this process.
     pub(super) fn count_running(&self) -> usize {
         let table = self.submits.table();
         table.batches.values().filter(|batch| !batch.has_ended).map(KeptBatch::count_running).sum()
@@ -259,8 +255,7 @@ impl Session {
         }
     }
 
-    /// Sets the ids from which batch ids are derived. Must precede any submission. Only the first
-    /// call has an effect.
+    /// Sets the cluster and session ids from which batch ids are derived. This must happen before anything is submitted. Repeating it has no effect.
     pub(super) fn init_batch_ids(&self, cluster: ClusterId, session: SessionId) {
         self.submits
             .table()
@@ -314,12 +309,12 @@ impl Session {
         Ok(promise)
     }
 
-    /// The arguments of a submitted task without an outcome, if they are still here.
+    /// Returns the arguments of a submitted task that has no outcome yet, if they are still in memory.
     pub(super) fn submitted_arguments(&self, task: TaskId) -> Option<TaskArguments> {
         self.submits.table().batches.get(&task.batch)?.arguments_of(task.index)
     }
 
-    /// Whether this is a kept batch.
+    /// Whether `id` is a batch of this session's `submit` calls.
     pub(super) fn is_kept_batch(&self, id: BatchId) -> bool {
         self.submits.table().batches.contains_key(&id)
     }
@@ -332,14 +327,14 @@ impl Session {
         table.uncommitted_calls -= committed.call_count;
         table.uncommitted_bytes -= committed.argument_bytes;
         self.submits.notify_if_room(table);
-        // This may drop the last reference to a promise, which takes the lock again.
+        // Drop this only after unlocking: it may hold the last reference to a promise, whose drop takes the table's lock.
         drop(committed);
     }
 
     /// Settles promises with cached outcomes, before their tasks are committed.
     pub(super) fn settle_cache_hits(&self, id: BatchId, range: TaskRange, segment: Bytes) {
         let Ok(segment) = Segment::parse(segment) else { return };
-        // Hits with output files wait for the committed outcomes, whose delivery writes the files.
+        // Cache hits with output files are not delivered early, because the files are written only when the committed outcomes arrive.
         if Outputs::of_all_rows(&segment).next().is_some() {
             return;
         }
@@ -387,7 +382,7 @@ impl Session {
         delivered
     }
 
-    /// Takes the record of failed calls that had no handle.
+    /// Takes the list of calls that failed after their last handle was dropped.
     pub(super) fn take_unobserved_failures(&self) -> UnobservedFailures {
         std::mem::take(&mut self.submits.table().unobserved_failures)
     }
@@ -423,7 +418,7 @@ impl Session {
         if let Some(names) = &mut table.batch_ids {
             names.set_session(session);
         }
-        // The other queued events use ids of the old session.
+        // Drop all other queued events, because their batch ids belong to the expired session.
         table.events.retain(|event| matches!(event, Event::AwaitOutcomes(_) | Event::StopAwaiting(_)));
         let open = table.batches.iter().filter(|(_, batch)| !batch.has_ended);
         let open: Vec<BatchId> = open.map(|(id, _)| *id).collect();
@@ -456,7 +451,7 @@ impl Session {
         }
     }
 
-    /// Records that a counted promise was dropped.
+    /// Records that a promise for `task` was dropped, which releases one reference to the task's batch.
     pub fn release_promise(&self, task: TaskId) {
         let mut table = self.submits.table();
         if let Some(batch) = table.batches.get_mut(&task.batch) {
@@ -490,8 +485,7 @@ impl Session {
             table.batches.iter().filter(|(_, batch)| batch.group.as_deref() == Some(group));
         let theirs: Vec<BatchId> = theirs.map(|(id, _)| *id).collect();
         for id in theirs {
-            // The cluster cannot cancel calls that it has not received, so they are cancelled by
-            // range.
+            // Cancelling the group misses calls that the cluster has not received yet, so also cancel this batch's tasks explicitly.
             table.flush_segment(id);
             let Some(batch) = table.batches.get_mut(&id) else { continue };
             batch.mark_all_cancelled();
@@ -502,8 +496,7 @@ impl Session {
         self.notify_loop(table);
     }
 
-    /// Returns the existing promise for `of`. If there is none, the error says whether a new
-    /// promise counts as a reference to its batch.
+    /// Returns the existing promise for the awaited outcome. If there is none, the caller must create one. `Err(true)` means that the new promise was already counted as a reference to its batch, and must be released later.
     pub fn find_promise(&self, awaited: Awaited) -> Result<Arc<Promise>, bool> {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&awaited.task.batch) else { return Err(false) };

@@ -29,10 +29,10 @@ use crate::notice::notice;
 /// enough for a waiting user.
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the last handle waits for the thread to detach and end its executors.
+/// How long ending a session waits for the session's thread to disconnect and to stop any embedded executors.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The shutdown timeout for an interpreter, whose executors also run exit handlers.
+/// The shutdown timeout of a Python program. It is longer, because Python executors also run exit handlers.
 #[cfg(feature = "embedded")]
 const SCRIPT_SHUTDOWN_TIMEOUT: Duration =
     allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_secs(1));
@@ -42,9 +42,9 @@ const SCRIPT_SHUTDOWN_TIMEOUT: Duration = SHUTDOWN_TIMEOUT;
 /// Where the coordinators are.
 #[derive(Debug)]
 pub enum ClusterLocation {
-    /// The coordinators are at `places`, and the session authenticates with `identity`.
+    /// The coordinators are at `addresses`, and the session authenticates with `identity`.
     Remote { identity: Identity, addresses: Vec<HostPort>, job: JobSpec },
-    /// In this process.
+    /// The cluster runs inside this process.
     Embedded(EmbeddedConfig),
 }
 
@@ -64,9 +64,9 @@ impl JobSpec {
 /// How long a session may be without a leader.
 #[derive(Debug, Clone, Copy)]
 pub struct SessionTimeouts {
-    /// How long its calls wait for a leader.
+    /// How long the session's calls wait for a leader before they fail.
     pub leader_timeout: Duration,
-    /// How long the cluster keeps its calls. `None` selects the default.
+    /// How long the cluster keeps the calls of a disconnected session. `None` selects the default.
     pub lease: Option<Duration>,
 }
 
@@ -76,15 +76,14 @@ impl Default for SessionTimeouts {
     }
 }
 
-/// A session whose thread runs; dropping it ends both.
+/// A session and its running thread. Dropping this value ends both.
 #[derive(Debug)]
 pub struct RunningSession {
     pub session: Arc<Session>,
-    /// The session's blobs.
+    /// Stores and fetches the session's arrays and other large values.
     pub data: SessionBlobs,
     pub timeouts: SessionTimeouts,
-    /// The separate session for named runs. It lives as long as this one, because arrays in their
-    /// results need it.
+    /// A separate session for named runs, which a later program can resume. It lives as long as the main session, because arrays in the runs' results depend on it.
     named_runs: Mutex<Option<Arc<Self>>>,
     /// Closed when the thread has ended.
     ended: Mutex<mpsc::Receiver<()>>,
@@ -97,7 +96,7 @@ fn all_sessions() -> MutexGuard<'static, Vec<Weak<RunningSession>>> {
     SESSIONS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Clears the list in the child of a fork, because the sessions belong to the parent.
+/// Clears the list of sessions in a forked child, because the sessions belong to the parent.
 pub fn forget_sessions() {
     all_sessions().clear();
 }
@@ -110,8 +109,7 @@ pub fn has_sessions() -> bool {
 /// This process's session with the cluster `id`. A zero id matches if all sessions are with one
 /// cluster.
 pub fn session_with(id: ClusterId) -> Option<Arc<RunningSession>> {
-    // Collected first: this may drop the last handle of a session, which must not happen under the
-    // lock.
+    // Release the lock before searching: the search may drop the last handle of a session, which must not happen under the lock.
     let all: Vec<Arc<RunningSession>> = all_sessions().iter().filter_map(Weak::upgrade).collect();
     if id == ClusterId::default() {
         // A task does not know its cluster's id. If there is only one cluster, it must be that one.
@@ -155,7 +153,7 @@ impl RunningSession {
         Self { session, data, timeouts, named_runs: Mutex::new(None), ended: Mutex::new(ended) }
     }
 
-    /// The session of its named runs, if there was one.
+    /// Locks the separate session for named runs, which is `None` until the first named run.
     pub fn named_runs(&self) -> MutexGuard<'_, Option<Arc<Self>>> {
         self.named_runs.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -304,8 +302,7 @@ async fn embedded(
     cluster.shut_down().await;
 }
 
-/// Runs the session against a coordinator on this thread. The coordinator sets `why` before it ends
-/// unexpectedly.
+/// Runs the session against a coordinator on this thread. The coordinator sets `fatal_error` before it ends unexpectedly.
 #[cfg(any(feature = "embedded", test, feature = "played"))]
 async fn run_over_channel(
     session: Arc<Session>,
@@ -336,7 +333,7 @@ pub fn start_with_fake<F: Future<Output = ()> + 'static>(
     let session = Arc::new(Session::default());
     let (alive, ended) = mpsc::sync_channel(1);
     let thread_session = Arc::clone(&session);
-    // Handles find their cluster by its id: no two tests have the same.
+    // Handles find their cluster by its id, so each test needs a different id.
     let cluster = ClusterId(random_id().unwrap());
     std::thread::spawn(move || {
         local::run(async move {

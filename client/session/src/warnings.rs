@@ -1,5 +1,4 @@
-//! Warnings about the environment of tasks. A Rust program prints them. An interpreter collects
-//! them on a user thread, and reports them in its own way.
+//! Warnings about files and environment variables that tasks lack. A Rust program prints the warnings. Python collects them on a user thread, and reports them itself.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,7 +14,7 @@ use crate::program::SCRIPT;
 /// The maximum number of warnings about files in one session.
 const WARNINGS_MAX: usize = 16;
 
-/// The maximum number of variables that are checked in one session.
+/// The maximum number of environment variables that are checked in one session.
 const ENV_VARIABLES_MAX: usize = 4096;
 
 static PENDING_WARNINGS: Mutex<Vec<PendingWarning>> = Mutex::new(Vec::new());
@@ -31,8 +30,7 @@ pub(crate) struct Warnings {
 #[derive(Debug)]
 enum PendingWarning {
     Warning(String),
-    /// A task has found this variable unset. The check is deferred to the interpreter's thread,
-    /// because an interpreter sets variables without Rust's lock.
+    /// A task found this environment variable unset. Only the Python thread may check whether the program has it, because Python sets environment variables without Rust's lock.
     UnsetVariable(String),
 }
 
@@ -44,7 +42,7 @@ impl Warnings {
         }
     }
 
-    /// Takes the lookups of variables out of an executor's note, and returns those of files.
+    /// Parses an executor's list of the files and environment variables that its tasks tried to read. Schedules a check of each variable, and returns the files.
     pub(crate) fn split_lookups(&self, note: &str) -> Vec<Lookup> {
         let mut all: Vec<_> = note.lines().filter_map(Lookup::decode).collect();
         for variable in all.extract_if(.., |lookup| lookup.kind == Kind::UnsetVariable) {
@@ -56,8 +54,7 @@ impl Warnings {
         all
     }
 
-    /// Warns about files that only this program has. `is_output` tells whether a path is a declared
-    /// output. Blocks.
+    /// Warns about files that tasks tried to read, but that only this program has. `is_output` tells whether a path is a declared output. Blocks on the file system.
     pub(crate) fn warn_about_files(&self, lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
         let warnings = lookups.iter().filter_map(|lookup| file_warning(lookup, &is_output));
         for (about, text) in warnings {
@@ -91,7 +88,7 @@ fn print_or_queue(pending: PendingWarning) {
     HAS_PENDING_WARNINGS.store(true, Ordering::Release);
 }
 
-/// The warnings since the last call. They arrive before the outcomes of their tasks.
+/// Takes the warnings that were queued since the last call. A task's warnings arrive before its outcome.
 pub fn take_pending() -> Vec<String> {
     let waiting =
         HAS_PENDING_WARNINGS.swap(false, Ordering::Acquire).then(|| std::mem::take(&mut *lock(&PENDING_WARNINGS)));

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use allhands_common::id::WorkerId;
 
-/// The maximum number of names, including those of workers that have left. It exceeds any cluster's
-/// size, and takes at most 10 MiB at 64 bytes per name. Further workers are shown by id.
+/// The maximum number of stored names, including those of workers that have left. No cluster is this large, and the names take at most 10 MiB at 64 bytes each. Further workers are shown by id.
 const WORKERS_MAX: usize = 1 << 16;
 
-/// Names of workers.
+/// Maps worker ids to names, and tracks which names are ambiguous.
 #[derive(Debug, Default)]
 pub struct WorkerNames {
     names: BTreeMap<WorkerId, String>,

@@ -1,8 +1,6 @@
-//! Gives workers the program's [trees](allhands_store::tree).
+//! Serves the program's [trees](allhands_store::tree) to workers. A tree is a set of files, such as a Python environment, and is sent in archives called packs.
 //!
-//! A tree is scanned and packed only as far as workers ask for it. The exception is a detached job,
-//! whose program will be gone by then: unless all workers see the program's own files, it hands the
-//! whole tree to the cluster.
+//! Files are scanned and packed only when a worker requests them. A detached job is the exception, because its program may exit first. Such a program uploads the whole tree in advance, unless all workers share its file system.
 
 mod progress;
 mod sources;
@@ -36,13 +34,13 @@ const TREES_MAX: usize = 8;
 /// The maximum number of threads that pack one tree. Together they saturate 10 Gbit/s.
 const PACK_THREADS_MAX: usize = 4;
 
-/// How long to wait for each worker's response to a probe.
+/// How long to wait for each worker to report whether it sees the program's files.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The trees that a session serves.
 #[derive(Debug, Default)]
 pub(super) struct Trees {
-    /// The most recently used is last.
+    /// The trees in order of use, with the most recently used last.
     served: Mutex<VecDeque<Arc<ServedTree>>>,
 }
 
@@ -50,7 +48,7 @@ pub(super) struct Trees {
 struct ServedTree {
     source: Arc<TreeSource>,
     state: Mutex<PackingState>,
-    /// In a detached job: the listing that workers keep, if they need one.
+    /// For a detached job, the blob of the tree's file listing, which workers store. It is `Ok(None)` if the workers see the original files.
     persisted_listing: OnceLock<Result<Option<BlobRef>, String>>,
 }
 
@@ -177,7 +175,7 @@ impl ServedTree {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Packs queued packs into blobs until the queue is empty.
+    /// Encodes the queued packs and stores them as blobs, until the queue is empty.
     fn pack_queued(&self, plane: &DataPlane) {
         let mut state = self.state();
         while let Some(id) = state.to_pack.pop_front() {
@@ -245,7 +243,7 @@ fn pack_thread_count() -> usize {
 fn store_and_offer(plane: &DataPlane, blob: impl Read + Send) -> Result<(BlobRef, Arc<OfferGuard>), String> {
     let holdings = plane.holdings().map_err(|error| chain(&error))?;
     let offered = holdings.put(|store| store.put(blob)).map_err(|error| match &error {
-        // The cause names the file.
+        // Report the underlying error, because it names the file that failed.
         HoldError::Put(LocalPutError::Other(error)) => {
             std::error::Error::source(error).map_or_else(|| chain(error), chain)
         }

@@ -1,5 +1,4 @@
-//! Hands the arrays and large arguments of a detached job over to workers. This process holds each
-//! blob until workers keep it.
+//! Hands the arrays and large arguments of a detached job over to workers. This process holds each blob until workers have stored copies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,24 +15,24 @@ use allhands_protocol::{Event, JobKind};
 
 use super::{JobRequestError, Session};
 
-/// The blobs that the job's calls name, and their status.
+/// The blobs that the job's calls refer to, and whether workers have stored each.
 #[derive(Debug, Default)]
 pub(super) struct JobBlobs {
     blobs: BTreeMap<BlobId, PersistedBlob>,
-    /// How many of the blobs workers keep.
+    /// How many of the blobs workers have stored.
     stored_count: usize,
 }
 
 #[derive(Debug)]
 struct PersistedBlob {
     request: PersistRequest,
-    /// `None` until a leader reports it.
+    /// The blob's status on workers, or `None` until a leader reports it.
     placement: Option<Placement>,
-    /// Keeps the blob offered until workers have it.
+    /// Guards that keep this process serving the blob until workers have stored it.
     keep_alive: Vec<KeepAlive>,
 }
 
-/// Why this process cannot leave its job yet.
+/// Why workers do not have all of a detached job's blobs, so that the job still depends on this process.
 #[derive(Debug)]
 pub enum PlacementError {
     /// These blobs are still on their way to workers.
@@ -71,8 +70,7 @@ impl JobBlobs {
 }
 
 impl Session {
-    /// In a detached job, asks workers to keep a call's arrays (`named`) and large arguments
-    /// (`large`). `held` keeps the large arguments alive until then.
+    /// In a detached job, asks workers to store a call's arrays (`referenced_arrays`) and large arguments (`large`). `held` keeps the large arguments alive until workers have them.
     ///
     /// # Errors
     /// The job would have more than `JOB_BLOBS_MAX` blobs.
@@ -109,8 +107,7 @@ impl Session {
         Ok(())
     }
 
-    /// The event that persists all blobs again when the job of named runs is replaced, so that the
-    /// new job can outlive this process too.
+    /// Returns the event that requests all blobs to be persisted again. This is needed when an expired job for named runs is replaced, so that the new job can outlive this process too.
     pub(crate) fn repersist_event(&self) -> Option<Event> {
         let table = self.detached_job.table();
         let blobs: Vec<_> =
@@ -133,14 +130,14 @@ impl Session {
                 persisted.placement = Some(placement);
             }
         });
-        // Dropping these may take other locks.
+        // The guards are dropped outside the table's lock, because dropping them may take other locks.
         drop(free);
     }
 
     /// Waits until workers keep all persisted blobs. Gives up after `timeout` without progress.
     ///
     /// # Errors
-    /// Workers do not keep all of them.
+    /// Some blobs have not reached workers.
     pub fn wait_for_blobs_stored(&self, timeout: Duration) -> Result<(), PlacementError> {
         loop {
             let before = self.detached_job.table().persistence.stored_count;

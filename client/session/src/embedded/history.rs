@@ -1,9 +1,6 @@
-//! The history of a program without a cluster: one file in the user's cache directory, and a socket
-//! for requests while it runs.
+//! The job history of a program that runs without a cluster. It is one file in the user's cache directory. While the program runs, it also serves queries on a Unix socket.
 //!
-//! The file has the [frames](allhands_store::frames) of a coordinator's history, and is locked
-//! while the program runs. Its name contains the job number that users see; inside this process the
-//! job is always job 0. A separate thread writes the file, so tasks never wait for it.
+//! The file uses the same [frames](allhands_store::frames) as a coordinator's history, and is locked while the program runs. The file's name contains the job number that users see; inside this process the job is always job 0. A separate thread writes the file, so tasks never wait for the disk.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -29,17 +26,16 @@ use tokio::time::{Instant, sleep, timeout};
 /// How many programs' histories are kept, besides those of programs that still run.
 const HISTORY_FILES_MAX: usize = 100;
 
-/// Limit on the details of one program: some 40,000 attempts.
+/// The maximum size of one program's detailed records, which is enough for some 40,000 task attempts.
 const DETAILS_BYTES_MAX: usize = 4 << 20;
 
-/// Records that may wait for the disk. Further ones are dropped.
+/// The maximum number of records that wait to be written. Further records are dropped.
 const QUEUED_RECORDS_MAX: usize = 256;
 
-/// The minimum interval between two interim summaries. The interval grows with the program's age,
-/// to limit their number.
+/// The minimum interval between two interim summaries. The interval grows as the program runs, so that a long run writes few summaries.
 const SUMMARY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// How long an ending program waits for the disk.
+/// How long an exiting program waits for its history to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
@@ -53,7 +49,7 @@ enum Record {
     InterimSummary(Summary),
     Report(Report),
     Details(Details),
-    /// Dropped when all earlier records are written.
+    /// Stops the writer thread. Dropping the sender signals that all earlier records are written.
     End(#[expect(dead_code, reason = "its drop is the message")] oneshot::Sender<()>),
 }
 
@@ -62,7 +58,7 @@ enum Record {
 pub(super) struct History(SyncSender<Record>);
 
 impl History {
-    /// `None` if the user wants no history, or no thread can be started.
+    /// Starts the writer thread. Returns `None` if the user has disabled the history, or if the thread cannot be started.
     pub(super) fn start(socket: PathBuf) -> Option<Self> {
         if std::env::var_os(HISTORY_VARIABLE).is_some_and(|value| value == "0") {
             return None;
@@ -211,7 +207,7 @@ fn write_records(directory: &Path, socket: &Path, records: &Receiver<Record>) ->
     file.unlock()
 }
 
-/// Makes and locks the file with the next number, and removes the oldest.
+/// Creates and locks the history file with the next free number, and removes the oldest files beyond the limit.
 fn create_history_file(directory: &Path) -> io::Result<(JobId, File)> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let path = |number: u64| directory.join(format!("{number}-0"));

@@ -1,8 +1,7 @@
 //! The batches of `Parallel`s, and how they are submitted again when the session's lease has
 //! expired.
 //!
-//! A part of a run is one batch. After an expiry it is several: one for each range of unfinished
-//! tasks, and one for the tasks to come. Its caller sees no difference.
+//! A `Parallel` has one part for each distinct policy among its calls, and each part is normally one batch. After the lease expires, a part becomes several batches: one for each range of unfinished tasks, and one for the tasks still to be submitted. The caller sees no difference.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,15 +28,15 @@ pub(super) struct ParallelBatch {
     spec: Arc<BatchSpec>,
     context: Bytes,
     opened_at: Instant,
-    /// The index of its first task in the part.
+    /// The index, within the part, of this batch's first task.
     pub(super) first_task: u32,
-    /// The index of its next task in the part. `None` once it is sealed.
+    /// The index, within the part, of the next task to be appended. It is `None` once the batch is sealed.
     next_task: Option<u32>,
     /// The tasks without an outcome, by their indices in the part.
     unfinished: RangeSet,
-    /// The number of delivered outcome segments, if they count as consumed at once.
+    /// The number of outcome segments delivered so far, if they are acknowledged on delivery. It is `None` if the caller reports what it has consumed.
     consumed_segments: Option<u32>,
-    /// Whether its tasks refer to executions, which end with their session.
+    /// Whether the batch's tasks depend on other executions. Those are lost when the session expires, so such a batch cannot be resubmitted.
     has_dependencies: bool,
 }
 
@@ -82,8 +81,7 @@ impl ParallelBatch {
         Self { next_task: None, unfinished: RangeSet::from_range(TaskRange::new(0, 1)), ..self }
     }
 
-    /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as
-    /// consuming.
+    /// Delivers outcomes to the caller. If delivered outcomes are acknowledged at once, returns the new total of consumed segments.
     pub(super) fn deliver(&mut self, range: TaskRange, outcomes: Outcomes) -> Option<u32> {
         let range = TaskRange::new(self.first_task + range.start, self.first_task + range.end);
         self.unfinished.remove(range);
@@ -131,7 +129,7 @@ impl ParallelBatch {
                 first_task: tasks.start,
                 next_task: (!is_sealed).then_some(tasks.end),
                 unfinished: RangeSet::from_range(tasks),
-                // The caller counts the segments of all batches together.
+                // Acknowledge outcomes on delivery, because the caller's count of consumed segments does not distinguish the part's batches.
                 consumed_segments: Some(0),
                 ..Self::new(Arc::clone(&self.outbox), spec, self.context.clone(), now)
             };
@@ -158,7 +156,7 @@ impl Shell {
         self.resubmitted_batches.get(&outbox_key(outbox)).cloned()
     }
 
-    /// Passes a caller's changes on to the `batches` of its part.
+    /// Turns a caller's changes to `outbox` into events for the `batches` that carry the outbox's tasks.
     pub(super) fn apply_outbox_changes(&mut self, outbox: &Arc<Outbox>, batches: &[BatchId], taken: OutboxChanges) {
         if let Some(&batch) = batches.last()
             && let Some(ActiveBatch::Parallel(call)) = self.batches.get_mut(&batch)
@@ -191,7 +189,7 @@ impl Shell {
         }
     }
 
-    /// Notes the end of one of a part's batches. Returns whether the part ends with it.
+    /// Records that one of a part's batches has ended. Returns whether the whole part has now ended.
     pub(super) fn record_batch_end(
         &mut self,
         outbox: &Arc<Outbox>,

@@ -1,4 +1,4 @@
-//! Connects the client with its direct links.
+//! Passes events and messages between the protocol's `Client` and the direct links to workers.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use super::Shell;
 use crate::data_plane::DialRequest;
 use crate::direct::{DirectEvent, LinkRequest};
 
-/// What the loop holds for direct links.
+/// The event loop's state for the direct links to workers.
 #[derive(Debug, Default)]
 pub(super) struct DirectLinks {
-    /// The send queue of each link. It has at most one answer for each of the worker's requests.
+    /// The send queue of each link. A queue holds at most one response for each of the worker's requests, so it stays small.
     senders: BTreeMap<WorkerLinkId, UnboundedSender<ClientToWorker>>,
     /// For each output stream of an executor, the number of the last piece that was printed.
     last_printed_piece: BTreeMap<u64, u64>,
@@ -25,7 +25,7 @@ pub(super) struct DirectLinks {
 impl DirectLinks {
     pub(super) fn send(&self, link: WorkerLinkId, message: ClientToWorker) {
         if let Some(out) = self.senders.get(&link) {
-            // A closed link is reported by its own event.
+            // A failed send is ignored, because a `DirectEvent::Down` reports the closed link.
             _ = out.send(message);
         }
     }
@@ -53,7 +53,7 @@ impl Shell {
         self.events.push(Event::Worker(link, event));
     }
 
-    /// Prints what an executor has printed, and then tells its worker to send more.
+    /// Prints a piece of a task's output, and then tells the worker to send the next piece.
     fn print_task_output(&mut self, link: WorkerLinkId, piece: PrintedOutput) {
         let PrintedOutput { stream: stream_id, sequence, is_stderr, is_last: flushes_partial_line, bytes } = piece;
         let Some(out) = self.direct_links.senders.get(&link).cloned() else { return };
@@ -63,8 +63,7 @@ impl Shell {
         self.session.listeners.print(Piece { stream_id, is_stderr: is_stderr, flushes_partial_line, bytes }, done);
     }
 
-    /// Starts the data plane, and has it open a link at `node`. If that fails, the log carries the
-    /// bytes.
+    /// Starts the data plane if needed, and asks it to open a link through `node`. If that fails, the data goes through the coordinators' log instead.
     pub(super) fn dial(&self, node: Holder, link: LinkRequest) {
         match self.blobs.data_plane().map(|data_plane| data_plane.holdings()) {
             Some(Err(error)) => {

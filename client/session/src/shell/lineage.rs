@@ -1,9 +1,6 @@
-//! Reruns a task from its lineage when its output was lost with the worker that kept it.
+//! Reruns a task whose result was lost with a worker. The task's saved function and arguments are called its lineage.
 //!
-//! The rerun is a new task in its own batch, because the first outcome was accepted and stays. It
-//! must produce the same bytes, because others may have read the first ones. The exception is an
-//! undelivered large result of a `Parallel`: it has had no reader, so any new outcome replaces the
-//! old one.
+//! The rerun is a new task in its own batch, because the original task's outcome is committed and cannot change. The rerun must produce identical bytes, because the original result may already have been read. The exception is an undelivered large result of a `Parallel`: nobody has read it, so any new outcome may replace it.
 //!
 //! ```text
 //! a caller reads it ──────────► recompute ─── batch of one task ──► leader
@@ -38,7 +35,7 @@ use crate::remote;
 pub(super) struct Rerun {
     lost_blob: BlobId,
     requesters: Vec<Requester>,
-    /// The lost output has had no reader.
+    /// Whether nobody has read the lost result, so that different bytes may replace it.
     is_unread: bool,
     /// Keeps alive the values that the arguments refer to.
     _lineage: Arc<Lineage>,
@@ -47,11 +44,11 @@ pub(super) struct Rerun {
 /// The party that needs a lost blob.
 #[derive(Debug)]
 pub(super) enum Requester {
-    /// A task. It retries the lookup by itself.
+    /// A task on a worker. It needs no notification, because its worker keeps asking for the blob.
     Task,
     /// A caller that waits on this channel.
     Caller(SyncSender<RecomputeResult>),
-    /// Queued outcomes, with the reason why the fetch failed.
+    /// Outcomes that are queued until the blob is fetched. The string says why the fetch failed.
     QueuedOutcomes(String),
 }
 
@@ -67,7 +64,7 @@ impl Shell {
         Lineage::new(&self.session.lineage_budget, spec, context, called?)
     }
 
-    /// The lineage of the task that produced `blob`, and whether the blob has had no reader.
+    /// Returns the lineage of the task that produced `blob`, and whether the blob is still unread.
     fn blob_lineage(&self, blob: &BlobId) -> Result<(Arc<Lineage>, bool), String> {
         if let Some(lineage) = remote::lineage_for(self.blobs.cluster(), blob) {
             return lineage.map(|lineage| (lineage, false));
@@ -114,8 +111,7 @@ impl Shell {
         let (made, by) = produced_blobs(&outcome);
         let result = large_result_of(&outcome, 0);
         if made.contains(&lost_blob) {
-            // All outputs of the first run were lost together. They must be kept before the batch
-            // ends, which would release them.
+            // All blobs of the first run were lost together. Pin the new copies before the rerun's batch ends, because workers would then release them.
             self.events.extend(made.into_iter().map(|blob| Event::Recomputed { blob, by }));
             let is_fetched = requesters.iter().any(Requester::is_queued_outcomes) && self.is_awaited(&lost_blob);
             for requester in requesters {
@@ -206,7 +202,7 @@ impl Requester {
     }
 }
 
-/// The blobs that a task has left with its worker, and that worker.
+/// Returns the blobs that a task has produced, and the worker that stores them.
 fn produced_blobs(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
     let Some(Ok(names)) = outcome.result_refs(0).map(ResultRefs::decode) else { return (Vec::new(), None) };
     let arrays = names.referenced_data.iter().filter_map(|(content, made)| match content {

@@ -1,5 +1,4 @@
-//! Prepares batches for other machines, and routes outcomes with output files through the
-//! [thread](crate::outputs) that writes them.
+//! Tags batches for a remote cluster with this session's id, and routes outcomes that have output files through the [thread](crate::outputs) that writes the files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,14 +20,14 @@ use crate::warnings::Warnings;
 /// The loop's handle on the thread that writes outputs.
 #[derive(Debug)]
 pub(super) struct OutputWriter {
-    /// The value of [`SESSION`].
+    /// The value of the environment variable [`SESSION`], which identifies this session to its tasks.
     session_tag: String,
-    /// `None` until the thread is needed.
+    /// The channel to the writer thread, or `None` until that thread is first needed.
     commands: Option<Sender<WriterCommand>>,
     has_outputs: bool,
-    /// How many arrivals of each batch the thread has yet to return.
+    /// For each batch, how many outcome segments and ends the writer thread is still processing.
     pending_arrivals: BTreeMap<BatchId, usize>,
-    /// How many lists of lookups the thread has yet to return.
+    /// How many lists of lookups (files that tasks tried to access) the writer thread is still checking.
     pending_lookups: usize,
     /// The sequence number of the next list of lookups from each executor.
     next_lookup_numbers: BTreeMap<u64, u64>,
@@ -55,8 +54,7 @@ impl OutputWriter {
         }
     }
 
-    /// Whether a list of lookups with this value of [`LOOKUPS_FIELD`] has arrived before. It must
-    /// not be checked again: a file that its task did not find may have arrived as an output since.
+    /// Whether the list of file lookups with this [`LOOKUPS_FIELD`] value has arrived before. Checking a list twice could give a false warning, because a file that the task missed may since have arrived here as an output.
     fn is_duplicate_lookup_list(&mut self, list: &str) -> bool {
         let mut numbers = list.split(' ').flat_map(str::parse::<u64>);
         let Some((executor, number)) = numbers.next().zip(numbers.next()) else { return false };
@@ -70,14 +68,14 @@ impl OutputWriter {
 }
 
 impl Shell {
-    /// Completes the batches that the next events open on a cluster, and notes their outputs.
+    /// Adds the session's environment variable to each batch that is about to open on a remote cluster, and registers the batch's output paths.
     pub(super) fn prepare_batches(&mut self) {
         if self.blobs.data_plane().is_none() {
             return;
         }
         for at in 0..self.events.len() {
             let Event::OpenBatch { batch, spec, .. } = &mut self.events[at] else { continue };
-            // A resubmitted batch already has the variable.
+            // A resubmitted batch already has the [`SESSION`] environment variable.
             if spec.options.env_value(SESSION).is_none() {
                 let spec = Arc::make_mut(spec);
                 spec.options.env.push((SESSION.into(), self.output_writer.session_tag.clone()));
@@ -90,7 +88,7 @@ impl Shell {
         }
     }
 
-    /// Lets tasks write to the paths in this list.
+    /// Allows tasks' output files to be written to the paths that are encoded in `list`.
     pub(super) fn allow_outputs(&mut self, list: &str) {
         self.output_writer.has_outputs = true;
         self.send_to_writer(WriterCommand::AllowPaths(hex::decode_paths(list)));
@@ -113,8 +111,7 @@ impl Shell {
         }
     }
 
-    /// Handles notes from tasks. Notes about a task's environment become warnings, and do not reach
-    /// callbacks.
+    /// Handles tasks' log lines and progress reports. Notes about missing files or environment variables become warnings, and do not reach the user's callbacks.
     pub(super) fn on_notes(&mut self, mut notes: Vec<Note>) {
         notes.retain(|note| {
             let TaskMessage::Line(line) = &note.said else { return true };
@@ -134,7 +131,7 @@ impl Shell {
         self.session.listeners.dispatch(notes);
     }
 
-    /// Hands `arrival` to its caller, once its files and those of earlier outcomes are in place.
+    /// Delivers `arrival` to the caller, after its output files and those of earlier outcomes have been written.
     pub(super) fn route_arrival(&mut self, arrival: Arrival) {
         let has_files = |segment: &Segment| Outputs::of_all_rows(segment).next().is_some();
         let (batch, has_files) = match &arrival {
@@ -155,11 +152,10 @@ impl Shell {
         self.send_to_writer(WriterCommand::Write(arrival));
     }
 
-    /// Takes arrivals back from the thread.
+    /// Delivers the arrivals whose output files the writer thread has finished writing.
     pub(super) fn deliver_written(&mut self, written: Vec<Arrival>) {
         if self.output_writer.has_outputs && !written.is_empty() {
-            // A call that is made after these files have arrived may replace them, so it needs a
-            // newer batch.
+            // A task may overwrite only output files that arrived before its batch was opened. Seal the open batches, so that later calls may overwrite these files.
             self.session.seal_open_batches();
         }
         for arrival in written {

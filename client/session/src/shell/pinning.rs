@@ -43,7 +43,7 @@ impl Shell {
             let Some(Ok(names)) = names else { continue };
             let task = TaskId { batch, index: range.start + row };
             let producer = Producer { worker: names.worker, batch, task_index: task.index };
-            // The large result of an execution passes between tasks like an array.
+            // An execution's large result can be passed to other tasks, so it is pinned like an array.
             let is_kept = || self.blobs.data_plane().is_some() && self.session.is_kept_batch(batch);
             // A result that contains arrays must be fetched: a task that gets only the result's
             // blob could not find them.
@@ -60,8 +60,7 @@ impl Shell {
                     Err(why) => _ = lost.insert(row, why),
                 }
             }
-            // If the limit of handles is reached, the worker still keeps the result as long as the
-            // execution exists.
+            // A failure to pin is ignored: even at the limit on pins, the worker keeps the result as long as the execution exists.
             let large = large.map(|large| large.content());
             let kept = large
                 .map(|large| self.pin_array(large, true, producer, lineage.as_ref(), &mut pins));
@@ -76,7 +75,7 @@ impl Shell {
         Ok((mark_lost(&segment, |row, _, _| lost.get(&row).cloned())?, arrays))
     }
 
-    /// Delivers outcomes that were requested individually, and keeps their arrays.
+    /// Delivers outcomes that were requested individually, and pins the arrays that they refer to.
     pub(super) fn deliver_awaited(&mut self, given: Vec<OutcomeReply>) {
         for mut given in given {
             let task = given.awaited.task;
@@ -88,7 +87,7 @@ impl Shell {
                     given.outcome = segment.bytes().clone().into();
                     arrays
                 }
-                // The reader will report the damage.
+                // The segment is damaged. The caller gets an error when it decodes the outcome.
                 Err(_) => Vec::new(),
             };
             self.route_arrival(Arrival::AwaitedOutcome(given, arrays));
@@ -103,8 +102,7 @@ impl Shell {
         lineage: Option<&Arc<Lineage>>,
         pins: &mut Vec<KeepRequest>,
     ) -> Result<Option<Arc<Mapping>>, String> {
-        // This process may already hold the array: it passed it to the task, or got it from another
-        // task.
+        // This process may already hold the array, if the array was one of the task's arguments or another task's result.
         let held = mapping::find_for_cluster(self.blobs.cluster(), content);
         let Content::Blob { id, bytes } = content else { return Ok(held) };
         if held.is_some() {
@@ -136,14 +134,13 @@ impl Shell {
         )))))
     }
 
-    /// Whether the caller of `batch` leaves its large results on workers, and handles them as
-    /// arrays.
+    /// Whether the caller of `batch` wants large results to stay on workers, and receives array handles instead.
     pub(super) fn leaves_results_on_workers(&self, batch: BatchId) -> bool {
         let opened = self.batches.get(&batch);
         matches!(opened, Some(ActiveBatch::Parallel(call)) if call.outbox.inbox.defers_large_results())
     }
 
-    /// How many workers keep the arrays that a task has left.
+    /// How many workers should keep a copy of each array that the task has produced.
     fn replica_count(&self, batch: BatchId, task: u32) -> u8 {
         match self.batches.get(&batch) {
             Some(ActiveBatch::Parallel(call)) => call.outbox.replicas(),

@@ -1,4 +1,4 @@
-//! Tells a leader that keeps a history what the program [plans](crate::plan), and how it ends.
+//! Reports the program's [expected number of tasks](crate::plan) and its exit status to the leader, for the job history.
 
 use std::time::Duration;
 
@@ -12,13 +12,12 @@ use allhands_protocol::Peer;
 
 use super::Shell;
 
-/// The minimum interval between two checks of the plans. Plans are only displayed, and must not
-/// slow down short calls.
+/// The minimum interval between two checks of the expected task count. The count is only for display, so checking it must not slow down short calls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct PlanReporter {
-    /// The last plan that was sent, and to which leader.
+    /// The leader to which the expected task count was last sent, and that count.
     last_sent: Option<((Peer, Term), Option<u64>)>,
     next_check_at: Option<Instant>,
     /// Whether a check was skipped, and must be made at `next_check_at`.
@@ -36,15 +35,14 @@ impl PlanReporter {
 }
 
 impl Shell {
-    /// Sends a tree's stamp to all workers.
+    /// Asks all workers whether they see the files of the tree that `stamp` identifies.
     pub(super) fn send_tree_probe(&self, stamp: String) {
         if let Some((leader, _)) = self.blobs.data_plane().and_then(|_| self.client.leader()) {
             self.send(leader, FromClient::Tree(None, FromProgram::Probe { stamp }));
         }
     }
 
-    /// Sends the plan if the leader lacks it. This runs after each step, so heartbeats pick up
-    /// changes that did not wake the loop.
+    /// Sends the expected task count if the leader does not have the current value. This runs after each step of the loop, so a change that did not wake the loop is sent with the next heartbeat.
     pub(super) fn report_expected_tasks(&mut self) {
         self.reporting.is_check_pending = false;
         let Some(leader) = self.leader_with_history() else { return };
@@ -66,7 +64,7 @@ impl Shell {
         }
     }
 
-    /// The leader, if it has a history.
+    /// Returns the current leader, unless the cluster is embedded and records no job history.
     fn leader_with_history(&self) -> Option<(Peer, Term)> {
         if self.session.has_embedded_history.get() != Some(&true) {
             self.blobs.data_plane()?;

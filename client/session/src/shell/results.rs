@@ -98,7 +98,7 @@ impl Shell {
         fetched: Vec<(BlobId, Result<Arc<ReceivedBlob>, LoadError>)>,
     ) {
         for (blob, result) in fetched {
-            // Rerun only once: a worker that was unreachable would be unreachable again.
+            // Rerun the task only once: if the rerun's result cannot be fetched either, another rerun would not help.
             let was_recomputed = self.release_rerun(&blob);
             match result {
                 Err(LoadError::Lost(why)) if !was_recomputed && self.is_awaited(&blob) => {
@@ -109,7 +109,7 @@ impl Shell {
         }
     }
 
-    /// Holds or releases blobs of this process for calls that tasks have made.
+    /// Keeps serving `blobs` for calls that tasks have made if `held` is set, and releases the blobs otherwise.
     pub(super) fn set_blobs_held(&mut self, blobs: Vec<BlobId>, held: bool) {
         let holdings = self.blobs.data_plane().and_then(|data_plane| data_plane.holdings().ok());
         for blob in blobs {
@@ -199,7 +199,7 @@ impl Shell {
         });
     }
 
-    /// Ends a batch. A completed batch ends after its queued outcomes, any other at once.
+    /// Ends a batch. A batch that completed normally ends only after its queued outcomes are delivered; any other batch ends at once.
     pub(super) fn end_after_deliveries(&mut self, batch: BatchId, end: BatchEnd) {
         match end {
             BatchEnd::Complete { .. } if self.deliveries.has_queued(&batch) => {

@@ -1,6 +1,4 @@
-//! A `Parallel` of one task joins an open batch, as a submitted call does. Its caller sees no
-//! difference: its inbox gets one outcome and its end. Cancelling the call cancels its task in the
-//! batch.
+//! A `Parallel` with only one task does not get its own batch, but joins a shared batch, as a `submit` call does. The caller sees no difference: it receives one outcome, and then the end. Cancelling such a `Parallel` cancels only its task in the shared batch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,15 +24,14 @@ use super::{ActiveBatch, Shell};
 #[derive(Debug)]
 pub(super) struct SingleCalls {
     spec: Arc<BatchSpec>,
-    /// The outbox of each call, by task index from `first` on.
+    /// The outbox of each call, starting at task index `first_task`. A call that has ended leaves a `None`.
     outboxes: VecDeque<Option<Arc<Outbox>>>,
     first_task: u32,
     /// The number of delivered outcome segments.
     pub(super) delivered_segments: u32,
 }
 
-/// The specification of the shared batch that this call can join, or `None` if it needs its own.
-/// Concurrency, range size and failure limit mean nothing for one task, so they are normalized.
+/// Returns the specification of a shared batch that this call can join, or `None` if the call needs its own batch. Options that do not matter for a single task (concurrency, range size, failure limit) are normalized, so that more calls can share a batch.
 pub(super) fn shared_batch_spec(outbox: &Outbox, taken: &OutboxChanges) -> Option<BatchSpec> {
     let (spec, context) = taken.batch_to_open.as_ref()?;
     let lone = |cut: &CallSegment| cut.task_count == 1 && cut.dependencies.is_empty();
@@ -60,7 +57,7 @@ impl SingleCalls {
         Self { spec: Arc::new(spec.clone()), outboxes: VecDeque::new(), first_task: 0, delivered_segments: 0 }
     }
 
-    /// The remaining calls, as if each had a batch of its own.
+    /// Converts each remaining call into a batch of its own, for resubmission.
     pub(super) fn into_separate_batches(self, now: Instant) -> Vec<ParallelBatch> {
         let call = |outbox| ParallelBatch::new(outbox, Arc::clone(&self.spec), Bytes::new(), now);
         self.outboxes.into_iter().flatten().map(call).map(ParallelBatch::with_single_task).collect()
@@ -77,7 +74,7 @@ impl SingleCalls {
         call
     }
 
-    /// The call of `task`, unless it was removed.
+    /// Returns the outbox of the call with index `task`, unless that call was removed.
     pub(super) fn outbox_of(&self, task: u32) -> Option<&Arc<Outbox>> {
         let at = task.checked_sub(self.first_task)? as usize;
         self.outboxes.get(at)?.as_ref()

@@ -1,5 +1,4 @@
-//! Uploads the program's executable to coordinators that request it. Its chunks are read and
-//! compressed outside the loop.
+//! Uploads the program's executable to coordinators that request it. The chunks are read and compressed on blocking threads, so that the session's loop is not held up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -30,8 +29,7 @@ impl Upload {
         Arc::new(Self { executable, sent_bytes: 0.into(), has_saved_copy: false.into() })
     }
 
-    /// Sends a piece from a blocking thread. The coordinator requests only a few at a time, which
-    /// limits the threads.
+    /// Sends a piece of the executable from a blocking thread. The coordinator requests only a few pieces at a time, which limits the number of threads.
     pub(super) fn send_piece(self: &Arc<Self>, piece: Piece, out: UnboundedSender<FromClient>) {
         let upload = Arc::clone(self);
         spawn_blocking(move || upload.send_blocking(piece, &out));
@@ -40,7 +38,7 @@ impl Upload {
     fn send_blocking(&self, piece: Piece, out: &UnboundedSender<FromClient>) {
         let program = self.executable.program.id;
         let builds = Builds(builds_directory());
-        // A closed link is reported by its own event.
+        // A failed send is ignored, because the session's loop learns of a closed link separately.
         let send = |message| _ = out.send(message);
         if piece == Piece::Manifest {
             let earlier = builds.closest_in_size(self.executable.program.bytes);

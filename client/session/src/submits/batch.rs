@@ -1,4 +1,4 @@
-//! One kept batch on the callers' side.
+//! The client's state for one kept batch: a batch of `submit` calls, whose outcomes the cluster keeps while handles on them exist.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -24,15 +24,13 @@ use bytes::Bytes;
 
 use super::unobserved::{UnobservedFailures, root_cause};
 
-/// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits
-/// for one call after another would leave hundreds of large results in the cluster.
+/// A batch takes no more calls once its results reach this size. The cluster frees results batch by batch, so without this limit a loop of sequential calls would pile up hundreds of large results.
 const BATCH_RESULT_BYTES_MAX: u64 = 4 << 20;
 
-/// The largest outcome that is copied out of its segment. A larger one shares the segment, and
-/// keeps it alive.
+/// The largest outcome that is copied out of its segment. A larger outcome shares the segment's buffer, and so keeps the whole buffer alive.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
-/// A kept batch. It exists while it is open, unfinished, or referred to by an execution.
+/// A batch of `submit` calls. It is tracked while it accepts calls, has unfinished tasks, or has `Execution` handles.
 #[derive(Debug)]
 pub(super) struct KeptBatch {
     pub(super) group: Option<String>,
@@ -41,7 +39,7 @@ pub(super) struct KeptBatch {
     result_bytes: u64,
     /// The arguments of unfinished tasks, kept for error messages.
     pub(super) arguments: PendingArguments,
-    /// Promises of tasks without an outcome, from `first` on.
+    /// The promises of tasks without an outcome, starting at task index `first_promise_index`.
     promises: VecDeque<Weak<Promise>>,
     first_promise_index: u32,
     keep_alives: BTreeMap<u32, Vec<KeepAlive>>,
@@ -54,17 +52,17 @@ pub(super) struct KeptBatch {
     pub(super) ended_tasks: u32,
     /// Tasks whose outcome is here, or that this process has cancelled.
     pub(super) settled_tasks: RangeSet,
-    /// Tasks whose outcome came from the cache, and that have not ended for the cluster.
+    /// The tasks that were settled early from the result cache, and whose outcomes the cluster has not committed yet.
     pub(super) uncommitted_hits: RangeSet,
-    /// The number of live counted promises.
+    /// The number of live promises that hold a reference to this batch.
     pub(super) live_promises: usize,
-    /// The number of live counted promises of each task.
+    /// The share of `live_promises` that belongs to each task, by task index.
     live_promises_by_task: Vec<u32>,
-    /// The bytes that each task has left on workers, until its last promise is dropped.
+    /// The size of each task's results on workers. An entry is removed when the task's last promise is dropped.
     bytes_on_workers: BTreeMap<u32, u64>,
     /// Whether calls may still join the batch.
     pub(super) is_open: bool,
-    /// The loop was told that no execution of the batch is left.
+    /// Whether the session's loop was told that no handle on the batch's tasks is left.
     pub(super) is_released: bool,
     /// The batch has ended.
     pub(super) has_ended: bool,
@@ -74,13 +72,11 @@ pub(super) struct KeptBatch {
 #[derive(Debug)]
 struct UncommittedCall {
     argument_bytes: usize,
-    /// The call's dependencies, kept alive until the commit. After that the replicated state keeps
-    /// them.
+    /// The promises that the call depends on. Holding them keeps their outcomes in the cluster until the call is committed; from then on, the coordinators keep those outcomes for the call.
     dependencies: Vec<Arc<Promise>>,
 }
 
-/// Calls that were just committed, and so free their share of the submit window. Drop this while no
-/// lock is held: it may hold the last reference to a promise.
+/// Calls that were just committed, and so no longer count against the limits on uncommitted calls. Drop this value while no lock is held, because it may hold the last reference to a promise.
 #[derive(Debug, Default)]
 pub(super) struct CommittedCalls {
     pub(super) call_count: usize,
@@ -92,7 +88,7 @@ pub(super) struct CommittedCalls {
 #[derive(Debug, Default)]
 pub(super) struct ArrivedOutcomes {
     pub(super) to_settle: Vec<(Arc<Promise>, Settled)>,
-    /// An event for each large value that has no promise left.
+    /// A `DropValue` event for each large value whose promises have all been dropped.
     pub(super) drop_events: Vec<Event>,
     /// Promises of calls that were merged with equal calls. Their outcomes must still be requested.
     merged_promises: Vec<Arc<Promise>>,
@@ -102,7 +98,7 @@ pub(super) struct ArrivedOutcomes {
     pub(super) root_causes: Vec<TaskId>,
 }
 
-/// The remains of an ended batch, to be settled after the lock is released.
+/// The promises and resources that were left when a batch ended. They are settled and dropped after the lock is released.
 #[derive(Debug)]
 pub(super) struct EndedBatch {
     promises: Vec<Arc<Promise>>,
@@ -243,7 +239,7 @@ impl KeptBatch {
         self.settled_tasks.insert(TaskRange::new(0, self.task_count));
     }
 
-    /// Pairs cached outcomes with their promises. For the cluster, these tasks have not ended yet.
+    /// Pairs cached outcomes with their promises, so that they can be settled before the cluster has committed the outcomes.
     pub(super) fn record_cache_hits(
         &mut self,
         range: TaskRange,
@@ -264,7 +260,7 @@ impl KeptBatch {
         settled.collect()
     }
 
-    /// The arguments of an unfinished task, if they are still here.
+    /// Returns the arguments of an unfinished task, if they are still in memory.
     pub(super) fn arguments_of(&self, task: u32) -> Option<TaskArguments> {
         let arguments = self.arguments.segment_of(task)?;
         let row = task - arguments.range.start;
@@ -354,8 +350,7 @@ impl KeptBatch {
     }
 }
 
-/// Returns how many bytes the task of `row` has left on workers, and which of the `arrays` its
-/// value needs. If it held all of them, a small result would keep its neighbours' large ones alive.
+/// Returns how many bytes the task in `row` has stored on workers, and those `arrays` that its value refers to. If each outcome held all of the segment's arrays, a small result would keep other tasks' large results alive.
 fn data_on_workers(
     segment: &Segment,
     row: u32,
@@ -365,7 +360,7 @@ fn data_on_workers(
     match segment.row(row, &mut strings) {
         Some((tag, 2)) => {
             let contents = referenced_contents(tag, &strings);
-            // A file in place has another name in the outcome.
+            // A file that is used in place has a different id in the outcome and cannot be matched, so every outcome holds all such files.
             let in_place = arrays.values().filter(|it| it.is_in_place());
             let own = contents.iter().filter_map(|content| arrays.get(content)).chain(in_place);
             (contents.iter().map(|content| content.bytes()).sum(), own.copied().cloned().collect())

@@ -1,6 +1,4 @@
-//! The open batches, which single calls join, so that each call costs as much as a task and not as
-//! a batch. This is the one place that opens, fills and seals them, for `submit` and for a
-//! `Parallel` of one task.
+//! The batches that single calls can still join. Sharing a batch saves each call the overhead of a batch of its own. Only this module opens, fills and seals these batches, both for `submit` and for a `Parallel` of one task.
 //!
 //! Calls with the same [`BatchingKey`] join one batch, until it is idle or full. No task is sent
 //! before its dependencies.
@@ -24,24 +22,19 @@ use crate::append::append_event;
 /// The maximum number of open batches. There is one for each key in current use.
 pub(super) const OPEN_BATCHES_MAX: usize = 16;
 
-/// A batch that no call joins is sealed after this time. Pauses between calls in a loop are
-/// shorter, and a batch should not appear to run for ever.
+/// A batch is sealed after this long without a new call, so that it does not appear to run forever. The pauses between calls in a typical loop are shorter.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// On a link with high latency, the loop collects calls for a round trip divided by this number
-/// before it sends more. Otherwise each call of a slow loop, as in Python, would be its own log
-/// entry.
+/// On a high-latency link, the session collects calls for the round-trip time divided by this number before it sends them. Otherwise each call from a slow submitter, such as a Python loop, would need its own log entry.
 const FLUSHES_PER_ROUND_TRIP: u32 = 8;
 
-/// A shorter pause is skipped, because timers are not that precise.
+/// The shortest delay for collecting calls. A shorter delay is skipped, because timers are not precise enough.
 const BATCHING_DELAY_MIN: Duration = Duration::from_millis(2);
 
-/// The maximum number of appends to one batch. Each leaves a record in the replicated state until
-/// its tasks have ended.
+/// The maximum number of segments appended to one batch. Each segment leaves a record in the coordinators' state until its tasks have ended.
 const APPENDS_PER_BATCH_MAX: u32 = 512;
 
-/// The maximum number of tasks in one batch. The cluster keeps all outcomes of a kept batch while
-/// any one execution is held.
+/// The maximum number of tasks in one batch. A single `Execution` handle makes the cluster keep the outcomes of its whole batch, so batches must stay small.
 const TASKS_PER_BATCH_MAX: u32 = 1 << 13;
 
 /// A batch that calls may join.
@@ -54,7 +47,7 @@ pub(super) struct OpenBatch {
     keeps_outcomes: bool,
     writer: Writer,
     append_count: u32,
-    /// The number of tasks that the loop has seen, and when it first saw that many.
+    /// The batch's task count when the session's loop last saw it grow, and the time of that observation.
     last_growth: Option<(u32, Instant)>,
 }
 
@@ -170,8 +163,7 @@ impl SubmitTable {
 }
 
 impl Session {
-    /// Adds a call whose batch is not kept, on the loop's thread. Its events come with the next
-    /// `take_submits`.
+    /// Adds the only task of a `Parallel` to a shared batch, whose outcomes the cluster drops after delivery. This runs on the loop's thread, and the next `take_submit_events` returns the call's events.
     pub(crate) fn add_single_parallel_call(
         &self,
         mut call: Submission<'_>,
@@ -185,7 +177,7 @@ impl Session {
         self.submits.table().remove_open_batch(id);
     }
 
-    /// Cuts all open segments, and takes the queued events.
+    /// Flushes the partly filled segment of each open batch, and takes the queued events.
     pub(crate) fn take_submit_events(&self, now: Instant) -> Vec<Event> {
         let mut table = self.submits.table();
         for at in 0..table.open_batches.len() {
@@ -201,7 +193,7 @@ impl Session {
         std::mem::take(&mut table.events)
     }
 
-    /// When the loop's pause ends, or the next open batch becomes idle.
+    /// When the loop must next check the submitted calls: at the end of its batching delay, or when an open batch becomes idle.
     pub(crate) fn next_submit_deadline(&self) -> Option<Instant> {
         let table = self.submits.table();
         table.open_batches.iter().filter_map(OpenBatch::idle_deadline).chain(table.next_poll_at).min()

@@ -1,6 +1,4 @@
-//! Outcomes that must be requested: those of tasks that others submitted, and of forwarded tasks.
-//! Also large results, which are fetched when their value is needed. Each is requested once,
-//! however many promises wait for it.
+//! Requests the outcomes that the leader does not send by itself: those of tasks that other processes submitted, and those that one task forwards from another. Also fetches large results when their value is needed. Each outcome or result is requested once, however many promises wait for it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -30,7 +28,7 @@ impl RequestedOutcomes {
         waiting.len() == 1
     }
 
-    /// Removes the dropped promises for `of`. Returns whether that was the last one.
+    /// Removes the dropped promises that waited for `awaited`. Returns whether no promise is left.
     fn remove_dropped(&mut self, awaited: Awaited) -> bool {
         let Some(waiting) = self.0.get_mut(&awaited) else { return false };
         waiting.retain(|promise| promise.strong_count() > 0);
@@ -65,7 +63,7 @@ impl Session {
         }
     }
 
-    /// Withdraws the request for `of`, if its last promise was dropped.
+    /// Withdraws the request for the outcome `awaited`, if all promises for that outcome were dropped.
     pub fn stop_awaiting(&self, awaited: Awaited) {
         let mut table = self.submits.table();
         if table.requested_outcomes.remove_dropped(awaited) {

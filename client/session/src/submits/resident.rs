@@ -1,8 +1,6 @@
-//! When a program fetches the [resident values](allhands_common::resident) of its executions.
+//! Decides when a program fetches [resident values](allhands_common::resident), which are results held in workers' memory.
 //!
-//! A value is fetched as soon as its task has ended, unless the execution was passed to another
-//! call. Then it is fetched only if it is read, so the stages of a pipeline do not travel to the
-//! program.
+//! A value is normally fetched as soon as its task ends. If the execution was passed to another call, the value is fetched only when the program reads it, so a pipeline's intermediate results stay on workers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, Weak};
@@ -17,10 +15,10 @@ use bytes::Bytes;
 use super::SubmitTable;
 use crate::Session;
 
-/// While a session ends, how long it waits for each unread value before it gives up.
+/// How long a closing session waits for each value that it has not fetched yet.
 const FINAL_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The resident values that promises lack, by task.
+/// The resident values that promises refer to and that have not been fetched yet, by task.
 #[derive(Debug, Default)]
 pub(super) struct UnfetchedValues(BTreeMap<TaskId, MissingValue>);
 
@@ -28,7 +26,7 @@ pub(super) struct UnfetchedValues(BTreeMap<TaskId, MissingValue>);
 struct MissingValue {
     value: ResidentRef,
     promises: Vec<Weak<Promise>>,
-    /// Whether a caller waits for it.
+    /// Whether a caller is waiting for this value.
     has_reader: bool,
 }
 
@@ -60,8 +58,7 @@ impl SubmitTable {
         }
     }
 
-    /// Stops fetching a value that nobody reads, after an execution of `task` was passed on or
-    /// dropped.
+    /// Cancels the early fetch of the value of `task`, unless a caller is waiting for it. This is called when a handle on the task is passed to another call or dropped.
     pub(super) fn cancel_prefetch(&mut self, task: TaskId) {
         let Some(missing) = self.unfetched_values.0.get_mut(&task) else { return };
         missing.promises.retain(|promise| promise.strong_count() > 0);

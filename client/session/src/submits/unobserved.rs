@@ -11,7 +11,7 @@ const EXAMPLES_MAX: usize = 64;
 /// Calls that failed after their last handle was dropped.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct UnobservedFailures {
-    /// The first such calls, each with a description of the call and its error.
+    /// The first few failed calls, each with a description of the call and its error.
     examples: Vec<(TaskId, String)>,
     omitted_count: usize,
 }
@@ -55,7 +55,7 @@ impl UnobservedFailures {
         }
     }
 
-    /// Forgets `roots`: the program learns of them through the failure of a dependent call.
+    /// Removes the failed tasks `roots` from the list, because the program learns of their failures through a dependent call that failed too.
     pub(super) fn mark_observed(&mut self, roots: &[TaskId]) {
         if !roots.is_empty() {
             self.examples.retain(|(task, _)| !roots.contains(task));

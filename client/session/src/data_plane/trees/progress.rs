@@ -1,4 +1,4 @@
-//! Shows the progress of sending a tree: a bar on a terminal, and a single line otherwise.
+//! Shows the progress of sending a program's files to workers: a bar on a terminal, and a single line otherwise.
 
 use std::io::IsTerminal;
 
@@ -10,8 +10,7 @@ use crate::notice::notice;
 /// Transfers up to this size are too quick to be worth reporting.
 const PROGRESS_THRESHOLD_BYTES: u64 = 32 << 20;
 
-/// Tracks the first worker that lacks more than [`SILENT_BYTES_MAX`]. Workers share chunks with
-/// each other, so one stands for all.
+/// Tracks the first worker that lacks more than [`PROGRESS_THRESHOLD_BYTES`]. Workers share chunks with each other, so one worker's progress is representative.
 #[derive(Debug, Default)]
 pub(super) struct Progress(Option<(WorkerId, ProgressBar)>);
 

@@ -1,4 +1,4 @@
-//! The registry of this process's trees. Workers may request them through any of its sessions.
+//! The process-wide registry of trees, which are the sets of files that workers may copy. Workers may request a tree through any session of this process.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs;
@@ -13,14 +13,14 @@ use allhands_common::net::random;
 use allhands_store::tree::scan::{Scan, scan_libraries, scan};
 use allhands_store::tree::{Kind, Selection, contents, digest, stamp};
 
-/// The maximum number of registered trees. Each version of the listed files counts as one.
+/// The maximum number of registered trees. When the user's files change, the new version counts as a separate tree.
 const REGISTERED_TREES_MAX: usize = 256;
 
 /// The maximum number of output subdirectories that are created for tasks in advance. Tasks must
 /// create any others.
 const OUTPUT_DIRECTORIES_MAX: usize = 1000;
 
-/// The most recently used is last.
+/// The registered trees, with the most recently registered last.
 static SOURCES: Mutex<VecDeque<Arc<TreeSource>>> = Mutex::new(VecDeque::new());
 
 #[derive(Debug)]
@@ -53,8 +53,7 @@ impl TreeSource {
     }
 }
 
-/// Registers an environment without scanning it. Returns its stamp, which reaches executors in an
-/// environment variable.
+/// Registers a Python environment without scanning it. Returns its stamp, a string that identifies the tree and reaches executors in an environment variable.
 ///
 /// # Errors
 /// The system gives no random bytes.
@@ -65,8 +64,7 @@ pub fn environment(selection: Selection) -> io::Result<String> {
     Ok(stamp)
 }
 
-/// Registers the shared libraries of a Rust program, as they are at its first call. Returns their
-/// stamp, or `None` if there are none.
+/// Registers the shared libraries that a Rust program has at its first call. Returns the stamp that identifies their tree, or `None` if there are no such libraries.
 pub(super) fn register_libraries() -> Result<Option<String>, Error> {
     static STAMP: LazyLock<Result<Option<String>, String>> = LazyLock::new(|| {
         let paths = crate::libraries::non_system();
@@ -79,17 +77,15 @@ pub(super) fn register_libraries() -> Result<Option<String>, Error> {
     STAMP.clone().map_err(Error::files)
 }
 
-/// Registers the current state of `paths`, with the working directory and the directories of the
-/// `outputs`. Returns their stamp, which changes when they do.
+/// Registers the current state of `paths` as a tree, together with the working directory and the directories of `outputs`. Returns the tree's identifying stamp, which changes when the files change.
 ///
 /// # Errors
-/// One of them cannot be read.
+/// A file or directory cannot be read.
 pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
     let named = || {
         let mut selection = selection_for_paths(paths)?;
         let outputs = outputs.iter().map(path::absolute).collect::<io::Result<Vec<_>>>()?;
-        // A worker that sees these directories needs no copy. Any other worker gets the symbolic
-        // links in their paths.
+        // Add the nearest existing directory of each output. A worker that sees these directories needs no copy; any other worker recreates the symbolic links along their paths.
         let existing = outputs.iter().filter_map(|path| path.ancestors().find(|it| it.is_dir()));
         selection.roots.extend(existing.map(|directory| (directory.into(), Kind::Empty)));
         let stamped = selection.clone();
@@ -101,7 +97,7 @@ pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
     named().map_err(|error: io::Error| Error::files(error.to_string()))
 }
 
-/// The files and directories that this process has named for its tasks.
+/// The files and directories that the user has listed to be sent to tasks.
 pub(crate) fn listed_user_files() -> BTreeSet<PathBuf> {
     let all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
     let roots = all.iter().filter(|it| it.is_user_files()).flat_map(|it| &it.selection.roots);
@@ -113,8 +109,7 @@ fn subdirectories(outputs: &[PathBuf]) -> Vec<PathBuf> {
     let mut all = outputs.to_vec();
     let mut next = 0;
     while let Some(directory) = all.get(next).filter(|_| all.len() < OUTPUT_DIRECTORIES_MAX) {
-        // On most file systems, a directory without subdirectories has two links. Skip listing it,
-        // since it may have many files.
+        // On most file systems, a directory without subdirectories has a hard-link count of two. Skip listing such a directory, since it may have many files.
         let listed =
             directory.metadata().is_ok_and(|it| it.nlink() != 2).then(|| fs::read_dir(directory));
         let entries = listed.into_iter().flatten().flatten().flatten();
@@ -129,7 +124,7 @@ fn subdirectories(outputs: &[PathBuf]) -> Vec<PathBuf> {
     all.into_iter().skip(outputs.len()).take(OUTPUT_DIRECTORIES_MAX).collect()
 }
 
-/// The absolute paths of `outputs`, without links. They need not exist.
+/// Returns the absolute paths of `outputs`, with symbolic links resolved. The paths need not exist.
 ///
 /// # Errors
 /// An output is the root directory, or has `..` after a directory that does not exist.
@@ -149,10 +144,10 @@ pub fn resolved(outputs: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
     outputs.iter().map(|output| resolve(output).ok_or_else(|| refuse(output))).collect()
 }
 
-/// A digest of the paths and contents of files and directories. Blocks.
+/// Computes a digest of the paths and contents of these files and directories. This blocks while it reads them.
 ///
 /// # Errors
-/// One of them cannot be read.
+/// A file or directory cannot be read.
 pub fn digest_files(paths: &[PathBuf]) -> Result<[u8; 16], Error> {
     let digest = selection_for_paths(paths).and_then(|selection| contents::digest_of(&scan(&selection)?));
     digest.map_err(|error| Error::files(error.to_string()))
