@@ -1,4 +1,4 @@
-//! How a batch ends for its caller, be that a program or a task.
+//! The ways in which a batch can end, as seen by the program or task that submitted it.
 
 use alloc::string::String;
 use core::time::Duration;
@@ -10,16 +10,16 @@ use crate::failure::Failed;
 pub enum BatchEnd {
     /// Every task has ended.
     Complete {
-        /// The failure of the tasks that have no outcome.
+        /// The error that applies to all tasks without an outcome of their own, for example after a cancellation.
         remaining_tasks_error: Option<Failed>,
     },
     /// The cluster has rejected the batch.
     Refused(String),
     /// The cluster has rejected the program.
     ProgramRefused(String),
-    /// The session's lease had run out.
+    /// The program was disconnected for longer than its session's lease.
     Expired,
-    /// The cluster had the batch and does not know it any more.
+    /// The cluster accepted the batch, but has lost its record of the batch.
     Forgotten,
     /// Outcomes cannot be read any more.
     Unreadable(String),
@@ -35,6 +35,6 @@ pub enum BatchEnd {
     EmbeddedClusterStopped(String),
     /// The session has ended.
     Closed,
-    /// A task made the call and cannot wait for it, for this reason.
+    /// The batch was submitted by a task that cannot wait for it. The string says why.
     TaskCannotWait(String),
 }

@@ -17,8 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::id::{BlobId, ChunkId};
 
-/// The chunk size. Large enough that an id and a request (about 100 bytes) are negligible, small
-/// enough that a broadcast can be forwarded while it still arrives.
+/// The chunk size. It is large enough that a chunk's id and request (about 100 bytes) are negligible, and small enough that a worker can forward a blob while still receiving it.
 pub const CHUNK_BYTES: u32 = 1 << 20;
 
 /// The maximum number of chunks of a blob. That is 16 TiB, with a manifest of 512 MiB.
@@ -53,7 +52,7 @@ impl Manifest {
     /// Makes the manifest of a blob with this length and these chunks.
     ///
     /// # Errors
-    /// The number of chunks does not match the length, or the blob is too long.
+    /// The number of chunks does not match the length, or the blob is too large.
     pub fn new(bytes: u64, chunks: Vec<ChunkId>) -> Result<Self, ManifestError> {
         let wanted = bytes.div_ceil(CHUNK_BYTES.into());
         if wanted > CHUNKS_MAX.into() {
@@ -68,7 +67,7 @@ impl Manifest {
     /// Hashes a blob that is in memory.
     ///
     /// # Errors
-    /// The blob is too long.
+    /// The blob is too large.
     pub fn from_data(bytes: &[u8]) -> Result<Self, ManifestError> {
         let chunks = bytes.chunks(CHUNK_BYTES as usize).map(ChunkId::of).collect();
         Self::new(bytes.len() as u64, chunks)
@@ -89,7 +88,7 @@ impl Manifest {
         self.bytes
     }
 
-    /// Its chunks' ids, in order.
+    /// The ids of the blob's chunks, in order.
     pub fn chunks(&self) -> &[ChunkId] {
         &self.chunks
     }
@@ -112,9 +111,9 @@ pub struct FileRef {
     pub device: u64,
     pub inode: u64,
     pub bytes: u64,
-    /// When it was last written, in nanoseconds since 1970.
+    /// The file's `mtime`, in nanoseconds since 1970.
     pub modified_ns: i128,
-    /// When it or its attributes were last changed, in nanoseconds since 1970.
+    /// The file's `ctime`, which also changes with its attributes, in nanoseconds since 1970.
     pub changed_ns: i128,
 }
 
@@ -133,20 +132,20 @@ impl FileRef {
     }
 }
 
-/// The source of mapped bytes.
+/// Identifies the data behind a shared array: a blob, or a user's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Content {
     Blob {
         id: BlobId,
-        /// The length, so that a receiver need not trust a holder about it.
+        /// The blob's length, so that a receiver need not trust the length that a sender claims.
         bytes: u64,
     },
-    /// A file used in place. It gets a blob id only when one is needed.
+    /// A user's file that is mapped directly instead of being copied. It is hashed only when a blob id is needed.
     File(FileRef),
 }
 
 impl Content {
-    /// The length.
+    /// The length of the blob or file.
     pub const fn bytes(&self) -> u64 {
         match self {
             Self::Blob { bytes, .. } => *bytes,

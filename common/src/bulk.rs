@@ -1,5 +1,4 @@
-//! The bulk of a message: segments, contexts and chunks. These bytes follow the encoded message,
-//! and the codec sees only their length.
+//! The *bulk* of a message is its raw payload, such as segments and chunks. The payload is sent after the encoded message, and the codec sees only its length.
 //!
 //! A type lists its [`Bulk`] fields by implementing [`HasBulk`]. [`gather`] collects their bytes
 //! for the frame in that order, and [`attach`] puts them back on the receiving side.
@@ -37,7 +36,7 @@ impl<'de> Deserialize<'de> for Bulk {
 }
 
 impl Bulk {
-    /// The length announced in the decoded message.
+    /// The payload length that the decoded message declares.
     pub const fn declared_len(&self) -> usize {
         self.declared_len as usize
     }
@@ -49,7 +48,7 @@ pub trait HasBulk {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk));
 }
 
-/// Announced and carried bytes differ: the message was damaged or forged.
+/// A message's payload does not have the declared length, so the message was damaged or forged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the message declares {announced} payload bytes, but carries {carried}")]
 pub struct BulkMismatch {
@@ -78,7 +77,7 @@ pub fn gather<T: HasBulk>(message: &mut T) -> Bytes {
 /// Distributes `bulk` over the fields of a decoded `message`.
 ///
 /// # Errors
-/// When the announced lengths do not add up to the bytes that came.
+/// The lengths that the message declares do not add up to the length of `bulk`.
 pub fn attach<T: HasBulk>(message: &mut T, mut bulk: Bytes) -> Result<(), BulkMismatch> {
     let mut announced = 0usize;
     let carried = bulk.len();
@@ -95,7 +94,7 @@ pub fn attach<T: HasBulk>(message: &mut T, mut bulk: Bytes) -> Result<(), BulkMi
     Ok(())
 }
 
-/// Checks that a decoded `message` announces exactly `carried` bytes of bulk.
+/// Checks that the payload lengths in a decoded `message` add up to `carried`, the number of bytes received.
 ///
 /// # Errors
 /// The lengths differ.

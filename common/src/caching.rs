@@ -21,16 +21,16 @@ pub struct Caching {
     pub version: String,
     /// Results of another namespace are never used.
     pub namespace: String,
-    /// Older results are recomputed.
+    /// Cached results above this age are recomputed.
     pub max_age_ms: Option<u64>,
     /// Whether to ignore existing results, and compute and store new ones.
     pub refresh: bool,
 }
 
-/// What precedes the name of a run in the namespace of its results.
+/// The results of a named run are cached in a namespace that consists of this prefix and the run's name.
 pub const RUN_PREFIX: &str = "run:";
 
-/// Extracts the key from the strings of a task whose batch has [`Caching`].
+/// Extracts a task's cache key, which is the last byte string of its row. The task's batch must have [`Caching`].
 pub fn key_of(strings: &[&[u8]]) -> Option<CacheKey> {
     let key = strings.last()?;
     Some(CacheKey((*key).try_into().ok()?))
@@ -49,7 +49,7 @@ pub enum CacheSelection {
     Call {
         namespace: String,
         function: String,
-        /// The call's key. In the log, this is the key scoped to the owner.
+        /// The call's cache key. In the replicated log, the key is already combined with the owner's name.
         key: CacheKey,
     },
 }
@@ -70,11 +70,11 @@ impl CacheSelection {
 /// Limits on what stays in the cache. `None` means no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CacheLimits {
-    /// Number of results.
+    /// The maximum number of results.
     pub results: Option<u64>,
-    /// Total size.
+    /// The maximum total size of the results.
     pub bytes: Option<u64>,
-    /// Maximum age.
+    /// The maximum age of a result.
     pub age_ms: Option<u64>,
 }
 
@@ -93,7 +93,7 @@ pub struct CachedFunction {
     pub version: String,
     /// Number of stored results.
     pub results: u64,
-    /// Their total size.
+    /// The total size of the stored results.
     pub bytes: u64,
     pub hits: u64,
     pub misses: u64,
@@ -109,11 +109,11 @@ pub struct CachedNamespace {
     /// The certificate name of the results' owner.
     pub owner: String,
     pub namespace: String,
-    /// Number of function versions that have results, or were called since they last had some.
+    /// The number of function versions with cached results. A version whose results were all evicted counts again once it is called.
     pub functions: u64,
     /// Number of stored results.
     pub results: u64,
-    /// Their total size.
+    /// The total size of the stored results.
     pub bytes: u64,
     pub hits: u64,
     pub misses: u64,
@@ -126,13 +126,13 @@ pub struct CachedNamespace {
 pub enum CacheRequest {
     /// Statistics per function.
     Functions,
-    /// Looks up keys. Only for clients.
+    /// Finds the results with these keys. Only clients may send this request.
     Find(Vec<CacheKey>),
     /// Evicts results, least recently used first, until the limits are met.
     Reduce {
         /// The results that may be evicted.
         selection: CacheSelection,
-        /// How much of that selection may stay.
+        /// How much of `selection` may stay in the cache.
         limits: CacheLimits,
     },
 }
@@ -157,7 +157,7 @@ pub enum CacheResponse {
     Found(Vec<Option<CachedResult>>),
     /// The response to [`CacheRequest::Reduce`], with the number of evicted results.
     Evicted(u64),
-    /// A disk error. The contents are unknown, or results that should be evicted may remain.
+    /// A disk error has occurred. The cache could not be read, or an eviction may be incomplete.
     Failed { cause: String },
 }
 
@@ -169,8 +169,8 @@ pub const FUNCTIONS_SHOWN_MAX: usize = 1000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CachedResult {
     pub age_ms: u64,
-    /// How long it took to compute.
+    /// How long the result took to compute.
     pub task_us: u64,
-    /// The length of its encoded value.
+    /// The size of the encoded result.
     pub bytes: u64,
 }

@@ -1,4 +1,4 @@
-//! The one bincode module: every message, log entry and snapshot is encoded here.
+//! Wraps bincode. Every message, log entry and snapshot is encoded through this module.
 //!
 //! bincode 2.0.1 is unmaintained (RUSTSEC-2025-0141). With its defaults, hostile bytes can abort or
 //! spin the decoding process (measured, see `docs/decisions/`). Four rules prevent that: always set
@@ -18,8 +18,7 @@ use serde::de::DeserializeOwned;
 /// at most 1 MiB on the wire, and a one-byte varint can grow to eight bytes in memory.
 pub const DECODE_BYTES_MAX: usize = 16 << 20;
 
-/// The limit for snapshots of the replicated state. They are our own and a digest is checked before
-/// decoding, but the rule to set a limit has no exception.
+/// The allocation limit for decoding a snapshot of the replicated state. Snapshots are trusted and checked against a digest, but bincode is never used without a limit.
 pub const SNAPSHOT_BYTES_MAX: usize = 4 << 30;
 
 /// A value that cannot be encoded.

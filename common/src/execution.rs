@@ -9,8 +9,7 @@ use crate::bulk::Bulk;
 use crate::function::FunctionName;
 use crate::id::{BatchId, TaskId};
 
-/// A reference from one task to another. The outcome of `on` is kept until the referring task has
-/// ended.
+/// A reference from one task to another. The outcome of `target` is kept until the referring task has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dependency {
     /// The referring task's index in its batch.
@@ -20,27 +19,25 @@ pub struct Dependency {
 }
 
 impl Dependency {
-    /// An upper bound of its encoded size.
+    /// An upper bound on the size of an encoded dependency.
     pub const ENCODED_BYTES_MAX: usize = 5 + Awaited::ENCODED_BYTES_MAX;
 }
 
 /// The kind of a [`Dependency`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum DependencyKind {
-    /// The task takes the other's value as an argument, and starts once that exists. If there is no
-    /// value, the task does not run and ends as
-    /// [`Cause::DependencyFailed`](crate::failure::Cause::DependencyFailed).
+    /// The task takes the target's result as an argument, and starts once the result exists. If the target fails, the task does not run and ends as [`Cause::DependencyFailed`](crate::failure::Cause::DependencyFailed).
     Value,
     /// Like `Value`, but an `Err` returned by the function counts as a value.
     ValueOrErr,
-    /// The task starts after the other has ended in any way.
+    /// The task starts after the target has ended, successfully or not.
     Completion,
     /// The task starts without waiting, and may ask for the outcome while it runs.
     Handle,
 }
 
 impl DependencyKind {
-    /// Whether the task must wait for the other before it starts.
+    /// Whether the dependent task must wait for the target before starting.
     pub const fn delays_start(self) -> bool {
         match self {
             Self::Value | Self::ValueOrErr | Self::Completion => true,
@@ -48,7 +45,7 @@ impl DependencyKind {
         }
     }
 
-    /// Whether the outcome must be sent with the task.
+    /// Whether the target's outcome must be sent to the worker with the dependent task.
     pub const fn takes_value(self) -> bool {
         match self {
             Self::Value | Self::ValueOrErr => true,
@@ -57,16 +54,14 @@ impl DependencyKind {
     }
 }
 
-/// What a task needs to know of its earlier tries. Repeating a call of an earlier try finds the
-/// same batch, except as these fields say.
+/// What a rerun task must know about its earlier tries. A call that the task repeats normally reuses the earlier try's batch. These fields say when a new batch is needed instead.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlierTries {
     /// The task's index in its batch.
     pub index: u32,
     /// The round of a recurring task. It is 0 in the first round, and differs in each later one.
     pub round: u32,
-    /// Its earlier calls that ended without a value, sorted by id. These are submitted as new
-    /// batches.
+    /// The batches that earlier tries submitted and that failed, sorted by id. Repeating such a call creates a new batch.
     pub failed_calls: Vec<BatchId>,
 }
 
@@ -74,17 +69,15 @@ pub struct EarlierTries {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Awaited {
     pub task: TaskId,
-    /// Whether to follow a forwarded outcome to its final target.
+    /// If the task forwards to another task's outcome, whether to follow that chain to its end.
     pub follow: bool,
 }
 
 impl Awaited {
-    /// An upper bound of its encoded size.
+    /// An upper bound on the size of an encoded request.
     pub const ENCODED_BYTES_MAX: usize = 16 + 5 + 1;
 
-    /// Requests the `number`-th outcome segment of a batch, from 0. A segment has the outcomes of
-    /// tasks that ended together. A task that has called many others as one batch reads their
-    /// outcomes this way, in order of completion, at one request per segment.
+    /// Requests a batch's outcome segment by its zero-based `number`. A segment holds the outcomes of tasks that ended together. A parent task uses this to read a batch's outcomes in order of completion, with one request per segment.
     pub const fn segment(batch: BatchId, number: u32) -> Self {
         Self { task: TaskId { batch, index: SEGMENT_IDS_START + number }, follow: false }
     }
@@ -98,8 +91,7 @@ pub const SEGMENT_IDS_START: u32 = 1 << 31;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OutcomeReply {
     pub awaited: Awaited,
-    /// The index in the batch of the first row's task. If the requested segment will never exist,
-    /// this is beyond all tasks, and the row is the error of the tasks without an outcome.
+    /// The batch index of the first task in `outcome`. If the requested segment will never exist, the index is past the last task, and `outcome` holds the error for all tasks without an outcome.
     pub first_task_index: u32,
     /// One task's outcome, or a whole outcome segment. For an unknown or forgotten task, it holds
     /// an error that says so.
@@ -112,33 +104,30 @@ pub struct OutcomeReply {
 pub enum StandIn {
     /// The argument is in a blob.
     Blob(BlobRef),
-    /// The argument is built from outcomes, which are sent with the task
-    /// ([`DependencyKind::Value`]).
+    /// The argument is built from other tasks' outcomes, which are sent to the worker with this task ([`DependencyKind::Value`]).
     Outcomes(ArgumentRecipe),
 }
 
-/// How an argument is built from outcomes.
+/// How to build an argument from the outcomes of other tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArgumentRecipe {
-    /// The program's function that builds it. It gets one string per outcome: a codec byte, then
-    /// the outcome's bytes.
+    /// The function in the user's program that builds the argument. It gets one byte string per outcome: a codec byte, then the outcome's bytes.
     pub builder: FunctionName,
     /// Whether the single outcome's bytes can be used as the argument unchanged, if both have the
     /// same codec.
     pub is_passthrough: bool,
-    /// The tasks, in order. A task that is used several times appears several times.
+    /// The tasks whose outcomes are used, in order. A task may appear several times.
     pub tasks: Vec<TaskId>,
 }
 
 /// The encoded length of a task id.
 pub const TASK_ID_BYTES: usize = 20;
 
-/// First byte of a blob's stand-in.
+/// The first byte of an encoded `StandIn::Blob`.
 const BLOB_TAG: u8 = 0;
-/// First byte of a filling.
+/// The first byte of an encoded `StandIn::Outcomes`.
 const OUTCOMES_TAG: u8 = 1;
-/// The size of an encoded [`Filling`] before its task ids: the tag, the function, and
-/// `is_passthrough`.
+/// The size of an encoded [`ArgumentRecipe`] before its task ids: the tag, the function, and `is_passthrough`.
 const RECIPE_HEADER_BYTES: usize = 1 + 2 + 8 + 1;
 
 impl TaskId {
@@ -147,7 +136,7 @@ impl TaskId {
         self.index.checked_sub(SEGMENT_IDS_START)
     }
 
-    /// The name under which [`Self::segment_number`] was released.
+    /// The former name of [`Self::segment_number`], kept for programs written against earlier releases.
     #[doc(hidden)]
     pub const fn stretch(self) -> Option<u32> {
         self.segment_number()

@@ -1,4 +1,4 @@
-//! Why a task has no value. This is the wire form, from which the user's `TaskError` is built.
+//! Why a task has failed. This is the wire form, from which the user's `TaskError` is built.
 
 use alloc::string::String;
 use core::fmt;
@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{AttemptId, BlobId, TaskId, WorkerId};
 
-/// The end of a task without a value: what happened, where, and at which try.
+/// A task's failure: what happened, where, and at which try.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failed {
     pub cause: Cause,
-    /// The worker where it happened, if the task had reached one.
+    /// The worker on which the task failed, if the task had reached a worker.
     pub worker: Option<WorkerId>,
     /// The failed attempt, if there was one.
     pub attempt: Option<AttemptId>,
-    /// Which try it was, from 1; 0 when it never started.
+    /// The number of the failed try, counted from 1; 0 if the task never started.
     pub tries: u32,
 }
 
@@ -28,14 +28,14 @@ pub enum Cause {
         message: String,
         /// `file:line:column`.
         location: String,
-        /// The backtrace, shortened, where one was captured.
+        /// The shortened backtrace, if one was captured.
         backtrace: String,
     },
     /// The task has repeatedly crashed its executor process, even when it ran alone.
     ExecutorDied {
         /// The signal that ended the process.
         signal: Option<i32>,
-        /// Its exit code, where no signal ended it.
+        /// The process's exit code, unless a signal ended the process.
         exit: Option<i32>,
         /// The worker's diagnosis, if it has one, then the last lines of the process's standard
         /// error.
@@ -43,12 +43,12 @@ pub enum Cause {
         /// How many executors the task has killed.
         deaths: u8,
     },
-    /// It ran longer than its `timeout`.
+    /// The task ran longer than its `timeout`.
     TimedOut {
         /// The limit, in milliseconds.
         limit_ms: u64,
     },
-    /// It waited for a slot longer than its `queue_timeout`.
+    /// The task waited for a slot longer than its `queue_timeout`.
     QueueTimedOut {
         /// The limit, in milliseconds.
         limit_ms: u64,
@@ -58,21 +58,20 @@ pub enum Cause {
         /// The limit, in milliseconds.
         limit_ms: u64,
     },
-    /// It was cancelled.
+    /// The task was cancelled.
     Cancelled {
-        /// Who cancelled it, or why.
+        /// Who cancelled the task, or why.
         reason: String,
     },
-    /// Every worker that it was given to was lost.
+    /// Each worker that the task was assigned to was lost. `workers` is their number.
     Lost { workers: u8 },
-    /// It is not idempotent, it had been started, and its worker was lost: whether it ran is
-    /// unknown.
+    /// The task's worker was lost after the task had started. The task is not idempotent and may have taken effect, so it is not retried.
     Abandoned,
     /// An argument does not decode as the function's parameter.
     BadArgument {
         /// The argument's index, from 0. Messages count from 1.
         position: u8,
-        /// Both types, and the codec's error.
+        /// Names the sent type and the expected type, and gives the codec's error.
         message: String,
     },
     /// The function's result cannot be encoded.
@@ -91,28 +90,28 @@ pub enum Cause {
     BlobLost {
         /// Which data, and which nodes were asked.
         message: String,
-        /// Set if no node has the blob. A session that knows its lineage may recompute it.
+        /// The blob's id, if no node has the blob. A program that remembers which task produced the blob may rerun that task.
         blob: Option<BlobId>,
     },
-    /// A file that it used in place was changed.
+    /// A file that the task mapped in place was changed.
     SourceChanged {
-        /// The file's path, where it was opened.
+        /// The file's path on the machine that opened it.
         path: String,
     },
-    /// Its worker could not provide data that it uses, for example because the store is full.
+    /// The worker could not provide the task's data, for example because the blob store is full.
     Unlent { message: String },
     /// The task has returned, but its result cannot be fetched from the worker that stored it.
     ResultLost { message: String },
-    /// It did not run, because an execution whose value it takes ended without one.
+    /// The task did not run, because it takes the result of another task that failed.
     DependencyFailed {
         /// The task that failed first, possibly several dependencies away.
         root: TaskId,
         /// Why the root failed.
         message: String,
     },
-    /// The outcome is unavailable: its execution was forgotten, or belongs to another cluster.
+    /// The outcome is unavailable: the cluster no longer keeps it, or the task belongs to another cluster.
     Expired {
-        /// Which outcome, and what to do.
+        /// Names the outcome, and says what the user can do.
         message: String,
     },
     /// The task would wait for itself.
@@ -120,11 +119,11 @@ pub enum Cause {
         /// The executions that form the cycle.
         message: String,
     },
-    /// It needs a resource that is held only by tasks that wait for it, directly or indirectly.
+    /// The task needs a resource whose holders are all waiting for this task, directly or indirectly.
     ResourceDeadlock {
         /// The amount and the resource, such as `1 gpu`.
         need: String,
-        /// The waiting holders: functions, executions and workers.
+        /// Lists the tasks that hold the resource, with their functions and workers.
         holders: String,
     },
 }

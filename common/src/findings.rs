@@ -1,17 +1,13 @@
-//! A *finding* is a note that tells a program what its tasks lack or lose on a worker, such as a
-//! file.
+//! A *finding* is a warning to a program about its tasks' environment on a worker, such as a missing file.
 //!
-//! An executor sends each only once, and without it a wrong result goes unnoticed. So a worker
-//! repeats a job's findings whenever it registers, and the leader whenever the program attaches.
-//! Both do that before they send outcomes.
+//! An executor sends each finding only once, and a lost finding could hide a wrong result. So a worker resends a job's findings whenever it registers, and the leader resends them whenever the program attaches. Findings are always resent before outcomes.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 use crate::wire::note::{NOTES_MAX, Note};
 
-/// The size limit for a job's first findings, and separately for its latest. The first ones show
-/// what all tasks lack, and the latest may not have reached the program yet.
+/// This limit applies separately to a job's earliest findings and to its latest. The earliest show problems that all tasks share, and the latest may not have reached the program yet.
 const RETAINED_BYTES_MAX: usize = 64 << 10;
 
 /// The findings of one job, which are kept so that they can be sent again.

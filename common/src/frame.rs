@@ -1,4 +1,4 @@
-//! The frame: the unit of every link between two processes of a cluster.
+//! The frame format of all messages between the processes of a cluster.
 //!
 //! ```text
 //!  0      4         6       8           12          16
@@ -13,8 +13,7 @@
 //! are a closed enum inside the head. Lengths are checked against the caps of the kind when the
 //! header is decoded, before anything else is read or allocated.
 //!
-//! The layout of these 16 bytes never changes, whatever the protocol version: two processes of
-//! different versions can always tell each other so.
+//! The layout of the 16 header bytes never changes, so that two processes can always detect a version mismatch.
 //!
 //! # Releases that run together
 //!
@@ -31,9 +30,7 @@
 //!    is proposed, and the new state written into snapshots, only once the state's `protocol` has
 //!    reached it. The leader raises `protocol` when all coordinators support the new version.
 //!
-//! A worker's [measurements](crate::wire::measurement) need no new version, nor do the fields of an
-//! [`InspectResponse`](crate::wire::admin::InspectResponse) and its request: a reader skips those
-//! that it does not know.
+//! New [measurements](crate::wire::measurement) and new fields of an [`InspectResponse`](crate::wire::admin::InspectResponse) or its request need no new version, because readers skip unknown entries.
 //!
 //! The handshake messages ([`Kind::Hello`] to [`Kind::Refused`]) and the join messages never
 //! change, except for new link purposes. A peer that does not know a purpose closes the connection.
@@ -51,15 +48,13 @@ pub const PROTOCOL_VERSION: u16 = 19;
 /// The first protocol that has [`InspectRequest`](crate::wire::admin::InspectRequest).
 pub const INSPECT_VERSION: u16 = 19;
 
-/// The first protocol of the log in which values may be [resident](crate::resident). A stored log
-/// may be older until its leader raises it.
+/// The first protocol version whose log may refer to [results in workers' memory](crate::resident). A stored log keeps an older version until the leader raises it.
 pub const RESIDENT_VALUES_VERSION: u16 = 18;
 
 /// The oldest supported protocol: that of the last release.
 pub const OLDEST_VERSION: u16 = 18;
 
-/// The newest protocol that this process speaks. A test can make it claim a later one, which
-/// differs only in its number.
+/// The newest protocol version that this process speaks. Tests can override the number, without changing any behaviour.
 pub fn newest_version() -> u16 {
     #[cfg(all(debug_assertions, feature = "net"))]
     {
@@ -75,29 +70,22 @@ pub fn newest_version() -> u16 {
 /// Length of the encoded [`Header`].
 pub const HEADER_BYTES: usize = 16;
 
-/// Bulk cap of every working link. A log entry is at most 4 MiB and a chunk 1 MiB: 8 MiB leaves
-/// room for a bundle of both, and bounds what one peer can make us allocate for one frame.
+/// The default limit on a frame's bulk. A log entry is at most 4 MiB and a chunk 1 MiB, so 8 MiB has room for both. The limit bounds the memory that a peer can make us allocate for one frame.
 const BULK_BYTES_MAX: u32 = 8 << 20;
 
-/// Bulk cap of a worker's link. A bundle of ranges or outcomes is cut at 4 MiB. But a single range
-/// has up to 4 MiB of arguments, estimated from the average task size. At each of its ends it may
-/// also reach into a 4 MiB segment in which one task takes nearly all bytes.
+/// The limit on a frame's bulk between worker and coordinator. A task range is sized for 4 MiB of arguments, but from the average task size. In the worst case, one huge task at each end of the range adds another 4 MiB each.
 const WORKER_BULK_BYTES_MAX: u32 = 16 << 20;
 
-/// Head cap of every working link: control messages are bundles of ranges and ids, measured in
-/// kilobytes.
+/// The default limit on a frame's head. Control messages are lists of ranges and ids, and take kilobytes.
 const HEAD_BYTES_MAX: u32 = 1 << 20;
 
-/// Head cap of a worker's link. A bundle is cut when its head reaches 1 MiB. But the references of
-/// a single task, up to 2 MiB, are never split, and an inventory lists the awaited outcomes of all
-/// blocked tasks.
+/// The limit on a frame's head between worker and coordinator. Messages are normally split at 1 MiB, but two things cannot be split: one task's dependencies (up to 2 MiB), and a worker's list of the outcomes that its blocked tasks await.
 const WORKER_HEAD_BYTES_MAX: u32 = 16 << 20;
 
-/// Head cap of a client's link: it names all open batches of a session when it attaches, 21 bytes
-/// each.
+/// The limit on a frame's head between client and coordinator. A client that attaches lists all its open batches, at 21 bytes each.
 const CLIENT_HEAD_BYTES_MAX: u32 = 6 << 20;
 
-/// Head cap while the peer's purpose is not yet known.
+/// The limit on a frame's head for handshakes and certificate requests.
 const HANDSHAKE_BYTES_MAX: u32 = 16 << 10;
 
 /// The type of a frame's message. There is one kind for each direction of each link.
@@ -121,10 +109,10 @@ pub enum Kind {
     AdminReply = 11,
     ChunkRequest = 12,
     ChunkReply = 13,
-    /// From a machine that has no certificate yet. Never sent on a link.
+    /// A request for a certificate, from a machine that has none yet. It is never sent on an authenticated link.
     JoinRequest = 14,
     JoinReply = 15,
-    /// From a worker that renews its certificate.
+    /// A worker's request to renew its certificate.
     RenewalRequest = 16,
     RenewalReply = 17,
     ClientToWorker = 18,
@@ -213,12 +201,12 @@ impl Kind {
     }
 }
 
-/// The message type of one link direction: the head of a frame of kind `KIND`.
+/// A message type that is sent as the head of frames of kind `KIND`. Each direction of a link has one such type.
 pub trait Message: Serialize + DeserializeOwned + Send + 'static {
     const KIND: Kind;
 }
 
-/// A decoded (or to be encoded) header; its lengths are within the caps of its kind.
+/// A frame's header. The lengths are always within the limits for the frame's kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     version: u16,
@@ -240,7 +228,7 @@ impl Header {
         })
     }
 
-    /// The newest protocol that its sender speaks.
+    /// The newest protocol version that the frame's sender speaks.
     pub fn version(&self) -> u16 {
         self.version
     }
@@ -269,8 +257,7 @@ impl Header {
         bytes
     }
 
-    /// Reads a header. The version is checked before the kind and the lengths, whose meaning it
-    /// decides.
+    /// Decodes a header. The version is checked first, because the meaning of the other fields depends on it.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let [m0, m1, m2, m3, v0, v1, k0, k1, h0, h1, h2, h3, b0, b1, b2, b3] = *bytes;
         let magic = [m0, m1, m2, m3];
@@ -291,7 +278,7 @@ impl Header {
         Ok(Self { version, ..header? })
     }
 
-    /// Refuses a header of another kind than the link carries.
+    /// Fails unless the header has the given kind.
     pub fn expect_kind(self, kind: Kind) -> Result<Self, FrameError> {
         if self.kind == kind {
             Ok(self)
@@ -329,7 +316,7 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// No frame error goes away by sending the same bytes again.
+    /// Always `false`, because the same bytes would fail again.
     pub const fn retry_can_help(&self) -> bool {
         false
     }

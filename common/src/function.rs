@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Identifies a function by the location of its entry record. Code addresses are never sent.
+/// Identifies a function by the location of the static record that describes it in the program's binary. Code addresses are never sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FunctionName {
-    /// Which module of the process: 0 is the executable, 1 the extension of an interpreter.
+    /// The binary that holds the record: 0 is the executable, and 1 is the Python extension module.
     pub module: u16,
-    /// The record's byte offset from the module's ELF header. In an extension, its index in a list.
+    /// In the executable, the record's byte offset from the ELF header. In the extension, the record's index in a list.
     pub offset: u64,
 }

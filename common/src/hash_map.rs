@@ -1,6 +1,5 @@
-//! A hash map without a random seed, for maps with an entry for each nested call.
+//! A hash map without a random seed, for maps that grow with the number of calls that tasks make.
 //!
-//! Batch ids are random, so searching a tree of thousands would miss the CPU cache at each step.
-//! The iteration order differs between processors, so no action may depend on it.
+//! Batch ids are random, so a `BTreeMap` with thousands of them would miss the CPU cache at each level. This map's iteration order differs between architectures, so deterministic code must not depend on the order.
 
 pub type HashMap<K, V> = hashbrown::HashMap<K, V, rustc_hash::FxBuildHasher>;

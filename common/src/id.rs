@@ -84,7 +84,7 @@ macro_rules! hex_id {
 }
 
 hex_id! {
-    /// One cluster: 128 random bits, given by `allhands init`. In every certificate and directory.
+    /// Identifies a cluster: 128 random bits, chosen by `allhands init`. Every certificate and data directory records this id.
     ClusterId(32), "a cluster id"
 }
 hex_id! {
@@ -97,7 +97,7 @@ hex_id! {
     BatchId(32), "a batch id"
 }
 hex_id! {
-    /// One start of a worker daemon: a new boot id means that every attempt of the old one ended.
+    /// Identifies one start of a worker daemon. A new boot id means that all work from before the restart has ended.
     BootId(32), "a boot id"
 }
 
@@ -110,7 +110,7 @@ hex_id! {
     TokenSecret(32), "a valid first part of a join token"
 }
 hex_id! {
-    /// An authority: blake3 of its certificate.
+    /// Identifies a certificate authority: the blake3 hash of its certificate.
     AuthorityHash(64), "a valid second part of a join token"
 }
 hex_id! {
@@ -126,7 +126,7 @@ hex_id! {
     TreeId(32), "a tree id"
 }
 hex_id! {
-    /// Files of a tree that travel together: a hash of their paths, lengths, inodes and times.
+    /// Identifies a pack, a group of files that is sent as one blob. It is a hash of the files' paths, lengths, inodes and times.
     PackId(32), "a pack id"
 }
 hex_id! {
@@ -139,20 +139,19 @@ hex_id! {
 }
 
 counted_id! {
-    /// One coordinator. The id of one that was removed is never given again.
+    /// Identifies a coordinator. Ids of removed coordinators are never reused.
     CoordinatorId(u64), "a coordinator id"
 }
 counted_id! {
-    /// One worker, for the life of its directory: 63 random bits, chosen by the worker.
+    /// Identifies a worker for as long as its data directory exists: 63 random bits, chosen by the worker.
     WorkerId(u64), "a worker id"
 }
 counted_id! {
-    /// One job: a counter in the replicated state, never reused. An absent id is expired if it is
-    /// below the counter, and unknown otherwise.
+    /// Identifies a job. Ids come from a counter in the replicated state, and are never reused. So a missing job with an id below the counter has expired.
     JobId(u64), "a job id"
 }
 counted_id! {
-    /// One executor process of a worker's boot.
+    /// Identifies an executor process. It is unique within one run of a worker daemon.
     ExecutorId(u32), "an executor id"
 }
 counted_id! {
@@ -160,7 +159,7 @@ counted_id! {
     SegmentId(u64), "a segment id"
 }
 counted_id! {
-    /// Identifies a session's request for deduplication, if it has no other id such as a batch id.
+    /// Lets the leader detect a resent request, for requests that have no natural id such as a batch id.
     RequestId(u64), "a request id"
 }
 counted_id! {
@@ -186,9 +185,7 @@ impl BatchId {
         Self::from_hash(hasher.finalize())
     }
 
-    /// The id of the `number`-th identical call that the task `parent` submits. `call` is the hash
-    /// of functions and arguments. A task that runs again and makes the same calls gets the same
-    /// ids.
+    /// The id of a batch that the task `parent` submits. `call` is the hash of the functions and arguments, and `number` tells identical calls apart. A task that runs again and makes the same calls gets the same ids.
     pub fn of_task(parent: TaskId, call: &[u8; 32], number: u32) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 batch of a task");
         hasher.update(&parent.to_bytes());
@@ -234,9 +231,9 @@ impl FromStr for TaskId {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct AttemptId {
-    /// Term of the leader that gave it.
+    /// The Raft term of the leader that issued the attempt.
     pub term: Term,
-    /// Counter within that term: 64 bits, because a million attempts a second wrap 32 in an hour.
+    /// A counter within the term. It has 64 bits, because a million attempts a second would overflow 32 bits in about an hour.
     pub number: u64,
 }
 

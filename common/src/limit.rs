@@ -1,18 +1,15 @@
-//! Limits that several crates must agree on. Each name ends with its unit, and each comment says
-//! why that number.
+//! Limits that several crates must agree on, with the reasons for their values.
 
 /// Default disk space for cached results, on a coordinator or on a machine with embedded clusters.
 pub const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
 
-/// The maximum size of a log entry. One replicates in a few milliseconds, and four in flight fit a
-/// control connection's window.
+/// The maximum size of a log entry. Such an entry replicates in a few milliseconds, and four fit into a connection's flow-control window.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum number of commands in one entry, which bounds the cost of one apply step.
 pub const ENTRY_COMMANDS_MAX: usize = 4096;
 
-/// The maximum number of entries that wait for their quorum at once: one on the wire, one on each
-/// disk, one being built, one spare.
+/// The maximum number of uncommitted log entries. Four fill the pipeline: one being built, one on the network, one being written to disk, and one spare.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 
 /// The size at which a client cuts argument segments. Small enough that a batch's first tasks start
@@ -25,8 +22,7 @@ pub const SEGMENT_BYTES_MAX: usize = ENTRY_BYTES_MAX - (64 << 10);
 /// The maximum number of tasks in a segment.
 pub const SEGMENT_TASKS_MAX: u32 = 1 << 20;
 
-/// Segments of at least this size are *large*, and bypass the log over a direct link. For a smaller
-/// one, the bytes cost the leader less than the command does, so an extra round trip does not pay.
+/// Segments of at least this size bypass the log, over a direct link between program and worker. A smaller segment costs the leader less than its log command does, so the extra round trip would not pay.
 pub const DIRECT_BYTES_MIN: usize = 8 << 10;
 
 /// Only segments of at least this size wait for a direct link to be set up, so a job with a few
@@ -39,20 +35,19 @@ pub const LINK_TIMEOUT_MS: u64 = 500;
 /// The limit on one session's submitted but uncommitted bytes. The leader holds them in memory.
 pub const UNCOMMITTED_SUBMIT_BYTES_MAX: usize = 16 << 20;
 
-/// Outcome bytes that are delivered to a client and not yet acknowledged, per batch.
+/// The limit on a batch's outcome bytes that are sent to a client but not yet acknowledged.
 pub const UNACKED_OUTCOME_BYTES_MAX: usize = 16 << 20;
 
-/// Outcome bytes of a batch that its client has not read; above it no new range is dispatched.
+/// A batch's tasks stop being dispatched while its client has more than this many bytes of outcomes left to read.
 pub const UNREAD_BYTES_MAX: u64 = 256 << 20;
 
-/// The size at which a message of several ranges or outcomes between coordinator and worker is cut.
-/// A larger item is sent alone.
+/// The size limit for a message that bundles task ranges or outcomes between coordinator and worker. A larger item is sent alone.
 pub const BUNDLE_BYTES_MAX: usize = 4 << 20;
 
-/// How many replies above a session's low-water mark are remembered, to answer repeated requests.
+/// How many unacknowledged replies are remembered for each session, so that a resent request gets the same reply.
 pub const SESSION_REPLIES_MAX: usize = 1024;
 
-/// How long an attached client may be away before its jobs are cancelled, in milliseconds.
+/// How long a client may stay disconnected before its jobs are cancelled, in milliseconds.
 pub const CLIENT_LEASE_MS: u64 = 15_000;
 
 /// How long a worker may be silent before its attempts count as lost, in milliseconds.
@@ -61,8 +56,7 @@ pub const WORKER_LOST_MS: u64 = 2_000;
 /// The interval between heartbeats.
 pub const HEARTBEAT_MS: u64 = 250;
 
-/// The run time that a range aims at on a small cluster, in milliseconds: enough to amortise its
-/// overhead.
+/// The target run time of a range of tasks on a small cluster: enough to amortise the cost of scheduling the range.
 pub const RANGE_TARGET_MS: u64 = 50;
 
 /// The target run time of a range on a cluster of `slots` slots. It grows so that the leader
@@ -73,18 +67,16 @@ pub fn range_target_ms(slots: u32) -> u64 {
     (u64::from(slots) * 5 / 2).clamp(RANGE_TARGET_MS, 500)
 }
 
-/// How many attempts of a range may be lost with their workers before its tasks fail as lost.
+/// How many times a range of tasks may lose its worker before the tasks fail.
 pub const WORKER_LOSSES_MAX: u8 = 3;
 
 /// How many executors a task may crash before it is failed.
 pub const EXECUTOR_DEATHS_MAX: u8 = 3;
 
-/// The length of an executor's stderr tail that is kept for the error of the task that killed it.
+/// How much of the end of a crashed executor's stderr is kept for the task's error message.
 pub const STDERR_TAIL_BYTES_MAX: usize = 4 << 10;
 
-/// The maximum number of blobs that a worker reports: pinned ones first, then the most recently
-/// used. Each takes 33 bytes of its registration, which has room for 1 MiB. Other nodes fetch
-/// unreported blobs from their origin.
+/// The maximum number of blobs that a worker reports to the leader: pinned blobs first, then the most recently used. Each takes 33 bytes of the registration message, which has room for 1 MiB. Other nodes fetch unreported blobs from the original source.
 pub const WORKER_BLOBS_MAX: usize = 8192;
 
 /// The maximum number of blobs in one message that adds, removes, offers or withdraws blobs. They
@@ -94,11 +86,10 @@ pub const BLOB_UPDATES_MAX: usize = 1024;
 /// The path of a changed file is truncated to this length.
 pub const CHANGED_PATH_BYTES_MAX: usize = 1024;
 
-/// The maximum number of blobs that a session may offer at a time. They take 2 MiB at the leader.
+/// The maximum number of blobs that a session may offer to workers at a time. Their ids take 2 MiB at the leader.
 pub const SESSION_OFFERS_MAX: usize = 1 << 16;
 
-/// The maximum number of a blob's holders that are reported to a worker. That is two or three more
-/// than it fetches from at once.
+/// How many nodes that hold a blob the leader lists for a worker. This is two or three more than a worker fetches from at once.
 pub const HOLDERS_LISTED_MAX: usize = 8;
 
 /// The maximum number of blobs that one worker may request at a time. It requests further ones
@@ -121,11 +112,10 @@ pub const SESSION_PINS_MAX: usize = 1 << 16;
 /// evicted by the workers' stores, and are then recomputed.
 pub const CACHE_PINS_MAX: usize = 1 << 16;
 
-/// The maximum number of blobs that workers keep for one detached job. They are in the log, and
-/// take 45 bytes each in every snapshot. Further blobs of its results have a single holder.
+/// The maximum number of blobs that are replicated for one detached job. Each is recorded in the log, and takes 45 bytes in every snapshot. Further result blobs stay on a single worker.
 pub const JOB_BLOBS_MAX: usize = 1 << 16;
 
-/// Default number of copies of a detached job's blobs. It survives the loss of one worker.
+/// The default number of copies of a detached job's blobs, enough to survive the loss of one worker.
 pub const JOB_REPLICAS: u8 = 2;
 
 /// A worker's reason for not keeping a blob is truncated to this length.
@@ -134,47 +124,43 @@ pub const REFUSAL_BYTES_MAX: usize = 1024;
 /// The maximum number of copies of one blob that can be requested.
 pub const REPLICAS_MAX: u8 = 8;
 
-/// How long a worker keeps a blob that an earlier leader told it to keep and the current leader has
-/// not confirmed. Longer than a client may take to reconnect and ask again.
+/// After a change of leader, how long a worker keeps a blob pinned without confirmation from the new leader. This gives a client time to reconnect and renew the pin.
 pub const PIN_GRACE_MS: u64 = CLIENT_LEASE_MS + 5_000;
 
 /// The limit on the bytes of a batch's large results that its client has not fetched. Above it, no
 /// new range is dispatched. These results are in the stores of the workers that computed them.
 pub const UNFETCHED_BYTES_MAX: u64 = 1 << 30;
 
-/// How long a draining worker waits for other nodes to fetch more of the blobs that only it has.
+/// A worker that is shutting down waits while other nodes fetch the blobs that exist nowhere else. It gives up after this time without progress.
 pub const DRAIN_TRANSFER_TIMEOUT_MS: u64 = 30_000;
 
-/// How long a worker waits for a holder to appear, if a blob has none. An offer, or a registration
-/// with a new leader, takes less than a second to arrive.
+/// How long a worker waits for a blob that no node is known to hold. A node normally announces its blobs within a second, even to a new leader.
 pub const BLOB_HOLDER_TIMEOUT_MS: u64 = 5_000;
 
 /// The maximum number of references from one segment's tasks to other tasks. Each takes 25 bytes in
 /// a log command.
 pub const DEPENDENCIES_MAX: usize = 1 << 16;
 
-/// The maximum number of an attached job's batches that a client reads at a time. Each may have
-/// [`DELIVER_BYTES_MAX`] in flight.
+/// The maximum number of batches that a client reads at a time from a job that it has attached to. Each may have [`UNACKED_OUTCOME_BYTES_MAX`] in flight.
 pub const READ_BATCHES_MAX: usize = 16;
 
 /// The maximum number of outcomes that one client awaits at a time. Each takes 21 bytes.
 pub const AWAITED_OUTCOMES_MAX: usize = 1 << 16;
 
-/// The maximum number of outcomes that a task lists when it blocks. It is small because each
-/// inventory of the worker repeats the list. Further outcomes are requested with `Watch`.
+/// The maximum number of awaited outcomes that a task lists when it blocks. The limit is low because the worker resends the list with every full report of its state. Further outcomes are requested with `Watch`.
 pub const BLOCKED_ON_OUTCOMES_MAX: usize = 64;
 
 /// The maximum number of outcomes in one `Watch` message. They take 84 KiB.
 pub const WATCHED_OUTCOMES_MAX: usize = 1 << 12;
 
-/// Longest chain of forwarded executions. A longer one counts as endless.
+/// The longest chain of tasks that each forward to the next task's outcome. A longer chain counts as endless.
 pub const FORWARD_CHAIN_MAX: usize = 1 << 20;
 
 const _: () = assert!(SEGMENT_BYTES_TARGET < SEGMENT_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX < ENTRY_BYTES_MAX);
 
-/// The maximum number of task ranges that one executor holds. Its cell has a slot for each.
+/// The maximum number of task ranges that one executor holds. Each range has a slot in the cell, the memory that the executor shares with its worker.
 pub const EXECUTOR_RANGES_MAX: usize = 32;
 
-/// The maximum number of task ranges that an executor with a wide cell holds.
+/// Like [`EXECUTOR_RANGES_MAX`], for an executor with many threads, which gets a larger ("wide") cell.
 pub const WIDE_EXECUTOR_RANGES_MAX: usize = 4096;

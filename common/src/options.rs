@@ -1,8 +1,6 @@
-//! The options of a batch beyond its [`Policy`](crate::policy::Policy), whose released layout
-//! cannot grow.
+//! Batch options that are not in [`Policy`](crate::policy::Policy), because that type's wire format is frozen.
 //!
-//! Everybody reads and writes the fields of [`BatchOptions`]. Only [`variables`] knows how they are
-//! encoded.
+//! Other code uses the fields of [`BatchOptions`]. Only [`variables`] deals with their encoding.
 
 pub mod environment;
 pub mod variables;
@@ -15,87 +13,80 @@ use crate::blob::BlobRef;
 use crate::limit::{EXECUTOR_RANGES_MAX, WIDE_EXECUTOR_RANGES_MAX};
 use variables::Variables;
 
-/// What a batch asks of the leader, of workers and of executors. A new option is a field here, with
-/// its name, its text and its size in [`variables`].
+/// A batch's options for the leader, workers and executors. To add an option, add a field here, and add its name, encoding and size bound in [`variables`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Variables", into = "Variables")]
 pub struct BatchOptions {
-    /// Extra environment variables of its executors. The leader reads none of them.
+    /// Extra environment variables for the batch's executors. The leader does not read them.
     pub env: Variables,
-    /// How the batch's executors are isolated. With `None`, they serve any job of the program, and
-    /// run other tasks while one waits.
+    /// Which tasks may share an executor with this batch. With `None`, an executor serves all jobs of the program, and runs other tasks while one task waits.
     pub isolation: Option<Isolation>,
-    /// Calls of one job with the same number go to the same worker, where they find the state that
-    /// earlier ones have left.
+    /// Calls of one job with the same affinity go to the same worker, so that they can reuse state from earlier calls.
     pub affinity: Option<u64>,
-    /// See [`BatchSpec::cache_step`](crate::policy::BatchSpec::cache_step).
+    /// Set if the batch's tasks are cache operations. Read it through [`BatchSpec::cache_step`](crate::policy::BatchSpec::cache_step).
     pub cache_step: Option<CacheStep>,
-    /// Whether its executors can have a wide cell, for many threads.
+    /// Whether the batch's executors support the larger shared-memory layout (a wide cell) that many threads need.
     pub supports_many_threads: bool,
     pub trees: Trees,
-    /// Whether a task that takes far longer than its peers starts again on an idle worker.
+    /// Whether a task that takes far longer than the others is also started on an idle worker.
     pub speculates: bool,
-    /// The files and directories that come back from its tasks: a list of absolute paths, in
-    /// hexadecimal.
+    /// The files and directories that tasks send back to the program, as a hex-encoded list of absolute paths.
     pub output_paths_hex: Option<String>,
 }
 
 impl BatchOptions {
-    /// These options without those that are only for the leader. The calls of tasks inherit the
-    /// rest.
+    /// A copy without the options that concern only the leader. Calls made by a task inherit this copy.
     #[must_use]
     pub fn for_executors(&self) -> Self {
         Self { cache_step: None, speculates: false, ..self.clone() }
     }
 
-    /// The maximum number of task ranges that an executor with this many threads holds. Calls that
-    /// arrive one by one are a range each, and may all have to run at once.
+    /// How many task ranges an executor may hold, given its thread count. Each singly submitted call is its own range, so an executor needs as many ranges as threads.
     pub const fn executor_ranges_max(&self, threads: u32) -> usize {
         let is_wide = self.supports_many_threads && threads as usize > EXECUTOR_RANGES_MAX;
         if is_wide { WIDE_EXECUTOR_RANGES_MAX } else { EXECUTOR_RANGES_MAX }
     }
 }
 
-/// The [trees](crate::wire::tree) that the executors of a batch need.
+/// The [trees](crate::wire::tree) (sets of the program's files) that a batch's executors need.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Trees {
     /// The program's Python environment.
     pub python: Tree,
-    /// The files that the program has listed.
+    /// The files that the program has listed in its `files` option.
     pub files: Tree,
     /// The shared libraries of a Rust program.
     pub libraries: Tree,
 }
 
-/// How a worker finds a tree.
+/// Identifies one set of the program's files, so that a worker can find or fetch them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tree {
     /// The tree's id, and fingerprints by which a worker checks whether it sees the same files.
     /// `None` if the batch has no such tree.
     pub id_and_fingerprints: Option<String>,
-    /// The blob with the tree's listing, for a job that runs on without its program.
+    /// The blob that lists the tree's files. A detached job needs it, because its program may be gone.
     pub listing_blob: Option<BlobRef>,
 }
 
 /// Which tasks may share an executor process. This matters because an interpreter's globals belong
 /// to the whole process.
 ///
-/// An isolated executor ends with its job, and its temporary files outlive it.
+/// An isolated executor exits when its job ends, but its temporary files are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Isolation {
     /// The executor runs only tasks of one job.
     Job,
-    /// The executor runs only tasks of one job, and starts none while another waits.
+    /// The executor runs only tasks of one job, and starts no other task while one is waiting.
     Task,
 }
 
-/// A step of a cached call that its caller computes. Each step is a task with the call's key.
+/// A cache operation, for a call that the caller computes in its own process. Each operation is sent as a task with the call's cache key.
 ///
-/// The task returns its first argument, which is encoded as its result. So the leader can end it
-/// without a worker.
+/// Such a task simply returns its first argument, so the leader can complete the task without a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheStep {
-    /// Ends with the cached result, if there is one.
+    /// Returns the cached result, if there is one.
     Find,
     /// Like `Find`, but waits while another caller has reserved the key. After a miss the key is
     /// reserved for this caller.
@@ -104,7 +95,7 @@ pub enum CacheStep {
     Release,
     /// Ends the reservation, and caches the argument, which took `task_us` to compute.
     Store { task_us: u32 },
-    /// Like `Store`, for a result with arrays. It runs on a worker, because workers keep those.
+    /// Like `Store`, for a result that contains shared arrays. This step runs on a worker, because arrays are stored on workers.
     Upload { task_us: u32 },
 }
 

@@ -1,5 +1,4 @@
-//! The files that a task has written into the program's *outputs*. They are a part of its outcome,
-//! so they come only from the attempt that counts, and are cached and kept with its value.
+//! The encoding of a task's *outputs*: the files that it has written to paths which the program wants back. The files are part of the task's outcome, so they come only from the winning attempt, and are cached and stored with the result.
 //!
 //! ```text
 //! after the names   0 | archive,  or  1 | the reference of a blob with the archive
@@ -14,14 +13,14 @@ use crate::blob::BlobRef;
 use crate::result_refs::ResultRefs;
 use crate::segment::Segment;
 
-/// A larger archive is stored as a blob, as a large result is.
+/// The largest archive that is embedded in an outcome. A larger archive is stored as a blob.
 pub const INLINE_BYTES_MAX: u64 = 1 << 20;
 
 /// Where the archive of a task's outputs is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outputs<'a> {
     Inline(&'a [u8]),
-    /// The outcome's [`ResultRefs`] list this blob, so that it is kept like an array.
+    /// The archive is in this blob. The outcome's [`ResultRefs`] also list the blob, so that workers keep it.
     Stored(BlobRef),
 }
 
@@ -34,7 +33,7 @@ pub struct Entry {
     pub file: Option<OutputFileInfo>,
 }
 
-/// Describes the contents of a file.
+/// A file's size, digest and executable bit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputFileInfo {
     pub bytes: u64,
@@ -57,7 +56,7 @@ impl<'a> Outputs<'a> {
         rows.filter_map(|row| Some((row, Self::of_row(segment, row)?)))
     }
 
-    /// Appends the outputs to `names`, the encoded [`ResultRefs`] of their outcome.
+    /// Encodes the outputs, and appends them to an outcome's encoded [`ResultRefs`].
     pub fn append_to(self, result_refs: &mut Vec<u8>) {
         match self {
             Self::Inline(archive) => {

@@ -1,4 +1,4 @@
-//! A map from counted ids to small values, for ids that come in order and mostly go in order.
+//! A compact map from sequential ids to small values. It suits ids that are inserted in order, and mostly removed in order.
 //!
 //! A B-tree that only grows at its end is half empty, and stores a key for each entry. Here sixteen
 //! consecutive ids share one key and one allocation.
@@ -8,7 +8,7 @@ use alloc::collections::BTreeMap;
 
 const PAGE_SLOTS: u64 = 16;
 
-/// The map. A full page has an overhead of two bytes per value.
+/// A map that stores the values of consecutive keys together in pages. A full page has an overhead of two bytes per value.
 #[derive(Debug, Clone, Default)]
 pub struct PagedMap<T> {
     pages: BTreeMap<u64, Box<Page<T>>>,
@@ -17,7 +17,7 @@ pub struct PagedMap<T> {
 /// The values of `PAGE_SLOTS` consecutive keys.
 #[derive(Debug, Clone, Default)]
 struct Page<T> {
-    /// One bit per slot.
+    /// Bit `n` is set if `values[n]` is in use.
     occupied_mask: u16,
     values: [T; PAGE_SLOTS as usize],
 }
@@ -74,7 +74,7 @@ impl<T: Copy + Default> PagedMap<T> {
     }
 }
 
-/// The slot of `key` within its page, and the slot's bit in `present`.
+/// The slot of `key` within its page, and the slot's bit in `occupied_mask`.
 const fn slot_and_bit(key: u64) -> (usize, u16) {
     let slot = key % PAGE_SLOTS;
     (slot as usize, 1 << slot)

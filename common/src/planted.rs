@@ -1,4 +1,4 @@
-//! Bugs that can be planted, to show that the simulator finds each of them: `tests/planted.sh`.
+//! Switches for deliberate bugs. `tests/planted.sh` turns each bug on, to show that the simulator finds it.
 
 /// Whether this bug is planted. In a normal build it is always `false`, and the bugs compile away.
 #[cfg(not(planted))]

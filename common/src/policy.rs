@@ -11,7 +11,7 @@ use crate::id::TaskId;
 use crate::options::{BatchOptions, CacheStep, Isolation};
 use crate::resources::Resources;
 
-/// Longest name of a group. Equals the displayed length of a batch's name.
+/// The maximum length of a group's name. Batch labels are truncated to the same length.
 pub const GROUP_NAME_BYTES_MAX: usize = 128;
 
 /// How the tasks of a batch are to be run. Times are milliseconds.
@@ -21,20 +21,17 @@ pub struct Policy {
     pub retries: u32,
     /// The delay before a retry.
     pub backoff: Backoff,
-    /// The program's function that decides whether an `Err` or a panic is retried. Without one, all
-    /// are.
+    /// A predicate in the user's program that decides whether an `Err` or a panic is retried. With `None`, every such failure is retried.
     pub retry_when: Option<FunctionName>,
-    /// Makes the task recurring: the program's function that turns a result into the final one, or
-    /// says that there is none yet. In that case the task runs another *round* after its delay,
-    /// without limit. Rounds do not count as retries.
+    /// Makes the task recurring. This function of the user's program examines each result, and either returns the final result or asks for another *round*. A new round starts after the task's delay. Rounds are unlimited, and do not count as retries.
     pub repeat_until: Option<FunctionName>,
-    /// A label for display, and for cancelling tasks together. At most [`GROUP_BYTES_MAX`].
+    /// A label for display, and for cancelling tasks together. At most [`GROUP_NAME_BYTES_MAX`] bytes.
     pub group: Option<String>,
     /// Whether a task continues when the task that called it is cancelled or runs out of time.
     pub detached: bool,
-    /// How equal calls of a job are merged, if at all. Only for kept batches.
+    /// How equal calls within a job are merged, if at all. This applies only to calls that return an `Execution`.
     pub equal_calls: Option<EqualCalls>,
-    /// How its results are cached, if they are.
+    /// How the tasks' results are cached. `None` disables caching.
     pub caching: Option<Caching>,
     /// The minimum time between a task's submission and its start.
     pub delay_ms: Option<u64>,
@@ -49,7 +46,7 @@ pub struct Policy {
     pub task_deadline_ms: Option<u64>,
     /// Tasks with a higher priority start first.
     pub priority: i16,
-    /// What each task needs.
+    /// The resources, such as cores and memory, that each task needs.
     pub resources: Resources,
     /// Whether a task that was started may be started again after its worker was lost.
     pub idempotent: bool,
@@ -58,11 +55,11 @@ pub struct Policy {
     /// The limit on tasks that run at once. -1 means all slots of the cluster, -2 all but one, and
     /// so on, but at least one.
     pub n_jobs: i32,
-    /// A fixed number of tasks per range; `None` adapts it.
+    /// How many tasks are sent to a worker at a time. With `None`, the number adapts to the tasks' run time.
     pub batch_size: Option<u32>,
-    /// Cancel the rest once this many tasks ended without a value; `None` = never.
+    /// The remaining tasks are cancelled once this many have failed. `None` means no limit.
     pub fail_after: Option<u32>,
-    /// Whether a function's own `Err` counts for `fail_after`.
+    /// Whether an `Err` that the user's function returns counts as a failure for `fail_after`.
     pub err_is_failure: bool,
     /// Whether the leader records the tasks' attempts and times.
     pub records_attempts: bool,
@@ -101,20 +98,17 @@ impl Default for Policy {
 const DEFAULT_ROUND_DELAY_MS: u64 = 100;
 
 impl Policy {
-    /// How long a task waits for its next round, in milliseconds.
+    /// How long a recurring task waits before its next round, in milliseconds.
     pub fn round_wait_ms(&self) -> u64 {
         self.delay_ms.unwrap_or(DEFAULT_ROUND_DELAY_MS)
     }
 
-    /// Whether segments may travel over direct links, in a batch whose outcomes the cluster does
-    /// not keep. The cache must read the segments, and a task that must not run twice should depend
-    /// on as few links as possible.
+    /// Whether this policy lets arguments and results go directly between program and worker, in a batch whose outcomes the cluster does not store. Cached calls may not, because the coordinators must see the data. Nor may non-idempotent tasks, which cannot be rerun if a direct link fails.
     pub const fn may_bypass_log(&self) -> bool {
         self.idempotent && self.caching.is_none()
     }
 
-    /// Whether only a cluster can enforce this policy. A caller's own thread cannot be stopped,
-    /// holds no resources, and has no cache.
+    /// Whether this policy rules out running tasks on the caller's thread. That thread cannot be interrupted, reserves no resources, and has no cache.
     pub fn needs_cluster(&self) -> bool {
         self.timeout_ms.or(self.deadline_ms).or(self.task_deadline_ms).is_some()
             || self.caching.is_some()
@@ -123,7 +117,7 @@ impl Policy {
             || self.resources != Resources::default()
     }
 
-    /// The cap on tasks that run at once, on a cluster of `slots`.
+    /// How many tasks may run at once, given the cluster's total number of `slots`.
     pub fn concurrency_limit(&self, slots: u32) -> u32 {
         match u32::try_from(self.n_jobs) {
             Ok(cap) => cap.max(1),
@@ -135,9 +129,9 @@ impl Policy {
 /// How equal calls of a job are merged.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EqualCalls {
-    /// Calls with the same function and arguments share the first one that does not fail.
+    /// Calls with the same function and arguments share the result of the first such call that succeeds.
     Memo,
-    /// Unstarted calls with the same function and key share the newest one.
+    /// Among unstarted calls with the same function and key, only the newest runs, and the others share its result.
     Defer {
         /// A hash of the key. With `None`, the arguments are the key.
         key: Option<[u8; 16]>,
@@ -169,7 +163,7 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// The wait before the try after `failures` failed ones.
+    /// The delay in milliseconds before the next try, given the number of failed tries so far.
     pub fn after(self, failures: u32) -> u64 {
         let doublings = failures.saturating_sub(1).min(32);
         self.first_ms.saturating_mul(1 << doublings).min(self.max_ms)
@@ -179,7 +173,7 @@ impl Backoff {
     /// failed together are then not retried together.
     pub fn spread(self, failures: u32, task: TaskId) -> u64 {
         let wait = self.after(failures);
-        // Mix in the batch id: each call made by a task is a batch of its own.
+        // The index alone gives no jitter for calls made by tasks, because each is a batch of its own. So the batch id is mixed in.
         let [a, b, c, d, e, f, g, h, ..] = task.batch.0;
         let number = u64::from_le_bytes([a, b, c, d, e, f, g, h]) ^ u64::from(task.index);
         let share = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56;
@@ -190,9 +184,9 @@ impl Backoff {
 /// What all tasks of a batch share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchSpec {
-    /// Display name: that of the call, or of its function.
+    /// The name for display: the name that the user gave the call, or else the function's name.
     pub name: String,
-    /// The function table. The tags of argument segments index it.
+    /// The batch's functions. Each task's tag in an argument segment holds an index into this list.
     pub functions: Vec<Function>,
     /// How to run the tasks.
     pub policy: Policy,
@@ -200,8 +194,7 @@ pub struct BatchSpec {
 }
 
 impl BatchSpec {
-    /// Gives each task a process to itself if the batch has outputs. Otherwise nobody could tell
-    /// which task has written a file.
+    /// If the batch sends output files back, gives each task a process to itself, so that each file can be attributed to one task.
     pub const fn isolate_tasks_if_outputs(&mut self) {
         if self.options.output_paths_hex.is_some() {
             self.options.isolation = Some(Isolation::Task);
@@ -210,7 +203,7 @@ impl BatchSpec {
         }
     }
 
-    /// The cache step that the batch's tasks perform, or `None` if workers compute them as usual.
+    /// The cache operation that the batch's tasks stand for, or `None` for ordinary tasks.
     pub fn cache_step(&self) -> Option<CacheStep> {
         self.policy.caching.as_ref().and(self.options.cache_step)
     }
@@ -232,13 +225,13 @@ const LABEL_BYTES_MAX: usize = 128;
 /// A function of a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Function {
-    /// Its location in the program.
+    /// The function's location in the program's binary.
     pub name: FunctionName,
     /// Display name.
     pub label: String,
-    /// The name of its return type, for other programs that read its results.
+    /// The name of the function's return type, for other programs that read the results.
     pub return_type_name: String,
-    /// A hash of that type's structure; 0 if no other program reads the results.
+    /// A hash of the return type's structure; 0 if no other program reads the results.
     pub return_type_hash: u64,
 }
 

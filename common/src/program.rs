@@ -1,4 +1,4 @@
-//! The user's executable as the cluster knows it.
+//! Describes the user's executable to the cluster.
 
 use alloc::string::String;
 
@@ -9,12 +9,12 @@ pub use crate::id::ProgramId;
 /// What a worker must know of a program before it fetches it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
-    /// Its content address.
+    /// The hash of the executable's contents.
     pub id: ProgramId,
     pub bytes: u64,
-    /// What it was built for, as in `x86_64-linux-gnu`.
+    /// The platform that the executable was built for.
     pub platform: Platform,
-    /// The file's name, for people and for `argv[0]`.
+    /// The executable's file name, for display and for `argv[0]`.
     pub name: String,
 }
 
@@ -24,23 +24,20 @@ pub enum Piece {
     /// The encoded [`Manifest`](crate::blob::Manifest). Sent first, so that the receiver can skip
     /// chunks that it has.
     Manifest,
-    /// One chunk.
+    /// The chunk with this index.
     Chunk(u32),
-    /// One chunk, compressed: as its difference from the earlier build `base`, if there is one.
-    /// Only asked of a client that [compresses](crate::wire::client::FromClient::OfferCompression).
+    /// A compressed chunk. If `base` names an earlier build, the chunk is a delta against that build. Requested only from a client that [offers compression](crate::wire::client::FromClient::OfferCompression).
     Compressed { chunk: u32, base: Option<ProgramId> },
 }
 
-/// What a program was built for, or a worker can run.
+/// The platform that a program was built for, or that a worker provides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Platform {
     /// Processor, as `std::env::consts::ARCH` names it.
     pub arch: String,
     /// Operating system, as `std::env::consts::OS` names it.
     pub os: String,
-    /// The newest glibc version that the program asks for, or that the worker has: (major, minor).
-    /// `None` for a program that asks for none (static, musl), or a worker without glibc. See also
-    /// [`Self::PORTABLE`].
+    /// The glibc version (major, minor) that a program requires or a worker provides. `None` for a static or musl program, and for a worker without glibc. See also [`Self::PORTABLE`].
     pub glibc: Option<(u16, u16)>,
 }
 
@@ -49,7 +46,7 @@ impl Platform {
     /// read it as a requirement that every glibc meets, and still check `arch`.
     pub const PORTABLE: Option<(u16, u16)> = Some((0, 0));
 
-    /// Whether a program built for `self` suits this processor.
+    /// Whether a program built for `self` runs on the architecture `arch`.
     pub fn runs_on(&self, arch: &str) -> bool {
         self.glibc == Self::PORTABLE || self.arch == arch
     }

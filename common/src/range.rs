@@ -1,4 +1,4 @@
-//! Task ranges: what is scheduled, sent, retried and recorded; and sets of them.
+//! Ranges of consecutive tasks, and sets of such ranges. A range is the unit that is scheduled, sent, retried and recorded.
 
 use core::fmt;
 
@@ -22,22 +22,22 @@ impl TaskRange {
         Self { start, end }
     }
 
-    /// How many tasks.
+    /// The number of tasks in the range.
     pub const fn len(self) -> u32 {
         self.end.saturating_sub(self.start)
     }
 
-    /// Whether there are none.
+    /// Whether the range has no tasks.
     pub const fn is_empty(self) -> bool {
         self.end <= self.start
     }
 
-    /// Whether `index` is in it.
+    /// Whether the task `index` is in this range.
     pub const fn contains(self, index: u32) -> bool {
         self.start <= index && index < self.end
     }
 
-    /// Whether all of `other` is in it.
+    /// Whether every task of `other` is in this range.
     pub const fn covers(self, other: Self) -> bool {
         other.is_empty() || (self.start <= other.start && other.end <= self.end)
     }
@@ -54,8 +54,7 @@ impl fmt::Display for TaskRange {
     }
 }
 
-/// A set of tasks of one batch, as sorted ranges that neither touch nor overlap. Costs 8 bytes a
-/// *run*, whatever the number of tasks.
+/// A set of tasks of one batch, stored as sorted ranges that neither touch nor overlap. Each range takes 8 bytes, whatever its length.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct RangeSet(SmallVec<[TaskRange; 2]>);
 
@@ -65,7 +64,7 @@ impl RangeSet {
         Self(SmallVec::new_const())
     }
 
-    /// The set of one range.
+    /// Creates a set that holds the tasks of `range`.
     pub fn from_range(range: TaskRange) -> Self {
         let mut set = Self::new();
         set.insert(range);
@@ -77,34 +76,34 @@ impl RangeSet {
         self.0.is_empty()
     }
 
-    /// The number of tasks. Linear in the number of runs.
+    /// The number of tasks. This takes time linear in the number of ranges.
     pub fn len(&self) -> u32 {
         self.0.iter().map(|range| range.len()).sum()
     }
 
-    /// The runs, in order.
+    /// The set's ranges, in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = TaskRange> + '_ {
         self.0.iter().copied()
     }
 
-    /// The first run.
+    /// The set's lowest range.
     pub fn first(&self) -> Option<TaskRange> {
         self.0.first().copied()
     }
 
-    /// Whether `index` is in it.
+    /// Whether the task `index` is in the set.
     pub fn contains(&self, index: u32) -> bool {
         let at = self.0.partition_point(|range| range.end <= index);
         self.0.get(at).is_some_and(|range| range.contains(index))
     }
 
-    /// Whether all of `range` is in it.
+    /// Whether every task of `range` is in the set.
     pub fn covers(&self, range: TaskRange) -> bool {
         let at = self.0.partition_point(|run| run.end <= range.start);
         range.is_empty() || self.0.get(at).is_some_and(|run| run.covers(range))
     }
 
-    /// The parts of `range` that are in it, in order.
+    /// The parts of `range` that are in the set, in order.
     pub fn intersection(&self, range: TaskRange) -> impl Iterator<Item = TaskRange> + '_ {
         let at = self.0.partition_point(|run| run.end <= range.start);
         self.0[at..]
@@ -113,7 +112,7 @@ impl RangeSet {
             .take_while(|part| !part.is_empty())
     }
 
-    /// The parts of `range` that are not in it, in order.
+    /// The parts of `range` that are missing from the set, in order.
     pub fn gaps(&self, range: TaskRange) -> impl Iterator<Item = TaskRange> + '_ {
         let at = self.0.partition_point(|run| run.end <= range.start);
         let runs = self.0[at..].iter().copied().take_while(move |run| run.start < range.end);
@@ -172,7 +171,7 @@ impl RangeSet {
         self.0.drain(gone_from..gone_to);
     }
 
-    /// Takes up to `tasks` tasks out of the first run.
+    /// Removes and returns the start of the lowest range, with a length of at most `tasks`.
     pub fn take_front(&mut self, tasks: u32) -> Option<TaskRange> {
         let first = self.first()?;
         let taken = TaskRange::new(first.start, first.end.min(first.start.saturating_add(tasks)));

@@ -1,9 +1,7 @@
 //! *Resident* values: large results of executions (from 8 KiB on) that stay in the memory of two
 //! workers, their *replicas*.
 //!
-//! The outcome in the log has the tag [`RESIDENT`], and says where the value is. Readers [fetch] it
-//! from a replica. The worker that has computed it reports the outcome only after another has a
-//! copy, so the loss of one worker loses no committed value.
+//! The log holds only a reference: an outcome with the tag [`RESIDENT`]. Readers [fetch] the value from a replica. A worker reports such an outcome only after a second worker has a copy, so losing one worker loses no committed value.
 
 pub mod fetch;
 
@@ -19,15 +17,14 @@ use crate::failure::{Cause, Failed};
 use crate::id::{AttemptId, BootId, TaskId, WorkerId};
 use crate::segment::{ARITY_MAX, DONE, ERROR, RESIDENT, Segment, SegmentBuilder};
 
-/// Identifies a value. It includes the attempt, because another attempt of the same task may have
-/// produced other bytes.
+/// Identifies a resident value. The attempt is included, because another attempt of the same task may have produced different bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ValueId {
     pub task: TaskId,
     pub attempt: AttemptId,
 }
 
-/// The process of a worker that keeps a value.
+/// A worker that holds a copy of a value. The boot id is included, because a restart loses the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Replica {
     pub worker: WorkerId,
@@ -39,7 +36,7 @@ pub struct Replica {
 pub struct ResidentRef {
     pub id: ValueId,
     pub value_bytes: u32,
-    /// The worker that has made the value, then the one with the copy.
+    /// The worker that computed the value, followed by the worker that holds the second copy.
     pub replicas: [Replica; 2],
 }
 
@@ -51,7 +48,7 @@ impl ResidentRef {
         string
     }
 
-    /// Reads an outcome. Returns `None` for one of another kind.
+    /// Decodes the reference in an outcome. Returns `None` unless `tag` is [`RESIDENT`].
     pub fn from_outcome(tag: u16, string: &[u8]) -> Option<Self> {
         (tag == RESIDENT).then(|| codec::decode(string).ok())?
     }
@@ -76,8 +73,7 @@ impl ResidentRef {
     }
 }
 
-/// Copies `outcomes`, with each resident value in place of its reference. One that `find` lacks
-/// becomes an error.
+/// Copies `outcomes`, replacing each reference with the value that `find` returns. If `find` returns `None`, the row becomes an error.
 pub fn inline_values(outcomes: &Bytes, find: impl Fn(&ValueId) -> Option<Bytes>) -> Bytes {
     rewrite_outcomes(outcomes, |_, tag, string| {
         let resident = ResidentRef::from_outcome(tag, string)?;
@@ -93,8 +89,7 @@ fn encode_lost_error(lost: &ResidentRef) -> Bytes {
     string.into()
 }
 
-/// Copies `outcomes`, with the tag and the string that `replace(row, tag, string)` returns for a
-/// row. Damaged ones stay as they are.
+/// Copies `outcomes`, replacing each row for which `replace(row, tag, string)` returns a new tag and string. A malformed segment is returned unchanged.
 pub fn rewrite_outcomes(
     outcomes: &Bytes,
     replace: impl Fn(u32, u16, &[u8]) -> Option<(u16, Bytes)>,
@@ -106,7 +101,7 @@ pub fn rewrite_outcomes(
             let mut strings = [&[][..]; ARITY_MAX];
             let (tag, arity) = segment.row(row, &mut strings)?;
             match (replace(row, tag, strings[0]), segment.task_count()) {
-                // The usual case needs one copy at most.
+                // A segment usually has a single row. Skipping the builder for it saves a copy.
                 (None, 1) => return None,
                 (Some((tag, string)), 1) => {
                     return Some(SegmentBuilder::repeated(segment.codec(), tag, &[&string], 1));

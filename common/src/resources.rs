@@ -6,13 +6,12 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Amounts by name, for a task (what it needs) or a worker (what it has). `cpus` are slots; the
-/// rest are counts of whatever the operator names ("gpu", "licence").
+/// The resources that a task needs or a worker has: task slots (`cpus`), memory, and counts of custom resources such as "gpu" or "licence".
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Resources {
-    /// Number of slots.
+    /// The number of task slots, usually one per core.
     pub cpus: u32,
-    /// Bytes of memory; 0 = not counted.
+    /// The memory in bytes. With 0, a task reserves no memory.
     pub memory_bytes: u64,
     /// The amount of each custom resource, by name.
     pub custom: BTreeMap<String, u32>,
@@ -37,25 +36,25 @@ impl Resources {
         self
     }
 
-    /// Adds memory, in bytes.
+    /// Sets the amount of memory, in bytes.
     #[must_use]
     pub const fn memory(mut self, bytes: u64) -> Self {
         self.memory_bytes = bytes;
         self
     }
 
-    /// Whether it has only slots.
+    /// Whether these resources are only `cpus`, with no memory and no custom resources.
     pub fn is_plain(&self) -> bool {
         self.memory_bytes == 0 && self.custom.is_empty()
     }
 
-    /// The part that a task keeps while it waits for other tasks: everything except slots.
+    /// The resources that a task still holds while it waits for other tasks: everything except `cpus`.
     #[must_use]
     pub fn kept(&self) -> Self {
         Self { cpus: 0, ..self.clone() }
     }
 
-    /// Whether `whole` has enough of every resource.
+    /// Whether `whole` has at least as much of every resource as `self`.
     pub fn fits(&self, whole: &Self) -> bool {
         self.missing(whole).is_none()
     }
@@ -74,7 +73,7 @@ impl Resources {
         })
     }
 
-    /// Takes `part` away. The caller has checked that it fits.
+    /// Subtracts `part` from these resources. The caller must have checked that `part` fits.
     pub fn subtract(&mut self, part: &Self) {
         self.cpus = self.cpus.saturating_sub(part.cpus);
         self.memory_bytes = self.memory_bytes.saturating_sub(part.memory_bytes);
@@ -85,7 +84,7 @@ impl Resources {
         }
     }
 
-    /// Gives `part` back.
+    /// Adds `part` to these resources.
     pub fn add(&mut self, part: &Self) {
         self.cpus += part.cpus;
         self.memory_bytes += part.memory_bytes;

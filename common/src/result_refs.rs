@@ -1,9 +1,6 @@
-//! The list of arrays that a task's result has handles on. It travels beside the result, so that
-//! nodes on the way can keep those arrays without decoding the result.
+//! The list of shared arrays that a task's result refers to. The list is sent with the result, so that the cluster can keep the arrays alive without decoding the result.
 //!
-//! An outcome that has handles carries the encoded [`ResultRefs`] as its second string. So does an
-//! outcome that is too large to travel and stays on its worker, and one with
-//! [outputs](crate::outputs), which follow the references in that string.
+//! The encoded [`ResultRefs`] are the second byte string of an outcome. That string is present if the result has array handles, is itself stored as a blob, or comes with [output files](crate::outputs). The output files follow the references in the same string.
 
 use alloc::vec::Vec;
 
@@ -14,43 +11,39 @@ use crate::codec::{self, DecodeError};
 use crate::id::WorkerId;
 use crate::segment::{DONE, STORED};
 
-/// The maximum number of handles in one result. They take about 700 KiB, which fit a log entry
-/// beside a result of 1 MiB.
+/// The maximum number of array handles in one result. Their references take about 700 KiB, and fit into a log entry beside a result of 1 MiB.
 pub const RESULT_REFS_MAX: usize = 1 << 14;
 
 /// The arrays that one result refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResultRefs {
-    /// The worker that ran the task and holds the blobs that it made. `None` for a cached result,
-    /// whose blobs may be anywhere.
+    /// The worker that ran the task, and so holds the task's new blobs. `None` for a cached result, whose blobs may be anywhere.
     pub worker: Option<WorkerId>,
-    /// Each distinct blob or file, and whether the task's worker has stored it as a result.
+    /// Each distinct blob or file that the result refers to. The flag is set if the task's worker has stored that blob for this result.
     pub referenced_data: Vec<(Content, bool)>,
-    /// Whether the task has called other tasks. Running it again would repeat those calls.
+    /// Whether the task has called other tasks. A rerun of the task would repeat those calls.
     pub has_called_tasks: bool,
 }
 
 impl ResultRefs {
-    /// Decodes an outcome's second string.
+    /// Decodes the references from an outcome's second byte string.
     ///
     /// # Errors
-    /// It was damaged, or comes from another release.
+    /// The bytes are damaged, or come from an incompatible release.
     pub fn decode(string: &[u8]) -> Result<Self, DecodeError> {
         Self::decode_with_outputs(string).map(|(refs, _)| refs)
     }
 
-    /// As [`Self::read`]. Also returns the encoded [outputs](crate::outputs::Outputs), or nothing.
+    /// Like [`Self::decode`], but also returns the remaining bytes: the encoded [output files](crate::outputs::Outputs), if any.
     ///
     /// # Errors
-    /// As [`Self::read`].
+    /// As for [`Self::decode`].
     pub fn decode_with_outputs(string: &[u8]) -> Result<(Self, &[u8]), DecodeError> {
         codec::decode_prefix(string)
     }
 }
 
-/// The blobs that an outcome depends on: those that it has handles on, and its own if it is stored.
-/// Returns `None` for an outcome without a value, and for one that refers to a file used in place
-/// and so cannot outlive its program.
+/// The blobs that must be kept for a successful outcome: the arrays in the result, and the result itself if it is a blob. Returns `None` if the outcome has no value of its own, or refers to a user's file, which is available only while the program runs.
 pub fn required_blobs(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
     let (value, refs) = match (tag, strings) {
         (DONE, [_]) => return Some(Vec::new()),
@@ -71,8 +64,7 @@ pub fn required_blobs(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
     Some(blobs)
 }
 
-/// Everything that an outcome refers to, with or without a value, and its own blob if it is stored.
-/// Damaged parts are skipped.
+/// All blobs and files that an outcome refers to, even if the task has failed. This includes the result itself if it is a blob. Damaged references are skipped.
 pub fn referenced_contents(tag: u16, strings: &[&[u8]]) -> Vec<Content> {
     let [value, refs] = strings else { return Vec::new() };
     let large = if tag == STORED { BlobRef::from_bytes(value) } else { None };

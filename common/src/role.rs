@@ -23,7 +23,7 @@ impl Role {
     /// Every role.
     pub const ALL: [Self; 4] = [Self::Coordinator, Self::Worker, Self::Client, Self::Admin];
 
-    /// The word in certificates and host names.
+    /// The role's name as it appears in certificates and host names.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Coordinator => "coordinator",

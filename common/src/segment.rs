@@ -1,4 +1,4 @@
-//! Columnar segments: the bytes of a task range, arguments or outcomes.
+//! A *segment* holds the encoded arguments or outcomes of consecutive tasks, in a columnar format.
 //!
 //! A segment is a sequence of *runs*. All tasks of a run have the same tag (the function, or how
 //! the task ended) and the same number of byte strings (one per argument, or the value). If the
@@ -32,18 +32,18 @@ use crate::range::TaskRange;
 const FORMAT_VERSION: u8 = 1;
 const HEADER_BYTES: usize = 12;
 const RUN_HEADER_BYTES: usize = 12;
-/// Most strings of one task: eight arguments, and the key of a cached result.
+/// The maximum number of byte strings for one task: eight arguments and a cache key.
 pub const ARITY_MAX: usize = 9;
 
 /// How a run stores its strings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 enum Layout {
-    /// Each string's end is in a column.
+    /// The lengths vary, so the run stores the end offset of every string.
     VariableLength = 0,
     /// The strings of all tasks have the same lengths.
     FixedLength = 1,
-    /// The strings of all tasks are the same.
+    /// All tasks have identical strings, which are stored once.
     Repeated = 2,
 }
 
@@ -58,7 +58,7 @@ impl Layout {
     }
 }
 
-/// Bytes that are not a segment. They were damaged, or come from another version.
+/// Why bytes cannot be parsed as a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SegmentError {
     /// The bytes end before the segment does.
@@ -72,13 +72,13 @@ pub enum SegmentError {
     /// Bytes follow the segment's end.
     #[error("task arguments or results are damaged ({0} unexpected bytes at the end)")]
     TrailingBytes(usize),
-    /// Another version's segment.
+    /// The segment has an unknown format version.
     #[error(
         "task arguments or results are damaged, or come from a newer allhands (format version {0}, \
          expected 1)"
     )]
     UnknownVersion(u8),
-    /// Fields that contradict each other.
+    /// The named field is out of range, or contradicts another field.
     #[error("task arguments or results are damaged (invalid {0})")]
     InvalidField(&'static str),
 }
@@ -89,12 +89,12 @@ pub struct SegmentBuilder {
     codec: u8,
     task_count: u32,
     finished_run_count: u32,
-    /// Finished runs.
+    /// The encoded bytes of all runs before `current_run`.
     finished_runs: Vec<u8>,
     current_run: RunBuilder,
 }
 
-/// The run that is being written.
+/// A run under construction: consecutive tasks with the same tag and the same number of strings.
 #[derive(Debug, Clone, Default)]
 struct RunBuilder {
     tag: u16,
@@ -102,18 +102,18 @@ struct RunBuilder {
     task_count: u32,
     /// The string lengths shared by all tasks so far; `None` once two differ.
     common_lengths: Option<[u32; ARITY_MAX]>,
-    /// Ends of the strings, once lengths differ.
+    /// The end offset of each string in `payload`. Filled only once `common_lengths` is `None`.
     end_offsets: Vec<u32>,
     payload: Vec<u8>,
 }
 
 impl SegmentBuilder {
-    /// An empty segment whose user values are in `codec`.
+    /// Starts an empty segment. `codec` identifies how the user's values are encoded.
     pub fn new(codec: u8) -> Self {
         Self { codec, task_count: 0, finished_run_count: 0, finished_runs: Vec::new(), current_run: RunBuilder::default() }
     }
 
-    /// Tasks so far.
+    /// The number of tasks added so far.
     pub const fn task_count(&self) -> u32 {
         self.task_count
     }
@@ -128,7 +128,7 @@ impl SegmentBuilder {
         self.finished_runs.len() + self.current_run.payload.len() + 4 * self.current_run.end_offsets.len()
     }
 
-    /// Appends a task whose strings are `strings`; at most [`ARITY_MAX`].
+    /// Appends a task with its byte strings, of which there may be at most [`ARITY_MAX`].
     pub fn push<'a>(&mut self, tag: u16, strings: impl ExactSizeIterator<Item = &'a [u8]>) {
         let arity = strings.len();
         let start = self.begin_task(tag, arity);
@@ -140,7 +140,7 @@ impl SegmentBuilder {
         self.finish_task(arity, &lengths, start);
     }
 
-    /// Appends a task of one string, which `write` appends to the bytes it is given.
+    /// Appends a task with a single byte string, which `write` must append to the given buffer.
     pub fn push_with<T>(&mut self, tag: u16, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
         let start = self.begin_task(tag, 1);
         let result = write(&mut self.current_run.payload);
@@ -150,7 +150,7 @@ impl SegmentBuilder {
         result
     }
 
-    /// The segment; the builder is empty afterwards.
+    /// Returns the encoded segment, and resets the builder.
     pub fn finish(&mut self) -> Bytes {
         let runs = self.finished_run_count + u32::from(self.current_run.task_count > 0);
         let mut bytes =
@@ -159,15 +159,14 @@ impl SegmentBuilder {
         bytes.extend_from_slice(&self.task_count.to_le_bytes());
         bytes.extend_from_slice(&runs.to_le_bytes());
         bytes.append(&mut self.finished_runs);
-        // Most segments have one run, which is thus copied once.
+        // The last run goes straight into the output. Most segments have only one run, so their payload is copied only once.
         self.current_run.drain_into(&mut bytes);
         self.task_count = 0;
         self.finished_run_count = 0;
         bytes.into()
     }
 
-    /// Builds a segment of `tasks` tasks with identical strings, which are stored once. At most
-    /// [`ARITY_MAX`] strings.
+    /// Builds a segment in which all tasks have the same `strings`, stored once. `tasks` is the task count. At most [`ARITY_MAX`] strings are allowed.
     pub fn repeated(codec: u8, tag: u16, strings: &[&[u8]], tasks: u32) -> Bytes {
         debug_assert!(strings.len() <= ARITY_MAX);
         let payload: usize = strings.iter().map(|string| string.len()).sum();
@@ -214,8 +213,7 @@ impl SegmentBuilder {
             run.common_lengths = Some(*lengths);
             return;
         }
-        // Compare one by one: there are usually only one or two, and comparing the arrays costs a
-        // function call.
+        // The lengths are compared one by one, because there are usually only one or two, and comparing whole arrays costs a function call.
         let mut shared = run.common_lengths.iter().flatten().zip(lengths).take(arity);
         if run.common_lengths.is_some() && shared.all(|(shared, length)| shared == length) {
             return;
@@ -282,8 +280,7 @@ fn write_run_header(
     out.extend_from_slice(&saturating_u32(payload).to_le_bytes());
 }
 
-/// A parsed segment. Parsing is linear in runs, not in tasks. A string's bounds are checked when it
-/// is read.
+/// A parsed segment. Parsing reads only the run headers, so its cost does not depend on the task count. A string's bounds are checked when the string is read.
 #[derive(Debug, Clone)]
 pub struct Segment {
     bytes: Bytes,
@@ -308,7 +305,7 @@ impl Segment {
     /// Reads the headers of `bytes`.
     ///
     /// # Errors
-    /// When they are not exactly one segment.
+    /// The bytes are not exactly one valid segment.
     pub fn parse(bytes: Bytes) -> Result<Self, SegmentError> {
         let truncated = |part| SegmentError::Truncated { bytes: bytes.len(), part };
         let header = bytes.get(..HEADER_BYTES).ok_or_else(|| truncated("header"))?;
@@ -380,7 +377,7 @@ impl Segment {
         self.codec
     }
 
-    /// How many tasks.
+    /// The number of tasks in the segment.
     pub const fn task_count(&self) -> u32 {
         self.task_count
     }
@@ -390,13 +387,12 @@ impl Segment {
         &self.bytes
     }
 
-    /// Tag and tasks (counted from the segment's first) of each run.
+    /// Each run's tag and task range. Task indices are relative to this segment.
     pub fn tag_ranges(&self) -> impl Iterator<Item = (u16, TaskRange)> + '_ {
         self.run_locations.iter().map(|run| (run.tag, run.tasks))
     }
 
-    /// Writes the strings of task `index` to `strings`, as many as fit, and returns the task's tag
-    /// and number of strings. Returns `None` if there is no such task or its column is corrupt.
+    /// Fills `strings` with the byte strings of task `index`, as many as fit. Returns the task's tag and its number of strings, or `None` if the task does not exist or its offsets are corrupt.
     #[inline]
     pub fn row<'a>(&'a self, index: u32, strings: &mut [&'a [u8]]) -> Option<(u16, usize)> {
         let at = match self.run_locations.as_slice() {
@@ -426,7 +422,7 @@ impl Segment {
         Some((run.tag, run.arity))
     }
 
-    /// The tag and the string of the `index`-th task of a segment of outcomes.
+    /// In an outcome segment: the tag and the encoded result of task `index`.
     pub fn tag_and_value(&self, index: u32) -> Option<(u16, &[u8])> {
         let mut strings = [&[][..]; 2];
         match self.row(index, &mut strings)? {
@@ -435,13 +431,12 @@ impl Segment {
         }
     }
 
-    /// The tasks of an outcome segment that have [`ResultRefs`](crate::names::ResultRefs) as a
-    /// second string.
+    /// The ranges of tasks whose outcomes carry [`ResultRefs`](crate::result_refs::ResultRefs) as a second string.
     pub fn ranges_with_result_refs(&self) -> impl Iterator<Item = TaskRange> + '_ {
         self.run_locations.iter().filter(|run| run.arity == 2).map(|run| run.tasks)
     }
 
-    /// The second string of the `index`-th task of a segment of outcomes, if it has one.
+    /// The encoded references to arrays in the result of task `index`, if the outcome has any. They are its second string.
     pub fn result_refs(&self, index: u32) -> Option<&[u8]> {
         let mut strings = [&[][..]; 2];
         match self.row(index, &mut strings)? {
@@ -450,9 +445,7 @@ impl Segment {
         }
     }
 
-    /// The third string of an outcome: the call in the first line, then the error that the function
-    /// returned, or the stack of a task that has timed out. An outcome has one if it has no value,
-    /// and other tasks may depend on it or the history records it.
+    /// The text that describes a failed task, which is the outcome's third string. The first line shows the call. The rest is the returned error, or the stack trace after a timeout. The text is present only if other tasks may depend on this task, or the job's history records it.
     pub fn failure_description(&self, index: u32) -> Option<&str> {
         let mut strings = [&[][..]; 3];
         match self.row(index, &mut strings)? {
@@ -461,8 +454,7 @@ impl Segment {
         }
     }
 
-    /// Builds a segment of the tasks in `range`, counted from this segment's first. Copies their
-    /// headers and strings, unless the range is the whole segment.
+    /// Builds a segment of the tasks in `range`, whose indices are relative to this segment. The bytes are copied, unless the range is the whole segment.
     ///
     /// # Errors
     /// When the range is not within the segment, or a column is corrupt.
@@ -488,8 +480,7 @@ impl Segment {
         Ok(out.into())
     }
 
-    /// Concatenates the rows of several segments. Returns `None` if their codecs differ, or if one
-    /// is corrupt or a stub. Stubs cannot be merged because only their first row is read.
+    /// Concatenates the rows of several segments. Returns `None` if the codecs differ, or if a segment is corrupt or a [stub]. Stubs cannot be merged, because readers take a stub's first row to describe all its rows.
     pub fn concat<'a>(segments: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
         let mut builder = None;
         for bytes in segments {
@@ -548,7 +539,7 @@ impl Segment {
 }
 
 impl RunLocation {
-    /// Bytes of each task of a fixed run.
+    /// The payload size of each task, in a run whose tasks have equal string lengths.
     fn row_bytes(&self, bytes: &[u8]) -> u64 {
         (0..self.arity)
             .map(|position| u64::from(u32_at(bytes, self.column_offset + 4 * position)))

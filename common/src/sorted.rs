@@ -5,9 +5,7 @@
 //! quarter of the code. The entries are in a list of sorted chunks. A lookup is two binary
 //! searches. An update moves entries within one chunk, and only rarely changes the list.
 //!
-//! A B-tree is a fifth faster up to a thousand entries, and two to three times as fast at a
-//! million. So B-trees are still used for maps with an entry per range or per task, and for the
-//! public maps of the replicated state.
+//! `BTreeMap` is 20% faster up to a thousand entries, and two to three times as fast at a million. So it is still used for maps with an entry per range or per task, and for the public maps of the replicated state.
 
 mod set;
 #[cfg(test)]
@@ -20,19 +18,19 @@ use core::{fmt, iter, mem};
 
 pub use set::SortedSet;
 
-/// Size from which a chunk is split. Moving half of it takes about as long as a cache miss.
+/// A chunk is split at this size. Shifting half such a chunk takes about as long as a cache miss.
 const CHUNK_BYTES_MAX: usize = if cfg!(test) { 0 } else { 4096 };
 
-/// A chunk may always have this many entries, however large they are.
+/// A chunk is never split below this many entries, however large the entries are.
 const CHUNK_ENTRIES_MIN: usize = if cfg!(test) { 4 } else { 32 };
 
-/// A chunk's number and an index in it. The index may be the chunk's length.
+/// The index of a chunk, and an index within that chunk. The second may be one past the chunk's end.
 type Position = (usize, usize);
 
 /// A sorted map with the subset of `BTreeMap`'s interface that the state machines use.
 #[derive(Clone)]
 pub struct SortedMap<K, V> {
-    /// A chunk is empty only if it is the only one.
+    /// The entries in key order. No chunk is empty, unless the whole map is.
     chunks: Vec<Vec<(K, V)>>,
     len: usize,
 }
@@ -88,8 +86,7 @@ impl<K, V> SortedMap<K, V> {
         self.chunks.dedup_by(|next, chunk| try_merge_chunks(chunk, next, entries_max));
     }
 
-    /// The chunk size grows with the number of chunks, so that shifting the list of chunks stays as
-    /// cheap as shifting the entries of one.
+    /// The number of entries at which a chunk is split. It grows with the number of chunks, so that inserting a chunk stays as cheap as inserting an entry.
     fn chunk_entries_max(&self) -> usize {
         let by_size = CHUNK_BYTES_MAX / size_of::<(K, V)>().max(1);
         by_size.max(CHUNK_ENTRIES_MIN).max(self.chunks.len() / 256)
@@ -136,8 +133,7 @@ impl<K, V> SortedMap<K, V> {
     }
 }
 
-/// Moves the entries of `next` to `chunk` if one is empty or both are sparse. Returns whether it
-/// did.
+/// Appends `next` to `chunk` if either is empty, or if together they fill at most half a chunk. Returns whether they were merged.
 fn try_merge_chunks<T>(chunk: &mut Vec<T>, next: &mut Vec<T>, entries_max: usize) -> bool {
     let merges = chunk.is_empty() || next.is_empty() || chunk.len() + next.len() <= entries_max / 2;
     if merges {
@@ -202,7 +198,7 @@ impl<K: Ord, V> SortedMap<K, V> {
         }
     }
 
-    /// Where `key` is, or else where it belongs.
+    /// Returns `Ok` with the position of `key`, or `Err` with the position at which to insert it.
     #[inline(never)]
     fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Result<Position, Position>
     where
@@ -244,7 +240,7 @@ impl<'a, K: Ord, V> Entry<'a, K, V> {
     }
 }
 
-/// The entries from `front` to before `back`.
+/// An iterator over the entries from `front` (inclusive) to `back` (exclusive).
 #[derive(Debug)]
 pub struct Iter<'a, K, V> {
     chunks: &'a [Vec<(K, V)>],

@@ -5,7 +5,7 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A moment on one process's monotonic clock, in microseconds since that process began to count.
+/// A time on one process's monotonic clock, in microseconds since an arbitrary start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Instant(pub u64);
 
@@ -40,7 +40,7 @@ impl Sub for Instant {
 pub struct ClusterTime(pub u64);
 
 impl ClusterTime {
-    /// `ms` milliseconds later.
+    /// Returns this time plus `ms` milliseconds.
     pub const fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }

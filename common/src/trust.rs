@@ -1,7 +1,6 @@
 //! Admission to a running cluster: join tokens, the identities issued for them, and revoked names.
 //!
-//! Times here are wall-clock times, as in certificates. A token for one hour must not last a week
-//! because the cluster was switched off.
+//! Times here are wall-clock times, as in certificates. The cluster's own clock stops while the cluster is down, which would extend a token's life.
 
 use alloc::string::String;
 use core::fmt;
@@ -11,16 +10,16 @@ use serde::{Deserialize, Serialize};
 use crate::id::TokenId;
 use crate::role::Role;
 
-/// Most tokens in a cluster at a time.
+/// The maximum number of join tokens that a cluster stores.
 pub const TOKENS_MAX: usize = 1024;
 
-/// Most unexpired identities issued for tokens: 100 bytes each in every snapshot.
+/// The maximum number of unexpired identities issued for tokens. Each takes 100 bytes in every snapshot.
 pub const IDENTITIES_MAX: usize = 1 << 16;
 
-/// Most revoked names. Each worker receives all of them in one message of about 2 MiB.
+/// The maximum number of revoked names. Each worker receives all of them in one message of about 2 MiB.
 pub const REVOKED_NAMES_MAX: usize = 1 << 14;
 
-/// Most identities in one answer to an operator: half a message.
+/// The maximum number of identities in one response to an operator. They take about half of the message size limit.
 pub const IDENTITIES_SHOWN_MAX: usize = 4096;
 
 /// The roles that can join with a token. Operators and coordinators control the cluster, so their
@@ -37,18 +36,18 @@ impl fmt::Display for Serial {
     }
 }
 
-/// A second of the wall clock, since 1970.
+/// A wall-clock time, in seconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UnixSeconds(pub u64);
 
-/// The terms of a join token.
+/// What a join token permits, and until when.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// The role of the identities that it issues.
+    /// The role of the identities that are issued for this token.
     pub role: Role,
-    /// The name of the identities that it issues. If `None`, the joining node chooses the name.
+    /// The name of the identities that are issued for this token. If `None`, the joining node chooses the name.
     pub name: Option<String>,
-    /// Remaining uses.
+    /// How many more machines may join with this token.
     pub uses: u32,
     /// When the token expires.
     pub expires_at: UnixSeconds,
@@ -72,7 +71,7 @@ pub enum TrustChange {
     AddToken {
         id: TokenId,
         token: Token,
-        /// When it was created.
+        /// When the token was created.
         created_at: UnixSeconds,
     },
     /// Invalidates a token.
@@ -83,7 +82,7 @@ pub enum TrustChange {
     Revoke { name: String },
 }
 
-/// A revoked name, and the one certificate of that name that was issued later and is valid.
+/// A revoked name. If the name was reissued afterwards, the serial identifies the new certificate, which stays valid.
 pub type RevokedName = (String, Option<Serial>);
 
 /// Why a change or a join request was refused.
@@ -128,8 +127,7 @@ pub enum TrustError {
     LimitReached { count: u32, what: String },
 }
 
-/// Longest name: it becomes a directory and part of a URI; 63 bytes is what a host name's label may
-/// have.
+/// The maximum length of an identity's name, which is used in a directory name and a URI. The limit is that of a DNS label.
 pub const NAME_BYTES_MAX: usize = 63;
 
 /// Whether `name` is a valid name for an identity.

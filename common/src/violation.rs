@@ -8,11 +8,11 @@ use alloc::string::String;
 #[error("{rule}: {what}")]
 pub struct Violation {
     pub rule: &'static str,
-    /// Where and how it is broken.
+    /// Where and how the rule is broken.
     pub what: String,
 }
 
-/// The result of a check that has failed.
+/// Returns an `Err` with a [`Violation`] of `rule`.
 ///
 /// # Errors
 /// Always.

@@ -1,8 +1,6 @@
-//! Access control: the table of roles, link purposes and frame kinds.
+//! Access control: which roles may open which kinds of links.
 //!
-//! It is consulted once per link, when the accepting side has read the
-//! [`Hello`](super::handshake::Hello). A link carries only the two kinds of its purpose, so no
-//! message needs to be checked for its kind.
+//! The accepting side checks these rules once per link, after reading the [`Hello`](super::handshake::Hello). A link's purpose fixes the frame kind in each direction, so later messages need no access check.
 
 use core::fmt;
 
@@ -18,7 +16,7 @@ pub enum Purpose {
     Client,
     /// Change or inspect the cluster. A client may inspect only its own jobs.
     Admin,
-    /// Register as a worker, run ranges, report.
+    /// Register as a worker, receive tasks and report their outcomes.
     Worker,
     /// Raft between coordinators.
     Peer,
@@ -26,7 +24,7 @@ pub enum Purpose {
     Chunks,
     /// Renew the presented certificate.
     Renewal,
-    /// Exchange large segments with a worker, perhaps through the relay.
+    /// Exchange large arguments and results with a worker, bypassing the log. A coordinator may relay the link.
     Direct,
 }
 
@@ -42,7 +40,7 @@ impl Purpose {
         Self::Direct,
     ];
 
-    /// The frame kinds that the opener sends and receives.
+    /// The frame kinds of a link, as `(sent, received)` by the side that opens it.
     pub const fn frame_kinds(self) -> (Kind, Kind) {
         match self {
             Self::Client => (Kind::ClientToCoordinator, Kind::CoordinatorToClient),
@@ -57,8 +55,7 @@ impl Purpose {
 
     /// Whether `opener` may open a link of this purpose to `acceptor`.
     ///
-    /// Chunks flow both ways on any connection (a client serves on the connections that it opened),
-    /// so that purpose is refused only between two clients, who never meet.
+    /// Either side of a connection may request chunks, so a client also serves chunks on connections that it has opened. Chunk links are refused only between two clients.
     pub const fn allows(self, opener: Role, acceptor: Role) -> bool {
         use Role::{Admin, Client, Coordinator, Worker};
         match (self, acceptor) {

@@ -1,5 +1,4 @@
-//! The cluster's certificate authority. `allhands init DIR` creates it, and later uses it to add
-//! identities.
+//! The cluster's certificate authority. `allhands init DIR` creates the authority, and uses it to issue identities (a certificate with its key).
 //!
 //! ```text
 //! DIR/ca.pem        the authority's certificate, 10 years
@@ -9,7 +8,7 @@
 //! DIR/NAME/         one directory per identity, see [`identity`](super::identity)
 //! ```
 //!
-//! Nothing is ever overwritten: an existing file is an error that names it.
+//! Files are never overwritten. If a file already exists, the error gives its path.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -38,7 +37,7 @@ const CLUSTER_ID_FILE: &str = "cluster-id";
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How far a machine's clock may lag when it gets a fresh certificate.
+/// New certificates are backdated by this much, for machines whose clocks lag.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Lifetime of an authority.
@@ -55,7 +54,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Valid for `days` from `now`, at most [`AUTHORITY_DAYS`].
+    /// Valid for `days` from `now`, but no more than [`AUTHORITY_VALID_DAYS`].
     pub fn for_days(now: SystemTime, days: u32) -> Self {
         Self::for_duration(now, DAY * days.min(AUTHORITY_VALID_DAYS))
     }
@@ -65,7 +64,7 @@ impl Validity {
         Self { not_before: now - CLOCK_SKEW_MAX, not_after: now + life }
     }
 
-    /// The lifetime without the backdating.
+    /// The length of the validity period, not counting the hour by which it was backdated.
     pub(super) fn lifetime(&self) -> Duration {
         let whole = self.not_after.duration_since(self.not_before).unwrap_or_default();
         whole.saturating_sub(CLOCK_SKEW_MAX)
@@ -98,8 +97,7 @@ impl Authority {
             &format!("allhands {cluster}"),
             Validity::for_days(SystemTime::now(), AUTHORITY_VALID_DAYS),
         );
-        // Allows one intermediate authority. The first release wrote 0, which works too: a root's
-        // limit is not checked.
+        // The path length of 1 allows one intermediate authority. Roots from the first release have 0 here, and still work because a root's path length is not checked.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate().map_err(AuthorityError::generation_failed)?;
@@ -212,7 +210,7 @@ pub(super) fn generate_reset_key() -> Result<[u8; 32], AuthorityError> {
     Ok(reset_key)
 }
 
-/// Always sets the dates, because rcgen's defaults are 1975 to 4096.
+/// The parameters that all certificates share. The dates are always set, because rcgen's defaults are 1975 to 4096.
 pub(super) fn base_params(common_name: &str, validity: Validity) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

@@ -1,9 +1,6 @@
 //! Why a connection failed or ended, with one plain message for each case.
 //!
-//! QUIC reports a wrong certificate as alert 48 inside a transport error inside a connection error,
-//! on both sides. It matters which side noticed: if *we* refuse, the peer's certificate is wrong,
-//! and if the *peer* refuses, ours is. A dialler may learn of the latter only after its own
-//! handshake has succeeded, when it opens the first link.
+//! QUIC reports an untrusted certificate on both sides as TLS alert 48, nested in two layers of errors. It matters which side raised the alert: if this side did, the peer's certificate is wrong, and otherwise this side's is. A dialler may learn that its certificate was rejected only after the handshake, when it opens the first link.
 
 use core::fmt;
 
@@ -18,11 +15,11 @@ pub enum CloseCode {
     ShuttingDown,
     /// The other side broke the protocol.
     ProtocolViolation,
-    /// The certificate's holder is not allowed here.
+    /// The peer's certificate does not permit this connection.
     Refused,
-    /// The process has a fatal error, which is given as the reason.
+    /// This process has hit a fatal error. The close reason holds the error's text.
     Failed,
-    /// The certificate's name is revoked.
+    /// The identity in the peer's certificate has been revoked.
     Revoked,
 }
 
@@ -151,7 +148,7 @@ const APPLICATION_ERROR: u64 = 0x0c;
 const TLS_ALERT_CODES: core::ops::RangeInclusive<u64> = 0x100..=0x1ff;
 
 impl Cause {
-    /// What ended a connection, seen from this side.
+    /// Classifies the error with which quinn ended a connection.
     pub fn from_error(error: &ConnectionError) -> Self {
         match error {
             ConnectionError::TimedOut => Self::Unresponsive,
@@ -221,7 +218,7 @@ impl Cause {
         }
     }
 
-    /// Whether the peer says that this process was revoked.
+    /// Whether the peer closed the connection because this process's certificate was revoked.
     pub const fn is_revocation(&self) -> bool {
         matches!(self, Self::ClosedByPeer { code: PeerCloseCode::Known(CloseCode::Revoked), .. })
     }

@@ -1,10 +1,6 @@
-//! Congestion control: quinn's Cubic, which is told only of the losses that mean congestion.
+//! Congestion control: a wrapper that hides random packet loss from quinn's Cubic.
 //!
-//! Cubic treats every lost packet as a sign of a full queue, and so uses a tenth of a link that
-//! loses one in 200, as Wi-Fi does. A full queue also delays packets. So, as in TCP Veno, rare
-//! losses without that delay are ignored. Inside a cluster, any load multiplies the round trip
-//! time, so this behaves as plain Cubic there. Decision 32 has the measurements, also of quinn's
-//! BBR.
+//! Cubic treats every lost packet as a sign of a full queue. On a link that randomly loses one packet in 200, as Wi-Fi does, Cubic uses only a tenth of the bandwidth. A full queue also delays packets, so, as in TCP Veno, rare losses without extra delay are ignored. Inside a cluster, any load multiplies the round-trip time, so the wrapper behaves like plain Cubic. Decision 32 has measurements, including quinn's BBR.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -24,8 +20,7 @@ const RANDOM_LOSS_ONE_IN: u64 = 32;
 /// The largest burst of lost bytes that still counts as random loss.
 const RANDOM_LOSS_BURST_BYTES_MAX: u64 = 16 << 10;
 
-/// Slow start pauses while the queueing delay is above this. On a slow link it would otherwise go
-/// on until the queue overflows, and a third of a short upload would be sent twice.
+/// Slow start pauses while the queueing delay is above this limit. On a slow link, the window would otherwise grow until the queue overflows, and a third of a small upload would be resent.
 const SLOW_START_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Makes the controller of each connection.
@@ -43,11 +38,10 @@ impl ControllerFactory for LossTolerantCubicFactory {
     }
 }
 
-/// What acknowledgements and losses have shown of the path.
+/// The state of the network path, as inferred from acknowledgements and losses.
 #[derive(Debug, Clone, Copy)]
 struct PathState {
-    /// Whether the round trip time exceeds 1.5 times the minimum. Cubic's reduced window then still
-    /// fills the link.
+    /// Whether the round-trip time exceeds 1.5 times its minimum. With that much queued, the link stays busy even after Cubic shrinks its window.
     has_queueing_delay: bool,
     /// How many more bytes may be lost before a loss counts as congestion.
     loss_allowance_bytes: u64,
@@ -68,7 +62,7 @@ impl PathState {
         self.was_congested || !self.has_queueing_delay || queued < SLOW_START_DELAY_MAX
     }
 
-    /// Records a loss or, with 0 bytes, an ECN mark. Returns whether it means congestion.
+    /// Records a loss of `bytes`, where 0 stands for an ECN mark. Returns whether the event indicates congestion.
     const fn on_loss(&mut self, bytes: u64) -> bool {
         let is_congestion = self.has_queueing_delay || bytes == 0 || bytes > self.loss_allowance_bytes;
         self.loss_allowance_bytes = self.loss_allowance_bytes.saturating_sub(bytes);

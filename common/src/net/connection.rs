@@ -40,8 +40,7 @@ impl ConnectionInner {
 }
 
 impl Connection {
-    /// Reads the peer's identity. Closes the connection if that is invalid, of another cluster, or
-    /// revoked.
+    /// Reads the peer's identity from its certificate. Closes the connection if the identity is invalid, revoked, or from another cluster.
     pub(super) fn authenticate_peer(
         quinn: quinn::Connection,
         own: &Identity,
@@ -59,7 +58,7 @@ impl Connection {
         Ok(Self(inner))
     }
 
-    /// What the peer's certificate says.
+    /// The identity in the peer's certificate.
     pub fn peer(&self) -> &PeerIdentity {
         &self.0.peer
     }
@@ -78,7 +77,7 @@ impl Connection {
         self.0.quinn.rtt()
     }
 
-    /// Grows whenever any link of the connection receives something.
+    /// The number of QUIC stream frames received, which grows whenever any link of this connection receives data.
     pub fn frames_received(&self) -> u64 {
         self.0.quinn.stats().frame_rx.stream
     }
@@ -98,7 +97,7 @@ impl Connection {
         self.0.quinn.close(code.to_wire(), reason.as_bytes());
     }
 
-    /// The raw connection, for measurements. Data sent on it outside links is not checked.
+    /// The underlying quinn connection, for measurements. Data that is sent on it directly bypasses the links' access checks.
     pub fn quinn(&self) -> &quinn::Connection {
         &self.0.quinn
     }

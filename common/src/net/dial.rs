@@ -1,8 +1,6 @@
-//! Dials coordinators and redials them, and drives any link with a reader and a writer.
+//! Keeps links to coordinators up by redialling, and runs the read and write loops of any link.
 //!
-//! The user of a link receives [`Event`]s and sends messages through a channel, so its loop never
-//! waits for a peer. Two ends that both wait to be read would deadlock. The channel is unbounded:
-//! the user must limit what it queues.
+//! A link's owner receives [`Event`]s and sends through an unbounded channel, so its event loop never waits for the peer. Otherwise two ends that both wait to send would deadlock. The owner must limit what it queues.
 
 use std::future::{Future, pending};
 use std::net::SocketAddr;
@@ -28,8 +26,7 @@ use crate::id::CoordinatorId;
 /// How long one attempt to connect may take; a live coordinator takes a few milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The first and the longest pause between attempts. The first is short, for a coordinator that is
-/// just starting.
+/// The initial and the maximum pause between attempts. The initial pause is short, in case the coordinator is just starting.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// How long a closing link may take to send its remaining messages.
@@ -42,7 +39,7 @@ pub enum Event<Out, In> {
     Up {
         /// The dialled coordinator, if its certificate names an id.
         coordinator: Option<CoordinatorId>,
-        /// The protocol that both ends speak.
+        /// The protocol version that both ends support.
         version: u16,
         out: UnboundedSender<Out>,
     },
@@ -52,7 +49,7 @@ pub enum Event<Out, In> {
     Down(LinkDown),
 }
 
-/// Why there is no link.
+/// Why a link has ended, or could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkDown {
     #[error(
@@ -72,7 +69,7 @@ impl LinkDown {
     /// Whether dialling the same address again can succeed without intervention.
     pub const fn retry_can_help(&self) -> bool {
         match self {
-            // The link was up before.
+            // The link has worked before, so it may work again.
             Self::Ended | Self::Lost(_) => true,
             Self::Connect(error) => error.retry_can_help(),
             Self::Open(error) => error.retry_can_help(),
@@ -94,7 +91,7 @@ pub struct Dialler {
     pub endpoint: Endpoint,
     pub address: HostPort,
     pub purpose: Purpose,
-    /// Release of this process, for the other side's log.
+    /// This process's release and commit, which the peer writes to its log.
     pub build_version: &'static str,
 }
 
@@ -141,7 +138,7 @@ impl Dialler {
                 Err(down) => down,
             };
             let cause = chain(&down);
-            // A leader that steps down ends its links, and accepts new ones at once.
+            // A clean end needs no warning: a leader that steps down closes its links, but accepts new ones at once.
             let has_ended = matches!(down, LinkDown::Ended);
             if !on_event(Event::Down(down)).await {
                 return;
@@ -188,7 +185,7 @@ pub async fn connect(
         });
     }
     let weight = |error: &ConnectError| match error {
-        // This machine cannot even try.
+        // This error is the least informative, since no packet was even sent.
         ConnectError::Invalid { .. } => 0,
         error if error.retry_can_help() => 1,
         _ => 2,
@@ -210,8 +207,7 @@ pub async fn connect(
     Err(failed.unwrap_or(ConnectError::NoAddress))
 }
 
-/// Reads and writes until the link ends, and returns why. Returns `None` once the user has dropped
-/// the sender of [`Event::Up`]. A user whose `on_event` returns false must drop that sender too.
+/// Reads and writes until the link ends, and returns why. Returns `None` once the owner has dropped the sender from [`Event::Up`]. If `on_event` returns false, the owner must also drop that sender.
 pub async fn serve<Out, In, Fut>(
     link: Link<Out, In>,
     coordinator: Option<CoordinatorId>,
@@ -233,7 +229,7 @@ where
             match receiver.recv_message().await {
                 Ok(Some(message)) => {
                     if !on_event(Event::Received(message)).await {
-                        // Queued messages are still sent.
+                        // Stop reading without returning, so that the writer still sends the queued messages.
                         pending::<()>().await;
                     }
                 }

@@ -1,8 +1,6 @@
-//! The UDP port of a process: it accepts and it dials.
+//! A process's QUIC endpoint, which accepts and dials connections.
 //!
-//! quinn's driver task runs on the tokio runtime in which the endpoint was bound. Only the
-//! identity's `reset.key` survives a crash. With it, a restarted process tells its peers at once
-//! that their connections are gone.
+//! quinn's driver task runs on the tokio runtime in which the endpoint was bound. The only state that survives a crash is the identity's `reset.key`. A restarted process uses that key to send stateless resets, so peers learn at once that their connections are gone.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
@@ -37,14 +35,14 @@ use fresh_ports::FreshPorts;
 use sockets::Sockets;
 pub(super) use sockets::udp_socket;
 
-/// The maximum number of sockets that accept chunks. Each carries some 4 Gbit/s.
+/// The maximum number of listening sockets for blob transfers. Each carries about 4 Gbit/s.
 pub const BULK_SOCKETS_MAX: usize = 8;
 
 /// The maximum number of handshakes in progress. Further connections are refused at once, which
 /// costs one packet.
 pub const HANDSHAKES_MAX: usize = 256;
 
-/// From this many handshakes in progress on, a newcomer must first prove that it owns its address.
+/// With this many handshakes in progress, a new peer must first prove that it owns its address (QUIC Retry).
 const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
 
 /// The limits on connection attempts that wait for [`Endpoint::accept`]: their number, and their
@@ -59,12 +57,10 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// of peers to tell.
 const STATELESS_RESET_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How long a dial waits for a response over UDP before it also opens a tunnel. This allows a round
-/// trip to another continent.
+/// How long a dial waits for a response over UDP before it also tries an SSH tunnel. This is enough for a round trip to another continent.
 const UDP_HEAD_START: Duration = Duration::from_millis(300);
 
-/// The time allowed for a handshake in addition to its round trips, when redialling a peer that has
-/// just responded.
+/// A redial of a peer that has just responded times out after two round trips plus this margin.
 const REDIAL_MARGIN: Duration = Duration::from_millis(100);
 
 /// Accepts and dials connections. Cheap to clone.
@@ -72,7 +68,7 @@ const REDIAL_MARGIN: Duration = Duration::from_millis(100);
 pub struct Endpoint {
     sockets: Arc<Sockets>,
     fresh_ports: Arc<FreshPorts>,
-    /// `None` unless the cluster's directory names gateways.
+    /// The SSH tunnel for networks that block UDP. `None` if no gateway is configured.
     tunnel: Option<Arc<Tunnel>>,
     client_config: ClientConfig,
     identity: Identity,
@@ -92,17 +88,14 @@ pub struct ExpectedPeer<'a> {
 }
 
 impl Endpoint {
-    /// Binds `address` (port 0: any) as the holder of `identity`. Must be called inside a tokio
-    /// runtime.
+    /// Binds `address`, where port 0 picks any free port. The endpoint authenticates with `identity`. Must be called inside a tokio runtime.
     ///
     /// There is no way to bind without an identity: see [`net`](super).
     pub fn bind(identity: Identity, address: SocketAddr) -> Result<Self, BindError> {
         Self::bind_for(TrafficClass::Control, identity, address)
     }
 
-    /// As [`Self::bind`], for chunks. It has larger windows and its own socket, so that bulk never
-    /// delays control traffic. In a runtime of several threads it has a socket for each, all on
-    /// that one port.
+    /// Like [`Self::bind`], but for blob transfers. This endpoint has larger windows and a separate port, so that transfers never delay control traffic. A multi-threaded runtime gets one socket per thread on that port.
     pub fn bind_bulk(identity: Identity, address: SocketAddr) -> Result<Self, BindError> {
         Self::bind_for(TrafficClass::Bulk, identity, address)
     }
@@ -153,9 +146,7 @@ impl Endpoint {
         .apply_config()
     }
 
-    /// Sets the idle timeout, by default 1.5 s, for machines that stall for longer, as under many
-    /// tests. The peer's timeout applies if it is shorter. Call it before the endpoint is used or
-    /// cloned.
+    /// Sets the idle timeout (1.5 s by default), for machines that may stall for longer, such as a busy test machine. The peer's timeout applies if it is shorter. Call this before the endpoint is used or cloned.
     ///
     /// # Errors
     /// TLS cannot use the identity.
@@ -164,9 +155,7 @@ impl Endpoint {
         self.apply_config()
     }
 
-    /// Also accepts machines without a certificate that want to [join](super::join).
-    /// [`PendingConnection::handshake`] distinguishes them from peers. Call it before the endpoint
-    /// is used or cloned, and not on an endpoint for chunks.
+    /// Makes the endpoint also accept *joiners*: machines that have no certificate yet and want to [join](super::join). [`PendingConnection::establish_or_join`] tells them from peers. Call this before the endpoint is used or cloned, and never on a bulk endpoint.
     ///
     /// # Errors
     /// TLS cannot use the identity.
@@ -198,13 +187,12 @@ impl Endpoint {
         Ok(self)
     }
 
-    /// Binds any port, for dialling `places`. The socket is dual-stack if one of them may be an
-    /// IPv6 address and this machine supports IPv6. Must be called inside a tokio runtime.
+    /// Binds any port, for dialling `targets`. The socket is dual-stack if a target may have an IPv6 address and this machine supports IPv6. Must be called inside a tokio runtime.
     pub fn bind_to_dial(identity: Identity, targets: &[HostPort]) -> Result<Self, BindError> {
         Self::bind_to_dial_for(TrafficClass::Control, identity, targets)
     }
 
-    /// As [`Self::bind_to_dial`], for chunks: for dialling nodes in the same network as `places`.
+    /// Like [`Self::bind_to_dial`], but for blob transfers with nodes in the same network as `targets`.
     pub fn bind_bulk_to_dial(identity: Identity, targets: &[HostPort]) -> Result<Self, BindError> {
         Self::bind_to_dial_for(TrafficClass::Bulk, identity, targets)
     }
@@ -240,19 +228,18 @@ impl Endpoint {
         self.tunnel.as_ref()?.wait_for_login().await
     }
 
-    /// The gateway, if the latest successful dial went through the tunnel. Dialling a dead peer
-    /// opens the tunnel too, so an open tunnel does not mean that UDP is blocked.
+    /// The SSH gateway, if the latest successful dial went through the tunnel. An open tunnel alone does not show that UDP is blocked, because dialling a dead peer also opens the tunnel.
     pub async fn gateway_in_use(&self) -> Option<Gateway> {
         self.tunnel.as_ref().filter(|tunnel| tunnel.was_last_dial_tunnelled.load(Ordering::Relaxed))?;
         self.wait_for_tunnel().await.map(|(_, gateway)| gateway)
     }
 
-    /// Resolves `place` here, or else at a gateway.
+    /// Resolves a host name on this machine or, if that fails, on an SSH gateway.
     pub(super) async fn resolve_host(
         &self,
         place: &HostPort,
     ) -> Result<Vec<SocketAddr>, ConnectError> {
-        // This machine's name server may take seconds to fail again.
+        // If the gateway has resolved this name before, ask there first: the local lookup may take seconds to fail.
         if let Some(tunnel) =
             self.tunnel.as_ref().filter(|tunnel| tunnel.has_resolved(place.name()))
         {
@@ -275,8 +262,7 @@ impl Endpoint {
     /// If there are gateways and UDP gets no response, it dials through a [tunnel](super::tunnel)
     /// too. The SSH login does not count against `deadline`.
     ///
-    /// The peer checks *our* certificate after this has returned; its refusal is the error of the
-    /// first [`open_link`](super::handshake::open_link).
+    /// The peer checks *our* certificate only after this function has returned. A rejection appears as an error from the first [`open_link`](super::establish_or_join::open_link).
     pub async fn connect(
         &self,
         address: SocketAddr,
@@ -328,8 +314,7 @@ impl Endpoint {
             Err(ConnectError::Failed { source: Cause::NoResponse, .. }) => {
                 self.fresh_ports.set_needs_fresh_port(address, fresh.is_none());
             }
-            // The usual port may have failed only because the peer was down, so try it again.
-            // Coordinators give priority to each other, and recognise each other by that port.
+            // The usual port may have failed only because the peer was down, so try that port again. Coordinators recognise each other by the usual port, and give such connections priority.
             Ok(connection) if fresh.is_some() && self.identity.subject().role == Role::Coordinator => {
                 let deadline = deadline.min(REDIAL_MARGIN + 2 * connection.round_trip());
                 if let Ok(better) = self.connect_from(usual, address, expected, deadline).await {
@@ -403,7 +388,7 @@ impl Endpoint {
         }
     }
 
-    /// Closes every connection, tells the peers why, and waits until they know or cannot be told.
+    /// Closes every connection with `reason`, and waits until the peers have been notified or the attempt has timed out.
     pub async fn close(&self, reason: &str) {
         self.close_with_code(CloseCode::ShuttingDown, reason).await;
     }
@@ -463,7 +448,7 @@ impl PendingConnection {
         }
     }
 
-    /// As [`Self::establish`], but also accepts joiners.
+    /// Like [`Self::establish`], but also accepts a machine that has no certificate and wants to join.
     pub async fn establish_or_join(self) -> Result<AcceptedConnection, AcceptError> {
         let address = self.incoming.remote_address();
         let quinn = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.incoming)

@@ -1,4 +1,4 @@
-//! How a fresh stream becomes a link.
+//! The handshake that turns a new QUIC stream into a link, which carries typed messages.
 //!
 //! The opener sends [`Hello`] with the cluster and the link's purpose. The acceptor checks version,
 //! cluster and the [`access`](super::access) table, and answers [`Welcome`] or [`Refused`]. From
@@ -34,7 +34,7 @@ impl Message for Hello {
     const KIND: Kind = Kind::Hello;
 }
 
-/// The response that makes the stream a link.
+/// The response to [`Hello`] that accepts the link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// Release and commit of the acceptor, for logs.
@@ -88,7 +88,7 @@ impl Refusal {
     }
 }
 
-/// Opens a link on a connection. `Out` and `In` must be the messages of the purpose.
+/// Opens a link on a connection. `Out` and `In` must be the message types for `purpose`.
 pub async fn open_link<Out: Message, In: Message>(
     connection: &Connection,
     purpose: Purpose,
@@ -127,8 +127,7 @@ pub async fn open_link<Out: Message, In: Message>(
 /// Waits for the next stream that the peer opens, reads its [`Hello`] and refuses what is not
 /// allowed. Returns `None` once the connection has been closed gracefully.
 ///
-/// Not cancel-safe: run it in a loop of its own, one per connection. An error concerns that stream
-/// alone unless [`AdmitError::connection_is_gone`].
+/// Not cancel-safe: run this in a dedicated loop for each connection. An error affects only one stream, unless [`AcceptLinkError::connection_is_gone`] says otherwise.
 pub async fn accept_link(connection: &Connection) -> Result<Option<IncomingLink>, AcceptLinkError> {
     let peer = connection.peer_label();
     let (send, receive) = match connection.quinn().accept_bi().await {
@@ -187,7 +186,7 @@ impl IncomingLink {
         &self.hello
     }
 
-    /// Makes the stream a link. `Out` and `In` must be the messages of the purpose, seen from here.
+    /// Accepts the link by sending [`Welcome`]. `Out` and `In` must be the message types that the accepting side sends and receives for the link's purpose.
     pub async fn accept<Out: Message, In: Message>(
         mut self,
         build_version: &str,
@@ -201,7 +200,7 @@ impl IncomingLink {
         Ok(Link::new(self.writer, self.reader))
     }
 
-    /// Refuses the link for a reason that only the caller knows. The error is for the log.
+    /// Refuses the link for a reason beyond the access checks, such as overload. Returns an error for the caller to log.
     pub async fn refuse(self, reason: Refusal) -> AcceptLinkError {
         refuse(self.writer, &self.connection, reason).await
     }

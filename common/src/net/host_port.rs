@@ -15,16 +15,15 @@ mod listing;
 use listing::AddressCommand;
 pub use listing::parse_exec_command;
 
-/// Names the coordinators: `HOST:PORT,HOST:PORT,…`, `exec:COMMAND` that prints that, or a cluster's
-/// directory.
+/// The environment variable that locates the coordinators. It holds a list (`HOST:PORT,HOST:PORT,…`), a command that prints the list (`exec:COMMAND`), or a cluster's directory.
 pub const CLUSTER_VARIABLE: &str = "ALLHANDS_CLUSTER";
-/// Names the directory of an identity.
+/// The environment variable for the directory that holds this process's certificate and key.
 pub const IDENTITY_VARIABLE: &str = "ALLHANDS_IDENTITY";
-/// Names the directory where programs without a cluster keep the results of cached functions.
+/// The environment variable for the directory in which programs without a cluster cache results.
 pub const CACHE_VARIABLE: &str = "ALLHANDS_CACHE";
 /// The file with the coordinators' addresses in a cluster's directory.
 pub const ADDRESSES_FILE: &str = "cluster";
-/// The name of the programs' identity, and of its subdirectory in a cluster's directory.
+/// The name of the identity (certificate and key) that programs use, and of its subdirectory in a cluster's directory.
 pub const CLIENT_IDENTITY: &str = "client";
 /// The name of the operator's identity, and of its subdirectory in a cluster's directory.
 pub const ADMIN_IDENTITY: &str = "admin";
@@ -39,7 +38,7 @@ pub struct HostPort {
     name: String,
     /// The last resolved addresses. They keep a cluster working while its name server is down.
     last_resolved: Arc<Mutex<Vec<SocketAddr>>>,
-    /// For `exec:COMMAND`: the command's listing, and this address's index in it.
+    /// If the address came from `exec:COMMAND`: the list that the command prints, and this address's index in the list.
     command_listing: Option<(Arc<AddressCommand>, usize)>,
 }
 
@@ -71,9 +70,7 @@ pub fn cache_directory() -> PathBuf {
     named(CACHE_VARIABLE).unwrap_or_else(directory)
 }
 
-/// The path of the programs' identity in a cluster's directory. That is the subdirectory
-/// [`CLIENT_IDENTITY`], or else the directory itself if it has a certificate, since a Kubernetes
-/// Secret has no subdirectories.
+/// Finds the certificate and key for programs in a cluster's directory. They are normally in the subdirectory [`CLIENT_IDENTITY`]. They may also be in `directory` itself, because a Kubernetes Secret has no subdirectories.
 pub fn client_identity_path(directory: &Path) -> PathBuf {
     let subdirectory = directory.join(CLIENT_IDENTITY);
     if !subdirectory.exists() && directory.join("cert.pem").exists() {
@@ -83,7 +80,7 @@ pub fn client_identity_path(directory: &Path) -> PathBuf {
     }
 }
 
-/// If this variable is `0`, a program without a cluster keeps no history.
+/// If this environment variable is `0`, a program without a cluster keeps no job history.
 pub const HISTORY_VARIABLE: &str = "ALLHANDS_HISTORY";
 
 /// Where programs without a cluster keep their history.
@@ -134,7 +131,7 @@ fn split_list(list: &str) -> Result<Vec<&str>, HostPortError> {
     if names.is_empty() { Err(HostPortError::EmptyList) } else { Ok(names) }
 }
 
-/// As [`parse`], but at least one name must resolve. For interactive programs. May block.
+/// Like [`parse`], but at least one name must resolve, so that interactive programs fail early. May block.
 ///
 /// # Errors
 /// As [`parse`], or no name resolves.
@@ -224,7 +221,7 @@ impl HostPort {
         *self.last_resolved.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
     }
 
-    /// Whether it may need an IPv6 socket: it is not an IPv4 literal, or may change later.
+    /// Whether dialling this address may need an IPv6 socket. Only a fixed IPv4 literal rules that out.
     pub(super) fn may_be_ipv6(&self) -> bool {
         self.command_listing.is_some() || self.name.parse::<SocketAddrV4>().is_err()
     }

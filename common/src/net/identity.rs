@@ -1,4 +1,4 @@
-//! The identity of this process: one self-contained directory that can be copied to a machine.
+//! This process's TLS identity. It is stored in a self-contained directory that can be copied to a machine.
 //!
 //! ```text
 //! NAME/cert.pem    certificate: cluster, role, name, dates
@@ -7,11 +7,9 @@
 //! NAME/reset.key   32 bytes: lets a restarted process disown its former connections (see `reset`)
 //! ```
 //!
-//! A coordinator has two more, see [`issuing`](super::issuing).
+//! A coordinator's directory has two more files; see [`issuing`](super::issuing).
 //!
-//! [`Identity::load`] checks everything that can be checked without a peer, so that a wrong,
-//! expired or mixed-up directory fails at start and not at the first connection. The process
-//! rereads the certificate each time it presents it, so a new one takes effect without a restart.
+//! [`Identity::load`] checks everything that can be checked without a peer, so that wrong, expired or mismatched files fail at start-up and not at the first connection. The certificate is reread for each handshake, so a new certificate takes effect without a restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -56,7 +54,7 @@ struct IdentityInner {
 
 /// The certificate that this process currently presents.
 struct CurrentCertificate {
-    /// The file's contents, to detect a change.
+    /// The contents of `cert.pem`, to detect when the file changes.
     cert_pem: Vec<u8>,
     certified_key: Arc<CertifiedKey>,
     validity: Validity,
@@ -71,7 +69,7 @@ impl core::fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Loads and verifies the directory of one identity, as of now.
+    /// Loads an identity from its directory, and verifies it against the current time.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
     pub fn load(directory: &Path) -> Result<Self, IdentityError> {
         Self::verify(&IdentityFiles::load(directory)?, SystemTime::now())
@@ -96,18 +94,17 @@ impl Identity {
         verifier.verify_client_cert(leaf, above, unix_time(now)).map(|_| ())
     }
 
-    /// The authority's certificate, as sent to joiners.
+    /// The root certificate in PEM, for sending to machines that join the cluster.
     pub fn authority_pem(&self) -> &[u8] {
         &self.0.authority_pem
     }
 
-    /// What the certificate says about this process.
+    /// This process's cluster, role and name, as its certificate states them.
     pub fn subject(&self) -> &PeerIdentity {
         &self.0.subject
     }
 
-    /// Closes connections to revoked peers and refuses new ones, on all endpoints of this identity,
-    /// until the process ends.
+    /// Adds revoked names for the rest of this process's life. All endpoints with this identity close and refuse connections with those peers.
     pub fn add_revocations(&self, revoked: impl IntoIterator<Item = RevokedName>) {
         self.0.revocations.add(revoked);
     }
@@ -228,7 +225,7 @@ impl IdentityInner {
                 tracing::info!(folder = %self.directory.display(), "loaded a new certificate");
                 *current = new;
             }
-            // The directory may be in the middle of being copied.
+            // The error may be temporary, because the files may be only partly copied.
             Err(error) => {
                 let cause = chain(&error);
                 if current.warning_throttle.should_log(&cause, Instant::now()) {
@@ -243,7 +240,7 @@ impl IdentityInner {
     }
 }
 
-/// TLS also checks the leaf's dates, but never the root's, and its errors are less specific.
+/// Checks a certificate's validity period. rustls checks only the leaf's dates, never the root's, and gives less specific errors.
 fn check_dates(
     path: &Path,
     certificate: &CertificateDer<'_>,

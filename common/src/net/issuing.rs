@@ -1,6 +1,4 @@
-//! The intermediate authority that certifies machines that join with a token. The root's key stays
-//! off the network. This key is stored with each coordinator's identity, and is trusted only for
-//! workers and clients.
+//! The intermediate certificate authority, which signs for machines that join with a token. It lets the root's key stay offline. Each coordinator has the intermediate's key, which can certify only workers and clients.
 //!
 //! ```text
 //! issuer.pem    its certificate, by the root: limited to the host names of these roles
@@ -30,7 +28,7 @@ const ISSUER_KEY_FILE: &str = "issuer.key";
 /// The extra files in a coordinator's identity directory.
 pub const ISSUER_FILES: [&str; 2] = [ISSUER_CERT_FILE, ISSUER_KEY_FILE];
 
-/// The file with the id of the standing join token, which admits any number of workers.
+/// The file with the id of the standing token: a join token that admits any number of workers from the cluster's start.
 pub const TOKEN_ID_FILE: &str = "token-id";
 
 /// The intermediate authority, with its private key.
@@ -47,10 +45,10 @@ impl core::fmt::Debug for IntermediateAuthority {
     }
 }
 
-/// A certificate issued to a joiner.
+/// A certificate issued to a joining machine.
 #[derive(Debug)]
 pub struct IssuedCertificate {
-    /// The joiner's certificate, then the issuer's.
+    /// The new certificate, followed by the intermediate authority's certificate.
     pub chain_pem: String,
     pub serial: Serial,
 }
@@ -102,8 +100,7 @@ impl IntermediateAuthority {
         Ok(())
     }
 
-    /// Loads the issuer from a coordinator's identity directory, if present. Checks that the
-    /// cluster trusts what it issues.
+    /// Loads the intermediate authority from a coordinator's identity directory, if present. Signs a trial certificate to check that the cluster trusts this authority.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
     pub fn load(directory: &Path, identity: &Identity) -> Result<Option<Self>, AuthorityError> {
         let read = |name: &str| {
@@ -147,12 +144,12 @@ impl IntermediateAuthority {
         Ok(Some(issuing))
     }
 
-    /// Whether `token` is the standing join token.
+    /// Whether `token` is the standing token, which admits any number of workers.
     pub fn is_standing(&self, token: TokenId) -> bool {
         self.standing_token == Some(token)
     }
 
-    /// Certifies the key of a certificate request. Everything else in the request is ignored.
+    /// Issues a certificate for the public key in a signing request. Everything else in the request is ignored.
     pub fn certify(
         &self,
         request: &[u8],

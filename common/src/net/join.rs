@@ -1,4 +1,4 @@
-//! How a machine gets its certificate: from a coordinator, for a token.
+//! Joining a cluster: a new machine (the *joiner*) presents a token to a coordinator, and gets a certificate.
 //!
 //! ```text
 //! token    SECRET.HASH: what it is worth, and the hash of the authority's certificate
@@ -7,9 +7,7 @@
 //!        ── secret, name, a request for its new key ──►
 //!        ◄── a certificate, or why not ──
 //! ```
-//! The key never leaves the machine, and the joiner sends nothing to a peer that is not a
-//! coordinator of that cluster. A coordinator accepts only this one message from a peer without a
-//! certificate.
+//! The private key never leaves the joiner, and the token's secret is sent only to a verified coordinator. A join request is the only message that a coordinator accepts without a certificate.
 
 use core::fmt;
 use core::str::FromStr;
@@ -63,7 +61,7 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// Generates a token for the cluster of `identity`. The cluster does not know it yet.
+    /// Generates a token for the cluster of `identity`. The token must still be registered with the cluster.
     pub fn generate(identity: &Identity) -> io::Result<Self> {
         let authority_hash = tls::hash_certificate(identity.ca_certificate());
         Ok(Self { secret: TokenSecret(random::bytes()?), authority_hash })
@@ -112,7 +110,7 @@ pub struct JoinRequest {
     pub name: String,
     /// A request for a certificate (PKCS #10).
     pub signing_request: Vec<u8>,
-    /// The joiner's wall clock.
+    /// The joiner's wall-clock time, so that the coordinator can detect clock skew.
     pub sent_at: UnixSeconds,
 }
 
@@ -202,12 +200,11 @@ const fn frame_bytes_max(kind: Kind) -> usize {
     HEADER_BYTES + kind.head_bytes_max() as usize
 }
 
-/// The connection of a machine without a certificate. It can request one certificate and do nothing
-/// else.
+/// A coordinator's connection from a machine without a certificate. The machine can request one certificate and do nothing else.
 #[derive(Debug)]
 pub struct JoinerConnection {
     connection: quinn::Connection,
-    /// A joiner counts as a handshake in progress.
+    /// Counts this connection towards the endpoint's limit on concurrent handshakes.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -245,7 +242,7 @@ impl JoinerConnection {
                 self.connection.closed().await;
             }
         };
-        // It is the joiner's problem if the reply does not arrive.
+        // A failure to deliver the reply is ignored here, because the joiner reports it.
         _ = timeout(HANDSHAKE_TIMEOUT, sending).await;
         read
     }
@@ -257,12 +254,12 @@ impl Drop for JoinerConnection {
     }
 }
 
-/// A machine that is about to join a cluster with a token.
+/// The joining machine's side of the protocol.
 #[derive(Clone, Debug)]
 pub struct JoinClient {
     pub token: JoinToken,
     pub role: Role,
-    /// The name to request. A name in the token takes precedence.
+    /// The certificate name to request. If the token was created for a specific name, that name is used instead.
     pub name: String,
 }
 
@@ -363,8 +360,7 @@ impl JoinClient {
         decode(&receive.read_to_end(frame_bytes_max(Kind::JoinReply)).await?)
     }
 
-    /// Checks that this is the authority named by the token, since this machine trusts it from now
-    /// on.
+    /// Checks the root certificate against the hash in the token, because this machine will trust that certificate from now on.
     fn check_authority(&self, authority_pem: &[u8]) -> Result<(), JoinError> {
         let authority = CertificateDer::from_pem_slice(authority_pem);
         let is_expected = authority.is_ok_and(|one| tls::hash_certificate(&one) == self.token.authority_hash);
@@ -372,7 +368,7 @@ impl JoinClient {
     }
 }
 
-/// The endpoint must live as long as the connection.
+/// Connects from a new endpoint, which the caller must keep for as long as the connection.
 async fn connect(
     address: SocketAddr,
     config: &ClientConfig,

@@ -1,11 +1,8 @@
 //! A link: frames of one message type in each direction, in order, over a QUIC stream.
 //!
-//! Every method is cancel-safe, so both halves can be used in a `select!`. After a dropped `recv`
-//! or `flush`, the next call continues where it stopped. A dropped `feed` has queued its whole
-//! frame or nothing. A message is never torn.
+//! Every method is cancel-safe, so both halves can be used in a `select!`. After a cancelled `recv` or `flush`, the next call resumes the work. A cancelled `feed` has queued either the whole frame or nothing.
 //!
-//! A sender that is dropped without [`LinkSender::finish`] is *abandoned*: its peer gets an error,
-//! not the orderly end, because frames may be missing.
+//! If a sender is dropped without [`LinkSender::finish`], the peer gets an error instead of a clean end, because frames may be missing.
 
 use std::marker::PhantomData;
 
@@ -57,7 +54,7 @@ impl<Out: Message, In: Message> Link<Out, In> {
         newest_version().min(self.receiver.reader.peer_version())
     }
 
-    /// The halves, for two tasks or two arms of a `select!`.
+    /// Splits the link, so that sending and receiving can run in separate tasks or arms of a `select!`.
     pub fn split(self) -> (LinkSender<Out>, LinkReceiver<In>) {
         (self.sender, self.receiver)
     }
@@ -67,31 +64,30 @@ impl<Out: Message, In: Message> Link<Out, In> {
         Self { sender, receiver }
     }
 
-    /// As [`LinkSender::send`].
+    /// Sends one frame and flushes; see [`LinkSender::send`].
     pub async fn send(&mut self, message: Out, bulk: Bytes) -> Result<(), LinkError> {
         self.sender.send(message, bulk).await
     }
 
-    /// As [`LinkReceiver::recv`].
+    /// Receives the next frame; see [`LinkReceiver::recv`].
     pub async fn recv(&mut self) -> Result<Option<(In, Bytes)>, LinkError> {
         self.receiver.recv().await
     }
 }
 
 impl<Out: Message> LinkSender<Out> {
-    /// Queues one frame. Several small frames fed in a row leave in one packet with the next
-    /// [`Self::flush`]; this waits only when more than 1 MiB is queued already.
+    /// Queues one frame until the next [`Self::flush`], so that small frames can share a packet. Waits only if more than 1 MiB is already queued.
     pub async fn feed(&mut self, message: Out, bulk: Bytes) -> Result<(), LinkError> {
         self.writer.flush_if_full().await?;
         self.writer.enqueue(&message, bulk)
     }
 
-    /// Waits until everything fed has been handed to the transport (not: received by the peer).
+    /// Waits until all queued frames are handed to QUIC. The peer may not have received them yet.
     pub async fn flush(&mut self) -> Result<(), LinkError> {
         self.writer.flush().await
     }
 
-    /// [`Self::feed`] and [`Self::flush`].
+    /// Queues one frame and flushes.
     pub async fn send(&mut self, message: Out, bulk: Bytes) -> Result<(), LinkError> {
         self.feed(message, bulk).await?;
         self.flush().await

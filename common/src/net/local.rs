@@ -1,4 +1,4 @@
-//! A thread with a runtime of its own, whose tasks need not be `Send`.
+//! Runs a single-threaded tokio runtime, whose tasks need not be `Send`.
 
 use std::future::Future;
 use std::io;
@@ -6,12 +6,9 @@ use std::panic::resume_unwind;
 
 use tokio::runtime::{Builder, LocalOptions};
 
-/// Runs `future` to its end on this thread, as one task among those that it spawns with
-/// `spawn_local`.
+/// Runs `future` to completion on this thread. The future may start further tasks with `spawn_local`.
 ///
-/// The future is neither passed to `block_on` nor run in a `LocalSet`. There, each wake by a task
-/// or socket of the same thread goes through the runtime's event descriptor, which costs a write
-/// and another turn of the loop. A call on an embedded cluster has a handful of such wakes.
+/// The future is spawned as a task for speed. Directly under `block_on` or in a `LocalSet`, each wake-up would cost a write to the runtime's eventfd and another turn of the event loop. A call on an embedded cluster causes several wake-ups.
 ///
 /// # Errors
 /// The runtime cannot be created, most likely for lack of descriptors.

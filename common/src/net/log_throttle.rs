@@ -21,7 +21,7 @@ impl LogThrottle {
         true
     }
 
-    /// Clears the error. Returns whether there was one.
+    /// Forgets the last logged error, after a recovery. Returns whether there was one.
     pub fn clear(&mut self) -> bool {
         self.0.take().is_some()
     }

@@ -41,7 +41,7 @@ impl PeerIdentity {
         (self.cluster, self.role, &self.name) == (other.cluster, other.role, &other.name)
     }
 
-    /// Reads a certificate that TLS, or the caller, has verified.
+    /// Extracts the identity from a certificate that has already been verified.
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, PeerIdentityError> {
         let (_, parsed) = X509Certificate::from_der(certificate)
             .map_err(|source| PeerIdentityError::Unreadable { source: source.into() })?;
@@ -90,13 +90,12 @@ impl PeerIdentity {
     }
 }
 
-/// The URI of a certificate.
+/// The URI with which a certificate states its holder's cluster, role and name.
 pub(super) fn role_uri(cluster: ClusterId, role: Role, name: &str) -> String {
     format!("{ROLE_URI_SCHEME}{cluster}/role/{role}/{name}")
 }
 
-/// The DNS name in a certificate, which a dialler asks for. It names role and cluster but not the
-/// machine, so addresses may change. To check the machine, compare [`PeerIdentity::name`].
+/// The DNS name in a certificate, which a dialler uses as the TLS server name. The name contains the role and cluster but not the machine, so addresses may change. To check the machine, compare [`PeerIdentity::name`].
 pub(super) fn host_name(cluster: ClusterId, role: Role) -> String {
     format!("{role}.{cluster}.allhands")
 }

@@ -1,5 +1,4 @@
-//! Renewal of a worker's certificate before it expires. Any coordinator that has the issuer can do
-//! it.
+//! Renews a worker's certificate before it expires. Any coordinator with the intermediate authority's key can sign the new certificate.
 //!
 //! The key stays the same, and so does the serial number, which is a hash of the key. So the
 //! cluster need not record the renewal, and revoking the old certificate revokes the new one too.
@@ -26,7 +25,7 @@ use crate::bulk::{Bulk, HasBulk};
 use crate::chain::chain;
 use crate::frame::{Kind, Message};
 
-/// The longest sleep before the wall clock is read again, since it may be reset.
+/// The longest sleep between checks of the wall clock, which may jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Bounds of the delay between attempts, which is an eighth of the remaining validity.
@@ -36,11 +35,11 @@ const RETRY_DELAY_BOUNDS: (Duration, Duration) =
 /// How long a coordinator may take to answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A certificate request (PKCS #10) for the key that the worker has presented.
+/// A certificate signing request (PKCS #10) for the key of the worker's current certificate.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RenewalRequest(Vec<u8>);
 
-/// The new certificate followed by the issuer's, or the refusal.
+/// The new certificate chain in PEM, or the reason for refusing.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RenewalReply(Result<String, JoinRefusal>);
 

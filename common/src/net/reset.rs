@@ -14,7 +14,7 @@ use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{ConnectionId, ConnectionIdGenerator};
 use rustls::crypto::SecureRandom;
 
-/// Keyed blake3 as quinn's MAC, its key derived from the bytes of `reset.key`.
+/// Signs stateless reset tokens with keyed blake3. The key is derived from `reset.key`.
 struct ResetTokenKey([u8; 32]);
 
 pub(super) fn token_key(reset_key: &[u8; 32]) -> Arc<dyn HmacKey> {
@@ -46,8 +46,7 @@ pub(super) struct RandomConnectionIds(pub(super) &'static dyn SecureRandom);
 impl ConnectionIdGenerator for RandomConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut bytes = [0; CONNECTION_ID_BYTES];
-        // Without entropy the handshake fails before any id matters: TLS draws from the same
-        // source.
+        // A failure is harmless here: TLS uses the same random source, so the handshake would fail too.
         let filled = self.0.fill(&mut bytes);
         debug_assert!(filled.is_ok(), "the system has no entropy");
         ConnectionId::new(&bytes)

@@ -13,8 +13,7 @@ pub(super) struct Revocations(Mutex<RevocationState>);
 
 #[derive(Debug, Default)]
 struct RevocationState {
-    /// The revoked names, each with the serial of the one valid certificate that was issued since,
-    /// if any.
+    /// The revoked names. If a name was reissued after its revocation, the value is the serial of the new, valid certificate.
     revoked_names: BTreeMap<String, Option<Serial>>,
     /// All open connections, and some closed ones that were not yet pruned.
     connections: Vec<Weak<ConnectionInner>>,
@@ -33,8 +32,7 @@ impl RevocationState {
 }
 
 impl Revocations {
-    /// Tracks a connection, to close it when its peer is revoked. Closes it at once if the peer
-    /// already is.
+    /// Tracks a connection, so that a later revocation can close it. If the peer is already revoked, closes the connection and fails.
     pub(super) fn check_and_track(&self, connection: &Arc<ConnectionInner>) -> Result<(), PeerIdentityError> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.check(connection.peer()).inspect_err(|error| connection.refuse(error))?;
@@ -46,7 +44,7 @@ impl Revocations {
         Ok(())
     }
 
-    /// Whether the name is revoked. One later certificate of that name may still be valid.
+    /// Whether the name has been revoked. A certificate that was reissued for the name afterwards may still be valid.
     pub(super) fn is_revoked(&self, name: &str) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).revoked_names.contains_key(name)
     }

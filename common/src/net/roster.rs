@@ -1,27 +1,25 @@
-//! The coordinators that a worker or program keeps links to: those that it was started with, and
-//! those added later.
+//! Tracks which coordinators a worker or program should have links to: the addresses given at start-up, and coordinators that join later.
 //!
-//! It is not known in advance which coordinator answers at which address. So a link to an address
-//! from the membership list may turn out to duplicate another link, and is then ended.
+//! A coordinator's id is known only once its link is up. So a link to an address from the membership list may turn out to duplicate another link, and is then ended.
 
 use super::host_port::HostPort;
 use crate::id::{CoordinatorId, LogIndex, Term};
 use crate::wire::members::Members;
 
-/// The links, identified by index.
+/// The links to coordinators. Each link is identified by its index.
 #[derive(Debug)]
 pub struct Roster {
     links: Vec<RosterLink>,
-    /// Number of initial links. These are never ended as duplicates.
+    /// How many links were configured at start-up. They come first in `links`, and are never ended as duplicates.
     initial_link_count: usize,
-    /// The log entry of the last applied membership list.
+    /// The log position of the membership list that was applied last.
     members_version: Option<(Term, LogIndex)>,
 }
 
 #[derive(Debug)]
 struct RosterLink {
     address: String,
-    /// The coordinator at that address, once it has answered.
+    /// The id of the coordinator at `address`, once known.
     coordinator: Option<CoordinatorId>,
     has_ended: bool,
 }
@@ -36,7 +34,7 @@ pub struct RosterChanges {
 }
 
 impl Roster {
-    /// Starts with a link to each of `places`.
+    /// Starts with one link for each address.
     pub fn new(addresses: &[HostPort]) -> Self {
         let entry = |place: &HostPort| RosterLink::new(place.name());
         Self {
@@ -51,7 +49,7 @@ impl Roster {
         self.active_links().count()
     }
 
-    /// Whether this link should exist.
+    /// Whether the link with this index should still be kept up.
     pub fn is_active(&self, link: usize) -> bool {
         self.links.get(link).is_some_and(|entry| !entry.has_ended)
     }

@@ -1,16 +1,10 @@
-//! TLS: version 1.3 only, both sides show a certificate of the cluster's CA, nothing is resumed.
+//! The TLS configuration: TLS 1.3 only, with mutual authentication against the cluster's CA.
 //!
-//! No session tickets, no resumption, no 0-RTT: a resumed session skips the certificate checks, so
-//! that an expired or revoked certificate would live on, and 0-RTT data can be replayed. quinn's
-//! `ServerConfig::with_single_cert` is never used: it asks no client for a certificate and turns
-//! 0-RTT on.
+//! Session resumption and 0-RTT are disabled. A resumed session would skip the checks for expired and revoked certificates, and 0-RTT data can be replayed. Do not use quinn's `ServerConfig::with_single_cert`: it requires no client certificate, and enables 0-RTT.
 //!
-//! Each handshake asks the identity for its certificate, since that may be renewed while the
-//! process runs.
+//! Each handshake fetches the identity's current certificate, because the certificate may be renewed while the process runs.
 //!
-//! A server may also accept machines that [join](crate::net::join). They use another application
-//! protocol and present no certificate. The server sends them the authority's certificate, because
-//! they know only its hash.
+//! A server may also accept *joiners*: machines that want to [join](crate::net::join) and have no certificate yet. Joiners use a separate ALPN name. The server sends them the CA's certificate, of which they know only the hash.
 
 use std::sync::Arc;
 
@@ -32,14 +26,13 @@ use super::identity::Identity;
 use super::peer::{PeerIdentity, host_name};
 use crate::id::AuthorityHash;
 
-/// Application protocol. It names the family of protocols; the version is in each frame's header,
-/// so that a refusal can name both versions.
+/// The ALPN name for normal connections. It is the same for all protocol versions: the version is in each frame's header, so that a mismatch can be reported with both numbers.
 pub(super) const ALPN: &[u8] = b"allhands/1";
 
 /// The application protocol for joining.
 pub(super) const JOIN_ALPN: &[u8] = b"allhands-join/1";
 
-/// Why certificates that were loaded cannot be used.
+/// Why a TLS configuration cannot be built.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     #[error("the cluster's CA certificate is malformed")]
@@ -70,7 +63,7 @@ fn root_store(authority: &CertificateDer<'static>) -> Result<Arc<RootCertStore>,
     Ok(Arc::new(roots))
 }
 
-/// Accepts a certificate that this authority signed for client authentication, within its dates.
+/// A verifier that accepts unexpired client certificates issued by `authority`.
 pub(super) fn client_cert_verifier(
     authority: &CertificateDer<'static>,
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
@@ -84,17 +77,15 @@ pub(super) fn server(identity: &Identity) -> Result<QuicServerConfig, TlsError> 
     quic_server(client_cert_verifier(identity.ca_certificate())?, identity, &[ALPN])
 }
 
-/// A server that also accepts joiners. TLS then requires no client certificate, but a peer that
-/// speaks [`ALPN`] without one gets no [`Connection`](super::connection::Connection).
+/// A server configuration that also accepts machines without a certificate, so that they can join. A peer that negotiates [`ALPN`] still needs a certificate to get a [`Connection`](super::connection::Connection).
 pub(super) fn server_with_joiners(identity: &Identity) -> Result<QuicServerConfig, TlsError> {
     quic_server(optional_cert_verifier(identity)?, identity, &[ALPN, JOIN_ALPN])
 }
 
-/// A server for browsers, over TCP. A client certificate is optional. The server presents `own`, or
-/// else the identity's certificate.
+/// A server configuration for browsers, over TCP. A client certificate is optional. The server presents `custom_certificate` if given, and otherwise the identity's certificate.
 ///
 /// # Errors
-/// The key is not that of the certificate.
+/// The key does not match the certificate.
 pub fn https_server(
     identity: &Identity,
     custom_certificate: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
@@ -178,7 +169,7 @@ pub(super) fn client(identity: &Identity) -> Result<QuicClientConfig, TlsError> 
     QuicClientConfig::try_from(config).map_err(|source| TlsError::MissingCipherSuite { source })
 }
 
-/// A client for a joiner, which has no certificate and knows only the authority's hash.
+/// A client configuration for a joining machine, which has no certificate and knows only the hash of the CA's certificate.
 pub(super) fn joiner_client(authority_hash: AuthorityHash) -> Result<QuicClientConfig, TlsError> {
     let pinned = PinnedAuthorityVerifier { authority_hash, provider: crypto_provider() };
     let mut config = rustls::ClientConfig::builder_with_provider(crypto_provider())
@@ -251,7 +242,7 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
     }
 }
 
-/// The hash by which a token names an authority.
+/// The hash of a CA certificate, as it appears in a join token.
 pub(super) fn hash_certificate(certificate: &CertificateDer<'_>) -> AuthorityHash {
     AuthorityHash::from_hash(blake3::hash(certificate))
 }

@@ -1,10 +1,6 @@
-//! A way to a cluster that UDP does not reach: QUIC's datagrams travel through the standard streams
-//! of `allhands tunnel`, which `ssh` or another command runs at a [`Gateway`].
+//! Reaches a cluster where UDP is blocked. `ssh` or another command runs `allhands tunnel` on a [`Gateway`], and QUIC's datagrams travel through that command's stdin and stdout.
 //!
-//! The [`exit`] there forwards them, and returns the responses. It sees only encrypted packets, so
-//! certificates and messages are the same as without it. Each endpoint has its own process, so that
-//! bulk never delays control traffic. That process is started by the first dial that needs it, and
-//! again by the next dial after it has ended.
+//! The remote end, the [`exit`], forwards the datagrams over UDP and returns the responses. The exit sees only encrypted packets, so authentication is unchanged. Each endpoint has its own tunnel process, so that bulk transfers never delay control traffic. A dial that needs the tunnel starts the process if it is not running.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,25 +24,22 @@ pub use login::LOGIN_TIMEOUT;
 use login::TunnelProcess;
 use stream::{Datagrams, Frame, FrameQueue, Outbox};
 
-/// The first and the longest pause after all gateways have failed. The longest is well within a
-/// session's lease.
+/// The initial and the maximum pause after all gateways have failed. The maximum is well below the time that a session may stay disconnected.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 
-/// The longest pause if no login has ever worked. The tunnel may be wanted only because one peer is
-/// dead, and SSH hosts ban clients that keep failing.
+/// The maximum pause while no login has succeeded yet. It is high because SSH hosts ban clients that keep failing, and the tunnel may be unnecessary: a dead peer triggers it too.
 const BACKOFF_MAX_BEFORE_FIRST_LOGIN: Duration = Duration::from_secs(3600);
 
-/// How long the exit may take to resolve a name.
+/// How long the gateway may take to resolve a host name.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Received frames that QUIC has not taken yet, of at most 64 KiB each. Beyond it the stream is not
-/// read.
+/// How many received frames (up to 64 KiB each) may wait for QUIC. While this queue is full, the tunnel is not read.
 const RECEIVE_QUEUE_FRAMES: usize = 64;
 
-/// The near end of a tunnel.
+/// The local end of a tunnel.
 #[derive(Debug)]
 pub(super) struct Tunnel {
-    /// Dials through the tunnel.
+    /// A QUIC endpoint whose packets go through the tunnel.
     pub(super) quic_endpoint: quinn::Endpoint,
     /// Whether the latest successful dial went through the tunnel.
     pub(super) was_last_dial_tunnelled: AtomicBool,
@@ -56,7 +49,7 @@ pub(super) struct Tunnel {
     resolved_names: watch::Receiver<ResolvedNames>,
 }
 
-/// The host names that the exit has resolved, with their addresses.
+/// The host names that the gateway has resolved, with their addresses.
 type ResolvedNames = BTreeMap<String, Vec<SocketAddr>>;
 
 #[derive(Debug, Clone)]
@@ -102,7 +95,7 @@ impl Tunnel {
             match &*state.borrow_and_update() {
                 State::Open { .. } => return Ok(()),
                 State::Failed(cause) => return Err(cause.clone()),
-                // If the channel is full, another dial has asked already.
+                // If the channel is full, another dial has already requested the login.
                 State::Closed => _ = self.open_request_sender.try_send(()),
                 State::Opening => {}
             }
@@ -120,13 +113,13 @@ impl Tunnel {
         }
     }
 
-    /// Whether the tunnel is open, and its exit has resolved this name before.
+    /// Whether the tunnel is open, and the gateway has resolved this host name before.
     pub(super) fn has_resolved(&self, name: &str) -> bool {
         matches!(*self.state.borrow(), State::Open { .. })
             && self.resolved_names.borrow().get(name).is_some_and(|found| !found.is_empty())
     }
 
-    /// Resolves `HOST:PORT` at the exit of the open tunnel. Empty if it is unknown there.
+    /// Resolves `HOST:PORT` on the gateway. The tunnel must be open. Returns no addresses if the lookup fails.
     pub(super) async fn lookup(&self, name: &str) -> Vec<SocketAddr> {
         self.outbox.send(Frame::Lookup(name.to_owned()));
         let mut names = self.resolved_names.clone();
@@ -135,7 +128,7 @@ impl Tunnel {
     }
 }
 
-/// The task that runs the gateway's process.
+/// The background task that logs in to a gateway and forwards frames.
 struct Driver {
     outgoing_frames: FrameQueue,
     incoming_datagrams: mpsc::Sender<Datagrams>,
@@ -176,7 +169,7 @@ impl Driver {
         let reading = async {
             loop {
                 match stream::read_frame(&mut login.output, login::READ_TIMEOUT).await? {
-                    // It fails once the endpoint is gone, which ends the writing too.
+                    // Sending fails only if the endpoint was dropped, and then the write loop ends too.
                     Frame::Datagrams(datagrams) => _ = received.send(datagrams).await,
                     Frame::Resolved(name, addresses) => {
                         names.send_modify(|names| _ = names.insert(name, addresses));
@@ -195,8 +188,7 @@ impl Driver {
     }
 }
 
-/// Tries each gateway once. One that was tried moves to the end, so that after a break the next one
-/// comes first.
+/// Tries the gateways in turn until a login succeeds. The list is rotated, so that the next login starts with the following gateway.
 async fn log_in(gateways: &mut [Gateway]) -> Result<(TunnelProcess, Gateway), String> {
     let mut causes = Vec::new();
     for _ in 0..gateways.len() {

@@ -1,7 +1,6 @@
-//! The variables in which a program describes its environment to workers, and those in which a
-//! worker describes an executor's environment to it.
+//! Names of the environment variables that pass settings from a program to workers, and from a worker to its executors.
 //!
-//! The leader reads none of them.
+//! The leader reads none of these variables.
 
 /// The program's working directory at the time of the call.
 pub const WORKING_DIRECTORY: &str = "ALLHANDS_DIRECTORY";
@@ -9,56 +8,49 @@ pub const WORKING_DIRECTORY: &str = "ALLHANDS_DIRECTORY";
 /// The working directory in hexadecimal, if its path is not UTF-8.
 pub const WORKING_DIRECTORY_HEX: &str = "ALLHANDS_DIRECTORY_HEX";
 
-/// A fingerprint of the working directory, so that a worker can tell whether it sees the same one.
-/// A program that does not set it gets no workspace.
+/// A fingerprint of the working directory, so that a worker can tell whether it sees the same directory. If not, tasks run in a private directory, the *workspace*. Without this variable, no workspace is made.
 pub const DIRECTORY_FINGERPRINT: &str = "ALLHANDS_DIRECTORY_STAMP";
 
-/// The other directories with modules of the program: a list of paths, in hexadecimal.
+/// Further directories that contain the program's Python modules, as a hex-encoded list of paths.
 pub const MODULE_DIRECTORIES: &str = "ALLHANDS_MODULE_FOLDERS";
 
 /// The `LD_LIBRARY_PATH` with which the program was started. It applies on workers that use the
 /// program's libraries in place.
 pub const LIBRARY_PATH: &str = "ALLHANDS_LIBRARY_PATH";
 
-/// Names the program's session, so that an executor's output and files belong to one program. Only
-/// a program that takes printed output on a [direct link](crate::wire::direct) sets it.
+/// The program's session id, which ties an executor's printed output and files to one program. It is set only by programs that receive printed output over a [direct link](crate::wire::direct).
 pub const SESSION: &str = "ALLHANDS_SESSION";
 
 /// How often the program has removed directories that its tasks had created. Executors keep such
 /// directories, so a changed count makes workers start new executors.
 pub const DIRECTORY_REMOVAL_COUNT: &str = "ALLHANDS_REMOVALS";
 
-/// The suffix of the value of [`SESSION`] if the job goes on without its program.
+/// Appended to the value of [`SESSION`] for a detached job, which outlives its program.
 pub const DETACHED_SUFFIX: &str = " detached";
 
-/// From the worker: the directory of the executor's workspace. Empty if the worker sees the
-/// program's directory.
+/// Set by the worker to the executor's workspace, the private directory in which tasks run. Empty if the worker sees the program's own directory.
 pub const WORKSPACE: &str = "ALLHANDS_WORKSPACE";
 
 /// The subdirectory of the workspace that stands for `/`.
 pub const WORKSPACE_ROOT: &str = "root";
 
-/// A file in the workspace that lists the directories in which a task's new files would be lost.
-/// Each path ends with a zero byte.
+/// The name of a file in the workspace. It lists the private directories, where a task's new files never reach the program. Each path ends with a zero byte.
 pub const PRIVATE_DIRECTORIES_LIST: &str = "private";
 
-/// A file in the workspace that lists the worker's own files in the private directories.
+/// The name of a file in the workspace. It lists the files in the private directories that come from the worker's machine and not from the program.
 pub const WORKER_FILES_LIST: &str = "foreign";
 
-/// A file in the workspace that lists the copies of the program's files and directories.
+/// The name of a file in the workspace. It lists the files and directories that were copied from the program.
 pub const COPIED_FILES_LIST: &str = "copies";
 
-/// Set by the worker to the directory that describes the mounts which put the program's files at
-/// their original paths.
+/// Set by the worker to a directory with a list of bind mounts. The executor applies the mounts to see the program's files at their original paths.
 pub const MOUNT_SETUP_DIRECTORY: &str = "ALLHANDS_VIEW";
 
 /// Set by the worker to the reason why the program's files are not at their original paths.
 pub const RELOCATION_REASON: &str = "ALLHANDS_RELOCATES";
 
-/// From the worker: the part of the executor's `LD_LIBRARY_PATH` that the commands of its tasks
-/// need.
+/// Set by the worker to the part of `LD_LIBRARY_PATH` that subprocesses of tasks need.
 pub const SUBPROCESS_LIBRARY_PATH: &str = "ALLHANDS_COMMAND_LIBRARIES";
 
-/// Set by the worker to the location of its own package directories, which the program's
-/// environment hides.
+/// Set by the worker to where its own Python packages can still be found, after the program's Python environment is mounted over them.
 pub const SHADOWED_PACKAGES: &str = "ALLHANDS_COVERED_PACKAGES";

@@ -1,9 +1,6 @@
-//! The encoding of [`BatchOptions`]: a list of names and values, which is also the environment of
-//! an executor.
+//! Encodes [`BatchOptions`] as a list of names and values. Executors receive the same list as environment variables.
 //!
-//! The log, snapshots and messages have had this list since the first release, and stored
-//! executables read it. A release that does not know a name stores it and passes it on, so a new
-//! option needs no new protocol.
+//! This format is fixed: logs, snapshots, messages and already built programs use it. A release stores and forwards names that it does not know, so a new option needs no new protocol version.
 
 use alloc::format;
 use alloc::string::String;
@@ -28,26 +25,25 @@ const AFFINITY: &str = "ALLHANDS_AFFINITY";
 const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
 const SPECULATE: &str = "ALLHANDS_SPECULATE";
 
-/// The maximum encoded size of one option with its name, not counting the text of a stamp.
+/// The maximum encoded size of one option with its name, not counting values of unbounded length.
 const OPTION_BYTES_MAX: usize = 128;
 
-/// The variable in which a worker tells an executor where a tree is. It is empty if the files are
-/// at their own paths.
+/// The name of the environment variable that tells an executor where a tree (a set of the program's files) is. The value is empty if the files are at their original paths.
 pub fn tree_root_variable(tree: &str) -> String {
     format!("{tree}_ROOT")
 }
 
-/// The variable with the directory of the worker's copy of a tree, whichever paths its files have.
+/// The name of the environment variable that gives the real directory of the worker's copy of a tree, even if the copy is mounted elsewhere.
 pub fn tree_copy_variable(tree: &str) -> String {
     format!("{tree}_COPY")
 }
 
-/// The variable with what a tree's executables need in `LD_LIBRARY_PATH`.
+/// The name of the environment variable that holds the `LD_LIBRARY_PATH` entries for a tree's executables.
 pub fn tree_libraries_variable(tree: &str) -> String {
     format!("{tree}_LIBRARIES")
 }
 
-/// The variable that says why the worker has no copy of a tree, and uses its own files.
+/// The name of the environment variable that says why the worker could not copy a tree, and uses its own files instead.
 pub fn tree_error_variable(tree: &str) -> String {
     format!("{tree}_ERROR")
 }

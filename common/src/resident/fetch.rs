@@ -1,5 +1,4 @@
-//! Decides where a worker or a program fetches a resident value from: the first replica, then the
-//! second, and finally the leader.
+//! Fetches *resident* values: results that two workers (the *replicas*) keep in memory. A fetch tries the first replica, then the second, and finally the leader.
 //!
 //! The leader always responds, so a fetch does not depend on a working link to a replica.
 
@@ -11,29 +10,29 @@ use super::{ResidentRef, ValueId};
 use crate::id::WorkerId;
 use crate::time::Instant;
 
-/// Most bytes in flight at a time. This fills a link of 1 Gbit/s with a round trip of 60 ms.
+/// The maximum bytes in flight, enough to fill a 1 Gbit/s link with a round trip of 60 ms.
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 
-/// How long work waits for a new link, which may have to find its way through the relay.
+/// How long fetches wait for a new link. This allows for falling back to a link that a coordinator relays.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a replica with outstanding requests may be silent. A dead replica is noticed sooner,
 /// because its link fails.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a worker that was out of reach is dialled again. Nothing waits for that.
+/// How often an unreachable worker is redialled. Fetches use their next source meanwhile.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A message that the owner of a [`Fetcher`] must send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FetchAction {
-    /// Ask the leader for a worker's address, and dial it.
+    /// Get this worker's address from the leader, and dial the worker.
     DialWorker(WorkerId),
     RequestFromReplica(WorkerId, Vec<ValueId>),
     RequestFromLeader(Vec<ValueId>),
 }
 
-/// Whether a worker can be asked.
+/// Whether requests can be sent to a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reachability {
     Connected,
@@ -41,7 +40,7 @@ pub enum Reachability {
     Unreachable,
 }
 
-/// The values that a reader waits for, and its links to replicas.
+/// Tracks the values that this process is fetching, and the state of its links to replicas.
 #[derive(Debug, Default)]
 pub struct Fetcher {
     /// Values that wait until fewer bytes are in flight.
@@ -51,7 +50,7 @@ pub struct Fetcher {
     queue_order: VecDeque<ValueId>,
     active_fetches: BTreeMap<ValueId, Fetch>,
     fetching_bytes: usize,
-    /// The fetches whose source was not asked yet.
+    /// The active fetches whose request has not been sent yet.
     unrequested: Vec<ValueId>,
     links: BTreeMap<WorkerId, LinkState>,
     /// The deadline of each link that is being dialled or has outstanding requests.
@@ -81,7 +80,7 @@ enum LinkState {
 }
 
 impl Fetcher {
-    /// Starts to fetch a value. An urgent one overtakes those that wait for room.
+    /// Queues a value for fetching. An urgent value goes to the front of the queue.
     pub fn enqueue(&mut self, value: ResidentRef, is_urgent: bool) {
         if !self.active_fetches.contains_key(&value.id) {
             self.queued.insert(value.id, value);
@@ -97,7 +96,7 @@ impl Fetcher {
         self.queued.remove(id);
     }
 
-    /// Drops all fetches, and returns their values.
+    /// Cancels all active and queued fetches, and returns the references that they were for.
     pub fn cancel_all(&mut self) -> Vec<ResidentRef> {
         let fetching = core::mem::take(&mut self.active_fetches).into_values().map(|fetch| fetch.value);
         self.fetching_bytes = 0;
@@ -199,7 +198,7 @@ impl Fetcher {
     /// Notes that a link has ended, or cannot be opened.
     pub fn on_link_down(&mut self, now: Instant, worker: WorkerId) {
         match self.links.get(&worker) {
-            // Idle links are closed, which says nothing about the worker.
+            // An idle link is closed routinely, so the worker is not marked unreachable.
             Some(LinkState::Up { outstanding: 0 }) | None => self.links.remove(&worker),
             Some(_) => self.links.insert(worker, LinkState::Down { redial_at: now + REDIAL_INTERVAL }),
         };
@@ -239,8 +238,7 @@ impl Fetcher {
         }
     }
 
-    /// Handles a response from a replica or the leader. Returns the value if its fetch is now over,
-    /// because the bytes have arrived or the leader lacks them too.
+    /// Handles a response from a replica, or from the leader if `from` is `None`. Returns the value's reference if the fetch is over: either the bytes have arrived, or no source has them.
     pub fn on_response(
         &mut self,
         from: Option<WorkerId>,

@@ -1,9 +1,6 @@
-//! Stubs: segments that stand in the log for bytes that travel over a [direct
-//! link](crate::wire::direct).
+//! A *stub* is a small placeholder in the log, for a segment whose real bytes travel over a [direct link](crate::wire::direct).
 //!
-//! A stub is a segment in a codec of its own. All its tasks have the tag [`DONE`] and the same
-//! string, so coordinators store, count and slice it like any other, and each slice still says
-//! where its bytes are.
+//! A stub is itself a segment, marked by a reserved codec byte. All its tasks have the tag [`DONE`] and the same string. So coordinators store, count and slice a stub like any other segment, and each slice still locates the real bytes.
 
 use alloc::vec::Vec;
 
@@ -19,17 +16,15 @@ use crate::range::TaskRange;
 /// The codec byte of a stub.
 const STUB_CODEC: u8 = u8::MAX;
 
-/// The codec byte of [`dropped`]. No executor knows it.
+/// The codec byte of a [`dropped_arguments`] segment. No executor can decode this codec.
 pub const DROPPED_CODEC: u8 = STUB_CODEC - 1;
 
-/// Stands for arguments that the client no longer has, because their tasks have ended elsewhere.
-/// Executors fail such tasks at once.
+/// Builds a placeholder for arguments that the client has dropped, because the tasks have already ended on another worker. Executors fail such tasks at once.
 pub fn dropped_arguments(tasks: u32) -> Bytes {
     SegmentBuilder::repeated(DROPPED_CODEC, DONE, &[&[]], tasks)
 }
 
-/// Says where the real segment is. Every task of a stub segment has this, encoded, as its only
-/// string.
+/// Locates the real segment. Each row of a stub segment holds this value, encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stub {
     pub origin: Origin,
@@ -39,23 +34,23 @@ pub struct Stub {
     bytes_per_task: u32,
 }
 
-/// Identifies the real segment, which the client has in either case.
+/// Identifies the real segment. The client holds that segment, whether it contains arguments or outcomes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
     /// Arguments. The blob reference is unused, and remains only because it is part of the released
     /// encoding.
     Arguments(BlobRef),
-    /// Outcomes that this attempt has delivered.
+    /// Outcomes that this attempt's worker has sent directly to the client.
     Outcomes(AttemptId),
 }
 
 impl Origin {
-    /// The origin of new stubs of arguments.
+    /// The `Arguments` variant, with a dummy for its unused blob reference.
     pub const ARGUMENTS: Self = Self::Arguments(BlobRef { id: BlobId([0; _]), bytes: 0 });
 }
 
 impl Stub {
-    /// Builds the stub for a segment of `bytes` bytes that holds the tasks `range`.
+    /// Builds a stub segment. `range` and `bytes` are the tasks and the size of the real segment.
     pub fn build_segment(origin: Origin, range: TaskRange, bytes: usize) -> Bytes {
         let task_bytes = bytes.div_ceil(range.len().max(1) as usize);
         let bytes_per_task = u32::try_from(task_bytes).unwrap_or(u32::MAX);
@@ -74,8 +69,7 @@ impl Stub {
         codec::decode(segment.tag_and_value(0)?.1).ok()
     }
 
-    /// Like [`Self::from_segment`], for a segment that is not parsed yet. Also returns its number
-    /// of tasks.
+    /// Like [`Self::from_segment`], but parses the segment first. Also returns the segment's task count.
     pub fn from_segment_bytes(bytes: &Bytes) -> Option<(Self, u32)> {
         if bytes.get(1) != Some(&STUB_CODEC) {
             return None;

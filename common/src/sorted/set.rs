@@ -5,7 +5,7 @@ use core::{fmt, iter};
 
 use super::{Iter, SortedMap};
 
-/// The part of `BTreeSet`'s interface that this crate uses.
+/// A sorted set with a subset of `BTreeSet`'s interface.
 #[derive(Clone, PartialEq)]
 pub struct SortedSet<K>(SortedMap<K, ()>);
 

@@ -25,8 +25,7 @@ use crate::wire::usage::{RunningTasks, Usage};
 
 pub use inspect::{InspectRequest, InspectResponse, WorkerDetails};
 
-/// An operator's request, or a user's about their own jobs. Only the leader answers, unless a
-/// variant says otherwise.
+/// A request from an operator, or from a user about their own jobs. Only the leader responds, unless a variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum AdminRequest {
     /// The status of the cluster: its coordinators, workers and task totals.
@@ -45,9 +44,9 @@ pub enum AdminRequest {
     CancelTask(TaskId),
     /// Cancels all tasks of a job that belong to the named group.
     CancelGroup(JobId, String),
-    /// The blobs that have a known holder.
+    /// The blobs that some worker or program is known to hold.
     Blobs,
-    /// One page of a job's record of attempts.
+    /// One page of a job's record of when and where its tasks ran.
     AttemptRecord {
         job: JobId,
         /// 0 for the first page, then [`Page::next_page`].
@@ -57,7 +56,7 @@ pub enum AdminRequest {
     LogsAndProgress(JobId),
     /// A request to the result cache.
     Cache(CacheRequest),
-    /// The status of the asked coordinator itself. Any coordinator answers.
+    /// The status of the coordinator that receives the request, which need not be the leader.
     NodeStatus,
     /// Adds or removes a token, or revokes an identity.
     ChangeTrust(TrustChange),
@@ -65,14 +64,13 @@ pub enum AdminRequest {
     Tokens,
     /// The identities that are connected, have joined with a token, or are revoked.
     Identities,
-    /// The asked coordinator's list of members. Any coordinator answers.
+    /// The membership list of the coordinator that receives the request, which need not be the leader.
     Members,
-    /// Takes the next step of a membership change. The caller repeats it until the change is done.
+    /// Takes the next step of a membership change. The caller repeats the request until the change is done.
     ChangeMembers(MemberChange),
-    /// Summaries of the jobs that the leader still has.
+    /// Summaries of the jobs that are still in the leader's state.
     RunningJobs,
-    /// The live state of a job that the leader still has. The leader first flushes its observations
-    /// to the history.
+    /// The current state of a running job. The leader first writes its buffered events to the job's history.
     LiveJob(JobId),
     /// Summaries of finished jobs.
     FinishedJobs,
@@ -82,14 +80,14 @@ pub enum AdminRequest {
         /// 0 for the first excerpt, then [`HistoryPage::next_page`].
         cursor: u64,
     },
-    /// The URL of the asked coordinator's dashboard. Any coordinator answers.
+    /// The dashboard URL of the coordinator that receives the request, which need not be the leader.
     Dashboard {
         /// Whether the URL should include a one-time login.
         include_login: bool,
     },
     /// The batches whose ids have this prefix.
     Batches(BatchPrefix),
-    /// Cancels neighbouring tasks.
+    /// Cancels a range of tasks in a batch.
     CancelTasks(BatchId, TaskRange),
     /// The CPU and memory usage of workers and functions.
     Usage,
@@ -101,20 +99,19 @@ pub enum AdminRequest {
     },
     /// Protocol 18's form of [`InspectRequest::pool_resources`].
     Demand(Resources),
-    /// Announces the end of the cluster to pools, and to workers with an idle timeout.
+    /// Announces that the cluster is shutting down. This concerns autoscaling pools, and workers that have an idle timeout.
     DismissWorkers,
-    /// Passes [`ToWorker::Drain`](super::worker::ToWorker::Drain) on. The caller repeats it until
-    /// it is done.
+    /// Has the leader send [`ToWorker::Drain`](super::worker::ToWorker::Drain) to a worker. The caller repeats the request until the worker has drained.
     Drain { worker: WorkerId, immediately: bool },
-    /// Protocol 18's form of [`InspectRequest::workers`], which gives only their paths.
+    /// Protocol 18's form of [`InspectRequest::workers`]. It reports only whether each worker shows programs' files at their original paths.
     PathModes,
     /// Like [`Self::Demand`], for workers with this CPU architecture.
     DemandForArch { worker_resources: Resources, arch: String },
-    /// The facts about the cluster that its fields select. New facts are added here.
+    /// Requests the information that the [`InspectRequest`] selects. Add new queries there, instead of adding variants here.
     Inspect(InspectRequest),
 }
 
-/// The first bytes of a batch's id, by which people name it.
+/// The first bytes of a batch's id, which users type as a short id.
 pub type BatchPrefix = [u8; 4];
 
 /// A membership change: adds a coordinator, removes one, or replaces one with another.
@@ -126,16 +123,16 @@ pub struct MemberChange {
     pub remove: Option<CoordinatorId>,
 }
 
-/// The reply to a [`AdminRequest`].
+/// The response to an [`AdminRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum AdminResponse {
-    /// To [`AdminRequest::Status`].
+    /// The response to [`AdminRequest::Status`].
     Status(Status),
-    /// To [`AdminRequest::Jobs`].
+    /// The response to [`AdminRequest::Jobs`].
     Jobs(Jobs),
-    /// To [`AdminRequest::Job`].
+    /// The response to [`AdminRequest::Job`].
     Job(JobView),
-    /// To [`AdminRequest::Explain`]: lines of text, the most general first.
+    /// The response to [`AdminRequest::Explain`]: lines of text, the most general first.
     Explanation(Vec<String>),
     /// The command was carried out, or had nothing to change.
     Done(String),
@@ -146,54 +143,53 @@ pub enum AdminResponse {
         /// The leader to ask instead, if known.
         leader: Option<CoordinatorId>,
     },
-    /// To [`AdminRequest::Blobs`].
+    /// The response to [`AdminRequest::Blobs`].
     Blobs(Blobs),
-    /// To [`AdminRequest::Record`].
+    /// The response to [`AdminRequest::AttemptRecord`].
     AttemptRecord(Box<Page>),
-    /// To [`AdminRequest::Notes`].
+    /// The response to [`AdminRequest::LogsAndProgress`].
     LogsAndProgress(NotesView),
-    /// To [`AdminRequest::Cache`].
+    /// The response to [`AdminRequest::Cache`].
     Cache(CacheResponse),
-    /// To [`AdminRequest::NodeStatus`].
+    /// The response to [`AdminRequest::NodeStatus`].
     NodeStatus(NodeStatusView),
     /// The request was understood and refused. The text says why.
     Refused(String),
-    /// To [`AdminRequest::Tokens`].
+    /// The response to [`AdminRequest::Tokens`].
     Tokens(Vec<(TokenId, Token)>),
-    /// To [`AdminRequest::Identities`].
+    /// The response to [`AdminRequest::Identities`].
     Identities(Identities),
-    /// To [`AdminRequest::Members`].
+    /// The response to [`AdminRequest::Members`].
     Members(Members),
-    /// One step was taken and more remain. The text describes the step.
+    /// One step of a multi-step command was taken, and more remain. The text describes the step.
     InProgress(String),
-    /// The next step needs a node that does not answer yet. The text names it and says what to do.
+    /// The next step needs a node that is not responding yet. The text names the node and says what to do.
     WaitingForNode(String),
-    /// To [`AdminRequest::RunningJobs`] and [`AdminRequest::FinishedJobs`].
+    /// The response to [`AdminRequest::RunningJobs`] and [`AdminRequest::FinishedJobs`].
     Summaries(Summaries),
-    /// To [`AdminRequest::LiveJob`].
+    /// The response to [`AdminRequest::LiveJob`].
     LiveJob(Box<LiveJob>),
-    /// To [`AdminRequest::History`].
+    /// The response to [`AdminRequest::History`].
     History(Box<HistoryPage>),
-    /// To [`AdminRequest::Dashboard`]. `link` is `None` if the coordinator serves no dashboard.
+    /// The response to [`AdminRequest::Dashboard`]. `url` is `None` if the coordinator serves no dashboard.
     Dashboard { coordinator: CoordinatorId, url: Option<String> },
-    /// To [`AdminRequest::Batches`].
+    /// The response to [`AdminRequest::Batches`].
     Batches(Vec<BatchId>),
-    /// A response with the report of each of its summaries. This form is used only on the wire: see
-    /// [`Self::attach_reports`].
+    /// A response that contains job summaries, plus one [`Report`] for each summary. This form is used only on the wire: see [`Self::attach_reports`].
     WithReports(SummaryResponse, Vec<Report>),
-    /// To [`AdminRequest::Usage`].
+    /// The response to [`AdminRequest::Usage`].
     Usage(Usage),
-    /// To [`AdminRequest::Tasks`].
+    /// The response to [`AdminRequest::Tasks`].
     Tasks(RunningTasks),
-    /// To [`AdminRequest::Demand`]. `None` after [`AdminRequest::DismissWorkers`].
+    /// The response to [`AdminRequest::Demand`]. `None` after [`AdminRequest::DismissWorkers`].
     Demand(Option<Demand>),
-    /// To [`AdminRequest::Paths`]. A worker that has not said it is left out.
+    /// The response to [`AdminRequest::PathModes`]. Workers that have not reported their mode are left out.
     PathModes(Vec<(WorkerId, super::measurement::PathMode)>),
-    /// To [`AdminRequest::Inspect`].
+    /// The response to [`AdminRequest::Inspect`].
     Inspect(InspectResponse),
 }
 
-/// The waiting work that more workers of one kind could run.
+/// How much waiting work could run on additional workers with given resources.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
     /// Number of tasks that could start on such workers now.
@@ -205,7 +201,7 @@ pub struct Demand {
     pub unmet: Option<Resources>,
 }
 
-/// The responses that have summaries.
+/// The variants of [`AdminResponse`] that contain job summaries.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum SummaryResponse {
     Summaries(Summaries),
@@ -224,8 +220,7 @@ impl SummaryResponse {
 }
 
 impl AdminResponse {
-    /// Converts the response to its wire form. Reports travel beside their summaries, because the
-    /// encoding of a summary has no field for them.
+    /// Converts the response to its wire form. Each job summary's `report` moves into a separate list, because a summary's frozen encoding has no field for it.
     #[must_use]
     pub fn attach_reports(self) -> Self {
         let mut response = match self {
@@ -253,7 +248,7 @@ impl AdminResponse {
         }
     }
 
-    /// The job, if this is the response to [`AdminRequest::LiveJob`] and the leader has it.
+    /// The job's state, if this is a successful response to [`AdminRequest::LiveJob`].
     pub fn into_live_job(self) -> Option<LiveJob> {
         match self {
             Self::LiveJob(live) => Some(*live),
@@ -271,15 +266,14 @@ pub struct Identities {
     pub omitted: u64,
 }
 
-/// One identity.
+/// What the leader knows about one certificate name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdentityView {
-    /// The name in its certificates.
+    /// The name in the identity's certificates.
     pub name: String,
-    /// Known only if it is connected or has joined with a token.
+    /// The role, which is known only if the identity is connected or has joined with a token.
     pub role: Option<Role>,
-    /// The certificate issued for a token. The cluster does not know those that `allhands init`
-    /// issues.
+    /// The certificate's details, if it was issued for a token. The cluster has no record of certificates from `allhands init`.
     pub issued: Option<IssuedIdentity>,
     pub is_connected: bool,
     pub is_revoked: bool,
@@ -289,14 +283,13 @@ pub struct IdentityView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatusView {
     pub coordinator: CoordinatorId,
-    /// The leader that it hears from; its own id if it leads.
+    /// The leader that this coordinator is in contact with, which may be itself.
     pub leader: Option<CoordinatorId>,
-    /// Whether its log has every entry that it ever acknowledged. False while it recovers from a
-    /// lost directory.
+    /// Whether this coordinator's log has every entry that it ever acknowledged. False while it recovers from the loss of its data directory.
     pub is_log_complete: bool,
 }
 
-/// Most tasks in [`NotesView::progress`].
+/// The maximum number of tasks in [`NotesView::progress`].
 pub const PROGRESS_SHOWN_MAX: usize = 1000;
 
 /// Log lines and progress of a job's tasks.
@@ -304,8 +297,7 @@ pub const PROGRESS_SHOWN_MAX: usize = 1000;
 pub struct NotesView {
     /// The time of the request.
     pub now: Moment,
-    /// The latest lines, oldest first, each with the time at which the leader received it. Contains
-    /// no progress notes.
+    /// The latest log lines, oldest first, each with the time at which the leader received it.
     pub lines: Vec<(Moment, Note)>,
     /// Number of older lines that were dropped.
     pub dropped_lines: u64,
@@ -314,7 +306,7 @@ pub struct NotesView {
     pub progress: Vec<(TaskId, u64, u64)>,
 }
 
-/// The blobs that have a known holder.
+/// The blobs that some worker or program is known to hold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blobs {
     /// Sorted by id; at most [`BLOBS_SHOWN_MAX`].
@@ -323,11 +315,10 @@ pub struct Blobs {
     pub omitted: u64,
 }
 
-/// Most blobs in one [`AdminResponse::Blobs`]. With 8 names of 32 bytes each, they fill half a
-/// message.
+/// The maximum number of blobs in one [`AdminResponse::Blobs`]. With 8 holder names of 32 bytes per blob, they take half of the message size limit.
 pub const BLOBS_SHOWN_MAX: usize = 1024;
 
-/// Most worker names, and most client names, in one [`BlobView`].
+/// A [`BlobView`] lists at most this many workers, and at most this many clients.
 pub const HOLDER_NAMES_SHOWN_MAX: usize = 8;
 
 /// The names in a [`BlobView`] are truncated to this length.
@@ -337,20 +328,20 @@ pub const HOLDER_NAME_BYTES_MAX: usize = 48;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobView {
     pub blob: BlobId,
-    /// Some of the workers that hold it: the certificate name, and whether the copy is complete.
+    /// Some of the workers that hold the blob, each with its certificate name and whether its copy is complete.
     pub workers: Vec<(String, bool)>,
-    /// How many workers hold it.
+    /// How many workers hold the blob.
     pub workers_count: u32,
-    /// The owners of some of the sessions that offer it.
+    /// The owners of some of the sessions from which workers can fetch the blob.
     pub clients: Vec<String>,
-    /// How many sessions offer it.
+    /// The number of sessions from which workers can fetch the blob.
     pub clients_count: u32,
-    /// How many workers want it.
+    /// How many workers have requested the blob.
     pub wanted_by: u32,
     pub bytes: u64,
-    /// How many sessions have handles on it. Such a session offers it, or has workers keep it.
+    /// How many sessions have handles on the blob. Each either serves the blob itself, or pins it on workers.
     pub handles: u32,
-    /// How many workers were told to keep it, for a session, a cached result or a detached job.
+    /// How many workers have the blob pinned, for a session, a cached result or a detached job.
     pub kept_by: u32,
 }
 
@@ -360,9 +351,9 @@ pub struct Status {
     /// The leader's term.
     pub term: Term,
     pub leader: CoordinatorId,
-    /// All voters.
+    /// The coordinators that vote in Raft elections.
     pub coordinators: Vec<CoordinatorView>,
-    /// All workers of the roster, and those that were lost lately.
+    /// All known workers, including those that were lost recently.
     pub workers: Vec<WorkerView>,
     /// Number of unfinished jobs.
     pub jobs: u32,
@@ -380,11 +371,11 @@ pub struct Status {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CoordinatorView {
     pub coordinator: CoordinatorId,
-    /// Its address in the membership list.
+    /// The coordinator's address in the membership list.
     pub address: String,
-    /// Time since the leader last heard from it. `None` if it never did, and for the leader itself.
+    /// The time since the leader last heard from this coordinator. `None` if there was no contact yet, or if this is the leader.
     pub since_contact_ms: Option<u64>,
-    /// How many log entries it lacks, if known.
+    /// How many log entries this coordinator lags behind the leader, if known.
     pub entries_behind: Option<u64>,
 }
 
@@ -392,7 +383,7 @@ pub struct CoordinatorView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerLoss {
     pub ago_ms: u64,
-    /// Whether it fell silent while its connection was still open.
+    /// Whether the worker stopped responding while its connection was still open.
     pub silent: bool,
 }
 
@@ -400,19 +391,19 @@ pub struct WorkerLoss {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WorkerView {
     pub worker: WorkerId,
-    /// Its host's name.
+    /// The worker's host name.
     pub name: String,
-    /// Whether it is registered with this leader.
+    /// Whether the worker has registered with the current leader.
     pub present: bool,
-    /// Whether it has stopped accepting tasks.
+    /// Whether the worker has stopped accepting tasks.
     pub draining: bool,
-    /// Its total resources.
+    /// The worker's total resources, including those in use.
     pub resources: Resources,
-    /// Number of tasks assigned to it.
+    /// The number of tasks assigned to the worker.
     pub tasks: u64,
-    /// Why it is passed over: see [`WorkerDetails::into_refusal`].
+    /// Why the scheduler avoids this worker, if it does: see [`WorkerDetails::into_refusal_reason`].
     pub refusal_reason: Option<String>,
-    /// Set if it was lost. Its tasks have then gone to other workers.
+    /// Set if the worker was lost. Its tasks have then gone to other workers.
     pub lost: Option<WorkerLoss>,
 }
 
@@ -428,10 +419,10 @@ impl WorkerView {
     }
 }
 
-/// Most jobs in [`Jobs`]. At 300 bytes each, they fill a third of a reply.
+/// The maximum number of jobs in [`Jobs`]. At 300 bytes each, they take a third of the message size limit.
 pub const JOBS_SHOWN_MAX: usize = 1000;
 
-/// Most batches in [`JobView`]. At 200 bytes each, they fill a fifth of a reply.
+/// The maximum number of batches in [`JobView`]. At 200 bytes each, they take a fifth of the message size limit.
 pub const BATCHES_SHOWN_MAX: usize = 1000;
 
 /// Names of jobs, owners and batches are truncated to this length.
@@ -457,19 +448,19 @@ pub struct JobSummary {
     pub job: JobId,
     /// Display name.
     pub name: String,
-    /// The name in the certificate that opened it.
+    /// The certificate name of the user who opened the job.
     pub owner: String,
-    /// Number of its batches that are not yet forgotten.
+    /// The number of the job's batches that the cluster still tracks.
     pub batches: u64,
-    /// Tasks of those batches so far.
+    /// The number of tasks submitted so far in the tracked batches.
     pub tasks: u64,
     /// Tasks that have ended.
     pub ended: u64,
-    /// Tasks that have ended without a value.
+    /// The number of tasks that have ended without a result.
     pub failed: u64,
     /// Tasks assigned to workers.
     pub running: u64,
-    /// Executions, and calls made by tasks, that have not ended.
+    /// The number of unfinished calls that were made with `submit` or from inside a task.
     pub open_executions: u64,
 }
 
@@ -489,19 +480,19 @@ pub struct BatchView {
     pub batch: BatchId,
     /// Display name.
     pub name: String,
-    /// The group of its tasks.
+    /// The label under which the batch's tasks can be cancelled together, if any.
     pub group: Option<String>,
-    /// Tasks so far.
+    /// The number of tasks submitted so far.
     pub tasks: u32,
     /// Whether `tasks` is final.
     pub sealed: bool,
     /// Tasks that ended.
     pub ended: u32,
-    /// Tasks that ended without a value.
+    /// The number of tasks that have ended without a result.
     pub failed: u32,
     /// Tasks assigned to workers.
     pub running: u32,
-    /// Whether it was cancelled or has failed.
+    /// Whether the batch was cancelled or has failed.
     pub stopped: bool,
 }
 

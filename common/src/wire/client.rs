@@ -1,4 +1,4 @@
-//! Client ↔ coordinator.
+//! The messages between a client and a coordinator.
 //!
 //! A client starts each connection with [`FromClient::Attach`]. After [`ToClient::Attached`] it
 //! resends whatever the leader lacks. A *detached* job is one that keeps running without its
@@ -31,10 +31,7 @@ use crate::wire::report::Exit;
 use crate::wire::resident::{FromReader, ToReader};
 use crate::wire::tree::{FromProgram, ToProgram};
 
-/// In [`FromClient::Acknowledge`]: the client has all outcomes of the batch and its end
-/// ([`ToClient::Ended`]), so the cluster can forget the batch. Resent on the next connection if it
-/// may have been lost. An ordinary count never makes the cluster forget a batch, because it can be
-/// complete before the client knows of the end.
+/// A special count in [`FromClient::Acknowledge`]: the client has received all outcomes of the batch and its end ([`ToClient::Ended`]), so the cluster can forget the batch. The client resends it on the next connection if it may have been lost. An ordinary count is not enough, because the client can have all outcomes before it learns that the batch has ended.
 pub const DONE_WITH_BATCH: u32 = u32::MAX;
 
 /// A message from a client. Messages that change the cluster are idempotent, so they can be resent
@@ -45,7 +42,7 @@ pub enum FromClient {
     /// Starts each connection: names the session and the outcomes that it already has.
     Attach {
         session: SessionId,
-        /// The low-water mark: the client has the responses to all requests below it.
+        /// The client has received the responses to all requests with a lower id than this.
         low_water_mark: RequestId,
         /// For each unfinished batch, the number of outcome segments received.
         batches: Vec<(BatchId, u32)>,
@@ -74,8 +71,7 @@ pub enum FromClient {
         /// The batch's number in the session, from 0. Deduplicates the batch, even after it was
         /// forgotten.
         sequence: u32,
-        /// The `sequence` of the first batch of the same call, usually this one. `n_jobs` limits
-        /// the call as a whole.
+        /// The `sequence` of the first batch of the same `Parallel` call, which is usually this batch. All batches of a call share one `n_jobs` limit.
         call_sequence: u32,
         job: JobId,
         spec: Arc<BatchSpec>,
@@ -102,7 +98,7 @@ pub enum FromClient {
         tasks: u32,
         /// The argument segment.
         segment: Bulk,
-        /// As in `OpenBatch`.
+        /// References from these tasks to other tasks, with the same order and limit as in `OpenBatch`.
         dependencies: Vec<Dependency>,
     },
     /// Closes a batch: no more tasks follow.
@@ -111,8 +107,7 @@ pub enum FromClient {
         /// The final number of tasks.
         tasks: u32,
     },
-    /// For each batch, the number of outcome segments consumed, in commit order.
-    /// [`DONE_WITH_BATCH`] once its end was received as well.
+    /// For each batch, the number of outcome segments that the client has consumed, in commit order. The number is [`DONE_WITH_BATCH`] once the client has also received the batch's end.
     Acknowledge(Vec<(BatchId, u32)>),
     /// Cancels a batch. Its unfinished tasks end as `Cancelled`.
     Cancel {
@@ -189,8 +184,7 @@ pub enum FromClient {
     /// The client has fetched, or sent `Keep` for, every blob that these tasks' outcomes refer to.
     /// Workers no longer need to keep those blobs for the batch.
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
-    /// The chunks that the tasks of the next `OpenBatch` or `Append` map. Sent, and resent, right
-    /// before that message.
+    /// Lists the blob chunks that will be memory-mapped by the tasks in the next `OpenBatch` or `Append`. Sent, and resent, right before that message.
     Needs {
         batch: BatchId,
         /// Index of the first of these tasks.
@@ -225,7 +219,7 @@ pub enum FromClient {
     /// Precedes a program's manifest: its chunks can be sent as [`Piece::Compressed`], against any
     /// of the `earlier` builds. The most similar one comes first.
     OfferCompression { program: ProgramId, earlier: Vec<ProgramId> },
-    /// This and the following message are only for a leader that has sent [`ToReader::Allow`].
+    /// A request about resident values (results that stay in workers' memory). This message and `Dropped` may only be sent to a leader that has sent [`ToReader::Allow`].
     Reader(FromReader),
     /// The program has dropped its last execution handle for each of these tasks, whose values or
     /// arrays are still on workers. Resent after each attach.
@@ -243,7 +237,7 @@ pub struct PersistRequest {
 /// The state of a blob named in [`FromClient::Persist`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
-    /// It has the requested number of copies, or as many as possible.
+    /// The blob has the requested number of copies, or as many as possible.
     Kept,
     /// A worker is fetching it.
     Coming,
@@ -258,7 +252,7 @@ pub enum Placement {
     TooMany,
 }
 
-/// A blob that a client has, or had.
+/// A blob that a client offers to serve to workers, or can no longer serve because its file has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     pub blob: BlobRef,
@@ -277,8 +271,7 @@ pub struct KeepRequest {
     pub replicas: u8,
     /// A worker with a complete copy, as far as the session knows.
     pub known_holder: Option<WorkerId>,
-    /// Whether the session can recompute it. If so, a task that finds it lost waits for that
-    /// ([`ToClient::BlobLost`]).
+    /// Whether the session can recompute the blob. If so, a task that finds the blob lost waits for the recomputation ([`ToClient::BlobLost`]).
     pub is_recomputable: bool,
 }
 
@@ -342,7 +335,7 @@ pub enum ToClient {
         term: Term,
         /// For each batch named in `Attach` that the cluster knows, its number of tasks so far.
         batches: Vec<(BatchId, u32)>,
-        /// Slots of the cluster.
+        /// The total number of task slots in the cluster.
         slots: u32,
     },
     /// Names the current leader. Every coordinator sends it when it learns of a change.
@@ -369,7 +362,7 @@ pub enum ToClient {
         /// Whether this ends the batch, with an outcome for every task. No `Ended` follows then.
         is_last: bool,
     },
-    /// A batch is over. Sent unless its last `Outcomes` had `last` set.
+    /// A batch is over. Sent unless its last `Outcomes` had `is_last` set.
     Ended {
         batch: BatchId,
         /// The total number of its outcome segments.
@@ -469,10 +462,9 @@ pub enum ToClient {
     Release(Vec<BlobId>),
     /// The list of coordinators. Every coordinator sends it first, and whenever it changes.
     Members(Members),
-    /// The log accepts stubs, so [direct links](super::direct) may be used from now on.
+    /// The log now accepts stubs (placeholders for segments that bypass it), so the client may use [direct links](super::direct).
     AllowDirect,
-    /// Open a direct link to this worker. `None` if the client has asked, and no worker accepts
-    /// one.
+    /// Tells the client to open a direct link to this worker. `None` is the response to `WantWorker` if no worker accepts direct links.
     Dial(Option<Holder>),
     /// Open a direct link to `worker` through the relay. The worker was told to dial the relay too.
     DialRelay {

@@ -25,7 +25,7 @@ pub const MANIFEST_PAGE_IDS_MAX: u32 = 1 << 15;
 /// Most ranges in one [`DataResponse::Have`], about 30 KiB. The rest goes into the next one.
 pub const HAVE_RANGES_MAX: usize = 1 << 12;
 
-/// Most nodes in one [`DataResponse::Have`]. This is more than a node asks at once.
+/// The maximum number of nodes in one [`DataResponse::Have`]. It exceeds the number of holders that a node fetches from at once.
 pub const HAVE_NODES_MAX: usize = 16;
 
 /// Most failed holders that one [`DataRequest::Chunk`] may list.
@@ -109,9 +109,9 @@ pub enum DataResponse {
     Chunk { request: u64, bytes: Bulk },
     /// Ask `holder` instead, which has the chunk or soon will.
     Redirect { request: u64, holder: Holder },
-    /// The holder does not have it and does not expect it.
+    /// The holder does not have the requested data and does not expect to get it.
     NotHere { request: u64 },
-    /// The holder may have it, but has too many requests now.
+    /// The holder may have the requested data, but has too many requests now.
     Busy { request: u64 },
     /// An update after [`DataRequest::Follow`]. Lists only chunks and nodes that were not sent
     /// before.

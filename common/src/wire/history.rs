@@ -1,4 +1,4 @@
-//! A job's history, and the leader's live additions while the job runs.
+//! The types that describe a job's history, including the live data that the leader adds while the job runs.
 //!
 //! A [`Summary`] is computed from the log, so it is exact and equal on all coordinators.
 //! [`Details`] are a leader's observations. They are bounded, and the latest ones are lost if the
@@ -51,14 +51,13 @@ pub struct Summary {
     /// Counts per function. If there are many functions, the last entry sums up the rest.
     pub functions: Vec<(String, Counts)>,
     pub first_error: Option<Error>,
-    /// Filled in by the code that shows the job. It is stored and sent separately, because the
-    /// summary's released encoding has no field for it.
+    /// What the program has reported about the job. The code that shows the job fills this in: the report is stored and sent separately, because the summary's released encoding has no field for it.
     #[serde(skip)]
     pub report: Report,
 }
 
 impl Summary {
-    /// The job's state as one word: how its program has ended, or its tasks if that is unknown.
+    /// The job's state as one word. It reflects how the program has ended or, if that is unknown, how the tasks have ended.
     pub const fn state(&self) -> &'static str {
         match (self.ended_ms, &self.report.exit) {
             _ if self.is_cancelled => "cancelled",
@@ -154,11 +153,11 @@ pub struct Details {
     pub term: Term,
     /// The offset that converts the cluster times in these details to milliseconds since 1970.
     pub clock_offset_ms: u64,
-    /// Slots of the cluster.
+    /// The total number of task slots in the cluster.
     pub slots: u32,
     /// The names that [`Span::function`] indexes.
     pub functions: Vec<String>,
-    /// Name and slots of the workers that it refers to, if they are still known.
+    /// The id, name and slot count of each worker that these details refer to, if the leader still knows the worker.
     pub workers: Vec<(WorkerId, String, u32)>,
     pub spans: Vec<Span>,
     pub events: Vec<(Moment, Event)>,
@@ -166,8 +165,7 @@ pub struct Details {
     pub is_truncated: bool,
 }
 
-/// A page is the older encoding of the same stretches. It has neither slots nor reasons for
-/// queueing.
+/// Converts from the older format of a job's record, which has neither slot counts nor reasons for queueing.
 impl From<Page> for Details {
     fn from(page: Page) -> Self {
         let spans = page.stretches.into_iter().chain(page.waiting).map(|stretch| {
@@ -185,7 +183,7 @@ impl From<Page> for Details {
     }
 }
 
-/// A stretch, with the extra data needed to draw it.
+/// A stretch (consecutive tasks of one attempt with the same times), with the extra data needed to draw it in a timeline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub stretch: Stretch,
@@ -194,7 +192,7 @@ pub struct Span {
     /// The calling task.
     pub parent: Option<TaskId>,
     pub queue_reason: QueueReason,
-    /// Slots that it occupies.
+    /// The number of worker slots that the span occupies.
     pub slots: u32,
 }
 
@@ -208,15 +206,14 @@ pub enum QueueReason {
     Resource,
     /// `n_jobs` allows fewer at once than there are slots.
     ConcurrencyLimit,
-    /// They wait for the cache's response, or for an equal call to end.
+    /// The tasks wait for the cache's response, or for an identical call to end.
     Cache,
 }
 
 /// Something that has happened to a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// A try has failed. `count` is the number of failures of the same [kind](Error::kind) that
-    /// this event stands for.
+    /// A try has failed. `count` is the number of failures with the same [grouping key](Error::grouping_key) that this event stands for.
     Failed {
         error: Error,
         count: u64,
@@ -230,7 +227,7 @@ pub enum Event {
         attempt: AttemptId,
         observation: Observation,
     },
-    /// A task has returned an execution.
+    /// A task has returned a handle on another task, `execution`, as its result.
     Returned {
         task: TaskId,
         execution: TaskId,
@@ -252,7 +249,7 @@ pub enum Observation {
     Fetch { wait_us: u64 },
 }
 
-/// A job that the leader still has.
+/// The current state of a job that the leader has not forgotten yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveJob {
     pub summary: Summary,
@@ -262,7 +259,7 @@ pub struct LiveJob {
     pub details: Details,
 }
 
-/// Jobs in a list.
+/// The job summaries that a listing shows.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Summaries {
     /// The newest first, each [brief](Summary::brief).

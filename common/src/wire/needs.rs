@@ -1,5 +1,4 @@
-//! The chunks that a segment's tasks map. Sent with the arguments, so that the leader can prefer
-//! workers that have them.
+//! Which blob chunks are memory-mapped by the tasks of a segment. The client sends this with the arguments, so that the leader can prefer workers that have those chunks.
 //!
 //! This is soft state and never in the log. A new leader does not know the needs of tasks committed
 //! earlier, and places them as if they had none. So it costs nothing in the replicated state, and
@@ -33,7 +32,7 @@ pub const BLOB_BYTES_MIN: u64 = 256 << 10;
 pub struct SegmentNeeds {
     /// The table that [`BlobPart::blob`] indexes.
     pub blobs: Vec<BlobId>,
-    /// Consecutive, starting at the segment's first task.
+    /// Runs of tasks with equal needs. They follow each other without gaps, starting at the segment's first task.
     pub task_runs: Vec<TaskRun>,
 }
 
@@ -41,7 +40,7 @@ pub struct SegmentNeeds {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskRun {
     pub tasks: u32,
-    /// Empty if they map nothing.
+    /// The chunks that these tasks map; empty if they map nothing.
     pub parts: Vec<BlobPart>,
 }
 

@@ -26,10 +26,10 @@ impl Moment {
     }
 }
 
-/// Most pauses of one stretch. The last one covers all later ones.
+/// The maximum number of pauses recorded for one stretch. Further pauses are merged into the last recorded pause.
 pub const PAUSES_MAX: usize = 32;
 
-/// Most tasks listed in one pause, which may wait for thousands.
+/// The maximum number of awaited tasks that one pause lists. A task may wait for thousands.
 pub const PAUSE_AWAITED_MAX: usize = 16;
 
 /// Most dependencies listed in one stretch.
@@ -83,14 +83,13 @@ pub struct Stretch {
     pub attempt: Option<(AttemptId, WorkerId)>,
     /// When the first task was submitted, to the millisecond.
     pub submitted_at: Moment,
-    /// When they became ready, if not at `submitted`: their last dependency arrived, or an earlier
-    /// attempt ended.
+    /// When the tasks became ready, if later than `submitted_at`: their last dependency arrived, or an earlier attempt ended.
     pub ready_at: Option<Moment>,
-    /// When they were given to the worker.
+    /// When the tasks were given to the worker.
     pub assigned_at: Option<Moment>,
     /// When the first task started.
     pub started_at: Option<Moment>,
-    /// Waits for other tasks. Only a stretch of a single task has any.
+    /// The periods in which the task waited for other tasks. Empty unless the stretch is a single task.
     pub pauses: Vec<Pause>,
     /// When the last task ended or was given up.
     pub finished_at: Option<Moment>,
@@ -101,7 +100,7 @@ pub struct Stretch {
     pub failed_tasks: u32,
     /// Number of recurring tasks that finished a round and will run again.
     pub finished_rounds: u32,
-    /// Their total run time.
+    /// The total run time of the stretch's tasks.
     pub run_us: u64,
     /// Their references to other tasks; at most [`STRETCH_EDGES_MAX`].
     pub edges: Vec<Dependency>,

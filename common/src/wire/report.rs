@@ -34,7 +34,7 @@ pub enum Exit {
     /// The program ended with this error.
     Failed(String),
     Interrupted,
-    /// The leader has no connection with it. While its lease lasts it may come back.
+    /// The leader has no connection to the program, which may still reconnect until its lease expires.
     Lost,
 }
 

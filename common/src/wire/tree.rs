@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::blob::BlobRef;
 use crate::id::{PackId, TreeId};
 
-/// Stands for a tree's listing, which names its packs.
+/// The reserved pack id of a tree's listing, the index that names all packs of the tree.
 pub const LISTING_PACK_ID: PackId = PackId([0; 16]);
 
 /// What a worker says to a program.

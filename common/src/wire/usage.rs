@@ -28,7 +28,7 @@ pub struct Load {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FunctionUsage {
     pub cpu_us: u64,
-    /// The time for which executors ran them.
+    /// The total time for which executors ran the function's tasks.
     pub run_us: u64,
     /// The peak private memory of an executor that ran one of the tasks.
     pub peak_bytes: u64,
@@ -67,7 +67,7 @@ pub struct TaskSample {
 pub struct RunningTaskView {
     pub sample: TaskSample,
     pub worker: String,
-    /// The run time of its peers in microseconds, if it takes far longer than they did.
+    /// Set if the task is a straggler: the run time of comparable tasks, in microseconds.
     pub peer_run_us: Option<u64>,
 }
 
@@ -76,7 +76,7 @@ pub struct RunningTaskView {
 pub struct RunningTasks {
     /// The oldest first; at most [`TASKS_SHOWN_MAX`].
     pub tasks: Vec<RunningTaskView>,
-    /// Whether there may be more.
+    /// Whether more tasks may be running than `tasks` lists.
     pub is_truncated: bool,
 }
 

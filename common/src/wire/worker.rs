@@ -1,4 +1,4 @@
-//! Worker ↔ coordinator.
+//! The messages between a worker and a coordinator.
 //!
 //! Within a registration, the leader numbers its [`ToWorker::Orders`] and the worker numbers its
 //! heartbeats. A heartbeat carries the last processed number and the worker's *inventory*: all
@@ -48,7 +48,7 @@ pub enum FromWorker {
         number: u64,
         /// The number of the last `Orders` processed.
         last_processed_orders: u64,
-        /// The inventory.
+        /// All ranges of tasks that the worker holds.
         inventory: Vec<InventoryEntry>,
     },
     /// Reports tasks that have ended, blocked or resumed.
@@ -73,7 +73,7 @@ pub enum FromWorker {
     HaveBlobs {
         /// Blobs that are new or have become complete, and whether each is complete.
         added: Vec<(BlobRef, bool)>,
-        /// Blobs that it no longer has, or no longer wants.
+        /// Blobs that the worker no longer has, or no longer wants.
         removed: Vec<BlobId>,
     },
     /// Batches submitted by tasks on this worker. Each is answered by
@@ -82,7 +82,7 @@ pub enum FromWorker {
     Submit(Vec<ChildCall>),
     /// A task cancels tasks that it has called or has handles on.
     Cancel {
-        /// The owner of the task's executor.
+        /// The name of the user whose tasks the executor runs.
         owner: String,
         batch: BatchId,
         tasks: TaskRange,
@@ -90,7 +90,7 @@ pub enum FromWorker {
     /// A task cancels its job, or one group of it.
     CancelJob {
         job: JobId,
-        /// Only this group.
+        /// If set, only the tasks of this group are cancelled.
         group: Option<String>,
         /// Shown to users.
         reason: String,
@@ -110,14 +110,14 @@ pub enum FromWorker {
     /// [`Order::AwaitedOutcome`] once it exists. Resent until answered. At most
     /// [`crate::limit::WATCHED_OUTCOMES_MAX`].
     Watch {
-        /// The owner of the tasks' executor.
+        /// The name of the user whose tasks the executor runs.
         owner: String,
         awaited: Vec<Awaited>,
     },
     /// A task polls for an outcome without blocking. Answered by [`Order::AwaitedOutcome`] or
     /// [`Order::NotReady`]. Never resent.
     Poll {
-        /// The owner of the task's executor.
+        /// The name of the user whose tasks the executor runs.
         owner: String,
         awaited: Awaited,
     },
@@ -126,21 +126,20 @@ pub enum FromWorker {
     /// Asks the job's client to open a [direct link](super::direct), after
     /// [`ToWorker::AllowDirect`]. Answered by the link, by [`ToWorker::NoLink`], or not at all.
     WantLink { job: JobId },
-    /// Asks the client by way of the leader, because there is no direct link. Resent until
-    /// [`ToWorker::Arguments`] comes.
+    /// Asks the client for arguments by way of the leader, because there is no direct link. Resent until [`ToWorker::Arguments`] arrives.
     WantArguments(WantArguments),
     /// Follows a heartbeat if there are measurements. Sent only to a leader that has sent
     /// [`ToWorker::Jobs`], since older leaders do not know this message. Never resent.
     Measured(Measurements),
     /// A message about a file tree, for the program of this job.
     Tree(JobId, ToProgram),
-    /// This and the following messages are only for a leader that has sent [`ToReader::Allow`].
+    /// A request about resident values (results that stay in workers' memory). This message and the following ones may only be sent to a leader that has sent [`ToReader::Allow`].
     Reader(FromReader),
     /// Asks which worker is to keep copies of this job's values. Answered by [`ToWorker::Partner`].
     WantPartner(JobId),
     /// The response to [`ToWorker::WantValues`].
     Value(Value),
-    /// Adds to [`StoreInfo::results`], within the same limit.
+    /// Adds batches to the [`StoreInfo::result_batches`] of the worker's registration. That list's limit also applies here.
     HoldsResults(Vec<BatchId>),
     /// A short form of [`Self::Heartbeat`] that lists only the running attempts. A worker sends it
     /// if it has many blocked tasks and has missed no order.
@@ -157,7 +156,7 @@ pub struct ChildCall {
     pub batch: BatchId,
     /// Batches of one parent with the same number share one `n_jobs` limit.
     pub call_number: u32,
-    /// Function, policy, environment.
+    /// The batch's functions, policy and environment.
     pub spec: Arc<BatchSpec>,
     /// The context of `map_with`; empty if there is none.
     pub context: Bulk,
@@ -196,7 +195,7 @@ pub struct Registration {
     pub resources: Resources,
     pub platform: Platform,
     pub draining: bool,
-    /// The inventory.
+    /// All ranges of tasks that the worker holds.
     pub inventory: Vec<InventoryEntry>,
     pub store_info: Box<StoreInfo>,
 }
@@ -211,8 +210,7 @@ pub struct StoreInfo {
     /// Its blobs, and whether each is complete. Pinned ones first, then the most recently used. At
     /// most [`crate::limit::WORKER_BLOBS_MAX`].
     pub blobs: Vec<(BlobRef, bool)>,
-    /// The batches whose results it stores, or that its executors know. The leader sends
-    /// [`Order::Forget`] when one is over. At most [`crate::limit::WORKER_RESULTS_MAX`].
+    /// The batches whose results the worker stores, or whose shared data its executors hold. The leader sends [`Order::Forget`] when such a batch is over. At most [`crate::limit::WORKER_RESULT_BATCHES_MAX`].
     pub result_batches: Vec<BatchId>,
 }
 
@@ -232,11 +230,11 @@ pub struct InventoryEntry {
     pub batch: BatchId,
     /// Tasks that are waiting or running.
     pub unfinished: Vec<TaskRange>,
-    /// Whether an executor has any of the open tasks.
+    /// Whether any of the unfinished tasks has been given to an executor.
     pub running: bool,
     /// Tasks whose outcomes were reported but are not yet known to be committed.
     pub unacknowledged: Vec<TaskRange>,
-    /// The open tasks that wait for other tasks' outcomes.
+    /// The unfinished tasks that wait for other tasks' outcomes.
     pub blocked: Vec<Blocked>,
     /// How long the worker has held the attempt; 0 if only `unacknowledged` tasks are left.
     pub age_us: u64,
@@ -266,7 +264,7 @@ pub struct RangeReport {
 /// How tasks of an attempt ended.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum RangeEnd {
-    /// They ran.
+    /// The tasks ran and have outcomes.
     Ran {
         /// Their outcome segment.
         segment: Bulk,
@@ -275,16 +273,15 @@ pub enum RangeEnd {
         /// References from their results to other tasks.
         dependencies: Vec<Dependency>,
     },
-    /// Not an end: the single task in `range` waits for other tasks' outcomes, and occupies no slot
-    /// until `Resumed`. Unstarted tasks of its attempt are given back separately.
+    /// The single task in `range` has not ended: it waits for other tasks' outcomes, and occupies no slot until `Resumed`. Unstarted tasks of its attempt are given back separately.
     Blocked {
         awaited: Vec<Awaited>,
         /// How long it ran before it blocked, if known.
         run_us: Option<u64>,
     },
-    /// Not an end: the single task in `range` continues.
+    /// The single task in `range` was blocked and is running again.
     Resumed,
-    /// They were not started and are given back.
+    /// The tasks were not started and are given back to the leader.
     Returned,
     /// They were cancelled, as the leader had asked.
     Cancelled,
@@ -293,14 +290,13 @@ pub enum RangeEnd {
         /// How the executor died.
         cause: Cause,
     },
-    /// Their executor died. They did not kill it, or the culprit is unknown.
+    /// The tasks' executor died, either because of another task or for an unknown reason.
     Bystander,
-    /// They had started in an executor that another task killed, and are idempotent.
+    /// The tasks are idempotent, and had started in an executor that another task killed.
     Interrupted,
     /// They cannot run on this worker.
     Refused { cause: Cause },
-    /// Not an end: they ran, and their outcomes are on a direct link. They occupy no slot, and
-    /// `Ran` follows.
+    /// The tasks ran, and their outcomes are being sent over a direct link. The tasks occupy no slot any more, and a `Ran` report follows.
     Delivering,
 }
 
@@ -374,8 +370,7 @@ impl HasBulk for FromWorker {
 }
 
 impl RangeReport {
-    /// Its weight in a bundle: the bytes of its outcomes, plus four times the bytes of its task
-    /// references. The factor keeps a bundle's head within a quarter of the bulk limit.
+    /// How much this report counts towards a message's size limit: the bytes of its outcomes, plus four times the bytes of its task references. References go into the message's head, and the factor keeps the head within a quarter of the limit.
     pub fn weighted_bytes(&self) -> usize {
         match &self.end {
             RangeEnd::Ran { segment, dependencies, .. } => {
@@ -469,9 +464,9 @@ pub enum ToWorker {
     Revoked(Vec<RevokedName>),
     /// The list of coordinators. Every coordinator sends it first, and whenever it changes.
     Members(Members),
-    /// The jobs that exist: after registration, and whenever one ends.
+    /// The list of all existing jobs. Sent after registration, and whenever a job ends.
     Jobs(Vec<JobId>),
-    /// The log accepts stubs, so [direct links](super::direct) may be used from now on.
+    /// The log now accepts stubs (placeholders for segments that bypass it), so the worker may use [direct links](super::direct).
     AllowDirect,
     /// The job's client will open no direct link: the client is away, or the worker has no address.
     NoLink {
@@ -479,8 +474,7 @@ pub enum ToWorker {
     },
     /// The client's response to [`FromWorker::WantArguments`].
     Arguments(Arguments),
-    /// Precedes the manifest of a program, and says where its chunks are. A worker that gets none,
-    /// or reaches neither holder, asks for them with [`FromWorker::WantProgram`].
+    /// Says where a program's chunks can be fetched, and precedes its manifest. A worker that does not get this message, or reaches neither holder, requests the chunks with [`FromWorker::WantProgram`].
     ProgramHolders {
         program: ProgramId,
         /// A worker that has the program, or is fetching it from front to back.
@@ -490,13 +484,13 @@ pub enum ToWorker {
     },
     /// The [`FromClient::Tree`](super::client::FromClient::Tree) of this job's program.
     Tree(JobId, FromProgram),
-    /// Take the stacks of this job's running tasks. They come with the next measurements.
+    /// Tells the worker to capture stack traces of this job's running tasks, and to send them with its next measurements.
     CaptureStacks(JobId),
     /// The cluster is shutting down, so a worker with an idle timeout exits at once.
     Dismiss,
     /// An operator takes the worker out: it drains, as after SIGTERM.
     Drain {
-        /// Whether it leaves at once, without its running tasks.
+        /// Whether the worker exits at once, without waiting for its running tasks.
         immediately: bool,
     },
     Reader(ToReader),
@@ -514,7 +508,7 @@ pub enum ToWorker {
     WantInventory,
 }
 
-/// In [`Order::Retract`]: all unstarted tasks, even of a range of fixed length.
+/// A special count in [`Order::Retract`] that takes back all unstarted tasks, even from a fixed-length range, which is otherwise never split.
 pub const ALL_TASKS: u32 = u32::MAX;
 
 /// An instruction from the leader to a worker.
@@ -592,7 +586,7 @@ pub struct WorkerBatch {
     /// The job's owner. Executors are never shared between owners.
     pub owner: String,
     pub program: Program,
-    /// Functions, policy, environment.
+    /// The batch's functions, policy and environment.
     pub spec: Arc<BatchSpec>,
     /// The context of `map_with`; empty when there is none.
     pub context: Bulk,
@@ -619,8 +613,7 @@ pub struct Run {
     pub chained: bool,
     /// The expected run time of one task, if there is an estimate.
     pub estimated_task_ns: Option<u64>,
-    /// The outcomes that the tasks take as arguments, and of the executions whose end they have
-    /// waited for.
+    /// The outcomes that the tasks take as arguments, and the outcomes of other tasks that had to end before these could start.
     pub input_outcomes: Vec<OutcomeReply>,
     /// What the tasks need to know of their earlier tries, sorted by task.
     pub previous_tries: Vec<EarlierTries>,

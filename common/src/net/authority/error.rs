@@ -53,7 +53,7 @@ impl AuthorityError {
         Self::Generate { source }
     }
 
-    /// Whether doing the same again can succeed.
+    /// Whether a retry might succeed.
     pub const fn retry_can_help(&self) -> bool {
         matches!(self, Self::NoEntropy)
     }

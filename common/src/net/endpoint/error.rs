@@ -26,13 +26,13 @@ pub enum BindError {
 }
 
 impl BindError {
-    /// Whether doing the same again can succeed: the address may become free.
+    /// Whether a retry might succeed, as it can if the address becomes free.
     pub const fn retry_can_help(&self) -> bool {
         matches!(self, Self::Socket { .. })
     }
 }
 
-/// Why dialling gave no connection.
+/// Why a connection attempt failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("the host name resolves to no usable address")]

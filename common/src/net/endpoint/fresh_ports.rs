@@ -1,4 +1,4 @@
-//! Dials from a fresh port if the usual one gets no response.
+//! Dials from a new source port if the endpoint's usual port gets no response.
 //!
 //! A NAT picks the destination for a pair of ports at the first packet, and each further packet
 //! keeps that mapping alive. A Kubernetes Service that was dialled before it had a pod would thus
@@ -16,14 +16,13 @@ use super::udp_socket;
 /// The maximum number of fresh ports at a time. Each is an open file.
 const FRESH_PORTS_MAX: usize = 32;
 
-/// The maximum number of remembered addresses. Without it, the addresses of departed workers would
-/// accumulate.
+/// The maximum number of remembered addresses. Without a limit, the addresses of departed workers would accumulate.
 const TRACKED_ADDRESSES_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct FreshPorts {
     config: EndpointConfig,
-    /// The endpoint's address, with any port.
+    /// The endpoint's address with port 0, so that the kernel picks a free port.
     bind_address: SocketAddr,
     state: Mutex<State>,
 }
@@ -41,7 +40,7 @@ impl FreshPorts {
         Self { config, bind_address, state: Mutex::default() }
     }
 
-    /// Opens a fresh port, if the next dial of `address` is due to use one.
+    /// Opens a fresh port if the next dial of `address` should use one.
     pub(super) fn open_if_needed(&self, address: SocketAddr) -> Option<Endpoint> {
         let mut state = self.lock_state();
         state.open_ports.retain(|port| port.open_connections() > 0);

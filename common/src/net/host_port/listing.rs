@@ -1,4 +1,4 @@
-//! Addresses printed by a command, `exec:COMMAND`, for example of cloud machines found by a tag.
+//! Gets the coordinators' addresses from a command (`exec:COMMAND`), such as a query for cloud machines with a given tag.
 //!
 //! `sh` runs the command, which prints `HOST:PORT` of all coordinators, separated by commas, blanks
 //! or newlines. The first run fixes the number of addresses. Later runs only replace addresses.
@@ -12,14 +12,13 @@ use tokio::time::timeout;
 
 use super::{HostPortError, split_host_port};
 
-/// Log filters use this name, so it does not follow the path of the module.
+/// This differs from the module's path, because users' log filters depend on the released name.
 const LOG_TARGET: &str = "allhands_common::net::place::listing";
 
-/// The prefix that marks a list as a command.
+/// Marks a cluster address as a command that prints the addresses.
 const EXEC_PREFIX: &str = "exec:";
 
-/// How long the output is reused. A cloud's tool takes a second, and unreachable coordinators are
-/// dialled once a second.
+/// How long the command's output is reused. A cloud CLI takes about a second to run, too slow to repeat for each redial.
 const REFRESH_AFTER: Duration = Duration::from_secs(10);
 
 /// How long to wait for the command before its previous output is used.
@@ -30,13 +29,13 @@ pub fn parse_exec_command(list: &str) -> Option<&str> {
     list.trim().strip_prefix(EXEC_PREFIX)
 }
 
-/// A command and its current addresses.
+/// A command that lists the coordinators, and the addresses that it last printed.
 #[derive(Debug)]
 pub(super) struct AddressCommand {
     command: String,
-    /// One address for each `HostPort`.
+    /// The current addresses. Each `HostPort` refers to one of them by index.
     addresses: Mutex<Vec<String>>,
-    /// When it was last run; locked while it runs.
+    /// When the command last ran. The lock is held while the command runs.
     last_run: Mutex<Instant>,
 }
 
@@ -117,8 +116,7 @@ fn run_command(command: &str) -> Result<Vec<String>, HostPortError> {
     if listed.is_empty() { Err(failed("the command printed nothing".into())) } else { Ok(listed) }
 }
 
-/// Addresses that are still listed keep their index, whatever the printed order. New addresses
-/// replace the others. So no coordinator is dialled twice.
+/// Replaces the addresses that are missing from `listed` with new ones. The rest keep their index, whatever the printed order, so no coordinator is dialled twice.
 fn replace_stale_addresses(addresses: &mut [String], listed: &[String]) {
     let new: Vec<_> = listed.iter().filter(|name| !addresses.contains(name)).cloned().collect();
     let left = addresses.iter_mut().filter(|name| !listed.contains(name));

@@ -10,7 +10,7 @@ use crate::net::advice_if_kind;
 use crate::net::peer::PeerIdentityError;
 use crate::net::tls::TlsError;
 
-/// Why a directory is not an identity that can be used now.
+/// Why an identity cannot be loaded from its directory.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error(

@@ -17,7 +17,7 @@ const RESET_KEY_FILE: &str = "reset.key";
 /// Contents of an identity's directory.
 #[derive(Clone)]
 pub struct IdentityFiles {
-    /// The directory, which error messages name.
+    /// The directory that the files are loaded from or saved to.
     pub directory: PathBuf,
     pub cert_pem: Vec<u8>,
     pub key_pem: Vec<u8>,
@@ -50,8 +50,7 @@ impl IdentityFiles {
         })
     }
 
-    /// Writes the directory (mode 0700, secrets 0600). It must not exist yet: identities are not
-    /// overwritten.
+    /// Creates the directory (mode 0700) and writes the files (secrets with mode 0600). Fails if the directory exists, so that no identity is overwritten.
     pub fn save(&self) -> io::Result<()> {
         DirBuilder::new().mode(0o700).create(&self.directory)?;
         write_new(&self.directory.join(CERT_FILE), &self.cert_pem, 0o644)?;

@@ -9,7 +9,7 @@ use crate::codec::{DecodeError, EncodeError};
 use crate::frame::FrameError;
 use crate::net::cause::Cause;
 
-/// Why a frame was not sent, or none was received. Every variant names the peer.
+/// Why sending or receiving a frame failed. Every variant names the peer.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LinkError {
     #[error("a message to {peer} exceeds the size limit of allhands' protocol")]

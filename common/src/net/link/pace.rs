@@ -1,4 +1,4 @@
-//! How many buffers a writer may hand to QUIC per round trip.
+//! Limits how many buffers a writer hands to QUIC per round trip.
 //!
 //! quinn finds the bytes of every packet by walking the stream's unacknowledged buffers from the
 //! oldest one on (`SendBuffer::get` in quinn-proto 0.11.19), under the connection's lock. With ten
@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-/// Buffers per round trip, about as many as are unacknowledged at a time: the walk then costs under
-/// a microsecond. On a LAN this still is half a million flushes per second.
+/// This keeps about 512 buffers unacknowledged, which quinn walks in under a microsecond. On a LAN the limit still allows half a million flushes per second.
 const BUFFERS_PER_ROUND_TRIP: usize = 512;
 
 /// The shortest pacing interval. Under load, acknowledgements arrive no more often than this, and

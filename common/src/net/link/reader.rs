@@ -1,9 +1,6 @@
 //! The receiving half of a QUIC stream.
 //!
-//! Heads are decoded in place from the received packets. Bulk is copied once, into a buffer of
-//! exactly its length, because even a short slice of a packet would keep the whole receive batch
-//! (up to 400 KiB) alive. A caller that soon copies the bulk anyway can take it as uncopied pieces
-//! (`scattered`), since the reader's copy limits chunk throughput.
+//! A frame's head (the encoded message) is decoded in place from the received packets. Its bulk (the raw payload) is copied into a buffer of its own, because even a small slice of a packet keeps the whole receive buffer (up to 400 KiB) alive. That copy limits throughput, so a caller that copies the bulk anyway can skip it with `read_scattered`.
 //!
 //! An invalid frame is a protocol violation, and only this module closes connections for it. A
 //! frame of another protocol version does not close the connection, because the refusal must still
@@ -42,7 +39,7 @@ pub(in crate::net) struct FrameReader {
     /// The bytes that an unfinished [`Self::read_exact`] has collected so far.
     partial_read: BytesMut,
     stage: FrameStage,
-    /// The uncopied bulk pieces, if the caller joins them itself.
+    /// Collects the bulk as uncopied pieces. Set only during [`Self::read_scattered`].
     scattered_bulk: Option<Box<ScatteredBulk>>,
     /// Bytes received, including incomplete frames.
     received_bytes: u64,
@@ -58,7 +55,7 @@ const UNCOPIED_PIECES_MAX: usize = 1 << 12;
 #[derive(Debug, Default)]
 struct ScatteredBulk {
     pieces: Vec<Bytes>,
-    /// Number of leading pieces that are joined copies, and hold no packet.
+    /// How many pieces at the front have been merged into copies, which keep no packet alive.
     copied_pieces: usize,
     collected_bytes: usize,
 }
@@ -89,7 +86,7 @@ impl FrameReader {
         }
     }
 
-    /// As [`Self::message`], with the bulk in the pieces in which it came in, uncopied.
+    /// Like [`Self::read_message`], but returns the bulk as slices of the received packets, without copying.
     pub(super) async fn read_scattered<T: Message>(
         &mut self,
     ) -> Result<Option<(T, Vec<Bytes>)>, LinkError> {
@@ -99,7 +96,7 @@ impl FrameReader {
         Ok(Some((message, pieces.unwrap_or_default())))
     }
 
-    /// The next message of type `T`, or `None` at the orderly end.
+    /// Reads the next message and its bulk. Returns `None` if the peer has closed the stream cleanly.
     pub(in crate::net) async fn read_message<T: Message>(
         &mut self,
     ) -> Result<Option<(T, Bytes)>, LinkError> {
@@ -122,15 +119,14 @@ impl FrameReader {
         })
     }
 
-    /// As [`Self::attach`], for bulk that is joined elsewhere.
+    /// Checks that `message` declares as much bulk as was received. Closes the connection if not.
     pub(super) fn check_bulk_length<T: HasBulk>(&self, message: &mut T, bytes: usize) -> Result<(), LinkError> {
         bulk::check_length(message, bytes).map_err(|source| {
             self.close_on_violation(LinkError::BulkLengthMismatch { peer: self.peer_label(), source })
         })
     }
 
-    /// The next frame, if it is one of `kinds`. Its lengths are checked before anything is
-    /// allocated.
+    /// Reads the next frame, which must have one of `kinds`. The lengths are checked before anything is allocated.
     pub(in crate::net) async fn read_frame(
         &mut self,
         kinds: &[Kind],
@@ -183,9 +179,7 @@ impl FrameReader {
         })
     }
 
-    /// Reads exactly `want` bytes. Returns `None` if the stream has ended gracefully before the
-    /// first. With `copy`, the bytes get their own buffer. Cancel-safe, if the next call asks for
-    /// the same bytes.
+    /// Reads exactly `want` bytes. Returns `None` if the stream ends cleanly before any byte is read. With `copy`, the bytes get their own buffer. Cancel-safe, if the next call has the same arguments.
     async fn read_exact(&mut self, want: usize, copy: bool) -> Result<Option<Bytes>, LinkError> {
         if want == 0 {
             return Ok(Some(Bytes::new()));
@@ -218,7 +212,7 @@ impl FrameReader {
         }
     }
 
-    /// Like [`Self::read_exact`], but collects the uncopied pieces in `self.scattered`.
+    /// Like [`Self::read_exact`], but collects uncopied pieces in `self.scattered_bulk`.
     async fn read_exact_scattered(&mut self, want: usize) -> Result<(), LinkError> {
         loop {
             if let Some(scattered) = &mut self.scattered_bulk {

@@ -1,4 +1,4 @@
-//! Sends and receives messages that have bulk fields. The bulk follows the message in its frame.
+//! Sends and receives messages with *bulk* fields: raw bytes that follow the encoded message in the frame.
 
 use bytes::Bytes;
 
@@ -21,7 +21,7 @@ impl<In: Message + HasBulk> LinkReceiver<In> {
     /// Like [`LinkReceiver::recv`], but puts the bulk into the message's fields.
     ///
     /// # Errors
-    /// As [`LinkReceiver::recv`], and when the bulk is not what the message announces.
+    /// As for [`LinkReceiver::recv`], or the bulk does not have the length that the message declares.
     pub async fn recv_message(&mut self) -> Result<Option<In>, LinkError> {
         let Some((mut message, bulk)) = self.recv().await? else { return Ok(None) };
         self.reader.attach_bulk(&mut message, bulk)?;

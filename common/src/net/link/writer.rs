@@ -1,5 +1,4 @@
-//! The sending half of a QUIC stream: heads are encoded into one growing buffer, bulk is handed on
-//! as it is, without a copy.
+//! The sending half of a QUIC stream. Messages (a frame's *head*) are encoded into one growing buffer. Large raw payloads (a frame's *bulk*) are passed to QUIC without a copy.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,15 +12,13 @@ use crate::codec;
 use crate::frame::{HEADER_BYTES, Header, Message};
 use crate::net::connection::Connection;
 
-/// The queue size at which [`FrameWriter::flush_if_full`] waits. A quarter of QUIC's own stream
-/// buffer is enough to keep it busy.
+/// The queue size at which [`FrameWriter::flush_if_full`] flushes. It is a quarter of QUIC's stream buffer, enough to keep the stream busy.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 
-/// Bulk up to this size is copied behind its head rather than queued on its own: a copy of 4 KiB
-/// costs less than one more buffer through the stack.
+/// A payload up to this size is copied into the message's buffer, because copying 4 KiB is cheaper than passing QUIC another buffer.
 const INLINE_BULK_BYTES_MAX: usize = 4 << 10;
 
-/// The reset code of an abandoned stream. The number has no meaning.
+/// The error code for resetting a stream that was dropped unfinished. The peer ignores the number.
 const STREAM_RESET_CODE: VarInt = VarInt::from_u32(0);
 
 /// The sending half of a stream. Dropping it without [`Self::finish`] resets the stream.
@@ -49,7 +46,7 @@ impl FrameWriter {
         }
     }
 
-    /// Encodes a frame behind those already queued. On error the queue is as it was.
+    /// Encodes a frame and appends it to the queue. An error leaves the queue unchanged.
     pub(in crate::net) fn enqueue<T: Message>(
         &mut self,
         message: &T,
@@ -131,8 +128,7 @@ impl FrameWriter {
 
 impl Drop for FrameWriter {
     fn drop(&mut self) {
-        // An error means that the stream is already finished or gone. quinn's own drop would finish
-        // it, and the peer would mistake the truncation for the orderly end.
+        // Without a reset, quinn would finish the stream, and the peer would mistake the truncation for a clean end. The reset fails harmlessly if the stream is already closed.
         let _ = self.stream.reset(STREAM_RESET_CODE);
     }
 }

@@ -1,5 +1,4 @@
-//! The far end of a tunnel: it sends the datagrams of a stream from a UDP socket, and writes back
-//! what that socket receives.
+//! The remote end of a tunnel. It reads datagrams from a stream and sends them over UDP, and writes the responses back to the stream.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -21,18 +20,16 @@ use super::socket::to_ipv6_mapped;
 use super::stream::{self, BUFFER_BYTES, DATAGRAMS_BYTES_MAX, Datagrams, Frame, GREETING, Outbox};
 use crate::net::endpoint::udp_socket;
 
-/// After this long without input, the near end counts as gone, although `sshd` may not notice for
-/// hours.
+/// The tunnel closes after this long without input, because `sshd` may take hours to notice that its client is gone.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A peer that has not answered for so long has no connection any more, and is dialled from a fresh
-/// port.
+/// If a peer is silent for this long, its QUIC connection has timed out, and further datagrams to it use a new source port.
 const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum number of fresh ports. Each is an open file.
+/// The maximum number of extra source ports for silent peers. Each takes a file descriptor.
 const FRESH_PORTS_MAX: usize = 256;
 
-/// Since when each peer has left datagrams unanswered.
+/// For each peer, the time of the oldest datagram that got no response.
 type PeerSilenceTimes = Arc<Mutex<BTreeMap<SocketAddr, Instant>>>;
 
 /// A socket, and the task that receives on it.
@@ -68,7 +65,7 @@ fn record_send_and_check_timeout(silent_since: &PeerSilenceTimes, peer: SocketAd
 /// Serves until `input` ends. Must be called inside a tokio runtime.
 ///
 /// # Errors
-/// There is no socket, the stream breaks, or the near end falls silent.
+/// No UDP socket can be opened, the stream breaks, or `input` stays silent for too long.
 pub async fn serve(
     input: impl AsyncRead + Unpin,
     mut output: impl AsyncWrite + Unpin,
@@ -110,7 +107,7 @@ async fn forward_to_udp(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> i
             let segment_size = Some(stride).filter(|stride| *stride < contents.len());
             let transmit =
                 Transmit { destination, ecn: None, contents, segment_size, src_ip: None };
-            // Any other failure is a lost packet.
+            // Errors other than `WouldBlock` are treated as packet loss.
             while socket.try_send(&transmit).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
                 poll_fn(|context| write_poller.as_mut().poll_writable(context)).await?;
             }

@@ -1,5 +1,4 @@
-//! The SSH hosts and the commands through which a cluster can be reached, as its directory names
-//! them.
+//! Gateways are SSH hosts or commands through which a cluster can be reached. A file in the cluster's directory lists them.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,19 +12,17 @@ use crate::net::identity::Identity;
 /// `exec:COMMAND`.
 pub const GATEWAYS_FILE: &str = "ssh";
 
-/// A way to run `allhands` in a place from which UDP reaches the cluster.
+/// Describes how to run `allhands` on a machine that can reach the cluster over UDP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gateway {
     /// The destination as `ssh_command` takes it. Without a host, the command runs on this machine.
     pub host: Option<String>,
-    /// What starts `allhands` in a shell, as in `kubectl exec -i POD -- allhands`.
+    /// The shell command that starts `allhands`, for example `kubectl exec -i POD -- allhands`.
     pub command: String,
 }
 
 impl Gateway {
-    /// Reads the gateways from the cluster's directory, which is the parent of the directory of
-    /// `identity`. Daemons have none. `warn` gets a message for the user if the file, or a line of
-    /// it, cannot be read.
+    /// Reads the gateways file from the parent of the identity's directory. Workers and coordinators never use gateways. `warn` gets a message for the user if the file or a line cannot be read.
     pub fn load_all(identity: &Identity, warn: impl FnMut(String)) -> Vec<Self> {
         let is_person = matches!(identity.subject().role, Role::Client | Role::Admin);
         let directory = identity.directory().parent();
@@ -33,14 +30,14 @@ impl Gateway {
         directory.map(|one| read_gateways_file(&one.join(GATEWAYS_FILE), warn)).unwrap_or_default()
     }
 
-    /// The process that runs `allhands WORDS` at the gateway. A shell reads the words.
+    /// Builds the command that runs `allhands` on the gateway. `arguments` is interpreted by a shell.
     pub fn allhands_command(&self, arguments: &str) -> Command {
         let (mut process, prefix) = match &self.host {
             Some(host) => (Self::ssh_command(host, &["-o", "ClearAllForwardings=yes"]), ""),
             None => {
                 let mut shell = Command::new("sh");
                 shell.arg("-c");
-                // No shell stays in between, so killing the process ends the command.
+                // `exec` replaces the shell, so that killing the child process ends the command itself.
                 (shell, "exec env ")
             }
         };
@@ -83,7 +80,7 @@ fn read_gateways_file(file: &Path, mut warn: impl FnMut(String)) -> Vec<Gateway>
         }
         Vec::new()
     });
-    // A comment may have any encoding.
+    // Decoding is lossy, because comments in the file need not be UTF-8.
     let text = String::from_utf8_lossy(&bytes);
     let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']);
     let lines = lines.map(|line| without_comment(line).trim()).filter(|line| !line.is_empty());

@@ -1,5 +1,4 @@
-//! The process of a tunnel, such as `ssh`. It ends when its standard input closes, so also when
-//! this process is killed.
+//! Starts the child process behind a tunnel, such as `ssh`. The child exits when its stdin closes, so it also exits if this process is killed.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -17,11 +16,10 @@ use super::stream::{BUFFER_BYTES, GREETING};
 /// How long a login may take. Through a jump host on another continent it takes some four seconds.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// A tunnel that is silent for so long is broken. That leaves time for a login within a session's
-/// lease.
+/// A tunnel that is silent for this long counts as broken. This leaves time to log in again before the cluster expires the session.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most that is read of a banner, or kept of an error.
+/// The maximum size of the login banner, and of one line of the child's stderr.
 const LOGIN_OUTPUT_BYTES_MAX: u64 = 64 << 10;
 
 /// A running tunnel process, whose remote end has sent its greeting.
@@ -34,8 +32,7 @@ pub(super) struct TunnelProcess {
 struct KillOnDrop(Child);
 
 impl TunnelProcess {
-    /// Starts the process and waits for the greeting. The error is the last line of its standard
-    /// error.
+    /// Starts the child and waits for the remote end's greeting. On failure, returns the last line of the child's stderr.
     pub(super) async fn start(gateway: &Gateway) -> Result<Self, String> {
         let (mut login, errors) = Self::spawn(gateway)
             .map_err(|error| format!("cannot start it ({error}); is it installed?"))?;
@@ -49,8 +46,7 @@ impl TunnelProcess {
         let reason = timeout_at(deadline, last_error).await.ok().and_then(Result::ok).flatten();
         let reason = reason
             .unwrap_or_else(|| format!("`{} tunnel` ended without answering", gateway.command));
-        // The command may be missing because `allhands up` had copied it there, and the cluster
-        // removed it when it shut down for being idle.
+        // `allhands up` copies the executable to the host, and an idle cluster removes that copy when it shuts down. So a missing command suggests that the cluster has ended.
         match gateway.host.is_some()
             && gateway.command.contains('/')
             && (reason.contains("No such file") || reason.contains("not found"))
@@ -62,7 +58,7 @@ impl TunnelProcess {
         }
     }
 
-    /// Uses sockets, and not tokio's processes, which would take over the program's `SIGCHLD`.
+    /// Spawns the child with Unix sockets as its standard streams. `tokio::process` is avoided, because it would take over the program's `SIGCHLD` handler.
     fn spawn(gateway: &Gateway) -> io::Result<(Self, UnixStream)> {
         let pair = || {
             let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
@@ -74,13 +70,13 @@ impl TunnelProcess {
         let (errors, stderr) = pair()?;
         let mut command = gateway.allhands_command("tunnel");
         command.stdin(stdin).stdout(stdout).stderr(stderr);
-        // Ctrl-C must not end it: the program still has to cancel its job.
+        // A separate process group keeps Ctrl-C from killing the tunnel, which the program still needs to cancel its job.
         let process = KillOnDrop(command.process_group(0).spawn()?);
         let output = BufReader::with_capacity(BUFFER_BYTES, output);
         Ok((Self { input, output, _process: process }, errors))
     }
 
-    /// Reads past what the login shell prints. Returns whether the exit's greeting came.
+    /// Skips the login shell's output. Returns whether the greeting of `allhands tunnel` followed.
     async fn skip_banner(&mut self) -> bool {
         let mut output = (&mut self.output).take(LOGIN_OUTPUT_BYTES_MAX);
         let mut line = Vec::new();
@@ -108,7 +104,7 @@ async fn last_line(errors: UnixStream) -> Option<String> {
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // Both fail only if the program has reaped it.
+        // These calls fail only if the user's program has already reaped the child.
         _ = self.0.kill();
         _ = self.0.wait();
     }

@@ -1,5 +1,4 @@
-//! The near end of a tunnel as a UDP socket for quinn. It never blocks: what cannot be sent is
-//! lost.
+//! Presents the local end of a tunnel to quinn as a UDP socket. Sending never blocks: datagrams are dropped if the queue is full.
 
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -73,12 +72,12 @@ impl AsyncUdpSocket for Socket {
         DATAGRAMS_BYTES_MAX / usize::from(UDP_PAYLOAD_BYTES_MAX)
     }
 
-    /// quinn sizes its buffers by this.
+    /// quinn multiplies this number by the maximum payload size to size its receive buffers.
     fn max_receive_segments(&self) -> usize {
         DATAGRAMS_BYTES_MAX.div_ceil(UDP_PAYLOAD_BYTES_MAX.into())
     }
 
-    /// The exit forbids fragments, so QUIC can find the MTU behind it.
+    /// The tunnel's remote end sends with fragmentation disabled, so QUIC's MTU discovery works.
     fn may_fragment(&self) -> bool {
         false
     }

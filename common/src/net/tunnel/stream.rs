@@ -1,4 +1,4 @@
-//! What both ends of a tunnel write: frames, from a queue that drops what has waited too long.
+//! The wire format of a tunnel, and a send queue that drops datagrams which have waited too long.
 //!
 //! ```text
 //! the exit's greeting, then each way:   length: u32, little-endian | a `Frame` in the codec of all messages
@@ -16,24 +16,22 @@ use tokio::time::{Instant, timeout};
 
 use crate::codec;
 
-/// The exit's first line. Whatever comes before it is the login shell's.
+/// The first line that the remote end writes. Anything before it is output of the login shell.
 pub(super) const GREETING: &[u8] = b"allhands tunnel 1\n";
 
-/// The most bytes of [`Datagrams`]: what the kernel passes in one call.
+/// The maximum size of one [`Datagrams`] batch, which is the most that the kernel passes in one call.
 pub(super) const DATAGRAMS_BYTES_MAX: usize = 1 << 16;
 
-/// The longest frame.
+/// The maximum size of an encoded frame.
 const FRAME_BYTES_MAX: usize = 2 * DATAGRAMS_BYTES_MAX;
 
 /// The size of the buffer for one read or write.
 pub(super) const BUFFER_BYTES: usize = 256 << 10;
 
-/// The capacity of the queue of frames. With single Ethernet packets that is 12 MB, more than `ssh`
-/// has in flight.
+/// The capacity of the send queue. At one Ethernet packet per frame it holds 12 MB, more than `ssh` has in flight.
 const SEND_QUEUE_FRAMES: usize = 8192;
 
-/// Datagrams that have waited so long are dropped. TCP loses nothing, so only this tells QUIC to
-/// send more slowly, before the delay reaches its idle timeout.
+/// Datagrams that have waited this long are dropped. The tunnel's TCP connection loses nothing, so without these drops QUIC would never slow down, and the delay would grow until the connection timed out.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// An idle end of the tunnel sends a heartbeat at this interval.
@@ -43,7 +41,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) enum Frame {
     Heartbeat,
     Datagrams(Datagrams),
-    /// Asks the exit for the addresses of `HOST:PORT`.
+    /// Asks the remote end to resolve `HOST:PORT`.
     Lookup(String),
     Resolved(String, Vec<SocketAddr>),
 }
@@ -70,7 +68,7 @@ pub(super) fn frame_queue() -> (Outbox, FrameQueue) {
 }
 
 impl Outbox {
-    /// Drops the frame if the queue is full, as a router would.
+    /// Queues a frame, or drops it if the queue is full.
     pub(super) fn send(&self, frame: Frame) {
         _ = self.0.try_send((Instant::now(), frame));
     }

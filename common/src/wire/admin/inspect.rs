@@ -1,7 +1,6 @@
-//! The administrative request and response that can grow without a new protocol.
+//! An administrative request and response that can gain fields without a new protocol version.
 //!
-//! Their fields are optional, and are encoded with their names. So a released field keeps its name
-//! and its type, and each side must expect that the other does not know a field.
+//! All fields are optional, and are encoded by name. So a released field must keep its name and type, and each side must tolerate fields that the other does not know.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -17,21 +16,20 @@ named_fields! {
     pub struct InspectRequest {
         /// Whether to include the details of each worker.
         pub workers: Option<bool>,
-        /// Asks for the demand for more workers with these resources. As long as a pool repeats
-        /// this, tasks that need such a worker wait for it.
+        /// The resources of one worker in an autoscaling pool. Requests the demand for more such workers. While a pool keeps sending this, tasks that need such a worker wait instead of failing.
         pub pool_resources: Option<Resources>,
-        /// The processor of that pool's workers. Without it, tasks for any processor count.
+        /// The CPU architecture of the pool's workers. If unset, the demand includes tasks for any architecture.
         pub pool_arch: Option<String>,
     }
 }
 
 named_fields! {
-    /// What an [`InspectRequest`] has selected, as far as the leader's release knows it.
+    /// The information that an [`InspectRequest`] has selected. An older leader omits the fields that it does not know.
     pub struct InspectResponse {
         pub workers: Option<BTreeMap<WorkerId, WorkerDetails>>,
-        /// What waits for the pool's workers. It is missing once the cluster is dismissed.
+        /// The waiting work that the pool's workers could run. Missing if `is_dismissed` is true.
         pub demand: Option<Demand>,
-        /// Whether the end of the cluster was announced, so that pools must stop.
+        /// Whether the cluster is shutting down, so that autoscaling pools must stop.
         pub is_dismissed: Option<bool>,
     }
 }
@@ -39,19 +37,19 @@ named_fields! {
 named_fields! {
     /// What the leader knows about a worker beyond its [`WorkerView`](super::WorkerView).
     pub struct WorkerDetails {
-        /// Which paths the files of programs have there.
+        /// Whether the worker shows programs' files at their original paths.
         pub paths: Option<PathMode>,
-        /// Why it cannot write to its disk.
+        /// Why the worker cannot write to its disk.
         pub disk_fault: Option<String>,
-        /// Why it recently could not run a program.
+        /// Why the worker recently failed to run a program.
         pub program_failure: Option<String>,
-        /// Which job has excluded it, and why.
+        /// Which job has stopped sending tasks to the worker, and why.
         pub exclusion: Option<String>,
     }
 }
 
 impl WorkerDetails {
-    /// The most general of the reasons for which the worker is passed over.
+    /// Why the scheduler avoids this worker. Of several reasons, this returns the one that affects the most tasks.
     pub fn into_refusal_reason(self) -> Option<String> {
         self.disk_fault.or(self.program_failure).or(self.exclusion)
     }

@@ -1,12 +1,10 @@
-//! Lets a command inspect a coordinator of protocol 18, which has a separate request for each part
-//! of an [`InspectRequest`].
+//! Lets the command line query a coordinator that speaks protocol 18. That protocol has a separate request for each part of an [`InspectRequest`].
 
 use super::{AdminRequest, AdminResponse, InspectRequest, InspectResponse, WorkerDetails};
 use crate::frame::INSPECT_VERSION;
 
 impl AdminRequest {
-    /// The form in which a link of protocol `version` can carry this. Protocol 18 gives either the
-    /// demand or the workers' paths, and the other fields of the response are then missing.
+    /// Converts this request for a link of protocol `version`. Protocol 18 can request either the demand or the workers' path modes, so the response lacks the other fields.
     #[must_use]
     pub fn for_protocol(self, version: u16) -> Self {
         match self {
@@ -25,7 +23,7 @@ impl AdminRequest {
 }
 
 impl AdminResponse {
-    /// The reply to [`AdminRequest::Inspect`], in whichever protocol it has come.
+    /// Converts the response to an [`AdminRequest::Inspect`] into the current form, whichever protocol version was used.
     pub fn into_inspection(self) -> Option<InspectResponse> {
         match self {
             Self::Inspect(inspection) => Some(inspection),
