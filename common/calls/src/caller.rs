@@ -1,6 +1,4 @@
-//! The interface that takes all calls: those of `Parallel` and of `submit`, in Rust and in Python.
-//! In a program the caller is the session, in a task it is the worker. Calls work the same in both
-//! places, and consist of bytes only.
+//! The interface through which `Parallel` and `submit` send encoded calls, in Rust and in Python. In a program, the cluster session implements it. Inside a task, the connection to the worker does. Calls work the same in both places.
 //!
 //! | to | many calls, each outcome read once | one call, whose outcome can be passed on |
 //! |---|---|---|
@@ -25,11 +23,10 @@ use super::submission::Submission;
 
 /// Accepts calls, and delivers their outcomes.
 pub trait Caller: OutcomeSource {
-    /// Opens a run of calls whose outcomes arrive in `inbox`.
+    /// Starts a run: the calls of one `Parallel`, whose outcomes arrive in `inbox`.
     fn open(self: Arc<Self>, inbox: &Arc<Inbox>) -> Arc<dyn Carrier>;
 
-    /// Takes a single call. `spec` is called if a batch must be opened. Blocks while too many calls
-    /// are under way.
+    /// Submits a single call. `spec` is called only if a new batch must be opened. Blocks while too many calls are in flight.
     ///
     /// # Errors
     /// The session has ended, or the task cannot make calls.
@@ -42,7 +39,7 @@ pub trait Caller: OutcomeSource {
 
 /// Sends the calls in a run's outboxes to the cluster, and delivers their outcomes to its inbox.
 pub trait Carrier: Debug + Send + Sync {
-    /// Picks up the changes in `outbox`: new tasks, the seal, consumed outcomes, or a cancellation.
+    /// Picks up the changes in `outbox`: new tasks, the end of the input, consumed outcomes, or a cancellation.
     fn collect_changes(&self, outbox: &Arc<Outbox>);
 
     /// Waits until `inbox` meets the condition `wanted`, or `timeout` has passed. May return early.
@@ -53,12 +50,12 @@ pub trait Carrier: Debug + Send + Sync {
         timeout: Option<Duration>,
     ) -> MutexGuard<'a, InboxState>;
 
-    /// Registers `waker` for when `inbox` meets `wanted`. Returns `false` if it already does.
+    /// Registers `waker` to be woken when `inbox` meets `wanted`. Returns `false` if the condition is already met.
     fn register_waker(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool;
 }
 
 impl dyn Carrier {
-    /// Calls `take` if `notify` asks for it.
+    /// Calls `collect_changes` if `notify` is `Needed`.
     #[inline]
     pub fn notify(&self, notify: Notify, outbox: &Arc<Outbox>) {
         if notify == Notify::Needed {

@@ -33,26 +33,26 @@ pub struct Error {
 pub enum Kind {
     /// No coordinator responds, or none is the leader. `causes` has the reason for each address.
     NoCluster { causes: Vec<(String, Option<NoLink>)> },
-    /// The address list cannot be read.
+    /// The list of coordinator addresses cannot be parsed.
     Address { text: String, cause: String },
-    /// The identity's directory cannot be used.
+    /// The directory with the TLS certificate and key cannot be used.
     Identity { directory: String },
     /// `ALLHANDS_CLUSTER` is set, but the environment is invalid.
     Environment { cause: String },
     /// `init()` was not called.
     NotInitialised,
-    /// This process is an executor.
+    /// A task tried to open a cluster from its executor process.
     InExecutor,
     /// The library was built without the embedded cluster.
     NoEmbedded,
-    /// The embedded cluster does not start.
+    /// The embedded cluster failed to start.
     Embedded { cause: String },
     /// The embedded cluster has ended unexpectedly.
     EmbeddedEnded { cause: String },
     /// A thread, a socket or the executable of this process is unavailable. `what` is the action
     /// that failed.
     LocalResource { what: &'static str, cause: String },
-    /// The cluster does not run this program.
+    /// The cluster refuses to run this program.
     ProgramRefused { reason: String },
     /// The cluster refused the call.
     Refused { reason: String },
@@ -60,11 +60,11 @@ pub enum Kind {
     Cache { cause: String },
     /// No leader was found within `waited`.
     Leaderless { waited: Duration, reached: bool, fatal_error: Option<String> },
-    /// The session's lease had run out.
+    /// This process was disconnected for longer than its session's lease.
     Expired,
-    /// The cluster forgot a call that it had taken.
+    /// The cluster accepted a call, but has lost its record of the call.
     CallForgotten,
-    /// Results are stored and cannot be read.
+    /// The cluster has stored the results, but cannot read them back.
     Unreadable { reason: String },
     /// The session has ended.
     Closed,
@@ -74,16 +74,16 @@ pub enum Kind {
     Files { cause: String },
     /// An array cannot be stored, opened or mapped.
     Data,
-    /// A handle on a file in place was serialized before this process connected to the cluster.
+    /// A handle from `Shared::open` was serialized before this process connected to the cluster.
     HandleBeforeConnect,
-    /// An array was put into another cluster than the one that is to use it.
+    /// An array was stored in one cluster and used with another.
     OtherCluster,
     /// This process has no session with an execution's cluster. `others` says whether it has a
     /// session with another cluster.
     NoSession { cluster: ClusterId, others: bool },
-    /// A call names an execution of another cluster.
+    /// A call depends on an execution that belongs to another cluster.
     OtherExecution { execution: TaskId, cluster: ClusterId },
-    /// A call names too many executions.
+    /// A call depends on too many executions.
     TooManyDependencies { function: String, named: usize, limit: usize },
     /// A detached job was requested from an embedded cluster.
     EmbeddedJob,
@@ -91,7 +91,7 @@ pub enum Kind {
     Uncommitted { job: JobId, calls: usize },
     /// The calls of a detached job refer to too many arrays and large arguments.
     TooManyPersisted,
-    /// The process left a detached job before workers had the blobs that its calls name.
+    /// The process left a detached job before the arrays and large arguments of the job's calls were copied to workers.
     Unplaced { job: JobId, blobs: Vec<(BlobId, Placement)> },
     /// A call was submitted to a job of another process.
     ForeignJob { job: JobId },
@@ -99,7 +99,7 @@ pub enum Kind {
     InTask(String),
     /// An array cannot be fetched from a worker, or stored with one.
     Blob(Cause),
-    /// An array was put on a thread of an executor on which no task runs.
+    /// `put` was called in an executor, from a thread that belongs to no task.
     NoTask,
 }
 
@@ -142,12 +142,12 @@ impl Error {
         Self::new(Kind::NoEmbedded)
     }
 
-    /// The embedded cluster does not start.
+    /// The error for an embedded cluster that failed to start.
     pub fn embedded(cause: String) -> Self {
         Self::new(Kind::Embedded { cause })
     }
 
-    /// An array cannot be stored, opened or mapped, for this reason.
+    /// The error for an array that cannot be stored, opened or mapped.
     pub fn data(source: impl StdError + Send + Sync + 'static) -> Self {
         Self::caused(Kind::Data, source)
     }
@@ -242,10 +242,10 @@ pub fn error_of_end(end: &BatchEnd) -> Option<Error> {
     Some(Error::new(kind))
 }
 
-/// Why there is no link to an address.
+/// Why connecting to a coordinator's address failed.
 #[derive(Debug, Clone)]
 pub struct NoLink {
-    /// A message for people.
+    /// A human-readable description of the failure.
     pub cause: String,
     /// Whether the link may come up without manual intervention.
     pub retry_can_help: bool,

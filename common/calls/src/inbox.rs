@@ -1,8 +1,6 @@
-//! The inbox of a call: the outcome segments of its parts (one part per outbox), and their ends.
+//! The inbox collects the outcomes of one parallel call. A call has one or more *parts*, each a batch of tasks. The inbox also records how each part ended.
 //!
-//! The session writes and one caller reads. The caller states what it waits for, so that it is
-//! woken once, not for every segment. It parks on its own condition variable or leaves a waker, and
-//! never blocks in a runtime.
+//! The session's thread writes, and one calling thread reads. The reader states a condition to wait for, so that it is not woken for every segment. It waits on a condition variable or, in async code, registers a waker.
 
 mod arguments;
 
@@ -27,14 +25,12 @@ pub struct Inbox {
     condvar: Condvar,
     rules: OutcomeRules,
     call_number: CallNumber,
-    /// Whether outcomes have arrived since the caller last checked. It checks for each task, so
-    /// this is outside the lock.
+    /// Whether outcomes have arrived since the caller last checked. The caller checks once for each task, so this flag is outside the lock.
     has_new_outcomes: AtomicBool,
     defers_large_results: AtomicBool,
 }
 
-/// The number of the first batch that was opened for a call. All batches with this number share one
-/// `n_jobs`.
+/// Identifies a call by the sequence number of its first batch. All batches with the same call number share one `n_jobs` limit.
 pub type CallNumber = Arc<OnceLock<u32>>;
 
 /// How a call treats its outcomes.
@@ -44,16 +40,16 @@ pub struct OutcomeRules {
     pub holds_all_outcomes: bool,
     /// The call is over after this many failures.
     pub failure_limit: Option<u64>,
-    /// Whether a function's own `Err` is a failure.
+    /// Whether an `Err` that the user's function returns counts as a failure.
     pub err_is_failure: bool,
-    /// How many workers keep the arrays that its tasks leave, if the caller chose a number.
+    /// How many workers keep each array that a task returns, if the caller chose a number.
     pub replicas: Option<u8>,
 }
 
 /// The contents of an inbox.
 #[derive(Debug, Default)]
 pub struct InboxState {
-    /// Segments that the caller has not taken.
+    /// Outcome segments that the caller has not read yet.
     pub unread_segments: VecDeque<ArrivedSegment>,
     /// The parts that have ended, each with the reason.
     pub ended_parts: Vec<(u32, BatchEnd)>,
@@ -61,39 +57,38 @@ pub struct InboxState {
     pub pending_arguments: Vec<PendingArguments>,
     /// The number of tasks that have ended, in all parts.
     pub finished_tasks: u64,
-    /// Failed tasks. A function's own `Err` counts only with `errors_count`.
+    /// The number of failed tasks. An `Err` that the user's function returns counts only with `err_is_failure`.
     pub failures: u64,
-    /// Bytes of `arrived`.
+    /// The total size of `unread_segments`.
     pub unread_bytes: usize,
     /// The number of parts of the call.
     pub part_count: u32,
     /// Whether the call is complete, so that no more parts or tasks will be added.
     pub sealed: bool,
-    /// The slots that the call's window must keep busy.
+    /// How many task slots the call must keep busy. More slots allow more argument bytes in flight.
     pub slots_to_fill: u32,
     blocked_on: Option<WaitCondition>,
     waker: Option<(WaitCondition, Waker)>,
 }
 
-/// Outcomes of some tasks of a part.
+/// The outcomes of a range of tasks in one batch of the call.
 #[derive(Debug)]
 pub struct ArrivedSegment {
     pub part: u32,
     pub range: TaskRange,
     pub outcomes: Outcomes,
-    /// The argument segments of these tasks, if any task has no value.
+    /// The arguments of these tasks, for error messages. Empty if every task succeeded.
     pub arguments: Vec<PendingSegment>,
 }
 
-/// The condition that a caller waits for. It is also woken when the call is over or reaches its
-/// failure limit.
+/// The condition that a caller waits for. The caller is also woken when the call is over or reaches its failure limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitCondition {
-    /// Any outcome.
+    /// At least one unread outcome has arrived.
     Outcome,
-    /// At most this many bytes of arguments of unfinished tasks.
+    /// The arguments of unfinished tasks take at most this many bytes.
     PendingBelow(usize),
-    /// At most this many bytes of uncommitted arguments.
+    /// At most this many bytes of arguments are not yet committed to the cluster's log.
     UncommittedBelow(usize),
     /// At least this many finished tasks.
     Finished(u64),
@@ -114,15 +109,14 @@ impl Inbox {
         }
     }
 
-    /// Whether outcomes have arrived since the last call.
+    /// Returns whether new outcomes have arrived, and clears that flag.
     #[inline]
     pub fn take_arrival_flag(&self) -> bool {
         self.has_new_outcomes.load(Ordering::Relaxed)
             && self.has_new_outcomes.swap(false, Ordering::Relaxed)
     }
 
-    /// Sets whether large results stay on their workers, like arrays, for a caller that only passes
-    /// them on.
+    /// Sets whether large results stay on their workers instead of being fetched on arrival. This suits a caller that only passes them to other tasks.
     pub fn set_defer_large_results(&self, leaves: bool) {
         self.defers_large_results.store(leaves, Ordering::Relaxed);
     }
@@ -131,7 +125,7 @@ impl Inbox {
         self.defers_large_results.load(Ordering::Relaxed)
     }
 
-    /// The call's shared number. Other calls that use it count towards the same `n_jobs`.
+    /// The number that identifies this call. Other calls that are given the same number share this call's `n_jobs` limit.
     pub fn call_number(&self) -> CallNumber {
         self.call_number.clone()
     }
@@ -172,7 +166,7 @@ impl Inbox {
         state
     }
 
-    /// Registers `waker` for when `wanted` is met. Returns `false` if it already is.
+    /// Registers `waker` to be woken when `wanted` is met. Returns `false` if there is no need to wait.
     pub fn register_waker(&self, wanted: WaitCondition, waker: &Waker) -> bool {
         let mut state = self.lock_state();
         if state.can_stop_waiting(wanted, self.rules) {
@@ -188,13 +182,12 @@ impl Inbox {
         state.sealed && state.part_count == 1
     }
 
-    /// Records a closed argument segment as pending. `stored` is the extra weight of its stored
-    /// arguments, in bytes.
+    /// Keeps a finished argument segment until its tasks have ended. `stored` is the number of bytes charged for its arguments in the blob store.
     pub fn add_pending(&self, part: u32, tasks: u32, arguments: Bytes, stored: usize) {
         self.lock_state().pending_arguments_mut(part).push(tasks, arguments, stored);
     }
 
-    /// Records that the first `tasks` tasks of a part are committed.
+    /// Records that the cluster's log has committed a part's tasks below the index `tasks`.
     pub fn mark_committed(&self, part: u32, tasks: u32) {
         let mut state = self.lock_state();
         let scale = state.window_scale();
@@ -243,7 +236,7 @@ impl Inbox {
         state
     }
 
-    /// Ends a part.
+    /// Records why a part has ended, and wakes the caller if necessary.
     pub fn end_part(&self, part: u32, end: BatchEnd) {
         let mut state = self.lock_state();
         state.ended_parts.push((part, end));
@@ -283,7 +276,7 @@ impl InboxState {
             return true;
         }
         let is_normal = |end: &BatchEnd| match end {
-            // A part that takes no more tasks may end while others go on.
+            // One part may complete while other parts of the call still run.
             BatchEnd::Complete { remaining_tasks_error: None } => true,
             BatchEnd::Complete { remaining_tasks_error: Some(_) } => self.sealed,
             _ => false,
@@ -308,18 +301,17 @@ impl InboxState {
         self.is_over() || self.has_reached_failure_limit(rules) || self.is_met(wanted)
     }
 
-    /// The factor by which the window grows on a large cluster: it holds 1 MiB for each slot, up to
-    /// 256 slots.
+    /// The factor by which the flow-control window (the argument bytes in flight) grows on a large cluster. The window holds 1 MiB for each slot, up to 256 slots.
     fn window_scale(&self) -> usize {
         (self.slots_to_fill as usize / 16).clamp(1, 16)
     }
 
-    /// Bytes of arguments of unfinished tasks, as they count for the window.
+    /// The size of the unfinished tasks' arguments, scaled for comparison with the flow-control window.
     pub fn pending_bytes(&self) -> usize {
         self.pending_arguments.iter().map(|pending| pending.scaled_bytes(self.window_scale())).sum()
     }
 
-    /// Bytes of arguments that are not committed.
+    /// The size of the arguments that the cluster's log has not committed yet.
     pub fn uncommitted_bytes(&self) -> usize {
         self.pending_arguments.iter().map(PendingArguments::uncommitted_bytes).sum()
     }

@@ -1,5 +1,4 @@
-//! Keeps alive the values that a batch's calls refer to, until their outcomes are taken. An array
-//! must still exist when its task runs, even if the program has dropped it.
+//! Keeps the arrays and other values that a call refers to alive until the call's outcome is read. An array must still exist when the task runs, even if the program has dropped its handle.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -11,7 +10,7 @@ use crate::arrays::mapping::Mapping;
 /// A value that is held only to keep it alive.
 pub type KeepAlive = Arc<dyn Any + Send + Sync>;
 
-/// Kept values by call index. Neighbouring calls that name the same values share an entry.
+/// The values to keep alive, by call index. Consecutive calls that refer to the same values share an entry.
 #[derive(Debug, Default)]
 pub struct KeepAlives(VecDeque<CallRange>);
 
@@ -42,8 +41,7 @@ impl KeepAlives {
         }
     }
 
-    /// Whether the last call refers to `mapping` too, in which case the array was already provided
-    /// to the workers.
+    /// Whether the most recently added call refers to `mapping`. If so, the array has already been made available to the workers.
     pub fn last_call_uses(&self, mapping: &Arc<Mapping>) -> bool {
         let address = Arc::as_ptr(mapping).cast::<()>();
         let last = self.0.back();

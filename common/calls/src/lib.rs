@@ -1,10 +1,10 @@
-//! Calls and their outcomes in bytes, as a program and its tasks both hold them.
+//! Encoded calls and outcomes. Both a program and its tasks use these types to make calls.
 //!
-//! * [`caller`]: the interface that takes all calls.
+//! * [`caller`]: the interface through which all calls are sent.
 //! * [`outbox`], [`inbox`]: the arguments of a batch go out, and its outcomes come in.
-//! * [`submission`], [`promise`]: the same for a single call.
+//! * [`submission`], [`promise`]: the arguments and the outcome of a single call.
 //! * [`arrays`]: the mappings behind array handles.
-//! * [`outputs`]: the files that come with outcomes. [`lookups`]: those that tasks have looked for.
+//! * [`outputs`]: the files that tasks send back. [`lookups`]: the files that tasks have tried to access.
 //!
 //! This crate knows no type of the user's program: functions are names, arguments and results are
 //! byte strings.

@@ -1,6 +1,4 @@
-//! The files and variables that tasks on other machines have tried to access. Their executor
-//! reports each *lookup*. Their program compares it with its own machine, and warns only of
-//! differences.
+//! The files and environment variables that tasks on other machines have tried to access. The executor reports each such *lookup* to the program, which warns if the result would differ on the program's own machine.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs;
@@ -25,22 +23,22 @@ pub struct Lookup {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
+    /// The task has tried to access a file that does not exist on the worker.
     Missing,
-    /// The task has used a file of the worker's own in the program's directory.
+    /// The task has used a path inside the program's directory, but got the worker's own file instead of the program's.
     WorkerLocalFile,
-    /// The program's file has another path on the worker. The detail says why.
+    /// The program's file has a different path on the worker. `detail` says why.
     Relocated,
     /// The task has written a file outside its workspace.
     Written,
-    /// The task has searched a directory. The detail is the pattern.
+    /// The task has searched a directory. `detail` is the glob pattern.
     Searched,
     /// The executor cannot observe all lookups of its tasks. The path is the program's directory,
     /// and the detail says why.
     Unobservable,
     /// The task has opened a shared library by name, but did not get the file at this path.
     LibraryMismatch,
-    /// The task has read a variable that is not set. The path is its name, or `*` if the task has
-    /// read all variables.
+    /// The task has read an environment variable that is not set. `path` is the variable's name, or `*` if the task has read the whole environment.
     UnsetVariable,
     /// Tasks have looked up too many files in this directory to report each one. This is treated as
     /// a search.
@@ -79,8 +77,7 @@ impl Lookup {
     }
 }
 
-/// Whether this is a file that Python's import system looks up. Such files are sent to workers
-/// without being listed in `files`.
+/// Whether `path` is a file that Python's import system uses. Such files are sent to workers even if the `files` option does not list them.
 pub fn is_code_file(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().as_bytes();
     let directories = ["__pycache__", "site-packages", "dist-packages", ".git"];

@@ -1,5 +1,4 @@
-//! Tells the leader which chunks tasks map (`common::wire::needs`). The needs are collected as runs
-//! of equal tasks while a segment is written. If there are too many runs, neighbours are merged.
+//! Collects which blob chunks each task needs, for the leader's placement (`common::wire::needs`). The needs are run-length encoded while a segment is written. If there are too many runs, neighbouring runs are merged.
 
 use std::ops::Range;
 
@@ -12,12 +11,12 @@ use allhands_common::wire::needs::{
 
 use crate::arrays::handles::ReferencedArray;
 
-/// The chunks that a task maps, by blob, largest range first.
+/// The range of chunks that a task needs from each blob, largest range first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChunkNeeds(Vec<(BlobId, ChunkRange)>);
 
 impl ChunkNeeds {
-    /// The chunks of the arrays `named`, and of the blob arguments `offloaded`.
+    /// The chunks needed for a call's `arrays`, and for its arguments that were `offloaded` to blobs.
     pub fn from_arguments(arrays: &[ReferencedArray], offloaded: impl IntoIterator<Item = BlobRef>) -> Self {
         let mut parts = Self::default();
         for ReferencedArray { mapping, byte_range } in arrays {
@@ -70,16 +69,16 @@ impl ChunkNeeds {
     }
 }
 
-/// Collects the needs of the tasks of one segment.
+/// Collects which chunks the tasks of one segment need.
 #[derive(Debug, Default)]
 pub struct NeedsBuilder {
-    /// Runs of consecutive tasks with equal needs, from the first task on.
+    /// The needs in task order, run-length encoded: a number of consecutive tasks, and the chunks that each of them needs.
     run_length_needs: Vec<(u32, ChunkNeeds)>,
     task_count: u32,
 }
 
 impl NeedsBuilder {
-    /// Records the needs of the segment's task `task`. Skipped tasks map nothing.
+    /// Records the chunks needed by the task at index `task`. Tasks whose indices were skipped need no chunks.
     pub fn add(&mut self, task: u32, parts: ChunkNeeds) {
         let gap = task.saturating_sub(self.task_count);
         if gap > 0 {
@@ -95,8 +94,7 @@ impl NeedsBuilder {
         }
     }
 
-    /// Takes the needs of all `tasks` tasks, with `common` added to each. Returns `None` if they
-    /// map nothing.
+    /// Returns the needs for a segment whose task count is `tasks`, and resets the builder. Every task also needs `common`. Returns `None` if no task needs any chunk.
     pub fn take(&mut self, tasks: u32, common: &ChunkNeeds) -> Option<Box<SegmentNeeds>> {
         let Self { run_length_needs, task_count: named } = std::mem::take(self);
         let mut rest = Self { run_length_needs, task_count: named };
@@ -125,7 +123,7 @@ impl NeedsBuilder {
         (!needs.is_empty()).then(|| Box::new(needs))
     }
 
-    /// Merges the runs in pairs. A merged range also covers the gap between its two ranges.
+    /// Halves the number of runs by merging neighbours. A merged chunk range also covers any gap between the two original ranges.
     fn merge_pairs(&mut self) {
         let pairs = self.run_length_needs.chunks(2).map(|pair| {
             let tasks = pair.iter().map(|(tasks, _)| tasks).sum();

@@ -1,10 +1,6 @@
 //! The outbox passes one batch from the calling thread to the session's thread.
 //!
-//! The caller writes tasks into the open segment. The segment is cut when the caller asks, when it
-//! is full, or when it has been open for one *beat*, a tick of the session's timer. The last rule
-//! keeps a blocking iterator from holding back earlier tasks, and requires a lock on the open
-//! segment. That lock is nearly always free and costs a task some ten nanoseconds. Nothing else is
-//! shared per task.
+//! The caller writes tasks into the open segment. The segment is *cut* (closed and queued for sending) when the caller asks, when it is full, or when it has been open for one tick of the session's timer. The timer keeps a blocking iterator from holding back earlier tasks, but requires a lock on the open segment. That lock is nearly always free, and costs about ten nanoseconds a task.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -25,28 +21,28 @@ use crate::arrays::mapping::Mapping;
 use crate::keep_alive::{KeepAlive, KeepAlives};
 use crate::promise::referenced::ReferencedExecution;
 
-/// A batch, shared by its caller and the session.
+/// The unsent tasks of one batch, shared by the calling thread and the session's thread.
 #[derive(Debug)]
 pub struct Outbox {
     state: Mutex<OutboxState>,
     /// Receives the outcomes.
     pub inbox: Arc<Inbox>,
-    /// The index of this batch among the parts of the call.
+    /// The index of this batch among the batches that share `inbox`.
     pub part_index: u32,
-    /// How many workers keep the arrays that its tasks leave for this process.
+    /// How many workers keep each array that a task of this batch returns.
     replicas: u8,
-    /// Set when the session takes the batch.
+    /// Set when the session first picks up this outbox.
     destination: OnceLock<Destination>,
-    /// Whether the session checks this outbox at the next beat. Only the session uses it.
+    /// Whether the session will poll this outbox at its next timer tick. Only the session's thread uses this flag.
     is_poll_scheduled: AtomicBool,
 }
 
-/// The batch of the cluster that an outbox feeds.
+/// The batch on the cluster that receives an outbox's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
-    /// A batch of its own.
+    /// The outbox has a batch to itself.
     OwnBatch(BatchId),
-    /// One task of a batch that is shared with other calls.
+    /// The outbox's only task has this index in a batch that is shared with other calls.
     SharedBatch(BatchId, u32),
 }
 
@@ -56,25 +52,25 @@ struct OutboxState {
     /// The batch's specification and context, until the session takes them.
     spec: Option<(BatchSpec, Bytes)>,
     writer: Writer,
-    /// The chunks that the next task maps.
+    /// The blob chunks that the next task needs.
     next_chunk_needs: Option<ChunkNeeds>,
     /// Values kept alive for each task without an outcome.
     keep_alives: KeepAlives,
     /// Values kept alive for all tasks.
     batch_keep_alives: Vec<KeepAlive>,
     ready_segments: Vec<CallSegment>,
-    /// Counts cuts, so that a beat can tell an old open segment from a new one.
+    /// How many segments have been cut. If this is unchanged between two timer ticks, the open segment is due.
     segments_cut: u64,
-    /// How many cuts there were at the last beat.
+    /// The value of `segments_cut` at the last timer tick.
     segments_cut_at_last_tick: u64,
-    /// The session checks the outbox at every beat.
+    /// Whether the session must poll the outbox at every timer tick.
     needs_polling: bool,
     /// The outbox is already queued for the session.
     is_notified: bool,
     sealed: bool,
     is_seal_reported: bool,
     consumed_segments: u32,
-    /// The bytes consumed since the session last took the changes.
+    /// The bytes of outcomes that the caller has read since the session last took the changes.
     consumed_bytes: usize,
     cancel_reason: Option<String>,
     /// No further task will run.
@@ -84,7 +80,7 @@ struct OutboxState {
 /// The arguments of a task, for as long as this process keeps them.
 #[derive(Debug)]
 pub struct TaskArguments {
-    /// The segment that contains them.
+    /// The segment that contains the task's arguments.
     pub arguments: PendingSegment,
     /// The task's row in that segment.
     pub row: u32,
@@ -100,7 +96,7 @@ pub struct OutboxChanges {
     pub sealed: bool,
     pub consumed_segments: u32,
     pub cancel_reason: Option<String>,
-    /// The outbox must be checked after a beat.
+    /// Whether the session must poll the outbox at its next timer tick.
     pub needs_polling: bool,
 }
 
@@ -112,13 +108,13 @@ pub enum Notify {
     NotNeeded,
     /// Yes: queue the outbox for the session.
     Needed,
-    /// The call is over; the task was not taken.
+    /// The call is over, so the outbox rejected the task.
     Stopped,
 }
 
 impl Outbox {
     pub fn new(spec: BatchSpec, context: Bytes, inbox: Arc<Inbox>, part_index: u32) -> Self {
-        // Arrays that cannot be recomputed are kept twice.
+        // A task that is not idempotent cannot be rerun, so two workers keep the arrays that it returns.
         let least = if spec.policy.idempotent { 1 } else { 2 };
         let replicas = inbox.rules().replicas.unwrap_or(least);
         let state = OutboxState {
@@ -149,7 +145,7 @@ impl Outbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many workers keep the arrays that its tasks leave for this process.
+    /// How many workers keep each array that a task of this batch returns.
     pub const fn replicas(&self) -> u8 {
         self.replicas
     }
@@ -169,7 +165,7 @@ impl Outbox {
         matches!(self.destination(), Some(Destination::SharedBatch(..)))
     }
 
-    /// Whether the session checks this outbox at the next beat.
+    /// Whether the session will poll this outbox at its next timer tick.
     pub fn is_poll_scheduled(&self) -> bool {
         self.is_poll_scheduled.load(Ordering::Relaxed)
     }
@@ -178,8 +174,7 @@ impl Outbox {
         self.is_poll_scheduled.store(polled, Ordering::Relaxed);
     }
 
-    /// Adds a function and returns its index. Returns `None` if the batch is already open, which
-    /// fixes its functions, or if the specification is full.
+    /// Adds a function to the batch's specification, and returns the function's index. Returns `None` if the session has already taken the specification, or if there is no room in it.
     pub fn add_function(&self, function: Function) -> Option<u8> {
         let mut state = self.lock_state();
         let (spec, _) = state.spec.as_mut()?;
@@ -192,14 +187,14 @@ impl Outbox {
         Some(tag)
     }
 
-    /// Sets the chunks that every task maps, and the values to keep alive for them.
+    /// Sets the blob chunks that every task needs, and the values to keep alive for the whole batch.
     pub fn set_common_needs(&self, parts: ChunkNeeds, keep_alives: Vec<KeepAlive>) {
         let mut state = self.lock_state();
         state.writer.set_common_needs(parts);
         state.batch_keep_alives = keep_alives;
     }
 
-    /// Sets the chunks that the next task maps, and the values to keep alive for it.
+    /// Sets the blob chunks that the next task needs, and the values to keep alive for that task.
     pub fn set_next_needs(&self, parts: ChunkNeeds, keep_alives: Vec<KeepAlive>) {
         let mut state = self.lock_state();
         state.next_chunk_needs = Some(parts);
@@ -209,7 +204,7 @@ impl Outbox {
         }
     }
 
-    /// The arguments of a task without an outcome, if they are still here.
+    /// The arguments of an unfinished task, if this process still keeps them.
     pub fn arguments_of(&self, task: u32) -> Option<TaskArguments> {
         let arguments = self.inbox.lock_state().pending_arguments_mut(self.part_index).segment_of(task)?;
         let row = task - arguments.range.start;
@@ -236,8 +231,7 @@ impl Outbox {
         handles::blob_refs(&mappings.collect::<Vec<_>>())
     }
 
-    /// Releases the values kept for `tasks`, once their outcomes are delivered or, inside a task,
-    /// the calls are handed over.
+    /// Drops the values that were kept alive for `tasks`. A program does this when the outcomes are delivered. A task does it once its worker has the calls.
     pub fn release_keep_alives(&self, tasks: TaskRange) {
         let mut state = self.lock_state();
         if state.keep_alives.is_empty() {
@@ -250,8 +244,7 @@ impl Outbox {
         drop(gone);
     }
 
-    /// Adds a task. `stored` is the extra weight of its stored arguments. `last` means that no
-    /// other task follows.
+    /// Adds a task. `stored` is the number of bytes charged for its arguments in the blob store. `last` means that no other task follows.
     #[inline]
     pub fn push<'a>(
         &self,
@@ -281,7 +274,7 @@ impl Outbox {
         state.mark_notified()
     }
 
-    /// Cuts the open segment: the caller is going to wait.
+    /// Closes the open segment for sending, because the caller is about to wait.
     pub fn flush(&self) -> Notify {
         let mut state = self.lock_state();
         self.cut_segment(&mut state);
@@ -296,9 +289,7 @@ impl Outbox {
         state.mark_notified()
     }
 
-    /// Records that the caller has consumed `segments` more outcome segments of `bytes` bytes. The
-    /// session is notified only once that matters to the cluster. Until then it sees the count with
-    /// the next change.
+    /// Records that the caller has read more outcome segments. The session is notified only after `NOTIFY_CONSUMED_BYTES`. Smaller amounts are reported with the next change.
     pub fn record_consumed(&self, segments: u32, bytes: usize) -> Notify {
         let mut state = self.lock_state();
         state.consumed_segments += segments;
@@ -332,15 +323,14 @@ impl Outbox {
         state.take_changes()
     }
 
-    /// Like [`take`](Self::take), but never cuts the open segment.
+    /// Like [`take_changes`](Self::take_changes), but leaves the current segment open.
     pub fn take_without_cutting(&self) -> OutboxChanges {
         let mut state = self.lock_state();
         state.is_notified = false;
         state.take_changes()
     }
 
-    /// Takes the changes at a beat. Cuts the open segment if nothing was cut since the previous
-    /// beat.
+    /// Takes the changes at a timer tick. Cuts the open segment if none was cut since the previous tick.
     pub fn take_changes_on_tick(&self) -> OutboxChanges {
         let mut state = self.lock_state();
         if state.writer.open_segment_tasks() == 0 {
@@ -352,8 +342,7 @@ impl Outbox {
         state.take_changes()
     }
 
-    /// Cuts the open segment. The inbox keeps its arguments until its tasks have ended, to measure
-    /// how much is in flight.
+    /// Closes the open segment and queues it for sending. The inbox also keeps the segment until the tasks have ended, to measure how much is in flight.
     fn cut_segment(&self, state: &mut OutboxState) {
         if let Some(cut) = state.writer.cut() {
             self.inbox.add_pending(self.part_index, cut.task_count, cut.segment.clone(), cut.offloaded_bytes);
@@ -363,7 +352,7 @@ impl Outbox {
     }
 }
 
-/// The session is notified after this many consumed bytes: an eighth of the delivery window.
+/// The session is notified once the caller has read this many bytes of outcomes: an eighth of what the leader may deliver without acknowledgement.
 const NOTIFY_CONSUMED_BYTES: usize = UNACKED_OUTCOME_BYTES_MAX / 8;
 
 /// The maximum encoded size of a batch's specification. It shares one log entry with the context

@@ -20,23 +20,22 @@ use crate::arrays::mapping::{self, Mapping};
 #[derive(Debug, Clone)]
 pub struct Outcomes {
     segment: Segment,
-    /// The large results, which are held so that they stay in the store. There are few, as each is
-    /// above 1 MiB.
+    /// Holding the large results keeps them in the blob store. There are few, as each is above 1 MiB.
     large_results: Vec<LargeResult>,
-    /// The arrays that its values refer to.
+    /// The shared arrays that the results in `segment` refer to.
     arrays: Vec<Arc<Mapping>>,
 }
 
 /// A large result in a local store.
 #[derive(Debug, Clone)]
 pub enum LargeResult {
-    /// Taken over from the worker in this process.
+    /// Taken over from the embedded cluster's worker, which runs in this process.
     Local(Blob),
     /// Fetched from another machine.
     Fetched(Arc<dyn FetchedBlob>),
 }
 
-/// Keeps a result that was fetched from another machine in the local store.
+/// A guard on a result that is fetched from another machine. The local blob store keeps the result while the guard lives.
 pub trait FetchedBlob: Debug + Send + Sync {
     /// The result, if all of it has arrived.
     fn blob(&self) -> Option<&Blob>;
@@ -58,7 +57,7 @@ impl LargeResult {
 /// Why a large result is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum LargeResultError {
-    /// The string is not a reference, or its blob was not claimed.
+    /// The reference is malformed, or this process did not obtain the blob from the worker.
     #[error("the worker that ran the task no longer has its result")]
     Gone,
     /// The blob cannot be mapped.
@@ -77,27 +76,26 @@ impl Outcomes {
         Self { arrays, ..self }
     }
 
-    /// The large result in `row` as an array, if it has stayed on its worker.
+    /// The mapping of the large result in `row`, if the result was left on its worker instead of being fetched.
     pub fn result_on_worker(&self, row: u32) -> Option<&Arc<Mapping>> {
         let content = large_result_of(&self.segment, row)?.content();
         self.arrays.iter().find(|mapping| mapping.content() == content)
     }
 
-    /// Runs `read`, which decodes values of this segment. Their handles resolve to this segment's
-    /// arrays.
+    /// Runs `read`, which decodes results from this segment. Array handles in the results resolve to `self.arrays`.
     #[inline]
     pub fn with_arrays_in_scope<R>(&self, read: impl FnOnce() -> R) -> R {
         mapping::with_preferred(&self.arrays, read)
     }
 
-    /// The size of the largest result. Results inside the segment count with their average size.
+    /// Estimates the size of the largest result. For the results inside the segment, this uses their average size.
     pub fn largest_result_bytes(&self) -> u64 {
         let stored = self.large_results.iter().filter_map(LargeResult::blob);
         let stored = stored.map(|blob| blob.manifest().bytes()).max().unwrap_or(0);
         stored.max(self.segment.bytes().len() as u64 / u64::from(self.segment.task_count()).max(1))
     }
 
-    /// The bytes held in memory, plus a fraction of those held in a store.
+    /// The size for flow control: the bytes in memory, plus a fraction of the bytes in the blob store.
     pub fn weighted_bytes(&self) -> usize {
         let stored = self.large_results.iter().filter_map(LargeResult::blob);
         let stored: u64 = stored.map(|blob| blob.manifest().bytes()).sum();
@@ -105,7 +103,7 @@ impl Outcomes {
             + usize::try_from(stored).unwrap_or(usize::MAX) / STORED_WEIGHT_DIVISOR
     }
 
-    /// Wraps a segment, and takes over its large results with `claim`.
+    /// Wraps a segment from the embedded cluster. `claim` obtains each large result from the local worker.
     pub fn with_local_results(segment: Segment, claim: impl Fn(u32, &BlobId) -> Option<Blob>) -> Self {
         let claimed =
             large_result_rows(&segment).filter_map(|(row, reference)| claim(row, &reference.id));
@@ -161,7 +159,7 @@ impl Outcomes {
         Some((self.large_results.iter().find(|stored| stored.has_id(&id))?.blob()?, bytes))
     }
 
-    /// Extracts one row.
+    /// Copies the outcome of the task in `row` into an `Outcomes` of its own.
     ///
     /// # Errors
     /// There is no such row.
@@ -171,7 +169,7 @@ impl Outcomes {
         let id = named.and_then(|(_, string)| BlobRef::from_bytes(string)).map(|named| named.id);
         let is_named = |stored: &&LargeResult| id.is_some_and(|id| stored.has_id(&id));
         let large_results = self.large_results.iter().filter(is_named).cloned().collect();
-        // Keeps the other rows' arrays a little longer too: telling them apart would need decoding.
+        // This also keeps the other rows' arrays alive, because finding this row's arrays would require decoding the result.
         Ok(Self { segment, large_results, arrays: self.arrays.clone() })
     }
 }
@@ -196,7 +194,7 @@ pub fn large_result_of(segment: &Segment, row: u32) -> Option<BlobRef> {
     BlobRef::from_bytes(segment.tag_and_value(row).filter(|(tag, _)| *tag == STORED)?.1)
 }
 
-/// Copies `segment`, with the first row of `other` in place of each row whose result is `blob`.
+/// Copies `segment`, replacing each row whose result is `blob` with the first row of `other`.
 ///
 /// # Errors
 /// The codecs differ, or a segment is invalid.
@@ -238,8 +236,7 @@ pub fn mark_lost(
     )
 }
 
-/// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause.
-/// In the other rows, `keep` filters the encoded list of what the value refers to.
+/// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause. In the other rows, `keep` trims the encoded list of the result's arrays and output files.
 #[cold]
 pub(crate) fn rewrite_rows(
     segment: &Segment,
@@ -254,8 +251,7 @@ pub(crate) fn rewrite_rows(
             Some(cause) => {
                 let failed = Failed { cause, worker: None, attempt: None, tries: 1 };
                 let mut string = Vec::new();
-                // Encoding this cannot fail. If it did, the empty string would decode as damage,
-                // not as a value.
+                // Encoding cannot fail here. If it did, readers would report the empty string as corrupt instead of taking it for a result.
                 if codec::encode(&failed, &mut string).is_err() {
                     string.clear();
                 }

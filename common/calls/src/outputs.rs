@@ -1,6 +1,4 @@
-//! Extracts the [output files](allhands_common::outputs) from outcomes, and writes them before the
-//! outcomes are read. A program does this for its calls. A task does it for its children, whose
-//! files thereby become its own outputs.
+//! Extracts the [output files](allhands_common::outputs) from task outcomes, and writes the files to disk before the caller sees the outcomes. A task that makes calls also receives their files, and passes them on as its own outputs.
 //!
 //! Two calls that overlap in time must not write different contents to one path: the result would
 //! depend on their order. A call that was made after the file had arrived may replace it.
@@ -33,16 +31,13 @@ use destination::Destination;
 /// Conflicts nearly always occur among the first tasks.
 const ORIGINAL_FILES_MAX: usize = 256;
 
-/// The maximum number of task-created directories that are watched for removal. An executor keeps
-/// far fewer.
+/// At most this many directories that tasks have created are watched for removal. An executor keeps far fewer directories.
 const WATCHED_DIRECTORIES_MAX: usize = 1024;
 
-/// The directories that this program has received from its tasks, and the counter that [`removals`]
-/// returns.
+/// The directories that this program has received from its tasks, and the counter that [`poll_removal_count`] returns.
 static WATCHED_DIRECTORIES: Mutex<(BTreeSet<PathBuf>, u64)> = Mutex::new((BTreeSet::new(), 0));
 
-/// Returns a counter that grows whenever this function finds that the program has removed a
-/// directory that a task had created. Blocks.
+/// Checks whether the program has removed any directory that a task created. Returns how many such checks have found a removal so far. Blocks on the file system.
 pub fn poll_removal_count() -> u64 {
     let (directories, removals) = &mut *WATCHED_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
     let before = directories.len();
@@ -58,13 +53,13 @@ fn hash_path(path: &Path) -> [u8; 16] {
 /// Writes the output files of tasks, and tracks which task has written each.
 #[derive(Debug, Default)]
 pub struct OutputReceiver {
-    /// The directory that stands for `/`. It is empty in a program.
+    /// The directory below which absolute paths are written. A program leaves it empty, and writes to the real paths.
     root: PathBuf,
     /// The paths that were declared as outputs. Nothing is written elsewhere.
     allowed_paths: BTreeSet<PathBuf>,
     /// A logical clock, which counts the tasks whose outputs have arrived.
     logical_clock: u64,
-    /// When each unfinished batch was opened, and when the newest was.
+    /// The logical time at which each unfinished batch was opened.
     open_batches: BTreeMap<BatchId, u64>,
     last_opened_at: u64,
     written_files: BTreeMap<[u8; 16], WrittenFile>,
@@ -95,7 +90,7 @@ impl OutputReceiver {
         self.declared_output_of(path).is_ok()
     }
 
-    /// Notes that the calls of `batch` are made now.
+    /// Records the logical time at which `batch` starts. Its tasks may overwrite files that arrived earlier.
     pub fn on_batch_opened(&mut self, batch: BatchId) {
         if self.open_batches.is_empty() {
             self.written_files.clear();
@@ -111,9 +106,7 @@ impl OutputReceiver {
         }
     }
 
-    /// Writes the outputs of `outcomes`, whose first row belongs to the task `first`. Returns the
-    /// outcomes without the outputs, since a caller may keep them for a long time. A task whose
-    /// outputs cannot be written gets an error. `find` maps a large archive. Blocks.
+    /// Writes the output files in `outcomes` to disk, which blocks. Returns the outcomes with the files stripped, since a caller may keep outcomes for a long time. A task whose files cannot be written gets an error. `first` is the task of the first row, and `find` maps an archive that is stored as a blob.
     ///
     /// # Errors
     /// The rewritten segment is invalid.
@@ -161,7 +154,7 @@ impl OutputReceiver {
         Ok(())
     }
 
-    /// The named output that `path` belongs to.
+    /// The declared output path that contains `path`, or an error if there is none.
     fn declared_output_of<'a>(&self, path: &'a Path) -> io::Result<&'a Path> {
         let is_plain = path.components().skip(1).all(|one| matches!(one, Component::Normal(_)));
         let output = path.ancestors().find(|directory| self.allowed_paths.contains(*directory));
@@ -176,7 +169,7 @@ impl OutputReceiver {
     /// Fails if a concurrent task has written different contents to `path`. The program's original
     /// file is then restored.
     fn check_conflict(&mut self, task: TaskId, path: &Path, contents: OutputFileInfo) -> io::Result<()> {
-        // The calls of a task were made no earlier than that task was.
+        // A batch that a task has opened is unknown here, but began no earlier than its parent task, so the newest batch's time is used.
         let called = self.open_batches.get(&task.batch).copied().unwrap_or(self.last_opened_at);
         let Some(&WrittenFile { digest, written_at, written_by }) = self.written_files.get(&hash_path(path)) else {
             return Ok(());

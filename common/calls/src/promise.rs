@@ -1,9 +1,6 @@
 //! [`Promise`]: the cell in which one task's outcome arrives, however many handles wait for it.
 //!
-//! A promise is settled once, by its *home*: the [`OutcomeSource`] that it belongs to. Waiting
-//! registers a [`Waiter`]; nothing polls. The handles of this process on one task share a promise,
-//! or have promises that share one request. Dropping the last handle drops the promise and notifies
-//! its home.
+//! A promise is settled once, by its [`OutcomeSource`]. Waiting registers a [`Waiter`]; nothing polls. All handles of this process on one task share a promise, or at least one request for the outcome. Dropping the last handle drops the promise, which notifies the source.
 
 pub mod referenced;
 pub mod signal;
@@ -28,20 +25,19 @@ use self::wait_cell::{WaitCell, Waiter};
 use crate::arrays::mapping::Mapping;
 use crate::keep_alive::KeepAlive;
 
-/// The source of outcomes: a session, or the worker of an executor.
+/// Delivers outcomes to promises. In a program this is the cluster session, and in an executor it is the connection to the worker.
 pub trait OutcomeSource: fmt::Debug + Send + Sync {
     /// Requests the outcome of `promise`, and settles it on arrival. Called at most once per
     /// promise.
     fn request_outcome(&self, promise: &Arc<Promise>);
 
-    /// Returns the existing promise for `of`. Otherwise the error says whether a new one is
-    /// `counted`.
+    /// Returns the task's existing promise. If there is none, the error holds the `is_ref_counted` flag for a new promise.
     fn find_promise(&self, awaited: Awaited) -> Result<Arc<Promise>, bool>;
 
-    /// Called when a requested promise is dropped without its outcome.
+    /// Called when a promise is dropped while its request for the outcome is still pending.
     fn withdraw_request(&self, promise: &Promise);
 
-    /// Called when a counted promise of `task` is dropped.
+    /// Called when a promise of `task` with `is_ref_counted` is dropped.
     fn release(&self, task: TaskId);
 
     /// Cancels the task of `promise`, unless it has ended. Returns whether the request could be
@@ -54,7 +50,7 @@ pub trait OutcomeSource: fmt::Debug + Send + Sync {
 
 /// A function of the user's program.
 pub trait Function: Any + fmt::Debug + Send + Sync {
-    /// The name of its return type, for messages.
+    /// The name of the function's return type, for error messages.
     fn result_type_name(&self) -> &'static str;
 }
 
@@ -70,37 +66,33 @@ pub struct Promise {
     /// The id of the task's cluster, or zero if that is unknown.
     cluster: ClusterId,
     source: Arc<dyn OutcomeSource>,
-    /// Whether the home keeps a reference count of this promise, as it does for the tasks of its
-    /// own batches.
+    /// Whether `source` counts the promises of this task, and so must be told when this one is dropped. A source does that for the tasks that were submitted through it.
     is_ref_counted: bool,
     /// The function, if this process made the call.
     function: Option<&'static dyn Function>,
     /// The function's return type, if the cluster reported it.
     return_type: Option<ReturnType>,
-    /// The execution whose result contained this one. The cluster keeps this one no longer than its
-    /// origin.
+    /// The promise whose result contained the handle on this task. It is held because the cluster drops this task's outcome along with that result.
     parent: Option<Arc<Self>>,
-    /// Whether the origin returns this execution in an `Ok`. Its `Err` has another type than this
-    /// execution's results.
+    /// Whether the parent task returns this task's handle inside an `Ok`. If the parent returns an `Err` instead, that error does not have this task's result type.
     flattens_parent_result: bool,
     /// Whether the outcome will arrive without a further request.
     is_outcome_expected: AtomicBool,
-    /// Whether the execution was passed to another call. Its value is then not fetched before it is
-    /// read.
+    /// Whether a handle on this task was passed to another call. If so, the result is fetched only when this process reads it.
     is_passed_to_call: AtomicBool,
     final_state: WaitCell<Settled>,
-    /// The large result that the outcome refers to. Set when its value is first requested.
+    /// Receives a result that is too large to be part of the outcome. Created when that result is first requested.
     large_result: OnceLock<Box<WaitCell<FetchResult>>>,
 }
 
-/// The subject of a promise.
+/// The call whose outcome a promise holds.
 enum PromisedCall {
     Task(Awaited),
-    /// A call that was not sent, because its result was cached here.
+    /// A call that was not sent, because this process found its result in the cache.
     Unsent(Box<dyn UnsentCall>),
 }
 
-/// What an outcome has in place of a large result.
+/// Where to fetch a result that is too large for its outcome: from a blob, or from a worker's memory.
 #[derive(Debug, Clone, Copy)]
 pub enum ResultReference {
     Blob(BlobRef),
@@ -113,11 +105,11 @@ pub type FetchResult = Result<FetchedValue, String>;
 /// A large result on this machine.
 #[derive(Debug, Clone)]
 pub enum FetchedValue {
-    /// In a store of this process, with the guard that keeps it there.
+    /// The result is in this process's blob store. The guard keeps it there.
     Stored(Blob, Option<KeepAlive>),
-    /// Lent to this executor by its worker.
+    /// The result is mapped from a file that the worker has passed to this executor.
     Lent(Arc<Mapping>),
-    /// A resident value.
+    /// The result was copied from a worker's memory.
     Bytes(Bytes),
 }
 
@@ -138,16 +130,15 @@ pub struct Outcome {
     pub tag: u16,
     pub codec: u8,
     pub bytes: Bytes,
-    /// For an outcome without a value: the task's argument segment, and its row there.
+    /// If the task has failed: the segment with its arguments, and its row in that segment, for the error message.
     pub arguments: Option<(Bytes, u32)>,
-    /// Arrays that its value refers to, kept alive until it is decoded.
+    /// The arrays that the result refers to, kept alive until the result is decoded.
     pub arrays: Arc<[Arc<Mapping>]>,
-    /// The error that its function returned, as text, or its stack if it has timed out.
+    /// The text of the error that the task returned, or the task's stack trace after a timeout.
     pub error_text: Option<Box<str>>,
 }
 
-/// The text of the error that the function of the task in `row` returned, or its stack if it has
-/// timed out.
+/// The text of the error that the task in `row` returned, or the task's stack trace after a timeout.
 pub fn error_text_of(segment: &Segment, row: u32) -> Option<Box<str>> {
     let (_, error) = segment.failure_description(row)?.split_once('\n')?;
     Some(error.into())
@@ -189,11 +180,11 @@ pub struct PromiseParams {
     /// The return type, if the function is not known here.
     pub return_type: Option<ReturnType>,
     pub parent: Option<Arc<Promise>>,
-    /// The promise follows the execution that its origin returns in an `Ok`.
+    /// Whether the parent task returns this task's handle inside an `Ok`.
     pub flattens_parent_result: bool,
-    /// The home counts the promise.
+    /// Whether `source` must be told when the promise is dropped.
     pub is_ref_counted: bool,
-    /// The home delivers the outcome without being asked.
+    /// Whether `source` delivers the outcome without a request.
     pub is_outcome_expected: bool,
 }
 
@@ -266,8 +257,7 @@ impl Promise {
         self.cluster
     }
 
-    /// The origin, if it returns this execution in an `Ok`. It may return an `Err` of its own
-    /// instead.
+    /// The parent's promise, if the parent returns this task's handle inside an `Ok`, and so may return an `Err` instead.
     pub fn flattened_parent(&self) -> Option<&Arc<Self>> {
         self.parent.as_ref().filter(|_| self.flattens_parent_result)
     }
@@ -302,7 +292,7 @@ impl Promise {
         self.final_state.set(settled);
     }
 
-    /// Arrays that its value may hold handles on.
+    /// The shared arrays that the task's result may refer to.
     pub fn arrays(&self) -> &[Arc<Mapping>] {
         match self.settled() {
             Some(Settled::Outcome(outcome)) => &outcome.arrays,
@@ -310,7 +300,7 @@ impl Promise {
         }
     }
 
-    /// Requests the outcome from the home, unless it is here or on its way.
+    /// Requests the outcome from the source, unless the outcome has arrived or is already expected.
     pub fn request(self: &Arc<Self>) {
         if self.settled().is_none() && !self.is_outcome_expected.swap(true, Ordering::Relaxed) {
             self.source.request_outcome(self);
@@ -321,7 +311,7 @@ impl Promise {
         self.is_passed_to_call.load(Ordering::Relaxed)
     }
 
-    /// The location of the task's value, if that is resident in the memory of workers.
+    /// The location of the task's result, if workers keep the result in their memory.
     pub fn resident_location(&self) -> Option<ResidentRef> {
         self.settled()?.resident_location()
     }
@@ -349,8 +339,7 @@ impl Promise {
 }
 
 impl Promise {
-    /// Returns the outcome's large result `reference`, or registers `waker` and returns `None`. The
-    /// first call starts the fetch.
+    /// Returns the large result that `reference` identifies, or registers `waker` and returns `None`. The first call starts the fetch.
     pub fn poll_large_result(
         self: &Arc<Self>,
         reference: ResultReference,
@@ -389,7 +378,7 @@ impl Drop for Promise {
                 self.source.withdraw_request(self);
             }
         }
-        // Drops a long chain of origins in a loop, not recursively.
+        // Parents are dropped in a loop, because recursion over a long chain could overflow the stack.
         let mut origin = self.parent.take();
         while let Some(mut last) = origin.and_then(Arc::into_inner) {
             origin = last.parent.take();
@@ -401,7 +390,7 @@ impl fmt::Debug for Promise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.promised_call {
             PromisedCall::Task(of) => write!(f, "Promise({}, {:?})", of.task, self.settled()),
-            // Asking for its task would submit it.
+            // No task id is shown, because `UnsentCall::task` would submit the call.
             PromisedCall::Unsent(_) => write!(f, "Promise(unsent, {:?})", self.settled()),
         }
     }

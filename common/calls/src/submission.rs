@@ -1,4 +1,4 @@
-//! A single call in bytes, as [`Caller::submit`](crate::caller::Caller::submit) takes it.
+//! A single encoded call, as passed to [`Caller::submit`](crate::caller::Caller::submit).
 
 use std::any::Any;
 use std::fmt;
@@ -13,10 +13,10 @@ use crate::promise::Function;
 use crate::promise::referenced::ReferencedExecution;
 use crate::writer::{CallSegment, DEPENDENCY_BYTES, Writer};
 
-/// A call as it is submitted. It must fit into a segment.
+/// One call with its encoded arguments, which must fit into a segment.
 #[derive(Debug)]
 pub struct Submission<'a> {
-    /// The function and its settings.
+    /// The function and its settings. Calls with equal keys may share a batch.
     pub batching_key: &'a dyn BatchingKey,
     pub codec: u8,
     pub tag: u16,
@@ -25,18 +25,18 @@ pub struct Submission<'a> {
     pub dependencies: &'a [ReferencedExecution],
     /// The arrays that the arguments refer to.
     pub arrays: &'a [ReferencedArray],
-    /// The chunks that the task maps, if the cluster has to know.
+    /// The blob chunks that the task needs. `None` on an embedded cluster, which has all data already.
     pub chunk_needs: Option<ChunkNeeds>,
-    /// The extra weight of its stored arguments, in bytes.
+    /// The bytes charged to flow control for this call's arguments in the blob store.
     pub stored_bytes: usize,
-    /// What a session holds until the task has ended.
+    /// Values that the session must keep alive until the task has ended.
     pub keep_alives: Vec<KeepAlive>,
-    /// The function, for the messages of its promise.
+    /// The called function, for error messages about the result.
     pub function: Option<&'static dyn Function>,
 }
 
 impl<'a> Submission<'a> {
-    /// A call whose arguments refer to nothing.
+    /// A call whose arguments contain no arrays and no executions.
     pub const fn new(
         batching_key: &'a dyn BatchingKey,
         codec: u8,
@@ -57,14 +57,14 @@ impl<'a> Submission<'a> {
         }
     }
 
-    /// A segment of this call alone, as a task sends it: without chunk needs or stored arguments.
+    /// Encodes this call as a segment of one row, for a task to send to its worker. `chunk_needs` and `stored_bytes` are left out.
     pub fn to_segment(&self) -> CallSegment {
         let mut writer = Writer::default();
         writer.push(self.codec, self.tag, self.encoded_arguments.iter().copied(), self.dependencies, 0);
         writer.finish_segment()
     }
 
-    /// The length of its arguments and dependencies.
+    /// The encoded size of the call's arguments and dependencies.
     #[inline]
     pub fn encoded_bytes(&self) -> usize {
         let strings: usize = self.encoded_arguments.iter().map(|string| string.len()).sum();
@@ -74,14 +74,13 @@ impl<'a> Submission<'a> {
 
 /// Decides which calls share a batch: those with the same function and settings.
 pub trait BatchingKey: Any + fmt::Debug + Send + Sync {
-    /// Whether calls with the key `other` may share a batch with these.
+    /// Whether calls with this key may share a batch with calls that have the key `other`.
     fn can_share_batch(&self, other: &dyn BatchingKey) -> bool;
 
-    /// The group of these calls.
+    /// The name of the group that the calls' policy puts them in, if any.
     fn group(&self) -> Option<&str>;
 
-    /// The cell for the call number under which the cluster counts several batches together, for
-    /// `n_jobs`.
+    /// A number that several batches share, so that the cluster applies one `n_jobs` limit to all of them.
     fn call_number(&self) -> Option<&OnceLock<u32>> {
         None
     }

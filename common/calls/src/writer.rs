@@ -1,6 +1,4 @@
-//! Writes the arguments of outgoing calls into one open segment, and collects their dependencies
-//! and chunk needs. Every way of calling uses this writer, and decides itself when to cut a
-//! segment.
+//! Writes the arguments of outgoing calls into a segment, and collects the executions and blob chunks that the calls need. The writer's owner decides when to *cut* the segment: to finish it and start the next.
 
 use allhands_common::execution::Dependency;
 use allhands_common::limit::{
@@ -13,32 +11,30 @@ use bytes::Bytes;
 use super::needs::{ChunkNeeds, NeedsBuilder};
 use crate::promise::referenced::ReferencedExecution;
 
-/// The maximum encoded size of one dependency in a command of the log.
+/// The maximum size of one dependency when it is encoded for the replicated log.
 pub const DEPENDENCY_BYTES: usize = 26;
 
-/// The maximum encoded size, in a command of the log, of one array that a task's call refers to.
+/// The maximum size of one array reference when it is encoded for the replicated log. Only calls that tasks make carry such references.
 pub const ARRAY_REF_BYTES: usize = 48;
 
-/// Bytes of a segment reserved for its header, and for the length columns of runs whose lengths
-/// differ.
+/// The room that a segment needs for its header and for the lengths of variable-size arguments.
 const SEGMENT_OVERHEAD_BYTES: usize = 64 << 10;
 
-/// This many bytes in a store count as one byte in flight. So a window of 16 MiB allows 1 GiB of
-/// stored arguments or results.
+/// For flow control, this many bytes in the blob store count as one byte in flight. So a limit of 16 MiB in flight allows 1 GiB of stored arguments or results.
 pub const STORED_WEIGHT_DIVISOR: usize = 64;
 
 /// The maximum size of one call's arguments and dependencies.
 pub const CALL_BYTES_MAX: usize = SEGMENT_BYTES_MAX - SEGMENT_OVERHEAD_BYTES;
 
-/// The calls of one batch, as they are written.
+/// Encodes the calls of one batch into a series of segments.
 #[derive(Debug)]
 pub struct Writer {
     open_segment: SegmentBuilder,
     dependencies: Vec<Dependency>,
     chunk_needs: NeedsBuilder,
-    /// The chunks that every call maps.
+    /// The blob chunks that every call of the batch needs.
     common_needs: ChunkNeeds,
-    /// The extra weight of the open segment's stored arguments, in bytes.
+    /// The bytes charged to flow control for the open segment's arguments in the blob store.
     offloaded_bytes: usize,
     /// The number of calls written so far.
     tasks_written: u32,
@@ -51,9 +47,9 @@ pub struct CallSegment {
     pub segment: Bytes,
     /// The executions that the calls depend on.
     pub dependencies: Vec<Dependency>,
-    /// The chunks that the calls map.
+    /// The blob chunks that the calls need.
     pub chunk_needs: Option<Box<SegmentNeeds>>,
-    /// The extra weight of their stored arguments, in bytes.
+    /// The bytes charged to flow control for these calls' arguments in the blob store.
     pub offloaded_bytes: usize,
 }
 
@@ -77,13 +73,13 @@ impl Writer {
         self.tasks_written
     }
 
-    /// Calls in the open segment.
+    /// The number of calls in the open segment.
     #[inline]
     pub const fn open_segment_tasks(&self) -> u32 {
         self.open_segment.task_count()
     }
 
-    /// Sets the chunks that every call maps.
+    /// Sets the blob chunks that every call of the batch needs.
     pub(crate) fn set_common_needs(&mut self, parts: ChunkNeeds) {
         self.common_needs = parts;
     }
@@ -102,13 +98,12 @@ impl Writer {
         self.open_segment.estimated_bytes() + self.dependencies.len() * DEPENDENCY_BYTES
     }
 
-    /// Sets the chunks that the next call maps.
+    /// Sets the blob chunks that the next call needs.
     pub fn set_next_needs(&mut self, parts: ChunkNeeds) {
         self.chunk_needs.add(self.open_segment.task_count(), parts);
     }
 
-    /// Adds a call, which must fit. `named` are its dependencies, and `stored` is the extra weight
-    /// of its stored arguments.
+    /// Adds a call, which must fit into the open segment. `offloaded_bytes` is charged to flow control for the call's arguments in the blob store.
     #[inline]
     pub fn push<'a>(
         &mut self,
@@ -136,7 +131,7 @@ impl Writer {
             || self.open_segment.task_count() >= SEGMENT_TASKS_MAX
     }
 
-    /// Cuts the open segment, unless it is empty.
+    /// Finishes the open segment and returns it, unless it is empty.
     pub fn cut(&mut self) -> Option<CallSegment> {
         (self.open_segment.task_count() > 0).then(|| self.finish_segment())
     }

@@ -52,25 +52,25 @@ fn start_eviction_listener(socket: &'static OwnedFd) {
                 cache::clear();
             }
         };
-        // Without this thread, the worker waits until these mappings are evicted.
+        // If the thread cannot start, the worker must wait until the cache evicts the mappings by itself.
         _ = own_threads::spawn(thread, listen);
     });
 }
 
-/// A file range that the worker has lent.
+/// An open file that the worker has passed to this executor, holding a part of an array.
 #[derive(Debug)]
 pub struct LentRange {
-    /// The range of the content that `file` holds.
+    /// Which bytes of the blob or source file `file` holds.
     pub byte_range: Range<u64>,
     pub file: FileRange,
-    /// The identity of the file, if it is a file in place.
+    /// The identity of the file, if it is a user's file that is used in place instead of being copied.
     pub in_place_file: Option<FileRef>,
 }
 
 /// Borrows a file that holds at least the bytes `range` of `content`.
 ///
 /// # Errors
-/// The worker cannot provide them, or this process is no executor and has no worker.
+/// The worker cannot provide the bytes, or this process is not an executor.
 pub fn borrow_range(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
     let Some(socket) = SOCKET.get() else {
         let message = format!(
@@ -104,7 +104,7 @@ pub fn borrow_range(content: Content, range: Range<u64>) -> Result<LentRange, Ca
     }
 }
 
-/// Hands an array that a task has put to the worker.
+/// Stores an array in the worker's blob store, for a task that has called `put`.
 ///
 /// # Errors
 /// Memory or the worker's store has no room for the bytes.
@@ -115,7 +115,7 @@ pub fn store_array(task: StartedTaskRef, array: &[u8]) -> Result<BlobRef, Cause>
 /// Hands a task's large result, which consists of `pieces`, to the worker.
 ///
 /// # Errors
-/// As [`deposit`].
+/// As for [`store_array`].
 pub fn store_result(task: StartedTaskRef, pieces: &[&[u8]]) -> Result<BlobRef, Cause> {
     send_to_store(task, pieces, true)
 }
@@ -209,7 +209,7 @@ impl BlobStream {
     /// Appends `bytes`.
     ///
     /// # Errors
-    /// The worker has no room for it.
+    /// The worker has no room for the bytes.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), Cause> {
         self.pipe_writer.push(bytes).map_err(|error| self.explain_write_error(&error))
     }
@@ -236,8 +236,7 @@ impl BlobStream {
     }
 }
 
-/// Writes `pieces` into an unnamed file in the worker's store, which adopts it. Returns `None` if
-/// this user lacks permission, or the disk is full, since only the worker can free space.
+/// Writes `pieces` into an unnamed file in the worker's store directory, so that the worker can keep the file without copying it. Returns `None` if permission is lacking or the disk is full: only the worker can free space.
 fn write_store_file(pieces: &[&[u8]]) -> Option<OwnedFd> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let store = std::env::var_os(STORE_VARIABLE)?;

@@ -15,13 +15,13 @@ use super::mapping::Mapping;
 static HAS_HANDLES: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
-    /// Whether arguments are being written.
+    /// Whether this thread is serialising a call's arguments.
     static IS_RECORDING: Cell<bool> = const { Cell::new(false) };
     /// The arrays recorded so far.
     static RECORDED_ARRAYS: RefCell<Vec<ReferencedArray>> = const { RefCell::new(Vec::new()) };
 }
 
-/// An array that arguments refer to, and the range that their handles cover.
+/// An array that a call's arguments refer to, and the part of the array that they use.
 #[derive(Debug, Clone)]
 pub struct ReferencedArray {
     pub mapping: Arc<Mapping>,
@@ -74,7 +74,7 @@ pub fn recording<R>(write: impl FnOnce() -> R) -> R {
     write()
 }
 
-/// Restores `WRITING` on drop, also if a user's `Serialize` panics.
+/// Restores `IS_RECORDING` on drop, even if a user's `Serialize` panics.
 struct RecordingGuard(bool);
 
 impl Drop for RecordingGuard {

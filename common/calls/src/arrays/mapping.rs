@@ -1,9 +1,6 @@
-//! The mappings behind array handles, and their lookup.
+//! The memory mappings behind array handles, and the registry in which a decoded handle finds its mapping.
 //!
-//! One list holds every live mapping of this process. Decoding a handle searches it first: a
-//! program finds the arrays that it has put or opened, an executor those that earlier tasks have
-//! mapped. An executor borrows any other array from its worker, and caches the mapping for later
-//! tasks.
+//! The registry holds every live mapping of this process: in a program, the arrays that it has stored or opened, and in an executor, the arrays that earlier tasks have mapped. If an array is missing there, an executor asks its worker for the open file, and caches the new mapping for later tasks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,8 +31,9 @@ use crate::error::{Error, ErrorKind, Result};
 /// A mapping of one blob or file, shared by all handles on it.
 #[derive(Debug)]
 pub struct Mapping {
+    /// Identifies the blob or file.
     content: Content,
-    /// The range of the content that `map` covers.
+    /// The bytes of the blob or file that `map` covers.
     mapped_range: Range<u64>,
     /// Empty until the bytes are first needed.
     map: OnceLock<Map>,
@@ -44,22 +42,21 @@ pub struct Mapping {
     is_stored_by_local_task: AtomicBool,
     /// Replicas on workers, requested with `replicate`.
     replication: Mutex<Option<ReplicationGuard>>,
-    /// The blob identity of a file in place, once it has been hashed.
+    /// For a user's file that is used in place: its blob id and size, once the file has been hashed.
     hashed_content: OnceLock<Content>,
     last_used: LastUsed,
 }
 
-/// Where the bytes come from, with the guard that keeps them there.
+/// Where an array's bytes come from. Each variant owns what keeps the bytes available.
 #[derive(Debug)]
 pub enum Origin {
-    /// This process put them into a store.
+    /// This process has put the bytes into a blob store.
     Put(StoredBlob),
-    /// A task has left them with a worker on another machine.
+    /// A task has stored the bytes with a worker on another machine.
     Remote(Box<dyn RemoteBlob>),
-    /// They are in a file that this process has opened.
+    /// The bytes are in a user's file that this process has opened.
     InPlace { file: Arc<FileInPlace>, offers: FileOfferGuards },
-    /// Lent by the worker: the file, the offset of the mapped bytes in it, and its identity if it
-    /// is a file in place.
+    /// The worker has passed this executor an open file. The fields are the descriptor, the offset of the mapped bytes in the file, and the file's identity if it is a user's file that is used in place.
     Lent(OwnedFd, u64, Option<FileRef>),
 }
 
@@ -69,7 +66,7 @@ pub enum Origin {
 pub struct StoredBlob {
     cluster: ClusterId,
     blob: Blob,
-    /// Offers the blob to workers on other machines.
+    /// While this guard lives, workers on other machines can fetch the blob.
     offer_guard: Option<Box<dyn BlobOfferGuard>>,
 }
 
@@ -128,7 +125,7 @@ impl Mapping {
         Ok(register(Self::new(content, mapped, Some(map), Origin::InPlace { file, offers })))
     }
 
-    /// Maps a blob that this process has put.
+    /// Maps a blob that this process has stored.
     pub fn from_stored_blob(stored: StoredBlob) -> Result<Arc<Self>> {
         let reference = stored.blob_ref();
         let mapped = 0..reference.bytes;
@@ -163,13 +160,12 @@ impl Mapping {
         self.content
     }
 
-    /// The name under which handles are serialized. If they may leave the machine, a file in place
-    /// is hashed and named as a blob.
+    /// How a serialised handle identifies the array's data. If handles may leave this machine, a file that is used in place is hashed and identified as a blob.
     pub fn serialized_content(self: &Arc<Self>) -> Result<Content, InPlaceError> {
         match &self.origin {
             Origin::InPlace { file, .. } if handles_may_leave_machine() => {
                 if let Some(blob) = self.hashed_content.get() {
-                    // If the file has changed, its remaining chunks can no longer be sent.
+                    // Workers fetch the blob's chunks from the file, so the file must be unchanged since it was hashed.
                     file.check_unchanged()?;
                     return Ok(*blob);
                 }
@@ -184,7 +180,7 @@ impl Mapping {
         }
     }
 
-    /// The array's blob reference. A file in place is hashed, unless its hash is known.
+    /// The array's blob reference. For a file that is used in place, this hashes the file unless the hash is known.
     pub fn to_blob_ref(&self) -> Result<BlobRef, InPlaceError> {
         if let Content::Blob { id, bytes } = self.content {
             return Ok(BlobRef { id, bytes });
@@ -218,8 +214,7 @@ impl Mapping {
         }
     }
 
-    /// The bytes `range`, which must lie within `mapped`. Returns `None` if they are not mapped
-    /// yet.
+    /// The bytes in `range`, which must lie within `mapped_range`. Returns `None` if the array is not mapped yet.
     #[inline]
     pub fn bytes_if_mapped(&self, range: &Range<u64>) -> Option<&[u8]> {
         if range.is_empty() {
@@ -250,17 +245,15 @@ impl Mapping {
             // These origins are mapped when they are created.
             Origin::InPlace { .. } | Origin::Lent(..) => return Ok(None),
         };
-        // Another thread may have been faster.
+        // Another thread may have set the map first, which is harmless.
         _ = self.map.set(map);
         Ok(None)
     }
 
-    /// Makes `workers` workers keep the array for as long as `self` lives. Does nothing in an
-    /// embedded cluster.
+    /// Keeps the array on the given number of workers for as long as `self` lives. Does nothing in an embedded cluster.
     ///
     /// # Errors
-    /// The array is a file in place or was lent, or workers already keep too many arrays for this
-    /// process.
+    /// The array is a user's file or was borrowed from the worker, or workers already keep too many arrays for this process.
     pub fn replicate(&self, workers: u8) -> Result<()> {
         let (pinner, blob) = match &self.origin {
             Origin::Put(stored) => match &stored.offer_guard {
@@ -303,7 +296,7 @@ impl Mapping {
         }
     }
 
-    /// Whether it is a file in place, which may change.
+    /// Whether the array is a user's file that is used in place, and so may change while it is mapped.
     pub const fn is_in_place(&self) -> bool {
         match &self.origin {
             Origin::InPlace { .. } | Origin::Lent(_, _, Some(_)) => true,
@@ -340,7 +333,7 @@ impl Mapping {
         file.map_private().map_err(Error::data)
     }
 
-    /// Fails if the array is a file in place that has changed.
+    /// Fails if the array is a user's file that has changed since it was opened.
     pub fn check_unchanged(&self) -> Result<(), Cause> {
         let changed = |path: PathBuf| Cause::SourceChanged { path: path.display().to_string() };
         match &self.origin {
@@ -372,8 +365,7 @@ fn path_of(file: &OwnedFd) -> PathBuf {
     std::fs::read_link(&link).unwrap_or(link)
 }
 
-/// The offers of a file in place to remote clusters, one per cluster. They last as long as the file
-/// is held.
+/// The guards that let remote workers fetch a user's file, one for each cluster. They live as long as the file's mapping.
 #[derive(Debug, Default)]
 pub struct FileOfferGuards(Mutex<Vec<(ClusterId, Box<dyn BlobOfferGuard>)>>);
 
@@ -413,7 +405,7 @@ fn lock_live_mappings() -> MutexGuard<'static, BTreeMap<Content, Vec<Weak<Mappin
     LIVE_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Clears the list in the child of a fork, because the mappings belong to the parent's sessions.
+/// Clears the registry in the child of a fork, because the mappings belong to the parent's sessions.
 pub fn clear_after_fork() {
     lock_live_mappings().clear();
 }
@@ -439,20 +431,18 @@ impl Drop for Mapping {
     }
 }
 
-/// The map that holds `range` of `content`, borrowed from the worker if need be.
+/// Finds a mapping that covers `range` of `content`. If this process has none, asks the worker for the file and maps it.
 pub fn find_or_borrow(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause> {
-    // Dropped only after the list is unlocked: dropping the last reference to a mapping locks the
-    // list.
+    // These references must be dropped after the registry is unlocked, because dropping a mapping locks the registry.
     let held: Vec<Arc<Mapping>> = {
         let live = lock_live_mappings();
         live.get(&content).into_iter().flatten().filter_map(Weak::upgrade).collect()
     };
     let found = find_preferred(content, range);
     let found = found.or_else(|| held.iter().find(|mapping| mapping.covers(range)).cloned());
-    // Borrowing may need the space that these mappings take.
+    // The worker may need the disk space behind these mappings to provide the requested array.
     drop(held);
-    // Recording is enabled even if the lookup fails, because `task::run` must then check the task
-    // for that failure.
+    // Handle tracking is enabled even if the lookup fails, so that `task::run` notices the failure.
     handles::enable();
     let mapping = match found {
         // A task does not start before all its arrays are mapped.
@@ -541,12 +531,11 @@ fn find_live(content: Content, is_match: impl Fn(&Mapping) -> bool) -> Option<Ar
 }
 
 thread_local! {
-    /// Mappings that `find` prefers on this thread; see `with_preferred`.
+    /// Mappings that `find_or_borrow` tries first on this thread; see `with_preferred`.
     static PREFERRED_MAPPINGS: RefCell<Vec<Arc<Mapping>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Runs `read`, and resolves the handles that it decodes to `mappings` first. Another cluster of
-/// this process may have the same content.
+/// Runs `read`. Handles that it decodes resolve to `mappings` first, because this process may also have mapped the same data for another cluster.
 #[inline]
 pub fn with_preferred<R>(mappings: &[Arc<Mapping>], read: impl FnOnce() -> R) -> R {
     struct PreferredMappingsGuard(Vec<Arc<Mapping>>);

@@ -1,5 +1,4 @@
-//! The array state of the task on this thread: the files in place that it uses, its arguments that
-//! are blobs, and the cause of a failed handle lookup.
+//! Tracks the shared arrays of the task on this thread: the user's files that it maps in place, its blob arguments, and any failure to find an array.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -13,11 +12,11 @@ use crate::context;
 
 #[derive(Debug, Default)]
 struct TaskArrays {
-    /// Files in place that the task uses. They are checked for changes when it ends.
+    /// The user's files that the task maps in place. They are checked for changes when the task ends.
     in_place_files: Vec<Arc<Mapping>>,
     /// The mappings of the task's arguments that are blobs.
     blob_arguments: Vec<Arc<Mapping>>,
-    /// Why a handle's array was not found, or has changed.
+    /// The error, if one of the task's arrays was not found or has changed.
     failure: Option<Cause>,
     /// The task fails with `failure`, whatever it returns.
     must_fail: bool,
@@ -29,12 +28,10 @@ thread_local! {
     };
 }
 
-/// Runs a task whose blob arguments are `lent`. `is_refused` tells from the task's result whether
-/// an argument was refused.
+/// Runs a task and tracks the arrays that it uses. `is_refused` tells from the task's result whether an argument could not be decoded.
 ///
 /// # Errors
-/// The task was refused because a handle was not found. Or a file in place that it used has
-/// changed, which voids the result.
+/// An argument's array was not found, or a file that the task mapped in place has changed, which voids the result.
 #[inline]
 pub fn run<R>(
     blob_arguments: Vec<Arc<Mapping>>,
@@ -73,7 +70,7 @@ fn check_after_run<R>(
 pub struct MovableTaskArrays(TaskArrays);
 
 impl MovableTaskArrays {
-    /// The state of a task whose blob arguments are `lent`.
+    /// Creates the state for a task, given the mappings of its blob arguments.
     pub fn new(blob_arguments: Vec<Arc<Mapping>>) -> Self {
         Self(TaskArrays { blob_arguments, ..TaskArrays::default() })
     }
@@ -115,8 +112,7 @@ impl TaskArrays {
     }
 }
 
-/// Runs `read`, which decodes a value for this task and later ones. Also returns the files in place
-/// that the value uses.
+/// Runs `read`, which decodes a value that later tasks will reuse. Returns the value, and the user's files that the value maps in place.
 pub fn track_files<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
     let before = TASK_ARRAYS.with_borrow_mut(|task| std::mem::take(&mut task.in_place_files));
     let value = read();
@@ -143,7 +139,7 @@ pub fn record_reused_files(files: &[Arc<Mapping>]) -> Result<(), Cause> {
     Ok(())
 }
 
-/// Makes the task fail with `cause`, or else with the cause of its failed handle lookup.
+/// Makes the running task fail with `cause`. Given `None`, the task fails with the recorded error of its array lookup.
 pub fn force_failure(cause: Option<Cause>) {
     TASK_ARRAYS.with_borrow_mut(|task| {
         task.must_fail = true;
@@ -153,7 +149,7 @@ pub fn force_failure(cause: Option<Cause>) {
     });
 }
 
-/// The content that the argument `bytes` is mapped from, if the argument is a blob.
+/// If the argument `bytes` is a mapped blob, returns the identity of that blob.
 #[inline]
 pub fn content_of_argument(bytes: &[u8]) -> Option<Content> {
     if !handles::is_enabled() {

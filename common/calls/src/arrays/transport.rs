@@ -1,4 +1,4 @@
-//! The traits through which arrays use this process's session to move between machines.
+//! Traits that the cluster session implements, so that arrays can be pinned on, offered to and fetched from other machines.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -34,7 +34,7 @@ pub trait RemoteBlob: Any + Debug + Send + Sync {
     /// The cluster that stores the array.
     fn cluster(&self) -> ClusterId;
 
-    /// The session with that cluster.
+    /// The session with the cluster that stores the array.
     fn pinner(&self) -> Arc<dyn BlobPinner>;
 
     /// Maps the bytes `range`, and fetches them first if necessary.

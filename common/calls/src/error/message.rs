@@ -10,7 +10,7 @@ use super::{Kind, may_connect_later};
 /// The maximum number of blobs that one error lists.
 const LISTED_BLOBS_MAX: usize = 4;
 
-/// Why workers do not keep a blob.
+/// Describes why a blob was not stored on workers in time.
 fn placement_text(placement: &Placement) -> &str {
     match placement {
         Placement::Kept => "the data arrived late, and is stored now",

@@ -1,24 +1,21 @@
-//! The argument segments of unfinished tasks. Their size measures a call's window, and a task's
-//! error shows its arguments from them. Costs are per segment, never per task.
+//! Keeps the argument segments of unfinished tasks, for two purposes: flow control limits their total size, and a failed task's error message shows its arguments. Costs are per segment, never per task.
 
 use std::collections::VecDeque;
 
 use allhands_common::range::TaskRange;
 use bytes::Bytes;
 
-/// Beyond this many bytes, times the window's scale, committed segments are dropped, oldest first,
-/// even if their tasks have not ended. Errors of those tasks show no arguments. Calls with a
-/// smaller window never reach this.
+/// Limits the memory for segments that the cluster has already committed. The limit grows with the flow-control window. Beyond it, the oldest segments are dropped, and errors of their tasks show no arguments.
 const COMMITTED_BYTES_MAX: usize = 32 << 20;
 
-/// Argument segments of one part, in order.
+/// The argument segments of one batch's unfinished tasks, in task order.
 #[derive(Debug, Default)]
 pub struct PendingArguments {
     segments: VecDeque<PendingSegment>,
     total_bytes: usize,
-    /// The part of `bytes` that is the weight of stored arguments.
+    /// The share of `total_bytes` that is charged for arguments in the blob store.
     offloaded_bytes: usize,
-    /// Bytes of `segments` below `committed`.
+    /// The size of the segments whose tasks the cluster's log has committed.
     committed_bytes: usize,
     committed_tasks: u32,
     task_count: u32,
@@ -28,10 +25,10 @@ pub struct PendingArguments {
 #[derive(Debug, Clone)]
 pub struct PendingSegment {
     pub range: TaskRange,
-    /// The number of its unfinished tasks.
+    /// How many tasks in `range` have not ended.
     unfinished_tasks: u32,
     pub arguments: Bytes,
-    /// The extra weight of its stored arguments, in bytes.
+    /// The bytes charged to flow control for this segment's arguments in the blob store.
     offloaded_bytes: usize,
 }
 
@@ -40,7 +37,7 @@ impl PendingSegment {
         self.arguments.len() + self.offloaded_bytes
     }
 
-    /// The average share of `stored` per task.
+    /// The average share of `offloaded_bytes` per task.
     pub fn offloaded_bytes_per_task(&self) -> usize {
         self.offloaded_bytes / self.range.len().max(1) as usize
     }
@@ -56,8 +53,7 @@ impl PendingArguments {
         self.segments.push_back(pending);
     }
 
-    /// The bytes that count towards a window that is `scale` times as large. Stored arguments count
-    /// in full, because the store does not grow with the window.
+    /// The bytes that count towards the flow-control window. Segment bytes are divided by `scale`, which enlarges the window. Offloaded arguments count in full, because the blob store does not grow with the window.
     pub const fn scaled_bytes(&self, scale: usize) -> usize {
         (self.total_bytes - self.offloaded_bytes) / scale + self.offloaded_bytes
     }
@@ -66,7 +62,7 @@ impl PendingArguments {
         self.total_bytes - self.committed_bytes
     }
 
-    /// Records that the first `tasks` tasks are committed.
+    /// Records that the cluster's log has committed the tasks below the index `tasks`.
     pub fn mark_committed(&mut self, tasks: u32, scale: usize) {
         let from = self.segments.partition_point(|pending| pending.range.end <= self.committed_tasks);
         self.committed_tasks = self.committed_tasks.max(tasks);
@@ -114,7 +110,7 @@ impl PendingArguments {
         there.cloned().collect()
     }
 
-    /// The segment that holds a task, for the error of one that has no outcome.
+    /// The segment that holds the arguments of `task`, if the segment is still kept.
     pub fn segment_of(&self, task: u32) -> Option<PendingSegment> {
         self.segments_covering(TaskRange::new(task, task.saturating_add(1))).pop()
     }

@@ -28,7 +28,7 @@ pub struct ArchivePlan {
 }
 
 impl ArchivePlan {
-    /// Reads the files and directories that have these `paths` below `root`.
+    /// Plans an archive of `paths`, which are resolved below `root`. Reads each file to hash it.
     ///
     /// # Errors
     /// A path cannot be read, or is neither a file nor a directory.
@@ -92,7 +92,7 @@ pub(super) fn truncate_hash(hash: blake3::Hash) -> [u8; 16] {
     std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
-/// Reads the start of an archive. The bytes of its files follow, in this order.
+/// Reads the list of entries at the start of an archive. The files' contents follow in the same order.
 pub(super) fn read_entries(archive: &mut dyn Read) -> io::Result<Vec<Entry>> {
     let mut length = [0; 8];
     let mut list = Vec::new();
@@ -101,7 +101,7 @@ pub(super) fn read_entries(archive: &mut dyn Read) -> io::Result<Vec<Entry>> {
     codec::decode_snapshot(&list).map_err(io::Error::other)
 }
 
-/// Reads an archive that is a blob, without holding all of it.
+/// Reads an archive from a blob, fetching one part at a time.
 pub(super) struct BlobReader {
     mapping: Arc<Mapping>,
     position: u64,

@@ -17,15 +17,14 @@ use rustix::io::Errno;
 
 const DIRECTORY_FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// A name in an open directory.
+/// Where an output file goes: its open parent directory, and its file name.
 pub(super) struct Destination {
     directory: OwnedFd,
     name: OsString,
 }
 
 impl Destination {
-    /// Makes the directories above `path`, which lies in the named `output`. A `root` that is not
-    /// empty stands for `/`.
+    /// Opens the parent directory of `path`, creating it if necessary. `output` is the declared output that contains `path`. Unless `root` is empty, both paths are resolved below `root`.
     pub(super) fn open(root: &Path, output: &Path, path: &Path) -> io::Result<Self> {
         let above = output.parent().ok_or(io::ErrorKind::InvalidFilename)?;
         let start =
@@ -53,8 +52,7 @@ impl Destination {
         openat(&self.directory, &self.name, flags, Mode::empty()).ok().map(File::from)
     }
 
-    /// Writes a file with `bytes`, which must have the length in `contents`. If it replaces a file,
-    /// it takes that file's mode.
+    /// Atomically writes the file from `bytes`, and checks its length against `contents`. If a file is replaced, its permissions are preserved.
     pub(super) fn write(&self, bytes: &mut dyn Read, contents: Option<OutputFileInfo>) -> io::Result<()> {
         let is_executable = contents.is_some_and(|contents| contents.is_executable);
         let mode = Mode::from_raw_mode(if is_executable { 0o777 } else { 0o666 });
@@ -86,7 +84,7 @@ impl Destination {
             match is_nameless {
                 true if before.is_err() && link(&self.name).is_ok() => return Ok(()),
                 true => link(temporary.as_ref())?,
-                // A network file system reports a full disk only now.
+                // A network file system may not report a full disk until the file is synced.
                 false => file.sync_data()?,
             }
             Ok(renameat(&self.directory, &temporary, &self.directory, &self.name)?)

@@ -1,6 +1,4 @@
-//! Records the executions that a call or a result refers to while it is serialized, so that it can
-//! declare them as dependencies and keep them alive. `Execution`'s `Serialize` records them, and so
-//! do arguments that are made of outcomes.
+//! Records which executions (handles on other tasks) a call or a result contains, during serialization. The executions are then declared as dependencies and kept alive. They are recorded by `Execution`'s `Serialize`, and by arguments that stand for other tasks' results.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -10,7 +8,7 @@ use allhands_common::execution::{Dependency, DependencyKind};
 
 use super::Promise;
 
-/// Whether this process has ever had an execution. Until it has, calls skip the recording.
+/// Whether this process has ever created an `Execution`. Until then, calls skip the recording.
 static HAS_EXECUTIONS: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
@@ -25,7 +23,7 @@ thread_local! {
 pub struct ReferencedExecution {
     pub promise: Arc<Promise>,
     pub dependency_kind: DependencyKind,
-    /// The index of the argument that names it.
+    /// The index of the argument that contains the execution.
     pub argument_index: u8,
 }
 
@@ -54,7 +52,7 @@ pub fn record_handle(promise: &Arc<Promise>) {
     }
 }
 
-/// Records that the argument at `place` depends on `promise`.
+/// Records that the argument at `argument_index` depends on `promise`.
 pub fn record_dependency(promise: &Arc<Promise>, dependency_kind: DependencyKind, argument_index: u8) {
     promise.is_passed_to_call.store(true, Ordering::Relaxed);
     RECORDED_EXECUTIONS.with_borrow_mut(|referenced| {
@@ -62,7 +60,7 @@ pub fn record_dependency(promise: &Arc<Promise>, dependency_kind: DependencyKind
     });
 }
 
-/// Runs `write`, which writes the argument at `place`, or a result.
+/// Runs `write`, which serialises an argument or a result. Executions in that value are recorded under `argument_index`.
 #[inline]
 pub fn recording<R>(argument_index: u8, write: impl FnOnce() -> R) -> R {
     // A `Serialize` implementation may make another call, so this can nest.
@@ -70,7 +68,7 @@ pub fn recording<R>(argument_index: u8, write: impl FnOnce() -> R) -> R {
     write()
 }
 
-/// Restores `WRITING` on drop, also if a user's `Serialize` panics.
+/// Restores `CURRENT_ARGUMENT` on drop, even if a user's `Serialize` panics.
 struct RecordingGuard(Option<u8>);
 
 impl Drop for RecordingGuard {
@@ -79,9 +77,7 @@ impl Drop for RecordingGuard {
     }
 }
 
-/// Runs `write`, which writes a call or a result. Also returns the executions recorded meanwhile,
-/// without duplicates. If this call is nested in another value's `Serialize`, that value keeps its
-/// own records.
+/// Runs `write`, which serialises a call or a result, and also returns the distinct executions that it recorded. Uses of this function can nest without mixing their records.
 #[inline(always)]
 pub fn collect_executions<R>(write: impl FnOnce() -> R) -> (R, Vec<ReferencedExecution>) {
     // `write` is called in one place only, so that it is inlined: this runs for every task.
@@ -89,19 +85,19 @@ pub fn collect_executions<R>(write: impl FnOnce() -> R) -> (R, Vec<ReferencedExe
     let written = write();
     let referenced = match outer {
         Some(outer) => sort_and_dedup(RECORDED_EXECUTIONS.replace(outer)),
-        // `write` may have made the first execution of the process.
+        // `write` may have enabled recording, by creating this process's first execution.
         None if is_enabled() => sort_and_dedup(RECORDED_EXECUTIONS.take()),
         None => Vec::new(),
     };
     (written, referenced)
 }
 
-/// A bit mask of the arguments of the current call that name executions.
+/// A bit mask of the current call's arguments that contain executions.
 pub fn argument_mask() -> u8 {
     if is_enabled() { RECORDED_EXECUTIONS.with_borrow(|referenced| argument_mask_of(referenced)) } else { 0 }
 }
 
-/// A bit mask of the arguments that refer to the executions in `named`.
+/// A bit mask of the arguments that contain any of the given executions.
 pub fn argument_mask_of(referenced: &[ReferencedExecution]) -> u8 {
     referenced.iter().fold(0, |places, referenced| places | 1 << referenced.argument_index)
 }

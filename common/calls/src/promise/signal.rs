@@ -1,4 +1,4 @@
-//! How a thread waits for outcomes: on a condition variable of its own, never in a runtime.
+//! Lets a thread block until an outcome arrives, using a condition variable instead of an async runtime.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Wake, Waker};
