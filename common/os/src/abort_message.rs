@@ -17,12 +17,10 @@ thread_local! {
 /// The action for SIGABRT before [`record`] replaced it.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
-/// Records `message`, to be printed if this thread aborts the process while it panics. Call it in a
-/// panic hook. Earlier messages are kept, up to `bytes_max` in all, because a panic that cannot
-/// unwind raises another.
+/// Records `message`, to be printed if this thread's panic aborts the process. Call this in a panic hook. Earlier messages are kept, up to `bytes_max` in all, because a panic that cannot unwind causes a second panic.
 pub fn record(message: &str, bytes_max: usize) {
     static INSTALLED: Once = Once::new();
-    // This fails only while the thread ends.
+    // `try_with` fails only while the thread is exiting.
     _ = PANIC_MESSAGE.try_with(|all| {
         let mut all = all.borrow_mut();
         all.push_str(message);
@@ -60,7 +58,7 @@ extern "C" fn on_abort(signal: libc::c_int) {
     if let Some(before) = PREVIOUS_ACTION.get() {
         // SAFETY: the action is the one that `sigaction` returned.
         unsafe { libc::sigaction(signal, before, ptr::null_mut()) };
-        // SAFETY: it has no preconditions.
+        // SAFETY: `raise` has no preconditions.
         unsafe { libc::raise(signal) };
     }
 }

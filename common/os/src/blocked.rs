@@ -34,7 +34,7 @@ impl BlockedOn {
         (timeout as i32 == -1 && is_idle_epoll(first)).then_some(Self::Runtime)
     }
 
-    /// Whether it waits for a lock in one of the program's statics.
+    /// Whether the thread waits for a lock that lives in one of the program's static variables.
     pub fn is_on_static_lock(self) -> bool {
         static STATIC_DATA_RANGE: LazyLock<Range<u64>> =
             LazyLock::new(|| proc::static_data_range().unwrap_or(0..0));
@@ -42,7 +42,7 @@ impl BlockedOn {
     }
 }
 
-/// Whether all threads of this process are [blocked](BlockedOn), except those with these names.
+/// Whether all threads of this process are [blocked](BlockedOn), ignoring threads whose names are in `except`.
 pub fn are_all_blocked(except: &[&str]) -> bool {
     let Some(threads) = proc::list_ids("self/task") else { return false };
     threads.into_iter().filter_map(Pid::from_raw).all(|thread| {
@@ -55,8 +55,7 @@ fn read_thread_proc_file(thread: Pid, file: &str) -> Option<String> {
     proc::read_text(&format!("self/task/{}/{file}", thread.as_raw_pid()))
 }
 
-/// Whether `file` is an epoll that watches only what tokio itself registers, under the tokens 0
-/// and 1.
+/// Whether the descriptor `file` is an epoll instance with no user I/O: it watches only tokio's internal sources, which have the tokens 0 and 1.
 fn is_idle_epoll(file: u64) -> bool {
     let text = proc::read_text(&format!("self/fdinfo/{file}")).unwrap_or_default();
     let mut tokens = text.split("data:").skip(1).map(|rest| rest.split_whitespace().next());

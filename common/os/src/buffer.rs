@@ -19,7 +19,7 @@ pub fn allocate_buffer(bytes: usize) -> Vec<u8> {
         let advised = unsafe {
             rustix::mm::madvise(pages.as_mut_ptr().cast(), whole, rustix::mm::Advice::LinuxHugepage)
         };
-        // A system without huge pages uses small ones.
+        // Failure is harmless: the buffer then uses ordinary pages.
         _ = advised;
     }
     buffer

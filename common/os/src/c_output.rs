@@ -10,11 +10,11 @@ unsafe extern "C" {
 
 #[expect(unsafe_code, reason = "it is a variable of C")]
 fn c_stdout() -> *mut FILE {
-    // SAFETY: the C library sets it before `main`.
+    // SAFETY: the C library initialises `stdout` before `main`.
     unsafe { stdout }
 }
 
-/// Makes C's standard output line-buffered, as that of Rust and Python is in an executor.
+/// Makes C's standard output line-buffered, to match Rust's and Python's output in an executor.
 #[expect(unsafe_code, reason = "std does not know this buffer")]
 pub fn set_line_buffered() {
     // SAFETY: the stream is valid, and keeps a buffer that the library owns.

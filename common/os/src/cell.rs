@@ -1,8 +1,6 @@
-//! The executor's cell: memory that a worker shares with one executor process, so that taking a
-//! task, giving tasks back and naming the culprit of a crash need no message.
+//! The *cell* is memory that a worker shares with one executor process. Without any message, the executor can take its next task, the worker can take back unstarted tasks, and the worker can tell which task caused a crash.
 //!
-//! The worker makes it (a sealed memfd), the executor maps the descriptor that it is handed.
-//! Nothing in it survives the executor; the worker reads it once more after the executor's death.
+//! The worker creates the cell as a sealed memfd, and passes the descriptor to the executor. A cell serves only one executor. The worker reads it a last time after that executor has died.
 //!
 //! ```text
 //!     0  magic u64 | zero
@@ -11,12 +9,7 @@
 //!  2112  lane 0: current u64 = sequence u32 << 32 | (index + 1) u32 | started_us u64 | thread u64 | zero
 //!  2176  lane 1 ...                                                   (272 lanes, 64 bytes each)
 //! ```
-//! A *load* is a range of tasks given to the executor, which holds at most 32. The worker numbers
-//! them. Load `sequence` uses slot `sequence % 32`, which the worker arms again once that slot's
-//! load has finished. `index` counts from the load's first task. A *lane* is a thread of the
-//! executor that runs tasks. An executor with n lanes uses the first n + 16 entries. The extra ones
-//! are for tasks that resume after waiting. A *wide* cell, for many threads, has 4,096 slots and
-//! 4,112 lanes. The length of the file tells which it is.
+//! A *load* is a range of tasks given to the executor, which holds at most 32 loads. The worker gives each load a `sequence` number. A load uses slot `sequence % 32`, which the worker resets once the slot's previous load has finished. `index` counts from the load's first task. A *lane* is a thread of the executor that runs tasks. An executor with n lanes uses the first n + 16 lane entries: the extra 16 are for tasks that resume after waiting. A *wide* cell, for many threads, has 4,096 slots and 4,112 lanes. The file's length tells whether a cell is wide.
 //!
 //! Both numbers of a slot are one atomic word. One compare-and-swap either takes a task (raises
 //! `next`, below `limit`) or gives tasks back (lowers `limit`, not below `next`). So each task is
@@ -40,23 +33,20 @@ use self::line::Line;
 /// lanes take 16 KiB of the cell.
 pub const LANES_MAX: u32 = 256;
 
-/// Extra lanes of each executor, for tasks that resume while all regular lanes are busy. Further
-/// such tasks wait for one of them.
+/// The number of spare lanes, for tasks that resume while all regular lanes are busy. If the spare lanes are busy too, a resuming task waits.
 pub const EXTRA_LANES: u32 = 16;
 
-/// The maximum number of loads of one executor. Short loads queue, so the executor need not wait
-/// for a message after each.
+/// How many loads (ranges of tasks) an executor can hold at once. Queueing short loads saves waiting for a message after each.
 pub const LOAD_SLOTS: usize = 32;
 
-/// The maximum number of loads, and of task threads, with a wide cell. Only the pages that are used
-/// take memory.
+/// How many loads, and how many task threads, a wide cell supports. Only the pages that are used take memory.
 pub const WIDE_CELL_SLOTS: usize = 4096;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"AH cell3");
 const CELL_BYTES: usize = size_of::<Line>() * (1 + LOAD_SLOTS + (LANES_MAX + EXTRA_LANES) as usize);
 const WIDE_CELL_BYTES: usize = size_of::<Line>() * (1 + 2 * WIDE_CELL_SLOTS + EXTRA_LANES as usize);
 
-/// A cell that cannot be made or mapped.
+/// Why a cell cannot be created or mapped.
 #[derive(Debug, thiserror::Error)]
 pub enum CellError {
     /// A system call failed.
@@ -80,7 +70,7 @@ pub struct Running {
     pub started_us: u64,
 }
 
-/// One side's map of a cell.
+/// The worker's or the executor's mapping of the shared memory.
 pub struct Cell {
     map: MmapRaw,
     memfd: OwnedFd,
@@ -89,7 +79,7 @@ pub struct Cell {
 }
 
 impl Cell {
-    /// Creates a cell in which no slot is armed.
+    /// Creates an empty cell.
     ///
     /// # Errors
     /// When there is no memory or no descriptor left.
@@ -97,7 +87,7 @@ impl Cell {
         Self::with_length(CELL_BYTES)
     }
 
-    /// Like [`Self::create`], for a wide cell. Programs of earlier releases refuse it.
+    /// Like [`Self::create`], but creates a wide cell. Executors built with earlier releases reject a wide cell.
     ///
     /// # Errors
     /// As for [`Self::create`].
@@ -120,7 +110,7 @@ impl Cell {
     /// The cell behind a descriptor that the worker sent.
     ///
     /// # Errors
-    /// When it is not a cell of this version, or is not sealed against shrinking.
+    /// The file is not a cell of this version, or is not sealed against shrinking.
     pub fn open(memory: OwnedFd) -> Result<Self, CellError> {
         let seals = rustix::fs::fcntl_get_seals(&memory).map_err(|_| {
             CellError::NotACell(
@@ -160,8 +150,7 @@ impl Cell {
         self.lanes().len() as u32 - EXTRA_LANES
     }
 
-    /// Arms the slot of load `sequence` with `tasks` tasks. Worker only, before it announces the
-    /// load.
+    /// Sets the task count of load `sequence`, with no task taken yet. The worker calls this before it sends the load to the executor.
     pub fn init_load(&self, sequence: u32, tasks: u32) {
         self.slot(sequence).init_load(tasks);
     }
@@ -179,13 +168,12 @@ impl Cell {
         Some(index)
     }
 
-    /// Notes that `lane` runs nothing. Executor only, when its load has no task left for it.
+    /// Marks `lane` as idle. The executor calls this when the lane's load has no task left.
     pub fn set_idle(&self, lane: u32) {
         self.lane(lane).set_idle();
     }
 
-    /// Notes that the task in `lane` has returned, so the remaining work does not count towards its
-    /// timeout. Executor only.
+    /// Stops the timeout clock of the task in `lane`. The executor calls this when the task's function has returned.
     ///
     /// # Panics
     /// When there is no such lane.
@@ -201,8 +189,7 @@ impl Cell {
         self.lane(lane).started_us.load(Ordering::Relaxed)
     }
 
-    /// Notes that `lane` runs a task that was already taken, with the start time `started_us`.
-    /// Executor only.
+    /// Records that `lane` now runs the given task, which the executor has already taken. Only the executor calls this.
     ///
     /// # Panics
     /// When there is no such lane.
@@ -226,9 +213,7 @@ impl Cell {
         Pid::from_raw(i32::try_from(thread).ok()?)
     }
 
-    /// Takes back untaken tasks from the end of load `sequence`. `keep(taken, limit)` returns the
-    /// new limit. Returns the start and end of the range taken back. Called by the worker, and by
-    /// an executor when one of its tasks blocks.
+    /// Takes back unstarted tasks from the end of load `sequence`, and returns their start and end index. `keep(taken, limit)` chooses the new limit. The worker calls this, and so does an executor when one of its tasks blocks.
     pub fn lower_limit(&self, sequence: u32, keep: impl Fn(u32, u32) -> u32) -> (u32, u32) {
         self.slot(sequence).lower_limit(keep)
     }

@@ -1,10 +1,10 @@
-//! What the kernel knows of this process's children, read without waiting for any.
+//! Queries the kernel about this process's children, without blocking and without reaping them.
 
 use std::mem::MaybeUninit;
 
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
-/// Whether a child runs, or has ended and was not waited for.
+/// Whether this process has a child that is running or has not been reaped.
 pub fn exist() -> bool {
     let peek = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     waitid(WaitId::All, peek).is_ok()
@@ -16,6 +16,6 @@ pub fn page_faults() -> i64 {
     let mut usage = MaybeUninit::<libc::rusage>::zeroed();
     // SAFETY: the pointer is valid for writing one `rusage`.
     unsafe { libc::getrusage(libc::RUSAGE_CHILDREN, usage.as_mut_ptr()) };
-    // SAFETY: it consists of integers, which are zero or were written by the kernel.
+    // SAFETY: `rusage` consists of integers, which are zero or were written by the kernel.
     unsafe { usage.assume_init() }.ru_minflt
 }

@@ -1,8 +1,6 @@
 //! Brings a program's command line to its executors on other machines.
 //!
-//! A worker of any release starts the program without arguments. The executor finds them in a
-//! variable of its batch, and executes itself again with them. Every batch repeats its variables,
-//! so a command line above 1 KiB is appended to the executable instead.
+//! Workers of all releases start the program without arguments. The executor finds the arguments in an environment variable, and re-executes itself with them. Environment variables are sent again with every batch, so a command line above 1 KiB is appended to the executable file instead.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -19,11 +17,10 @@ use crate::proc::OWN_EXECUTABLE;
 /// is appended to the executable.
 const COMMAND_LINE_VARIABLE: &str = "ALLHANDS_COMMAND_LINE";
 
-/// The longest command line that is sent in the variable. This is about what a coordinator stores
-/// anyway for each single call of a task.
+/// The largest command line that is sent in the environment variable. A coordinator stores about this much anyway for each call that a task submits.
 const VARIABLE_BYTES_MAX: usize = 1 << 10;
 
-/// The name and the arguments, with a zero byte between them.
+/// The program's name and arguments, separated by zero bytes.
 static COMMAND_LINE: OnceLock<Vec<u8>> = OnceLock::new();
 
 /// Makes executors start with this program's name and `arguments`. Only the first call counts.
@@ -35,12 +32,12 @@ pub fn set(arguments: &[OsString]) {
     });
 }
 
-/// The command line, if it is so long that it must be appended to the executable that workers get.
+/// The command line, if it is too large for the environment variable and must be appended to the executable that workers get.
 pub fn executable_trailer() -> Option<&'static [u8]> {
     COMMAND_LINE.get().map(Vec::as_slice).filter(|line| line.len() > VARIABLE_BYTES_MAX)
 }
 
-/// The variable for this program's batches.
+/// The name and value of the environment variable that carries the command line to executors.
 pub fn environment_variable() -> Option<(&'static str, String)> {
     let value = match executable_trailer() {
         Some(line) => format!("@{}", line.len()),
@@ -49,8 +46,7 @@ pub fn environment_variable() -> Option<(&'static str, String)> {
     Some((COMMAND_LINE_VARIABLE, value))
 }
 
-/// In an executor that lacks its program's command line: replaces this process with one that has
-/// it.
+/// Re-executes this executor with its program's command line, if the environment carries one.
 ///
 /// # Errors
 /// The command line cannot be read, or the program cannot be started with it.

@@ -1,8 +1,6 @@
-//! The disk operations of stores and small durable files, as traits, so that tests can inject
-//! failures.
+//! Traits for the disk operations behind the blob store and other durable files, so that tests can inject failures.
 //!
-//! [`RealDisk`] is the file system. Positions are explicit: a file has no cursor that two threads
-//! could share. All calls block.
+//! [`RealDisk`] uses the real file system. Reads and writes take an explicit offset, so threads share no file cursor. All calls block.
 
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File};
@@ -32,16 +30,13 @@ pub trait DiskFile: AsFd + Debug + Send + Sync {
     /// Allocates space for this range, extending the file if necessary. A full disk fails here, and
     /// not in later writes.
     fn allocate(&self, bytes: Range<u64>) -> io::Result<()>;
-    /// Punches a hole: frees this range, which then reads as zeros. The range must not be mapped.
+    /// Frees the disk space of this range, which then reads as zeros. The range must not be mapped.
     fn punch_hole(&self, bytes: Range<u64>) -> io::Result<()>;
-    /// Sets the length. Growing allocates nothing, shrinking frees space. Only for files that were
-    /// never handed out.
+    /// Sets the file's length. Growing allocates nothing, and shrinking frees space. Use this only on a file that no reader has been given, since a reader may have mapped it.
     fn set_length(&self, bytes: u64) -> io::Result<()>;
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Writes two consecutive pieces from `offset` on. Linux caches and maps data that is written
-    /// two mebibytes at a time in huge pages (ext4 since 6.16, XFS, tmpfs), so readers have fewer
-    /// page faults and faster lookups.
+    /// Writes two buffers back to back, starting at `offset`. Linux caches a single write of 2 MiB in a huge page (ext4 since 6.16, XFS, tmpfs), which saves readers page faults and TLB misses.
     fn write_pair_at(&self, [first, second]: [&[u8]; 2], offset: u64) -> io::Result<()> {
         self.write_at(first, offset)?;
         self.write_at(second, offset + first.len() as u64)
@@ -54,7 +49,7 @@ pub trait DiskFile: AsFd + Debug + Send + Sync {
     fn make_writable(&self) -> io::Result<()>;
     /// Makes what was written durable.
     fn sync(&self) -> io::Result<()>;
-    /// Its length in bytes.
+    /// The file's length in bytes.
     fn length(&self) -> io::Result<u64>;
 }
 
@@ -87,7 +82,7 @@ pub trait Disk: Debug + Send + Sync {
         file.sync()?;
         self.rename(&new, path)?;
         match self.sync_directory(&path.with_file_name(".")) {
-            // Some network file systems, on which home directories may be, have no such operation.
+            // Some network file systems cannot sync a directory, and home directories are often on one.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
             synced => synced,
         }
@@ -99,7 +94,7 @@ pub fn replacement_path(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
 
-/// The file system.
+/// The implementation of [`Disk`] that uses the real file system.
 #[derive(Debug, Clone, Copy)]
 pub struct RealDisk;
 
@@ -133,7 +128,7 @@ impl Disk for RealDisk {
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(path)? {
-            // A name that is not UTF-8 is not ours.
+            // Names that are not UTF-8 are skipped, because allhands never creates them.
             names.extend(entry?.file_name().into_string().ok());
         }
         Ok(names)
@@ -200,8 +195,7 @@ impl DiskFile for File {
     }
 }
 
-/// Space is allocated in steps of this size. A signal undoes an interrupted `fallocate`, so under a
-/// profiler one call for a large file would never finish.
+/// Space is allocated in steps of this size. A signal rolls back a running `fallocate`, so with a profiler's frequent signals a single large call would never finish.
 const ALLOCATE_STEP_BYTES: u64 = 16 << 20;
 
 fn fallocate(file: &File, flags: FallocateFlags, bytes: Range<u64>) -> io::Result<()> {

@@ -1,14 +1,12 @@
 //! Reads the libraries and the glibc version that an ELF file needs, or the version that
 //! `libc.so.6` provides.
 //!
-//! Pure parsing of bytes that may be damaged or hostile: every offset is checked, every loop
-//! bounded by the file's length. It goes by the program headers, which the system loader needs as
-//! well; the section headers may be stripped.
+//! The bytes may be damaged or hostile, so every offset is checked and every loop is bounded. The parser uses the program headers, as the system loader does, because section headers may be stripped.
 
 /// A glibc version, as `(2, 36)`.
 pub type Version = (u16, u16);
 
-/// Bytes that are not an executable of a kind that allhands runs.
+/// Why a file is not an ELF executable that allhands can run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ElfError {
     /// Not ELF at all.
@@ -36,10 +34,10 @@ const DT_VERNEED: u64 = 0x6fff_fffe;
 /// may be circular.
 const RECORDS_MAX: usize = 10_000;
 
-/// Processors by their `e_machine`.
+/// The supported architectures, with their `e_machine` numbers.
 const ARCHITECTURES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
 
-/// The processor that an ELF file is for, if it is one that releases are built for.
+/// The architecture of an ELF file, or `None` if allhands does not support that architecture.
 pub fn arch(file: &[u8]) -> Option<&'static str> {
     let machine = file.get(18..20).filter(|_| file.starts_with(b"\x7fELF"))?;
     ARCHITECTURES.iter().find(|(number, _)| number.to_le_bytes() == machine).map(|(_, name)| *name)
@@ -59,8 +57,7 @@ pub struct Dependencies {
     pub required_glibc: Option<Version>,
 }
 
-/// What the executable or library in `file` needs; `None` if it is static, or for another
-/// processor.
+/// The dynamic dependencies of an executable or library. Returns `None` if the file is statically linked, or built for another architecture.
 ///
 /// # Errors
 /// As [`glibc_needed`].
@@ -85,8 +82,7 @@ pub fn dependencies(file: &[u8]) -> Result<Option<Dependencies>, ElfError> {
     Ok(Some(needs))
 }
 
-/// The newest glibc version that the program in `file` asks for; `None` where it asks for none, as
-/// static and musl programs do.
+/// The highest glibc symbol version that the program requires. Returns `None` for a program that does not need glibc, such as a static or musl build.
 ///
 /// # Errors
 /// When the file is not one that the cluster can run, or damaged.
@@ -112,8 +108,7 @@ pub fn glibc_needed(file: &[u8]) -> Result<Option<Version>, ElfError> {
     Err(ElfError::Damaged("list of needed symbol versions"))
 }
 
-/// The newest glibc version that the library in `file` (`libc.so.6`) has; `None` where it is no
-/// glibc.
+/// The highest glibc symbol version that a `libc.so.6` provides. Returns `None` if the library is not glibc.
 ///
 /// # Errors
 /// As [`glibc_needed`].

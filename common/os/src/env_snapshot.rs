@@ -1,8 +1,6 @@
-//! The variables and the working directory that this program had when it made a call.
+//! Snapshots of the environment variables and the working directory, taken when this program makes a call.
 //!
-//! Each distinct state gets a number, which is a variable of the call's batch. So calls of
-//! different states never share an executor, and the embedded worker, which is in this process,
-//! looks the state up when it starts one. No value leaves the process.
+//! Each distinct snapshot gets an id, which the call's batch carries in an environment variable. So calls with different snapshots never share an executor. The embedded worker runs in this process, and finds the snapshot by its id when it starts an executor. Only the id leaves the process.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -14,10 +12,10 @@ use rustix::fs::{AtFlags, CWD};
 
 use crate::variables::environ_addresses;
 
-/// The variable that holds the number.
+/// The environment variable that holds a batch's [`SnapshotId`].
 pub const SNAPSHOT_ID_VARIABLE: &str = "ALLHANDS_MOMENT";
 
-/// The number of a recorded state of the variables and the working directory.
+/// Identifies a snapshot of the environment variables and the working directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotId(usize);
 
@@ -25,22 +23,21 @@ type Variables = BTreeMap<OsString, OsString>;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Snapshot {
-    /// The differences from [`Snapshots::initial`]. `None` is a removed variable.
+    /// The differences from [`Snapshots::initial_variables`]. `None` means that the variable was removed.
     changes: Vec<(OsString, Option<OsString>)>,
     directory: DirectoryIdentity,
 }
 
-/// The path, device and inode. A directory that was removed and made again is another one.
+/// A directory's path, device and inode. The inode tells a recreated directory from the original.
 type DirectoryIdentity = Option<(PathBuf, u64, u64)>;
 
-/// All states so far. They are never dropped, because a worker may start an executor for a call at
-/// any time.
+/// All snapshots so far. None is ever dropped, because the worker may start an executor for an earlier call at any time.
 #[derive(Debug, Default)]
 struct Snapshots {
     initial_variables: Variables,
     snapshots_by_id: Vec<Arc<Snapshot>>,
     ids_by_snapshot: BTreeMap<Arc<Snapshot>, SnapshotId>,
-    /// The state of the last call, and the addresses of its variables.
+    /// The latest call's snapshot, and the pointers that `environ` held then. If the pointers are unchanged, so are the variables.
     last_capture: Option<(SnapshotId, Vec<usize>)>,
 }
 
@@ -50,8 +47,7 @@ fn lock_snapshots() -> Option<MutexGuard<'static, Snapshots>> {
     Some(SNAPSHOTS.get()?.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// Enables [`SnapshotId::now`]. An interpreter does not call this, because it sends its changes
-/// with each call.
+/// Enables [`SnapshotId::capture`]. The Python binding does not call this, because it sends changes of the environment with each call.
 pub fn enable() {
     SNAPSHOTS
         .get_or_init(|| Mutex::new(Snapshots { initial_variables: current_variables(), ..Snapshots::default() }));
@@ -98,14 +94,13 @@ impl SnapshotId {
         Some(id)
     }
 
-    /// The value of [`VARIABLE`].
+    /// Formats the id as a value for [`SNAPSHOT_ID_VARIABLE`].
     pub fn to_env_value(self) -> String {
         self.0.to_string()
     }
 }
 
-/// Applies the snapshot that a batch's variables name to `command`, in place of the current
-/// environment. Returns whether they name one.
+/// If `env` contains a known snapshot id, gives `command` that snapshot's environment and working directory, and returns `true`.
 pub fn apply_to_command(env: &[(String, String)], command: &mut Command) -> bool {
     let named = env.iter().find(|(name, _)| name == SNAPSHOT_ID_VARIABLE);
     let number = named.and_then(|(_, number)| number.parse::<usize>().ok());
@@ -118,8 +113,7 @@ pub fn apply_to_command(env: &[(String, String)], command: &mut Command) -> bool
             None => command.env_remove(name),
         };
     }
-    // A program may be in a directory that it cannot reach by its path. The executor then inherits
-    // it.
+    // If the working directory is no longer reachable by its path, the executor inherits this process's working directory.
     if let Some((path, ..)) = state.directory.as_ref().filter(|(path, ..)| path.is_dir()) {
         command.current_dir(path);
     }

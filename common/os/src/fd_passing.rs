@@ -1,7 +1,6 @@
 //! Messages with file descriptors, between processes of one machine.
 //!
-//! A worker passes an executor its cell and its blob socket with the first bytes on their
-//! connection. Later it passes the files to map over message-oriented sockets ([`pair`]).
+//! A worker uses this to give a new executor their shared memory and a socket for blob requests. Later, the worker passes open blob files over message-oriented sockets ([`pair`]).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -28,12 +27,12 @@ pub fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
 /// socket.
 ///
 /// # Errors
-/// The other end is closed, there are more than [`FILES_MAX`] files, or the system call fails.
+/// The other end is closed, there are more than [`DESCRIPTORS_MAX`] files, or the system call fails.
 pub fn send(socket: impl AsFd, message: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<usize> {
     send_with_flags(socket, message, files, SendFlags::NOSIGNAL)
 }
 
-/// As [`send`], but never blocks. For a peer that may never read.
+/// Like [`send`], but never blocks. Use this if the peer may never read.
 ///
 /// # Errors
 /// As [`send`], or the socket's buffer is full.
@@ -69,12 +68,10 @@ fn send_with_flags(
     }
 }
 
-/// Waits for the next bytes, at most `bytes_max`, and their files. Returns no bytes once the other
-/// end is closed.
+/// Receives up to `bytes_max` bytes and any attached descriptors, blocking until they arrive. Returns no bytes once the other end is closed.
 ///
 /// # Errors
-/// The system call fails, a message is too long (`InvalidData`), or its files were lost because
-/// this process has too many open (`QuotaExceeded`).
+/// The system call fails, a message exceeds `bytes_max` (`InvalidData`), or descriptors were lost because this process has too many open (`QuotaExceeded`).
 pub fn receive(socket: impl AsFd, bytes_max: usize) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut bytes = vec![0; bytes_max];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];

@@ -1,5 +1,4 @@
-//! Tells which directories belong to one machine, and which ones other machines may use at the same
-//! time. Those machines do not see this machine's locks.
+//! Tells local directories from shared ones, such as those on NFS. Other machines may use a shared directory without seeing this machine's locks.
 
 use std::path::Path;
 
@@ -29,7 +28,7 @@ const SHARED_FILE_SYSTEMS: [u32; 19] = [
     0x786f_4256, // VirtualBox's
 ];
 
-/// Whether other machines may use `directory`. If `statfs` fails, it counts as local.
+/// Whether other machines may use `directory`. If `statfs` fails, the directory counts as local.
 pub fn is_shared(directory: &Path) -> bool {
     statfs(directory).is_ok_and(|system| SHARED_FILE_SYSTEMS.contains(&(system.f_type as u32)))
 }

@@ -1,7 +1,6 @@
 //! Enlarges the kernel's futex hash table of this process.
 //!
-//! Since Linux 6.17 it has four buckets for each core, however many threads wait, and each wake-up
-//! searches a bucket.
+//! Since Linux 6.17 the table has four buckets for each core, however many threads wait. Each wake-up searches a bucket, so thousands of waiting threads make wake-ups slow.
 
 #![expect(unsafe_code, reason = "rustix lacks this `prctl`")]
 

@@ -1,4 +1,4 @@
-//! Which glibc this machine has, for the check whether a program can run here.
+//! Finds this machine's glibc version, to check whether a program can run here.
 //!
 //! The version is read from the symbol versions in `libc.so.6`. A slim image lacks `ldd` and
 //! `getconf`, and a statically linked worker cannot call `gnu_get_libc_version`.
@@ -7,11 +7,11 @@ use std::path::PathBuf;
 
 use crate::elf::{self, Version};
 
-/// Where distributions keep `libc.so.6`. These are searched if this process has not mapped it.
+/// Where distributions keep `libc.so.6`. These directories are searched if this process has not loaded glibc.
 const LIBC_DIRECTORIES: [&str; 6] =
     ["/lib/x86_64-linux-gnu", "/lib/aarch64-linux-gnu", "/lib64", "/usr/lib64", "/usr/lib", "/lib"];
 
-/// The glibc of this machine; `None` where there is none.
+/// This machine's glibc version, or `None` if glibc is not installed.
 pub fn installed_version() -> Option<Version> {
     loaded_libc_path()
         .into_iter()

@@ -1,4 +1,4 @@
-//! Bytes as hexadecimal text, because the variables of a batch must be UTF-8.
+//! Hex encoding, to pass arbitrary bytes in a batch's environment variables, which must be UTF-8.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -10,7 +10,7 @@ pub fn encode(bytes: &[u8]) -> String {
     digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
 }
 
-/// The bytes that [`encode`] was given.
+/// Reverses [`encode`]. Returns `None` if the digits are invalid.
 pub fn decode(digits: &str) -> Option<Vec<u8>> {
     let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
     (0..digits.len()).step_by(2).map(byte).collect()

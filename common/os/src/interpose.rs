@@ -1,8 +1,6 @@
 //! Redirects the calls that loaded code makes to functions of the C library.
 //!
-//! An *object*, which is the executable or a shared library, calls another's function through a
-//! slot in its global offset table. The loader has put the function's address there, and
-//! [`redirect`] puts another, as memory profilers do for `malloc`.
+//! An *object* (the executable or a shared library) calls an external function through a slot in its global offset table. The loader puts the function's address in the slot, and [`redirect`] overwrites that address, as memory profilers do for `malloc`.
 
 #![expect(unsafe_code, reason = "only the loader's tables say where the slots are")]
 
@@ -43,7 +41,7 @@ pub(crate) struct RedirectState {
     /// How many objects the loader had added and removed at the last redirection.
     load_and_unload_counts: Option<(u64, u64)>,
     patched_base_addresses: Vec<usize>,
-    /// How many slots were written.
+    /// How many slots of global offset tables have been overwritten.
     pub(crate) patched_slot_count: usize,
 }
 
@@ -63,8 +61,7 @@ struct LoadedObject<'a> {
 /// Redirects the objects that `state` does not list yet. This is cheap if there are none.
 ///
 /// # Safety
-/// Each replacement must accept the arguments of the function that it replaces, and have its
-/// effect.
+/// Each replacement must accept the same arguments and have the same effect as the function that it replaces.
 pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut RedirectState) {
     for Replacement { name, original, .. } in
         replacements.iter().filter(|_| state.load_and_unload_counts.is_none())
@@ -72,15 +69,14 @@ pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut Redirect
         // SAFETY: the name ends with a zero byte.
         let address = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
         original.store(address.expose_provenance(), Ordering::Release);
-        // SAFETY: this only forgets the error for a name that the library lacks.
+        // SAFETY: `dlerror` has no preconditions. The call clears the error that `dlsym` leaves for a missing symbol.
         unsafe { libc::dlerror() };
     }
     while let Some(changes) =
         load_and_unload_counts().filter(|changes| Some(*changes) != state.load_and_unload_counts)
     {
-        // The loader lists an object before it has filled its slots. This waits for a `dlopen` on
-        // another thread.
-        // SAFETY: the record is valid for writing.
+        // The loader lists an object before filling the object's slots. `dladdr` takes the loader's lock, and so waits for any `dlopen` on another thread.
+        // SAFETY: the `Dl_info` pointer is valid for writing.
         unsafe { libc::dladdr(std::ptr::null(), MaybeUninit::uninit().as_mut_ptr()) };
         // A new object may have the address of a removed one.
         state
@@ -91,7 +87,7 @@ pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut Redirect
             let count = info.dlpi_phnum.into();
             let is_settled = (info.dlpi_adds, info.dlpi_subs) == changes;
             if is_settled && !state.patched_base_addresses.contains(&base) {
-                // SAFETY: the loader passes so many headers, and keeps the object during this call.
+                // SAFETY: the loader provides `count` headers, and keeps the object loaded during this callback.
                 let headers = unsafe { std::slice::from_raw_parts(info.dlpi_phdr, count) };
                 state.patched_slot_count += LoadedObject { base, headers }.redirect(replacements).unwrap_or(0);
                 state.patched_base_addresses.push(base);
@@ -111,8 +107,7 @@ fn load_and_unload_counts() -> Option<(u64, u64)> {
     changes
 }
 
-/// Calls `visit` for each loaded object, until it returns `false`. Meanwhile the loader adds and
-/// removes none.
+/// Calls `visit` for each loaded object, until `visit` returns `false`. No object is loaded or unloaded meanwhile.
 pub(crate) fn for_each_object<Visit: FnMut(&dl_phdr_info) -> bool>(mut visit: Visit) {
     unsafe extern "C" fn trampoline<Visit: FnMut(&dl_phdr_info) -> bool>(
         info: *mut dl_phdr_info,
@@ -121,11 +116,11 @@ pub(crate) fn for_each_object<Visit: FnMut(&dl_phdr_info) -> bool>(mut visit: Vi
     ) -> c_int {
         // SAFETY: the loader passes a valid record.
         let info = unsafe { &*info };
-        // SAFETY: this is the closure below, which nobody else uses meanwhile.
+        // SAFETY: the pointer is to the closure that is passed below, and nothing else uses that closure meanwhile.
         let visit = unsafe { &mut *visit.cast::<Visit>() };
         (!visit(info)).into()
     }
-    // SAFETY: `call` treats its last argument as this closure.
+    // SAFETY: `trampoline` casts its last argument back to the closure's type.
     unsafe { libc::dl_iterate_phdr(Some(trampoline::<Visit>), (&raw mut visit).cast()) };
 }
 
@@ -150,24 +145,23 @@ impl LoadedObject<'_> {
         entries.find_map(|[its, value]| (*its == tag).then_some(*value))
     }
 
-    /// The address in an entry of the dynamic section. glibc has added the base to it, unless the
-    /// section is read-only.
+    /// The address in an entry of the dynamic section. glibc has already added the object's base address, unless the section is read-only, so both forms are tried.
     fn dynamic_address(&self, tag: usize) -> Option<usize> {
         let value = self.dynamic_value(tag)?;
         [value, self.base.wrapping_add(value)].into_iter().find(|address| self.contains(*address))
     }
 
-    /// Returns how many slots it has written.
+    /// Redirects this object's calls, and returns the number of patched slots.
     fn redirect(&self, replacements: &[Replacement]) -> Option<usize> {
         let symbols = with_exposed_provenance::<Elf64_Sym>(self.dynamic_address(DT_SYMTAB)?);
         let names = with_exposed_provenance::<c_char>(self.dynamic_address(DT_STRTAB)?);
         let tables = [(DT_RELA, DT_RELASZ), (DT_JMPREL, DT_PLTRELSZ)].map(|(start, bytes)| {
             let (start, bytes) = self.dynamic_address(start).zip(self.dynamic_value(bytes))?;
-            // SAFETY: the loader has read these relocations too.
+            // SAFETY: the table is valid, since the loader has already processed it.
             Some(unsafe { slice_at::<Relocation>(start, bytes) })
         });
         let redirect = |relocation: &&Relocation| {
-            // SAFETY: the loader has used this symbol.
+            // SAFETY: the symbol index is valid, since the loader has already used it.
             let symbol = unsafe { &*symbols.wrapping_add(relocation.symbol as usize) };
             if symbol.st_shndx != 0 {
                 // The object defines this symbol itself.
@@ -184,7 +178,7 @@ impl LoadedObject<'_> {
 
     fn patch_slot(&self, slot: usize, replacement: &Replacement) -> bool {
         let original = replacement.original.load(Ordering::Relaxed);
-        // SAFETY: a slot is an aligned word, which others read and write as a whole.
+        // SAFETY: a slot is an aligned word, which the loader and other threads access only as a whole.
         let value = unsafe { AtomicUsize::from_ptr(with_exposed_provenance_mut(slot)) };
         // With lazy binding, a slot points to the object's own stub until the first call.
         let is_bound = |address| address == original || self.contains(address);
@@ -202,7 +196,7 @@ impl LoadedObject<'_> {
         // The loader has made these pages read-only.
         let mut sealed = self.segments(PT_GNU_RELRO).map(|it| page(it.start)..page(it.end));
         let is_sealed = sealed.any(|pages| pages.contains(&slot));
-        // SAFETY: the page stays readable, and has only data.
+        // SAFETY: the page stays readable, and contains no code.
         let protect =
             |how| unsafe { mprotect(with_exposed_provenance_mut(page(slot)), bytes, how) };
         if is_sealed && protect(MprotectFlags::READ | MprotectFlags::WRITE).is_err() {
@@ -217,8 +211,8 @@ impl LoadedObject<'_> {
 }
 
 /// # Safety
-/// There must be a table of `T` at `start`, and it must stay for `'a`.
+/// `start` must point to an array of `T` that stays valid for `'a`.
 const unsafe fn slice_at<'a, T>(start: usize, bytes: usize) -> &'a [T] {
-    // SAFETY: as the caller has promised.
+    // SAFETY: the caller guarantees that the array is valid.
     unsafe { std::slice::from_raw_parts(with_exposed_provenance(start), bytes / size_of::<T>()) }
 }

@@ -17,14 +17,13 @@ const RING_BYTES: usize = 2 << 20;
 
 #[derive(Debug)]
 pub struct Journal {
-    /// The hash of the current period. Duplicates are dropped only within one period.
+    /// Identifies the current period, a span of time that the journal's owner defines. Duplicates are dropped only within one period.
     dedup_period: AtomicU64,
     seen_count: AtomicUsize,
     has_overflowed: AtomicBool,
-    /// A hash table, which stays less than half full: the hash of each known record with its
-    /// period.
+    /// A hash set for detecting duplicates, which stays less than half full. Each entry is the hash of a record together with its period.
     seen_hashes: [AtomicU64; (2 * SEEN_RECORDS_MAX).next_power_of_two()],
-    /// Where the next record is read, and where the next is written.
+    /// The read and write positions only grow, and are taken modulo the size of the ring.
     read_position: AtomicUsize,
     write_position: AtomicUsize,
     /// A ring buffer. Each record is a non-zero tag, which is written last, followed by
@@ -43,16 +42,16 @@ impl Journal {
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: the kernel chooses a free address.
         let map = unsafe { mmap_anonymous(anywhere, size_of::<Self>(), access, MapFlags::SHARED) }?;
-        // SAFETY: it is aligned and never unmapped, and zeros are valid for each field.
+        // SAFETY: the mapping is aligned and never unmapped, and zeros are valid for each field.
         Ok(unsafe { &*map.cast() })
     }
 
-    /// Sets the period. If it differs from the last one, each record can be added again.
+    /// Starts a new period of duplicate detection if `period` has changed. Records from earlier periods can then be added again.
     pub fn set_period(&self, period: impl Hash) {
         self.dedup_period.store(hash(period), Relaxed);
     }
 
-    /// A number that changes with the period.
+    /// The hash of the value last given to `set_period`.
     pub fn dedup_period(&self) -> u64 {
         self.dedup_period.load(Relaxed)
     }
@@ -113,7 +112,7 @@ impl Journal {
         self.read_position.load(Relaxed) != self.write_position.load(Relaxed)
     }
 
-    /// Takes the oldest record, if it is complete. Only one thread at a time may call it.
+    /// Removes and returns the oldest record, if it is completely written. Only one thread at a time may call this.
     pub fn take(&self) -> Option<(u8, Vec<u8>)> {
         if self.seen_count.load(Relaxed) >= SEEN_RECORDS_MAX {
             for hash in &self.seen_hashes {

@@ -1,11 +1,10 @@
-//! File locks, with which a process keeps others out of its directory.
+//! File locks that give one process exclusive use of a directory.
 
 use std::fs::{File, TryLockError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long a lock may outlast its holder. A killed process keeps its files open until its memory
-/// is freed, and a child that is being started has a copy of them until `exec`.
+/// How long to wait for a lock whose holder may have just exited. A killed process keeps its files open until its memory is freed, and a forked child holds copies of the descriptors until `exec`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Locks `file` until it is closed. Fails if another holder still has the lock after a short wait.

@@ -1,7 +1,6 @@
 //! The cores and memory that this process may use.
 //!
-//! Every control group that contains the process sets limits, which the kernel enforces. Slurm may
-//! only announce a job's allocation in environment variables.
+//! Limits come from every control group that contains the process. Slurm's environment variables count too, because Slurm does not always enforce a job's allocation with a control group.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -30,7 +29,7 @@ pub fn memory_bytes() -> u64 {
 /// The memory of the machine, or of the control group that has the least free memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryStatus {
-    /// The lowest limit; 0 if it is unknown.
+    /// The machine's memory or the lowest control group limit, whichever is less; 0 if unknown.
     pub total_bytes: u64,
     /// The free memory, including the caches that the kernel can drop.
     pub free_bytes: u64,
@@ -81,8 +80,7 @@ impl MemoryGauge {
     }
 }
 
-/// The memory limit of the control group that has this limit `file`. `memory.high` counts too,
-/// because above it the kernel throttles all processes of the group.
+/// Reads a control group's memory limit from `file`. `memory.high` also counts as a limit, because above that value the kernel throttles the whole group.
 fn cgroup_memory_limit(file: &Path, text: impl Fn(&Path) -> String) -> Option<u64> {
     let high = file.ends_with("memory.max").then(|| file.with_file_name("memory.high"));
     [file]
@@ -92,13 +90,12 @@ fn cgroup_memory_limit(file: &Path, text: impl Fn(&Path) -> String) -> Option<u6
         .min()
 }
 
-/// Whether the control group that has this limit `file` may swap no more.
+/// Whether a control group has reached its swap limit. `file` is the group's memory limit file.
 fn is_swap_used_up(file: &Path, number: impl Fn(&Path) -> Option<u64>) -> bool {
     let number = |name| number(&file.with_file_name(name));
     let is_used_up = || match file.ends_with("memory.max") {
         true => Some(number("memory.swap.max")? <= number("memory.swap.current")?),
-        // Version 1 counts memory and swap together. Without a limit, both have the same huge
-        // number.
+        // cgroups v1 limits the sum of memory and swap, and reports a huge number if there is no limit.
         false => {
             let both = number("memory.memsw.limit_in_bytes").filter(|both| *both < 1 << 62)?;
             let used = number("memory.memsw.usage_in_bytes")?
@@ -109,8 +106,7 @@ fn is_swap_used_up(file: &Path, number: impl Fn(&Path) -> Option<u64>) -> bool {
     is_used_up().unwrap_or(false)
 }
 
-/// How much of its cache ZFS frees on demand, parsed from lines of `NAME TYPE VALUE`.
-/// `MemAvailable` does not include it.
+/// The part of the ZFS cache that can be freed on demand, which `MemAvailable` leaves out. `statistics` has lines of `NAME TYPE VALUE`.
 fn reclaimable_zfs_bytes(statistics: &str) -> u64 {
     let value = |name| {
         let line = statistics.lines().find(|line| line.split(' ').next() == Some(name))?;
@@ -171,7 +167,7 @@ impl SlurmAllocation {
     }
 }
 
-/// Reads a positive number. To Slurm, 0 means everything.
+/// Reads a positive number from an environment variable. Slurm uses 0 for "no limit", so 0 gives `None`.
 fn numeric_variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok().filter(|number| *number > 0)
 }
@@ -205,7 +201,7 @@ fn parse_cgroup_limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
 
 /// A line of `mountinfo`.
 struct Mount<'a> {
-    /// The directory of the file system that is mounted.
+    /// The directory within the file system that appears at `mount_point`.
     root: &'a str,
     mount_point: &'a str,
     fs_type: &'a str,

@@ -1,8 +1,6 @@
-//! Tells an observer which files, commands and variables this process asks the C library for, on
-//! any thread and in any library.
+//! Intercepts calls to the C library, and tells an observer which files, commands and environment variables this process uses, on any thread and in any library.
 //!
-//! The observer sees a call before it is made, and changes nothing about it. It does not see what
-//! other programs do, nor system calls that bypass the C library.
+//! The observer sees each call before it is made, and cannot change the call. Other programs, and system calls that bypass the C library, are not observed.
 
 #![expect(unsafe_code, reason = "it stands in for functions of the C library")]
 
@@ -37,7 +35,7 @@ pub enum Call<'a> {
     RunsCode(&'a [u8]),
     /// The executable opens a shared library by this name or path.
     LoadsLibrary(&'a [u8]),
-    /// The executable has read a variable that is not set.
+    /// The executable has read an environment variable that is not set.
     ReadsUnsetVariable(&'a [u8]),
 }
 
@@ -45,17 +43,17 @@ pub enum Call<'a> {
 /// so it must not allocate, lock or panic.
 pub type Observer = fn(Call<'_>);
 
-/// The kind of a C function, and the positions of its arguments, counted from 0.
+/// Describes an intercepted C function: what it does, and the zero-based positions of the arguments of interest.
 #[derive(Clone, Copy)]
 enum Shape {
     Check {
         path: usize,
     },
-    /// The path follows the descriptor of the directory that it is relative to.
+    /// Like `Check`, but the argument before the path is a directory descriptor, as in `faccessat`.
     CheckAt {
         path: usize,
     },
-    /// The flags come after the path.
+    /// The arguments are a path and flags, as in `open`.
     Open,
     OpenAt,
     /// The mode string comes after the path, as in `fopen`.
@@ -75,16 +73,14 @@ enum Shape {
     Variable,
 }
 
-/// The arguments of an observed function. None has more than six, and all are integers or pointers,
-/// as is the result. All are passed in registers, even those of the variadic `open`.
+/// The raw arguments of an intercepted function. Each such function takes at most six integers or pointers, and returns one. The arguments are passed in registers, even for the variadic `open`.
 type Arguments = [usize; 6];
 type Function = unsafe extern "C-unwind" fn(usize, usize, usize, usize, usize, usize) -> usize;
 
 /// The maximum number of a command's arguments that are reported.
 const REPORTED_ARGUMENTS_MAX: usize = 100;
 
-/// Longest path that is observed. Its buffer is on the caller's stack, and in hexadecimal it must
-/// fit into a log line.
+/// The maximum length of an observed path. The path's buffer is on the caller's stack, and the hex-encoded path must fit into a log line.
 pub const PATH_BYTES_MAX: usize = 1536;
 
 static OBSERVER_STATE: OnceLock<ObserverState> = OnceLock::new();
@@ -104,23 +100,21 @@ macro_rules! replacements {
         vec![$($({
             static ORIGINAL: AtomicUsize = AtomicUsize::new(0);
             unsafe extern "C-unwind" fn replacement(a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> usize {
-                // SAFETY: C code has called it in place of the original, which has this shape.
+                // SAFETY: the arguments were meant for the original function, which `$shape` describes.
                 unsafe { call(&ORIGINAL, $shape, [a, b, c, d, e, f]) }
             }
             Replacement {
                 name: $name,
                 address: replacement as Function as usize,
                 original: &ORIGINAL,
-                // `dlopen` searches the directories of the object that calls it, and libraries read
-                // variables of their own.
+                // Other libraries keep the original `dlopen`, whose search path depends on the calling object. They also keep `getenv`, because they read many environment variables of their own.
                 is_for_own_object: matches!($shape, Shape::Load | Shape::Variable),
             }
         }),+),+]
     };
 }
 
-/// Calls `observer` from now on. Without `with_files`, it sees only libraries and variables.
-/// Returns `false` if observing is impossible, as in a static executable.
+/// Starts reporting calls to `observer`. Unless `with_files` is set, only library loads and environment variables are reported. Returns `false` if interception is impossible, as in a static executable.
 pub fn start(observer: Observer, with_files: bool) -> bool {
     let mut replacements = replacements![
         c"dlopen" => Shape::Load,
@@ -160,14 +154,14 @@ pub fn observe_new_libraries() {
     else {
         return;
     };
-    // A process may fork while another thread has the lock.
+    // Blocking could deadlock in a child that was forked while another thread held the lock.
     if let Ok(mut redirected) = observation.redirect_state.try_lock() {
         // SAFETY: each replacement passes its arguments on to the original, and returns its result.
         unsafe { interpose::redirect(&observation.replacements, &mut redirected) };
     }
 }
 
-/// Runs `work` without telling the observer of its calls.
+/// Runs `work` with observation paused on this thread.
 pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
     let before = IS_OBSERVATION_PAUSED.replace(true);
     let result = work();
@@ -176,24 +170,24 @@ pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// # Safety
-/// The arguments must be valid for the original, which must have this shape.
+/// `arguments` must be valid for the original function, and `shape` must describe that function.
 unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> usize {
     let observer =
         OBSERVER_STATE.get().filter(|_| !IS_OBSERVATION_PAUSED.get()).map(|observation| observation.observer);
     if let Some(observer) = observer {
-        // SAFETY: as the caller has promised.
+        // SAFETY: the caller guarantees that `shape` describes the arguments.
         unobserved(|| unsafe { report_call(shape, arguments, observer) });
     }
     let original = with_exposed_provenance::<()>(original.load(Ordering::Acquire));
-    // SAFETY: it was stored before the call was redirected.
+    // SAFETY: the original function's address was stored before any call was redirected.
     let original = unsafe { std::mem::transmute::<*const (), Function>(original) };
     let [a, b, c, d, e, f] = arguments;
-    // SAFETY: as the caller has promised. A function ignores the registers beyond its arguments.
+    // SAFETY: the caller guarantees valid arguments. A function with fewer than six ignores the other registers.
     let result = unsafe { original(a, b, c, d, e, f) };
     match (shape, observer) {
         (Shape::Load, _) if result != 0 => observe_new_libraries(),
         (Shape::Variable, Some(observer)) if result == 0 => {
-            // SAFETY: `getenv` has read this name.
+            // SAFETY: the argument is a valid C string, which `getenv` has just read.
             if let Some(it) = unsafe { c_string(a) } {
                 unobserved(|| observer(Call::ReadsUnsetVariable(it)));
             }
@@ -204,7 +198,7 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
 }
 
 /// # Safety
-/// As [`call`].
+/// The requirements are those of [`call`].
 #[inline(never)]
 unsafe fn report_call(shape: Shape, arguments: Arguments, observer: Observer) -> Option<()> {
     // SAFETY: the shape says which arguments are strings.
@@ -294,26 +288,25 @@ fn resolve_path_at(directory: c_int, path: &[u8], note: &dyn Fn(&[u8])) -> Optio
     let whole = buffer.get_mut(..=end + path.len())?;
     whole[end] = b'/';
     whole[end + 1..].copy_from_slice(path);
-    // The link of a pipe or a socket is no path.
+    // For a pipe or a socket, the link in `/proc` does not hold a path.
     whole.starts_with(b"/").then(|| note(whole))
 }
 
-/// `None` for a null pointer, and for an empty string.
+/// Reads the C string at `address`. Returns `None` for a null pointer or an empty string.
 ///
 /// # Safety
-/// Any other pointer must be that of a string which stays for `'a`.
+/// `address` must be null, or point to a C string that stays valid for `'a`.
 unsafe fn c_string<'a>(address: usize) -> Option<&'a [u8]> {
     let start = Some(with_exposed_provenance::<c_char>(address)).filter(|it| !it.is_null())?;
-    // SAFETY: as the caller has promised.
+    // SAFETY: the pointer is not null, so the caller guarantees a valid C string.
     Some(unsafe { CStr::from_ptr(start) }.to_bytes()).filter(|text| !text.is_empty())
 }
 
-/// Makes `path` absolute, and resolves `.` and `..` by their names. `None` if it does not fit into
-/// `buffer`. An observer may call it.
+/// Makes `path` absolute, and resolves `.` and `..` lexically. Returns `None` if the result does not fit into `buffer`. This does not allocate, so an observer may call it.
 pub fn absolute_path<'a>(path: &[u8], buffer: &'a mut [u8]) -> Option<&'a CStr> {
     let mut end = 0;
     if !path.starts_with(b"/") {
-        // SAFETY: the buffer is valid for writing so many bytes.
+        // SAFETY: `getcwd` writes at most `buffer.len()` bytes.
         let has_failed =
             unsafe { libc::getcwd(buffer.as_mut_ptr().cast(), buffer.len()) }.is_null();
         end = buffer.iter().position(|byte| *byte == 0).filter(|_| !has_failed)?;
@@ -337,7 +330,7 @@ pub fn absolute_path<'a>(path: &[u8], buffer: &'a mut [u8]) -> Option<&'a CStr> 
     CStr::from_bytes_with_nul(whole).ok()
 }
 
-/// Whether a file's name matches a pattern of the shell.
+/// Whether a file name matches a glob pattern.
 pub fn name_matches(pattern: &CStr, name: &CStr) -> bool {
     // SAFETY: both end with a zero byte.
     unsafe { libc::fnmatch(pattern.as_ptr(), name.as_ptr(), libc::FNM_NOESCAPE) == 0 }

@@ -1,8 +1,6 @@
 //! The limit on this process's open files.
 //!
-//! A worker has six files per executor, and the limit is usually 1,024, because `select()` cannot
-//! take more. A process may raise it, and its children inherit that. An executor may run any code,
-//! so it restores the limit that its worker was started with.
+//! A worker needs six descriptors per executor, so it raises the usual limit of 1,024. Child processes inherit the higher limit, which can break code that uses `select()`. An executor runs arbitrary user code, so it restores the worker's original limit.
 
 use std::error::Error;
 use std::io;
@@ -16,8 +14,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// Tells an executor the limit that its worker was started with.
 const ORIGINAL_LIMIT_VARIABLE: &str = "ALLHANDS_OPEN_FILES";
 
-/// The limit for a program that shares arrays, each of which is a file. A higher one would slow
-/// down code that closes every possible descriptor.
+/// The limit for a program that uses shared arrays, each of which holds a descriptor. A higher limit would slow down code that closes every possible descriptor.
 pub const PROGRAM_LIMIT: u64 = 1 << 16;
 
 static ORIGINAL_LIMIT: OnceLock<u64> = OnceLock::new();
@@ -51,7 +48,7 @@ pub fn restore_limit() {
     }
 }
 
-/// What to add to the text of an error: advice if too many files are open, or else nothing.
+/// Advice to append to an error message if the cause is too many open files. Empty for other errors.
 pub fn advice_for_error(error: &(dyn Error + 'static)) -> String {
     let mut causes = successors(Some(error), |error| (**error).source());
     let is_limit = causes.any(|cause| {

@@ -15,7 +15,7 @@ thread_local! {
     static IS_OWN_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Starts a thread of allhands.
+/// Starts a thread, and marks it as belonging to allhands and not to a task.
 ///
 /// # Errors
 /// The system refuses the thread.
@@ -33,8 +33,7 @@ pub fn spawn<T: Send + 'static>(
     Ok(thread)
 }
 
-/// Counts the executor's initial thread as one of allhands. In a test, the main thread is a
-/// separate one, and is counted too.
+/// Counts the calling thread as belonging to allhands. Under the test harness the caller is not the main thread, so the main thread is counted too.
 pub fn register_initial_thread() {
     let is_main = rustix::thread::gettid() == rustix::process::getpid();
     OWN_THREADS_STARTED.fetch_add(if is_main { 1 } else { 2 }, Ordering::SeqCst);
@@ -45,12 +44,11 @@ pub fn is_own() -> bool {
     IS_OWN_THREAD.get()
 }
 
-/// Whether the process may have other threads. `false` is certain; `true` may be due to a thread
-/// that just starts or ends.
+/// Whether the process may have threads that allhands did not start. A thread that is just starting or ending can cause a false positive, but there are no false negatives.
 pub fn may_have_user_threads() -> bool {
     static PROC_TASK_DIRECTORY: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/self/task").ok());
     let started = OWN_THREADS_STARTED.load(Ordering::SeqCst);
     let Some(Ok(list)) = PROC_TASK_DIRECTORY.as_ref().map(File::metadata) else { return true };
-    // The directory has two links, and one for each thread.
+    // The directory's link count is two plus the number of threads.
     std::os::unix::fs::MetadataExt::nlink(&list) + OWN_THREADS_ENDED.load(Ordering::SeqCst) != started + 2
 }

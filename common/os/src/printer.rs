@@ -1,7 +1,6 @@
-//! Prints what executors have printed, on this process's standard output and error. Lines of
-//! different streams never mix.
+//! Forwards the output of executors to this process's stdout and stderr, without mixing the lines of different executors.
 //!
-//! It does not take std's lock, which a program may hold while it waits for its tasks.
+//! The printer bypasses std's lock on stdout, because a program may hold that lock while it waits for its tasks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,7 +18,7 @@ const ATOMIC_WRITE_BYTES: usize = 4096;
 /// An unfinished line of this size is printed without waiting for its end. It is probably not text.
 const LINE_BYTES_MAX: usize = 1 << 30;
 
-/// The next bytes of a stream.
+/// Some bytes that an executor has written to its stdout or stderr.
 #[derive(Debug)]
 pub struct Piece {
     pub stream_id: u64,
@@ -31,7 +30,7 @@ pub struct Piece {
 
 type PrintJob = (Piece, Box<dyn FnOnce() + Send>);
 
-/// A thread that prints, because the reader may be slow. Dropping it waits until all is printed.
+/// Prints on a separate thread, because writing to a slow pipe blocks. Dropping the printer waits until everything is printed.
 #[derive(Debug)]
 pub struct Printer(Option<(Sender<PrintJob>, JoinHandle<()>)>);
 
@@ -76,10 +75,10 @@ impl Drop for Printer {
 struct PartialLines(BTreeMap<(u64, bool), Vec<u8>>);
 
 impl PartialLines {
-    /// Returns what can be printed now.
+    /// Buffers a piece, and returns the bytes that are ready to print: normally the lines that it completes.
     fn add(&mut self, Piece { stream_id, is_stderr, flushes_partial_line, bytes }: Piece) -> Vec<u8> {
         let mut all = self.0.remove(&(stream_id, is_stderr)).unwrap_or_default();
-        // A progress bar never ends its line.
+        // On stderr a carriage return also ends a line, because a progress bar writes no newline.
         let end = bytes.iter().rposition(|byte| *byte == b'\n' || is_stderr && *byte == b'\r');
         let whole = end.map_or(0, |at| all.len() + at + 1);
         all.extend(bytes);

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 
 use rustix::param::{clock_ticks_per_second, page_size};
 
-/// The executable of this process. The path stays right when a build replaces the file.
+/// A path to this process's executable, which works even after a rebuild has replaced the file.
 pub const OWN_EXECUTABLE: &str = "/proc/self/exe";
 
-/// The text of a file below `/proc`. Names of processes and paths in it need not be UTF-8.
+/// Reads a file below `/proc`. Invalid UTF-8, which process names and paths may contain, is replaced.
 pub(crate) fn read_text(file: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&fs::read(format!("/proc/{file}")).ok()?).into_owned())
 }
@@ -65,7 +65,7 @@ pub fn executable(process: i32) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{process}/exe")).ok()
 }
 
-/// The variables with which a process was started, each ended by a zero byte.
+/// The environment variables with which a process was started, each ended by a zero byte.
 pub fn initial_environment(process: i32) -> Vec<u8> {
     fs::read(format!("/proc/{process}/environ")).unwrap_or_default()
 }
@@ -76,8 +76,7 @@ pub fn open_status_file(process: i32) -> Option<File> {
     File::open(format!("/proc/{process}/status")).ok()
 }
 
-/// Raises this process's `oom_score_adj`. The OOM killer then treats it as if it used `by` more
-/// thousandths of the machine's memory.
+/// Adds `by` to this process's `oom_score_adj`. To the OOM killer, each unit counts as a thousandth of the machine's memory.
 pub fn raise_oom_score(by: i32) {
     let own = read_text("self/oom_score_adj").and_then(|text| text.trim().parse().ok());
     _ = fs::write("/proc/self/oom_score_adj", (own.unwrap_or(0) + by).min(1000).to_string());
@@ -96,7 +95,7 @@ pub(crate) fn static_data_range() -> Option<Range<u64>> {
     Some(fields.next()?.parse().ok()?..fields.nth(1)?.parse().ok()?)
 }
 
-/// The addresses of the variables with which this process was started.
+/// The address range of the environment strings with which this process was started.
 pub(crate) fn environment_range() -> Option<Range<usize>> {
     let stat = read_text("self/stat")?;
     let mut fields = stat_fields_from(&stat, 50)?;
@@ -135,15 +134,14 @@ impl Stat {
     }
 }
 
-/// The resident memory that is neither a file's nor shared memory.
+/// A process's resident memory, excluding file-backed and shared pages.
 pub fn private_bytes(process: i32) -> Option<u64> {
     let text = read_text(&format!("{process}/statm"))?;
     let mut pages = text.split(' ').skip(1).map(|field| field.parse::<u64>().ok());
     Some(pages.next()??.saturating_sub(pages.next()??) * page_size() as u64)
 }
 
-/// Like [`private_bytes`], with pages divided among the forks that share them. The kernel walks all
-/// pages for it.
+/// Like [`private_bytes`], but a page that forked processes share is divided among them (PSS). This is slow, because the kernel walks all pages.
 pub fn proportional_bytes(process: i32) -> Option<u64> {
     let text = read_text(&format!("{process}/smaps_rollup"))?;
     Some(crate::machine::parse_field(&text, "Pss_Anon:")? << 10)

@@ -9,11 +9,11 @@ use std::sync::LazyLock;
 
 use crate::proc;
 
-/// Where the kernel has put the variables with which this process was started.
+/// The address range of the environment strings that this process inherited.
 static INHERITED_ADDRESSES: LazyLock<Range<usize>> =
     LazyLock::new(|| proc::environment_range().unwrap_or(0..0));
 
-/// Whether a worker keeps its own value of this variable, whatever the program does with it.
+/// Whether this environment variable describes the machine, so that a worker never takes its value from the program.
 pub fn is_machine_specific(name: &[u8]) -> bool {
     const MACHINE_SPECIFIC_NAMES: [&str; 9] = [
         "GLIBC_TUNABLES",
@@ -31,14 +31,13 @@ pub fn is_machine_specific(name: &[u8]) -> bool {
         || name.ends_with(b"_VISIBLE_DEVICES")
 }
 
-/// The variables' strings, each `NAME=VALUE`.
+/// Pointers to the `NAME=VALUE` strings in libc's `environ`.
 #[expect(unsafe_code, reason = "std can only copy the variables")]
 fn environ_entries() -> Option<impl Iterator<Item = *const libc::c_char>> {
     unsafe extern "C" {
         static mut environ: *const *const libc::c_char;
     }
-    // SAFETY: a program that changes its variables must ensure that no other thread reads them, as
-    // `set_var` demands.
+    // SAFETY: `environ` does not change meanwhile, because the contract of `set_var` forbids changes while another thread reads.
     let mut next = unsafe { environ };
     let read = move || {
         // SAFETY: as above. The list ends with a null pointer, and `next` does not move past that.
@@ -51,8 +50,7 @@ fn environ_entries() -> Option<impl Iterator<Item = *const libc::c_char>> {
     (!next.is_null()).then(|| std::iter::from_fn(read))
 }
 
-/// The addresses of the variables' strings. Copying the strings would take several times as long as
-/// the rest of a `submit`.
+/// The addresses of the environment strings, for detecting changes cheaply. Copying the strings would take several times as long as the rest of a `submit`.
 ///
 /// glibc never changes or frees a string that `set_var` has made, so equal addresses mean equal
 /// variables.
@@ -70,8 +68,7 @@ pub fn assigned_count() -> usize {
         .count()
 }
 
-/// The variables that this process has set, even to the value that they had.
-/// [Machine-specific](is_machine_specific) ones are left out.
+/// The environment variables that this process has set, even if the value stayed the same. [Machine-specific](is_machine_specific) variables are left out.
 #[expect(unsafe_code, reason = "std does not tell where a variable is")]
 pub fn assigned() -> Vec<(OsString, OsString)> {
     let all: Vec<_> = environ_entries().into_iter().flatten().collect();
@@ -82,13 +79,12 @@ pub fn assigned() -> Vec<(OsString, OsString)> {
     let first = (new.len() == all.len()).then(read_inherited_environment);
     let first: Option<BTreeSet<&[u8]>> =
         first.as_ref().map(|bytes| bytes.split(|byte| *byte == 0).collect());
-    // If a process title has overwritten the initial values, no variable is known to be the
-    // program's own.
+    // If a process title has overwritten the inherited strings, assigned variables cannot be told from inherited ones, so none is reported.
     if first.iter().flatten().any(|one| !one.is_empty() && !one.contains(&b'=')) {
         new.clear();
     }
     let split = |string: &*const libc::c_char| {
-        // SAFETY: as in `strings`. Each string ends with a zero byte.
+        // SAFETY: each entry is a C string, and the contract of `set_var` forbids concurrent changes.
         let bytes = unsafe { CStr::from_ptr(*string) }.to_bytes();
         let (name, value) = bytes.split_at(bytes.iter().position(|byte| *byte == b'=')?);
         let is_own =
@@ -115,12 +111,11 @@ pub fn at_start(name: &str) -> Option<OsString> {
     Some(OsStr::from_bytes(value).into())
 }
 
-/// Gives a variable that exists another value. Call it only while this process starts.
+/// Changes an environment variable if it is already set. Call this only during start-up.
 #[expect(unsafe_code, reason = "the commands of tasks inherit the variables")]
 pub fn replace(name: &str, value: &OsStr) {
     if std::env::var_os(name).is_some() {
-        // SAFETY: no task has run yet. For a variable that exists, libc only exchanges one pointer,
-        // so even a thread that a runtime has started before reads either value.
+        // SAFETY: no task has run yet. To change an existing variable, libc swaps a single pointer, so any thread that already runs reads either the old or the new value.
         unsafe { std::env::set_var(name, value) };
     }
 }

@@ -1,13 +1,11 @@
-//! A *view* is a mount namespace in which files have other paths. A worker describes one in a
-//! directory, and an executor's process enters it.
+//! A *view* is a mount namespace that shows a worker's files at other paths. The worker writes the list of mounts into a directory, and the executor process reads the list and enters the view.
 //!
 //! ```text
 //! DIR/binds     for each mount: a letter for its kind, the source and the target, each ended by a zero byte
 //! DIR/view/in   where the new root is put together
 //! ```
 //!
-//! Any user but root needs a user namespace for that. The process keeps its user and group in it,
-//! and gains no rights.
+//! Users other than root also need a user namespace. The process keeps its user and group ids there, and gains no rights.
 
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
@@ -24,8 +22,7 @@ use rustix::mount::{
 use rustix::process::{chroot, getegid, geteuid, pivot_root};
 use rustix::thread::{CapabilitySet, CapabilitySets, UnshareFlags, set_capabilities};
 
-/// A bind mount of `from` at `to`, where earlier mounts must have put a file or directory of the
-/// same kind. A view's first mount is its root.
+/// A bind mount of `from` at `to`. The mount point must exist after the earlier mounts, with the same file type as `from`. The first mount becomes the view's root.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bind {
     pub kind: Kind,
@@ -42,7 +39,7 @@ pub enum Kind {
     Optional = b'i',
 }
 
-/// Describes a view in the existing `directory`.
+/// Writes the list of mounts into `directory`, which must exist, for [`enter`] to read.
 ///
 /// # Errors
 /// The directory cannot be written.
@@ -62,7 +59,7 @@ pub fn write_mount_list(directory: &Path, binds: &[Bind]) -> io::Result<()> {
 /// Enters the view that `setup_dir` describes. This process must have only one thread.
 ///
 /// # Errors
-/// The kernel allows no namespace, or a source is missing.
+/// The kernel does not allow a new namespace, or the source of a mount is missing.
 pub fn enter(setup_dir: &Path) -> io::Result<()> {
     let binds = fs::read(setup_dir.join("binds"))?;
     let directory = std::env::current_dir();
@@ -110,7 +107,7 @@ fn unshare(is_root: bool) -> io::Result<()> {
     let user = geteuid().as_raw();
     let group = getegid().as_raw();
     let of_users = if is_root { UnshareFlags::empty() } else { UnshareFlags::NEWUSER };
-    // SAFETY: only `UnshareFlags::FILES` could take descriptors from other threads.
+    // SAFETY: `unshare` is unsafe only with `UnshareFlags::FILES`, which is not passed.
     unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNS | of_users) }?;
     if !is_root {
         fs::write("/proc/self/setgroups", "deny")?;
@@ -123,7 +120,7 @@ fn unshare(is_root: bool) -> io::Result<()> {
 fn bind(from: &Path, target: &Path, is_read_only: bool) -> io::Result<()> {
     mount_bind_recursive(from, target)?;
     if is_read_only {
-        // A user namespace may not drop these.
+        // Inside a user namespace, the kernel refuses a remount that clears any of these flags.
         let locked = [
             (StatVfsMountFlags::NOSUID, MountFlags::NOSUID),
             (StatVfsMountFlags::NODEV, MountFlags::NODEV),
