@@ -1,4 +1,4 @@
-//! Refuses other systems with one message, before the compiler finds hundreds of errors.
+//! Fails the build with one clear message on anything but 64-bit Linux, instead of hundreds of compiler errors.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
