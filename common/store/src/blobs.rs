@@ -95,14 +95,14 @@ struct StoreInner {
     _lock: std::fs::File,
 }
 
-/// Callbacks for a full store.
+/// Callbacks that the store calls when it runs out of space.
 #[derive(Default)]
 struct FullCallbacks {
-    /// Called while maps prevent eviction.
+    /// Asks the store's user to drop idle memory maps, which prevent eviction.
     drop_idle_maps: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Returns whether handles that prevent eviction will soon be dropped.
     may_wait: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
-    /// Drops a claim that is not needed. Returns whether there was one.
+    /// Drops an unneeded [`Claim`] on the quota. Returns whether there was such a claim.
     release_claim: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
@@ -132,9 +132,9 @@ impl fmt::Debug for FullCallbacks {
 pub struct BlobInfo {
     pub id: BlobId,
     pub size_bytes: u64,
-    /// Its chunks that are here.
+    /// The index ranges of the chunks that are in the store.
     pub present_chunks: Vec<Range<u32>>,
-    /// Its disk usage, including its entry.
+    /// The blob's disk usage, including its metadata file.
     pub disk_bytes: u64,
     /// The owners that pin it.
     pub owners: Vec<Owner>,
@@ -181,21 +181,17 @@ impl Store {
         open::open(disk, dir, cluster, quota_bytes)
     }
 
-    /// From now on, removes an unpinned blob with its last handle instead of when room is needed.
-    /// For a store whose blobs are useful only to the holders of handles.
+    /// From now on, an unpinned blob is removed as soon as its last handle is dropped, instead of when space is needed. This suits a store whose blobs are only useful while somebody has a handle.
     pub fn enable_eager_removal(&self) {
         self.inner.removes_unreferenced.store(true, Ordering::Relaxed);
     }
 
-    /// Sets a callback that is called repeatedly while a caller waits for room that maps occupy. It
-    /// should drop maps that are only kept for later use. Only the first callback is kept.
+    /// Sets a callback that the store calls repeatedly while it waits for space that memory-mapped chunks occupy. The callback should drop idle maps. Setting a second callback has no effect.
     pub fn set_unmap_callback(&self, drop_idle_maps: impl Fn() + Send + Sync + 'static) {
         _ = self.inner.full_callbacks.drop_idle_maps.set(Box::new(drop_idle_maps));
     }
 
-    /// Sets a callback that is asked when handles and pins leave no room. It returns whether some
-    /// will soon be released, in which case the store waits as it does for maps. Only the first
-    /// callback is kept.
+    /// Sets a callback that the store calls when handles and pins leave no space. If the callback returns true, some of them will soon be released, and the store waits instead of failing. Setting a second callback has no effect.
     pub fn set_wait_callback(&self, may_wait: impl Fn() -> bool + Send + Sync + 'static) {
         _ = self.inner.full_callbacks.may_wait.set(Box::new(may_wait));
     }
@@ -394,8 +390,7 @@ impl Store {
         Some(RemovedBlob { store: self.clone(), file: held.body.remove(), disk_bytes: held.disk_bytes })
     }
 
-    /// Creates a handle, and records the use if `used` is set. In that case the index must be
-    /// unlocked: recording locks the blob, which can take a long time during a renewal.
+    /// Creates a handle, and writes `last_use` to the blob's metadata file if it is set. In that case the index must be unlocked, because the write locks the blob, which can take long while its file is being repaired.
     fn new_handle(&self, body: Arc<BlobBody>, last_use: Option<u64>, partial: bool) -> Blob {
         if let Some(used) = last_use {
             body.record_use(used);

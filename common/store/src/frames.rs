@@ -27,7 +27,7 @@ pub const INTERIM_SUMMARY: u32 = 4;
 /// Written by an embedded cluster. The payload is the path of the socket on which the program
 /// serves queries.
 pub const SOCKET: u32 = 5;
-/// In a [spool](crate::spool): the payload is the owner of its results, and their `Caching`.
+/// Used in a [spool](crate::spool), the crash journal of recent results. The payload is the owner of the spooled results, and their `Caching` settings.
 pub(crate) const SPOOLED_BATCH: u32 = 6;
 /// In a spool: the payload is one result.
 pub(crate) const SPOOLED_RESULT: u32 = 7;

@@ -3,13 +3,7 @@
 //! A client opens one for `Shared::open` and passes its descriptor to a worker on the same machine,
 //! which maps it. Nothing is copied or persisted.
 //!
-//! The file belongs to its user, who may write or truncate it while it is mapped. The map then
-//! shows other bytes, and reading a page beyond the new end raises SIGBUS. So the guarantee is
-//! weaker than for blobs: a change is *detected* ([`FileInPlace::check`], before and after each
-//! use), and results computed from it are rejected. An executor that dies is replaced. A program
-//! that reads its own map dies with an explanation ([`crate::map::install_sigbus_handler`]). Two
-//! writes within one tick of the file system's clock (4 ms or less) that keep the length look like
-//! one.
+//! The file belongs to its user, who may write or truncate it while it is mapped. The map then shows other bytes, and reading a page beyond the new end raises SIGBUS. So the guarantee is weaker than for blobs: a change is *detected* ([`FileInPlace::check_unchanged`], before and after each use), and results computed from the changed file are rejected. An executor that dies is replaced. A program that reads its own map dies with an explanation ([`crate::map::install_sigbus_handler`]). Two writes within one tick of the file system's clock (4 ms or less) cannot be told apart if they keep the length.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -37,24 +31,21 @@ mod error;
 pub use copies::Copies;
 pub use error::InPlaceError;
 
-/// Most cached manifests. For 1,024 files of 1 GiB they take 32 MiB.
+/// The maximum number of cached manifests. The manifests of 1,024 files of 1 GiB take 32 MiB.
 const CACHED_MANIFESTS_MAX: usize = 1024;
-/// Two ticks of the slowest file system clock. A file that changed this shortly before it was
-/// hashed could change again with the same timestamp. A timestamp further in the future, after the
-/// clock was set back, is safe too.
+/// A file's manifest is cached only if its change time is at least this far from now (two ticks of the slowest file system clock). Otherwise the file could change again and keep its timestamp. The distance counts in both directions, since the clock may have been set back.
 const SETTLE_TIME_NS: i128 = 20_000_000;
 
-/// A file used in place.
+/// An open file that is mapped where it is, instead of being copied into the store.
 #[derive(Debug)]
 pub struct FileInPlace {
     file: File,
-    /// Only for messages.
+    /// The path at which the file was opened. Only used in error messages.
     path: PathBuf,
     identity: FileRef,
-    /// Set once the file was hashed at least `SETTLE_TIME_NS` after its last change. Outlasts the
-    /// bounded process-wide cache.
+    /// The cached manifest, set once the file was hashed at least `SETTLE_TIME_NS` after its last change. Unlike the entry in the process-wide cache, it is never evicted.
     manifest: OnceLock<Arc<Manifest>>,
-    /// Set if [`Copies`] made the file. Removes the file on drop.
+    /// Set if the file is a temporary copy made by [`Copies`]. Removes the file on drop.
     _removal: Option<copies::RemoveOnDrop>,
 }
 
@@ -72,10 +63,10 @@ impl FileInPlace {
         }
     }
 
-    /// The file behind a descriptor, in the state that it has now. The path is only for messages.
+    /// Wraps an open descriptor, and records the file's current identity to detect later changes. `path` is only used in error messages.
     ///
     /// # Errors
-    /// It is no regular file.
+    /// The descriptor is not a regular file.
     pub fn from_fd(file: OwnedFd, path: &Path) -> Result<Self, InPlaceError> {
         let file = File::from(file);
         let path = path.to_owned();
@@ -88,7 +79,7 @@ impl FileInPlace {
         Ok(Self { identity, file, path, manifest, _removal: None })
     }
 
-    /// Where it was opened, for messages.
+    /// The path at which the file was opened, for error messages.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -109,11 +100,10 @@ impl FileInPlace {
         }
     }
 
-    /// Maps the bytes `range`, if the file is unchanged. Call [`Self::check`] again after using
-    /// them.
+    /// Maps the byte `range`, if the file is unchanged. Call [`Self::check_unchanged`] again after using the bytes.
     ///
     /// # Errors
-    /// It was changed, is shorter, or the system refuses.
+    /// The file was changed or is too short, or `mmap` fails.
     pub fn map(&self, range: Range<u64>) -> Result<Map, InPlaceError> {
         let bytes = self.check_range(&range)?;
         crate::map::map(self.file.as_fd(), range.start, bytes)
@@ -133,7 +123,7 @@ impl FileInPlace {
         Ok(FileRange { file: file.into(), offset: range.start, bytes })
     }
 
-    /// A reader of the whole file. It does not map, so a truncated file just ends early.
+    /// Returns a reader of the whole file. It uses no memory map, so a truncated file ends early instead of raising SIGBUS.
     pub const fn reader(&self) -> impl Read + Send + '_ {
         Reader { file: &self.file, position: 0 }
     }
@@ -161,7 +151,7 @@ impl FileInPlace {
         if since_ns.abs() >= SETTLE_TIME_NS {
             let mut cache = manifest_cache();
             if cache.len() >= CACHED_MANIFESTS_MAX {
-                // Evict any one: hashing a file again costs only a second per few gigabytes.
+                // Evict an arbitrary manifest: hashing a file again costs only a second per few gigabytes.
                 cache.pop_first();
             }
             cache.insert(self.identity, manifest.clone());
@@ -222,7 +212,7 @@ impl FileInPlace {
     fn read_range(&self, range: &Range<u64>, buffer: &mut Buffer) -> Result<(), InPlaceError> {
         match self.file.read_exact_at(buffer.resize(range.end - range.start), range.start) {
             Ok(()) => Ok(()),
-            // It was longer when it was opened.
+            // The file was truncated after it was opened.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.changed_error()),
             Err(source) => Err(self.io_error("reading it", source)),
         }
@@ -273,8 +263,7 @@ fn identity_of(stat: &Statx) -> FileRef {
     }
 }
 
-/// Forces a sync with the server of a network file system, since cached attributes may be a minute
-/// old.
+/// Reads a file's metadata. On a network file system this forces a sync with the server, since cached attributes may be a minute old.
 fn stat(file: &File, path: &Path) -> Result<Statx, InPlaceError> {
     let how = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     rustix::fs::statx(file, c"", how, StatxFlags::BASIC_STATS).map_err(|error| InPlaceError::Io {

@@ -19,7 +19,7 @@ use std::sync::{Once, OnceLock};
 
 use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
 
-/// A file that cannot be mapped.
+/// Why a file cannot be memory-mapped.
 #[derive(Debug, thiserror::Error)]
 pub enum MapError {
     /// The file ends before the range does: it is not the file that the range was made for.
@@ -56,7 +56,7 @@ impl FileRange {
     /// Maps the bytes.
     ///
     /// # Errors
-    /// The file is shorter, or the system refuses.
+    /// The file ends before the range does, or `mmap` fails.
     pub fn map(&self) -> Result<Map, MapError> {
         map(self.file.as_fd(), self.offset, self.bytes)
     }
@@ -70,8 +70,7 @@ impl FileRange {
     }
 }
 
-/// Mapped bytes of a file. Byte 0 of a blob is page-aligned, so the slice is aligned as its offset
-/// is.
+/// A read-only memory map of part of a file. The file's start is page-aligned, so the slice has the same alignment as its offset in the file.
 pub struct Map {
     /// `None` for an empty range, which `mmap` rejects.
     pages: Option<Mmap>,
@@ -171,10 +170,7 @@ extern "C" fn on_sigbus(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c
 #[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
 pub(crate) fn map(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Map, MapError> {
     let Some(options) = mmap_options(file, offset, bytes)? else { return Ok(Map { pages: None }) };
-    // SAFETY: the map is read-only and lies within the file. Files of the store are never cut, and
-    // a chunk is written before it is handed out, never after (`blobs/body.rs`), so the bytes stay
-    // there and stay the same. Files in place belong to others: their users are told
-    // (`in_place.rs`) and check the file's identity around each use.
+    // SAFETY: the map is read-only and lies within the file. Files of the store are never truncated, and a chunk is never written after it was handed out (`blobs/body.rs`), so the mapped bytes cannot change. A file used in place may be changed by its owner, so callers check its identity before and after each use (`in_place.rs`).
     let pages = unsafe { options.map(file.as_raw_fd()) };
     Ok(Map { pages: Some(pages.map_err(|source| MapError::System { bytes, source })?) })
 }
@@ -202,7 +198,7 @@ pub(crate) fn write_through_map(file: BorrowedFd<'_>, offset: u64, bytes: &[u8])
     pages.advise(Advice::PopulateWrite).map(|()| pages.copy_from_slice(bytes)).is_ok()
 }
 
-/// Checks that the range is within the file. Returns `None` for an empty range.
+/// Returns the options for mapping a range, after checking that it is within the file. Returns `None` for an empty range.
 fn mmap_options(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Option<MmapOptions>, MapError> {
     if bytes == 0 {
         return Ok(None);

@@ -12,7 +12,7 @@ use std::io::{self, ErrorKind, Read, Write};
 /// The usual length of a piece: one chunk, the unit of hashing and writing.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Writes pieces.
+/// Writes a byte stream as length-prefixed pieces.
 #[derive(Debug)]
 pub struct PiecesWriter<W> {
     out: W,

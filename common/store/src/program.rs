@@ -27,7 +27,7 @@ use bytes::Bytes;
 use crate::blobs::VerifiedChunk;
 use crate::buffer::Buffer;
 
-/// How many of the newest programs are searched for equal chunks. Each is read and hashed for that.
+/// How many of the newest stored programs are searched for chunks that a new program can reuse. The search reads and hashes each of them.
 const SEARCHED_PROGRAMS_MAX: usize = 4;
 
 /// The id of the program with this manifest.
@@ -66,7 +66,7 @@ pub fn encode_manifest(manifest: &Manifest) -> io::Result<Bytes> {
 /// Reads one chunk of a program. Blocks.
 ///
 /// # Errors
-/// It cannot be read, or there is none.
+/// The file cannot be read, or has no chunk with this index.
 pub fn read_chunk(file: &File, chunk: u32) -> io::Result<Bytes> {
     let mut buffer = Buffer::from_pool();
     let length = read_up_to(file, buffer.resize(CHUNK_BYTES.into()), offset_of(chunk))?;
@@ -85,8 +85,7 @@ pub struct Assembly {
     part_path: PathBuf,
     manifest: Arc<Manifest>,
     missing_chunks: Mutex<BTreeSet<u32>>,
-    /// Held during a write, so that no write is in progress once `missing` is empty. It is a
-    /// separate lock so that readers do not wait for a write that hangs.
+    /// Held during a write, so that no write is in progress once `missing_chunks` is empty. It is a separate lock so that readers do not wait for a write that hangs.
     write_lock: Mutex<()>,
 }
 
@@ -139,10 +138,10 @@ impl Assembly {
         for (index, id) in (0..).zip(manifest.chunks()) {
             wanted.entry(*id).or_default().push(index);
         }
-        // First the chunks written before a crash, which are already in place.
+        // First reuse the chunks that an attempt before a crash has already written to this file.
         copy_matching_chunks(&file, &file, &mut wanted)?;
         let newest = list_programs(directory)?.into_iter();
-        // One that cannot be opened may just have been removed.
+        // Skip a program that cannot be opened: it may just have been removed.
         let earlier = newest.filter_map(|(id, _)| File::open(path(directory, id)).ok());
         for earlier in earlier.take(SEARCHED_PROGRAMS_MAX) {
             if !wanted.is_empty() {
@@ -181,8 +180,7 @@ impl Assembly {
     /// of the same directory.
     ///
     /// # Errors
-    /// As [`Self::add_chunk`]. The chunk also counts as damaged if `base` is gone, or is not the
-    /// sender's.
+    /// As [`Self::add_chunk`]. The chunk also counts as damaged if `base` is gone, or differs from the base that the sender used.
     pub fn add_compressed_chunk(
         &self,
         chunk: u32,
@@ -199,7 +197,7 @@ impl Assembly {
     /// As [`Self::add_chunk`], for a chunk that was hashed already.
     ///
     /// # Errors
-    /// The bytes are another chunk, or cannot be written.
+    /// The bytes do not match this chunk's id, or cannot be written.
     pub fn add_verified_chunk(&self, chunk: u32, bytes: &VerifiedChunk) -> Result<(), AssemblyError> {
         if self.manifest.chunks().get(chunk as usize) != Some(&bytes.id()) {
             return Err(AssemblyError::Damaged { chunk });

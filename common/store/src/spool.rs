@@ -1,5 +1,4 @@
-//! Spools: files that hold the newest results of a named run until the cache of an embedded cluster
-//! has written them.
+//! Spools are files that protect the newest results of a named (resumable) run from a crash, until the embedded cluster has written them to its cache.
 //!
 //! On their way to the cache, results wait in buffers that die with the program. So an executor
 //! appends each one to its spool before it starts the next task. Nothing is synced, and only other
@@ -23,12 +22,10 @@ use allhands_common::id::{BatchId, JobId};
 use crate::frames::{self, Frame};
 use crate::scratch::Directory;
 
-/// The variable that tells an executor the directory of its cluster's cache.
+/// The environment variable that tells an executor the directory of its cluster's cache.
 pub const CACHE_VARIABLE: &str = "ALLHANDS_EXECUTOR_CACHE";
 
-/// How long an executor appends to one file. It keeps its last two files, so the cache has written
-/// a file's results before the file is removed, unless the cache is so far behind that it drops
-/// results anyway.
+/// How long an executor appends to one file before it starts the next. The executor keeps its last two files, which gives the cache time to write a file's results before the file is removed. A cache that is further behind drops results anyway.
 const ROTATION_INTERVAL: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_secs(5) };
 const FILE_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 128 << 20 };
 
@@ -50,7 +47,7 @@ fn child_paths(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 #[derive(Debug)]
 pub struct Spool {
     path: PathBuf,
-    /// Set if no other process has the spool. Dropping it removes the files.
+    /// Set if this process holds the spool's lock. Dropping the directory removes the files.
     owned_directory: Option<Directory>,
 }
 
@@ -89,7 +86,7 @@ impl Spool {
         Ok(Self { path, owned_directory: Some(directory) })
     }
 
-    /// All spools of a cache, by batch. Those of killed programs are removed when they are dropped.
+    /// Opens all spools of a cache, each with its batch id. This process takes over the spools of killed programs, so dropping those removes their files.
     pub fn open_all(cache: &Path) -> impl Iterator<Item = (BatchId, Self)> + use<> {
         child_paths(&spools_directory(cache)).filter_map(|path| {
             let name = path.file_name()?.to_str().filter(|name| name.len() == 32)?;
@@ -98,7 +95,7 @@ impl Spool {
         })
     }
 
-    /// Whether dropping it removes its files.
+    /// Whether this process holds the spool's lock, so that dropping the spool removes its files.
     pub const fn is_owned(&self) -> bool {
         self.owned_directory.is_some()
     }
@@ -106,7 +103,7 @@ impl Spool {
     /// Discards its results. Executors can still append new ones.
     pub fn clear(&self) {
         for file in self.result_files() {
-            // Its executor may have removed it.
+            // The executor that wrote the file may already have removed it.
             _ = File::options().write(true).truncate(true).open(file);
         }
     }
@@ -115,7 +112,7 @@ impl Spool {
         child_paths(&self.path).filter(|path| !path.ends_with(BATCH_FILE))
     }
 
-    /// The owner and the settings of its results. `None` if they are unreadable.
+    /// Reads the owner and the cache settings of the spooled batch. Returns `None` if they are unreadable.
     pub fn read_batch_info(&self) -> Option<(String, Caching)> {
         let bytes = fs::read(self.path.join(BATCH_FILE)).ok()?;
         let frame = Frame::read(&bytes).filter(|frame| frame.kind == frames::SPOOLED_BATCH)?;
@@ -141,7 +138,7 @@ impl Spool {
     }
 }
 
-/// An executor's end of a spool.
+/// Appends one executor's results to a spool.
 #[derive(Debug)]
 pub struct Writer {
     directory: PathBuf,

@@ -17,12 +17,12 @@ use allhands_os::file_system;
 /// Map sizes to try, largest first. They only reserve addresses: the file grows with its contents.
 const MAP_SIZES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];
 
-/// If the address space is limited, the file may grow by that limit divided by this number. The
-/// rest is left to the program.
+/// If the process's address space is limited, the map allows the file to grow by only this fraction of the limit (an eighth). The rest is left to the program.
 const ADDRESS_SPACE_DIVISOR: u64 = 8;
 
-/// Most tables in one directory, and most concurrent readers across all processes.
+/// The maximum number of tables in one directory.
 const TABLES_MAX: u32 = 5;
+/// The maximum number of concurrent readers across all processes.
 const READERS_MAX: u32 = 1024;
 
 /// The error for a shared file system. Processes of different machines do not see each other's
@@ -35,7 +35,7 @@ const SHARED_FILE_SYSTEM_MESSAGE: &str = "the directory is on a network file sys
 const PID_COLLISION_MESSAGE: &str = "the directory is in use by a process with the same pid in another \
      container: give each container a directory of its own (ALLHANDS_CACHE)";
 
-/// Tables that cannot be opened.
+/// Why the tables in a directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot open the database in {directory}")]
 pub struct OpenError {
@@ -92,9 +92,7 @@ pub fn open(directory: &Path) -> Result<Env, OpenError> {
     for map_size in map_sizes(getrlimit(Resource::As).current, file_bytes) {
         let mut options = EnvOpenOptions::new();
         options.map_size(map_size).max_dbs(TABLES_MAX).max_readers(READERS_MAX);
-        // SAFETY: the files are written only through LMDB, which changes no page that a reader can
-        // see and never cuts them; its locks are in use, and none of its flags that give up a
-        // guarantee.
+        // SAFETY: the files are written only through LMDB, which never truncates them and changes no page that a reader can see. LMDB's locking is enabled, and none of its unsafe flags is set.
         match unsafe { options.open(directory) } {
             Ok(env) => {
                 return match env.read_txn().map(drop) {

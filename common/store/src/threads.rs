@@ -35,7 +35,7 @@ pub(crate) fn run_in_parallel<E: Send>(parts: usize, work: impl Fn() -> Result<(
     match failed.into_inner() {
         Ok(None) => Ok(()),
         Ok(Some(error)) => Err(error),
-        // `note` does not panic.
+        // The mutex cannot be poisoned, because `record_error` does not panic.
         Err(_) => Ok(()),
     }
 }

@@ -1,10 +1,7 @@
 //! Trees: sets of a program's files that tasks need on other machines, such as its Python
 //! environment.
 //!
-//! The program [`scan`]s its files into *packs*, one for each package, and a [`Listing`] of these.
-//! Each becomes a blob ([`pack`]) when a worker asks for it. The worker keeps packs unpacked on its
-//! [`shelf`], and links them into a directory in which each file has its original path. A [`stamp`]
-//! lets the worker skip all this if it already sees the program's files.
+//! The program [`scan`]s its files into *packs*, one for each package, and a [`Listing`] of the packs. Each pack becomes a blob ([`pack`]) when a worker asks for it. The worker unpacks it into a cache, the [`shelf`], and links the files into a directory in which each has its original path. A [`stamp`] lets the worker skip all this if it already sees the program's files.
 
 pub mod contents;
 pub mod libraries;
@@ -30,14 +27,14 @@ use allhands_os::elf::Version;
 /// Which files a tree has.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
-    /// Absolute paths. What their symbolic links lead to belongs to the tree too.
+    /// The absolute paths of the files and directories to include. The targets of symbolic links in them are included too.
     pub roots: Vec<(OsString, Kind)>,
     /// The program's `LD_LIBRARY_PATH`. It is `Some` for a Python environment, and the tree then
     /// includes the libraries that its shared objects need.
     pub library_path: Option<Vec<OsString>>,
 }
 
-/// What a root of a tree is.
+/// The kind of content at a root of a tree, which decides how it is scanned and packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
     /// A directory of installed packages. Its entries change independently, so each is packed
@@ -45,7 +42,7 @@ pub enum Kind {
     Packages,
     /// A file or directory that was installed as a whole.
     Installed,
-    /// Python's standard library, without its tests and the packages in it.
+    /// Python's standard library, without its tests and its `site-packages`.
     StandardLibrary,
     /// One of the user's own files or directories, which may well contain credentials.
     Own,
@@ -53,7 +50,7 @@ pub enum Kind {
     Empty,
 }
 
-/// All of a tree except its files, which are in the packs.
+/// The index of a tree: its packs, directories and links. The files themselves are in the packs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     pub selection: Selection,
@@ -65,7 +62,7 @@ pub struct Listing {
     pub directories: Vec<OsString>,
     /// Symbolic links, and their targets.
     pub symlinks: Vec<(OsString, OsString)>,
-    /// The directories in which the dynamic loader has to look for libraries.
+    /// The directories that the dynamic loader must search for libraries.
     pub library_directories: Vec<OsString>,
     /// The newest glibc that a file needs, and that file.
     pub required_glibc: Option<(Version, OsString)>,
@@ -96,9 +93,9 @@ impl Listing {
 /// The kind of paths that links and scripts contain in a worker's copy of a tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum PathStyle {
-    /// Paths inside the copy, which is used at its own location.
+    /// Paths are rewritten to point into the worker's copy of the tree.
     Relocated,
-    /// The program's original paths. The copy is used through a workspace.
+    /// Paths stay as on the program's machine. Tasks reach the copy through their executor's private workspace.
     Original,
 }
 
@@ -108,7 +105,7 @@ pub fn is_system_path(path: &Path) -> bool {
     directories.iter().any(|directory| path.starts_with(directory))
 }
 
-/// The absolute `path` as it is in the tree at `root`.
+/// Returns the location of the absolute `path` in a copy of the tree at `root`.
 pub fn under_root(root: &Path, path: impl AsRef<Path>) -> PathBuf {
     root.join(path.as_ref().strip_prefix("/").unwrap_or_else(|_| path.as_ref()))
 }
@@ -124,7 +121,7 @@ fn encoded(value: &impl Serialize) -> Vec<u8> {
     bytes
 }
 
-/// Adds what was tried, and with which file, to an error.
+/// Returns a function that prefixes an error with the failed operation and the file's path.
 fn error_context(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot {verb} {}: {error}", path.display()))
 }

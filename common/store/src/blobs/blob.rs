@@ -16,9 +16,7 @@ use super::verified::VerifiedChunk;
 use crate::buffer::Buffer;
 use crate::map::{FileRange, Map, MapError};
 
-/// A handle on a blob, complete or not. The blob is not evicted while a clone of this exists, and
-/// maps stay valid without one. A partial handle ([`Store::reserve_part`]) protects only the chunks
-/// that are [in use](InUse).
+/// A handle on a blob, complete or not. The blob is not evicted while a clone of the handle exists. Memory maps stay valid after the handle is dropped. A partial handle ([`Store::reserve_part`]) protects only the chunks that are [in use](InUse).
 #[derive(Debug, Clone)]
 pub struct Blob {
     pub(super) body: Arc<BlobBody>,
@@ -30,7 +28,7 @@ pub struct Blob {
 struct HandleGuard {
     store: Store,
     body: Arc<BlobBody>,
-    /// Whether this is a partial handle.
+    /// Whether the handle protects only the chunks in use, instead of the whole blob.
     is_partial: bool,
 }
 
@@ -60,19 +58,17 @@ impl Blob {
         self.body.is_complete()
     }
 
-    /// The chunks that are here, as far as is known.
+    /// The index ranges of the chunks that are believed to be on disk, verified or not.
     pub fn present_chunks(&self) -> Vec<Range<u32>> {
         matching_ranges(self.body.chunk_presence(), true)
     }
 
-    /// The chunks that are not here.
+    /// The index ranges of the chunks that are not on disk.
     pub fn missing_chunks(&self) -> Vec<Range<u32>> {
         matching_ranges(self.body.chunk_presence(), false)
     }
 
-    /// Allocates space for the chunks that cover the bytes `range`, so they can be written however
-    /// full the disk gets. These chunks stay while the result lives. Waits for a limited time for
-    /// room that others use, and holds nothing while it waits.
+    /// Allocates disk space for the chunks that cover the byte `range`, so that they can be written however full the disk gets. The returned guard protects them from eviction. If others use the needed space, waits for a limited time, and reserves nothing meanwhile.
     ///
     /// # Errors
     /// There is no room, even after evicting everything possible.
@@ -133,12 +129,12 @@ impl Blob {
         self.body.open_verified(0..self.manifest().chunks().len() as u32).map(drop)
     }
 
-    /// Whether the bytes `range` are here, as far as is known.
+    /// Whether the chunks that cover the byte `range` are believed to be on disk.
     pub fn has_range(&self, range: Range<u64>) -> bool {
         self.body.has_chunks(self.manifest().chunks_covering(range))
     }
 
-    /// Whether the bytes `range` are here and need no check before they are handed out.
+    /// Whether the chunks that cover the byte `range` are on disk and were verified recently.
     pub fn has_verified(&self, range: Range<u64>) -> bool {
         self.body.has_verified(self.manifest().chunks_covering(range))
     }

@@ -50,7 +50,7 @@ pub(super) struct BlobBody {
     pub(super) id: BlobId,
     pub(super) manifest: Arc<Manifest>,
     pub(super) paths: BlobPaths,
-    /// Its file comes from elsewhere (`external.rs`), and there is no entry.
+    /// Whether the blob's file was imported from outside the store (`external.rs`). Such a blob has no metadata file.
     pub(super) is_external: bool,
     disk: Arc<dyn Disk>,
     checksums: Checksums,
@@ -67,8 +67,7 @@ pub(super) struct BlobBody {
 #[derive(Debug)]
 struct BodyState {
     chunks: ChunkStates,
-    /// Increases when the file is renewed or chunks are evicted. A read from an earlier generation
-    /// proves nothing.
+    /// Increases when the file is replaced or chunks are evicted. A read that began in an earlier generation does not count as a verification.
     generation: u64,
     /// The start of the current [`RECHECK_AFTER`] period. `None` if the chunks have no hashes.
     verified_since: Option<Instant>,
@@ -85,9 +84,9 @@ struct BodyState {
 /// The result of writing a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteOutcome {
-    /// It was written.
+    /// The chunk was written.
     Written,
-    /// It was here already.
+    /// The chunk was already in the store, so nothing was written.
     AlreadyPresent,
 }
 
@@ -131,12 +130,12 @@ impl BlobBody {
         }
     }
 
-    /// Marks it as an external blob, which has no entry.
+    /// Marks the blob as external: its file was imported, and it has no metadata file.
     pub(super) fn into_external(self) -> Self {
         Self { is_external: true, ..self }
     }
 
-    /// Which chunks are here.
+    /// For each chunk, whether it is on disk.
     pub(super) fn chunk_presence(&self) -> Vec<bool> {
         self.lock().chunks.iter().map(|chunk| chunk.is_present()).collect()
     }
@@ -193,8 +192,7 @@ impl BlobBody {
         }
     }
 
-    /// The length needs its own check: the manifest's author may have hashed a chunk of another
-    /// length.
+    /// Whether `bytes` has the length that chunk `index` must have. A matching hash does not prove this, since the manifest's author may have hashed a chunk of another length.
     pub(super) fn has_expected_length(&self, index: u32, bytes: &[u8]) -> bool {
         let range = self.manifest.chunk_byte_range(index);
         range.is_some_and(|range| range.end - range.start == bytes.len() as u64)
@@ -241,7 +239,7 @@ impl BlobBody {
                         state.chunks.set(index, ChunkState::Writing);
                         break file;
                     }
-                    // The file was sealed, and then a crash lost some of the claims.
+                    // The file was made read-only when it was complete, and then a crash lost some of the bits that mark its chunks as present.
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !denied => {
                         denied = true;
                         state.chunks.set(index, ChunkState::Damaged);
@@ -254,7 +252,7 @@ impl BlobBody {
         self.write_chunks(index, &[chunk], &*file).map(|()| WriteOutcome::Written)
     }
 
-    /// [`Self::write_hashed`] for two consecutive chunks, in one system call if neither is here.
+    /// Like [`Self::write_hashed`], for two consecutive chunks. Uses a single system call if both are missing.
     pub(super) fn write_pair(
         &self,
         first: u32,
@@ -358,7 +356,7 @@ impl BlobBody {
                 continue;
             }
             let new_state = match seen.0 {
-                // This process never handed it out, so it can be overwritten in place.
+                // This process never handed the chunk to a reader, so the chunk can be overwritten in place.
                 ChunkState::Claimed if !state.sealed => ChunkState::Absent,
                 _ => ChunkState::Damaged,
             };
@@ -450,8 +448,7 @@ impl BlobBody {
         })
     }
 
-    /// Writes the entry's claim bits for the group of eight chunks that contains `index`. If that
-    /// fails, the chunk is only fetched again after a restart.
+    /// Writes the claim (presence) bits of the group of eight chunks that contains `index` to the entry file. A failure is harmless: at worst the chunk is fetched again after a restart.
     fn write_claim_bits(&self, state: &BodyState, index: u32) {
         if state.removed {
             return;
@@ -474,7 +471,7 @@ impl BlobBody {
         }
     }
 
-    /// Writes to the entry, if there is one.
+    /// Writes to the blob's entry (metadata) file. Does nothing for an external blob, which has no such file.
     fn write_to_entry(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         match self.is_external {
             true => Ok(()),
@@ -496,7 +493,7 @@ impl BlobBody {
             return Err((self.paths.data.clone(), io::ErrorKind::NotFound.into()));
         }
         if self.is_external {
-            // The caller of `adopt` is responsible for syncing an external blob.
+            // The caller of `add_external` is responsible for syncing an external blob.
             return Ok(());
         }
         let open = |path: &Path| {
@@ -515,7 +512,7 @@ impl BlobBody {
         let mut state = self.lock();
         state.removed = true;
         let file = self.disk.open(&self.paths.data, Access::Read).ok();
-        // The entry first: bytes without one are an orphan, which the next start collects.
+        // Remove the entry file first: a data file without an entry is an orphan, which the next start removes.
         let entry = (!self.is_external).then_some(&self.paths.entry);
         for path in entry.into_iter().chain([&self.paths.data]) {
             if let Err(error) = self.disk.remove(path) {

@@ -3,7 +3,7 @@
 use super::Store;
 use super::error::{ReserveError, StoreFull};
 
-/// Counts against the quota until it is dropped.
+/// A reserved part of the store's quota, which is given back on drop.
 #[derive(Debug)]
 pub struct Claim {
     store: Store,
@@ -26,8 +26,7 @@ impl Store {
         Ok(Claim { store: self.clone(), bytes })
     }
 
-    /// Sets a callback that is asked when evicting blobs leaves no room. It drops a claim that is
-    /// not needed, and returns whether it had one. Only the first callback is kept.
+    /// Sets a callback that the store calls when evicting blobs does not free enough space. The callback drops an unneeded claim, and returns whether it had one. Setting a second callback has no effect.
     pub fn set_release_callback(&self, release: impl Fn() -> bool + Send + Sync + 'static) {
         _ = self.inner.full_callbacks.release_claim.set(Box::new(release));
     }

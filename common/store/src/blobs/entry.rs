@@ -19,7 +19,7 @@ use allhands_os::disk::DiskFile;
 const MAGIC: [u8; 8] = *b"AHENTRY1";
 const HEADER_BYTES: usize = 32;
 const CHUNK_ID_BYTES: usize = 32;
-/// The offset of the last use.
+/// The byte offset of the "last use" field in an entry file.
 pub(super) const LAST_USE_OFFSET: u64 = 16;
 
 /// A decoded entry file.
@@ -37,7 +37,7 @@ impl Entry {
     }
 }
 
-/// Length of the entry of a blob of so many bytes.
+/// The size of the entry file for a blob of `blob_bytes` bytes.
 pub(super) const fn entry_bytes(blob_bytes: u64) -> u64 {
     let chunks = blob_bytes.div_ceil(CHUNK_BYTES as u64);
     HEADER_BYTES as u64 + chunks * CHUNK_ID_BYTES as u64 + chunks.div_ceil(8)
@@ -48,7 +48,7 @@ pub(super) const fn claim_offset(chunks: usize, index: u32) -> u64 {
     (HEADER_BYTES + chunks * CHUNK_ID_BYTES) as u64 + index as u64 / 8
 }
 
-/// The entry of a blob; all of its chunks are claimed, or none.
+/// Encodes a blob's entry. All chunks are marked as written if `claimed` is set, and none otherwise.
 pub(super) fn encode(manifest: &Manifest, last_use: u64, claimed: bool) -> Vec<u8> {
     let chunks = manifest.chunks();
     let mut bytes = Vec::with_capacity(HEADER_BYTES + chunks.len() * (CHUNK_ID_BYTES + 1));

@@ -1,4 +1,4 @@
-//! One enum per operation on blobs; each says whether trying again can help.
+//! The errors of the blob store, with one enum for each operation. Their docs say whether a retry can help.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::map::MapError;
 /// Why a store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenStoreError {
-    /// Another process has it open. Trying again helps once that has ended.
+    /// Another process has the store open. Trying again helps once that process has ended.
     #[error(
         "the store in {dir} is in use by another process: stop that process, or give this one a \
          directory of its own"
@@ -28,7 +28,7 @@ pub enum OpenStoreError {
         /// The cluster that it was opened for.
         wanted: ClusterId,
     },
-    /// Another version or another program wrote it. Trying again cannot help.
+    /// The store's marker file is damaged, or was written by another release or program. Trying again cannot help.
     #[error(
         "the data store's marker file {path} is damaged, or was written by another release of \
          allhands: remove {dir}; its data will be fetched again"
@@ -63,10 +63,10 @@ pub struct StoreFull {
     pub pinned_bytes: u64,
 }
 
-/// Why no space was reserved. Chunks that are already here stay.
+/// Why no space was reserved. The failure does not remove chunks that are already stored.
 #[derive(Debug, thiserror::Error)]
 pub enum ReserveError {
-    /// The quota does not allow it.
+    /// The reservation would exceed the store's quota.
     #[error(transparent)]
     Full(StoreFull),
     /// The disk is full although the quota allows more, and nothing may be evicted. Trying again
@@ -152,7 +152,7 @@ pub enum ReadError {
     /// The blob was removed meanwhile.
     #[error("blob {id} is no longer in the store")]
     Gone { id: BlobId },
-    /// Its file cannot be opened.
+    /// The blob's file cannot be opened.
     #[error("cannot read {path}")]
     Io {
         id: BlobId,
@@ -160,7 +160,7 @@ pub enum ReadError {
         #[source]
         source: io::Error,
     },
-    /// Its file cannot be mapped.
+    /// The blob's file cannot be memory-mapped.
     #[error("cannot map blob {id}")]
     Map {
         id: BlobId,
@@ -172,7 +172,7 @@ pub enum ReadError {
 /// Why bytes were not stored.
 #[derive(Debug, thiserror::Error)]
 pub enum PutError {
-    /// The quota does not allow it.
+    /// Storing the bytes would exceed the store's quota.
     #[error(transparent)]
     Full(StoreFull),
     /// The disk is full although the quota allows more, and nothing may be evicted. Trying again
@@ -184,8 +184,7 @@ pub enum PutError {
         /// The store's directory.
         dir: PathBuf,
     },
-    /// The bytes changed while they were stored, because they map a file that is being written.
-    /// Trying again helps once the writing is done.
+    /// The source is a memory-mapped file, which changed while it was being stored. Trying again helps once nothing writes to the file.
     #[error(
         "a memory-mapped file changed while it was being copied; try again once nothing \
          writes to it"
@@ -207,15 +206,15 @@ pub enum PutError {
     /// The blob was partly here, and the rest cannot be written. Trying again may help.
     #[error("part of the data is already on disk, but writing the rest failed")]
     WriteRemainder(#[source] WriteError),
-    /// The blob was here before, and cannot be checked. Trying again may help.
+    /// The store already has a copy of the blob, but cannot verify it. Trying again may help.
     #[error("the data is already on disk, but that copy cannot be read to verify it")]
     VerifyExisting(#[source] ReadError),
 }
 
-/// Why a blob is not pinned, or not released, or not removed.
+/// Why pinning, releasing or removing a blob failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PinError {
-    /// It is not here. Trying again helps after it is reserved.
+    /// The blob is not in the store. Trying again helps after it is reserved.
     #[error("blob {id} is not in the store")]
     UnknownBlob { id: BlobId },
     /// It is pinned and cannot be removed. Trying again helps after it is released.
@@ -247,8 +246,7 @@ pub enum SyncError {
         #[source]
         source: ReadError,
     },
-    /// It cannot be opened or read now: too many open files, no memory, or a disk error. Nothing is
-    /// lost, and trying again may help.
+    /// The blob's file cannot be opened or read now: too many open files, no memory, or a disk error. Nothing is lost, and trying again may help.
     #[error("cannot flush {path} to disk")]
     Transient {
         id: BlobId,

@@ -1,8 +1,6 @@
 //! Blobs that outlive a store: their files are saved elsewhere, and come back as *external* blobs.
 //!
-//! The store of an embedded cluster is deleted when its program ends. The result cache keeps blobs
-//! in its own directory. A program that finds one there gives its store a hard link to the file,
-//! without copying or hashing it.
+//! The store of an embedded cluster is deleted when its program ends, so the result cache keeps blobs in a directory of its own. A later program that finds a blob in the cache hard-links the file into its store, without copying or hashing it.
 
 use std::fs::{self, File};
 use std::io;
@@ -66,8 +64,7 @@ impl Store {
 }
 
 impl Store {
-    /// Called before a put. If the blob is here as an external blob, which was never hashed, hashes
-    /// it and removes it if it is corrupt.
+    /// If the store has this blob as an external blob, hashes it for the first time and removes it if it is corrupt. Called before the same blob is stored again.
     pub(super) fn remove_external_if_corrupt(&self, id: &BlobId) {
         let Some(blob) = self.peek(id).filter(|blob| blob.body.is_external) else { return };
         let found = blob

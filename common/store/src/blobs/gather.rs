@@ -15,24 +15,22 @@ use super::{Blob, InUse};
 use crate::buffer::Buffer;
 use crate::threads;
 
-/// Why gathering failed. Trying again may help.
+/// Why collecting a blob's chunks from local sources failed. Trying again may help.
 #[derive(Debug, thiserror::Error)]
 pub enum GatherError {
-    /// A chunk that should be here cannot be checked.
+    /// A chunk that is recorded as stored cannot be verified.
     #[error("cannot verify the part of the data that is already on this machine's disk")]
     VerifyExisting(#[source] ReadError),
     /// There is no space for the missing chunks.
     #[error(transparent)]
     NoSpace(ReserveError),
-    /// A chunk that another blob has cannot be written.
+    /// Writing the copy of a locally found chunk failed.
     #[error("copying from a local file failed")]
     Copy(#[source] WriteError),
 }
 
 impl Blob {
-    /// Reserves the bytes `range` as [`Blob::reserve`] does, checks the chunks that should be here,
-    /// and copies missing ones from other blobs of the store. Afterwards [`Blob::present`] lists
-    /// the intact chunks. A damaged one counts as missing.
+    /// Reserves the byte `range` as [`Blob::reserve`] does, verifies the chunks that are recorded as stored, and copies missing chunks from other blobs of the store. Afterwards [`Blob::present_chunks`] lists the intact chunks. A damaged chunk counts as missing.
     ///
     /// # Errors
     /// There is no room, or the disk refuses.

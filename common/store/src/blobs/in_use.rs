@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use super::Blob;
 
-/// Keeps some chunks of a blob, and the space of those that are not here yet, until it is dropped.
+/// A guard that protects a range of a blob's chunks from eviction, including the space reserved for chunks that have not arrived yet.
 #[derive(Debug)]
 pub struct InUse {
     blob: Blob,

@@ -17,7 +17,7 @@ use super::owner::Owner;
 /// The file system's unit of allocation.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Most blobs that are tried as the source of one chunk. A chunk of zeros may be in thousands.
+/// The maximum number of blobs from which the store tries to copy one chunk. A chunk of zeros may occur in thousands of blobs.
 const CHUNK_SOURCES_MAX: usize = 4;
 
 /// Rounds up to whole blocks.
@@ -25,7 +25,7 @@ pub(crate) fn round_to_blocks(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
 }
 
-/// The disk usage of a complete blob of this length, including its entry.
+/// The disk usage of a complete blob of this length, including its metadata file.
 pub(super) fn disk_bytes(blob_bytes: u64) -> u64 {
     round_to_blocks(blob_bytes).saturating_add(round_to_blocks(entry_bytes(blob_bytes)))
 }
@@ -35,7 +35,7 @@ pub(super) struct Index {
     quota_bytes: u64,
     /// The space that the blobs use.
     blob_bytes: u64,
-    /// The space used by claims, and by streams that are being stored and have no id yet.
+    /// The space reserved for files outside the store, and for streams that are being stored and have no blob id yet.
     incoming_bytes: u64,
     /// The space of removed blobs that is still being freed.
     freeing_bytes: u64,
@@ -44,8 +44,7 @@ pub(super) struct Index {
     blobs: BTreeMap<BlobId, IndexedBlob>,
     /// The blobs, by their last use.
     by_last_use: BTreeMap<u64, BlobId>,
-    /// The first index of each chunk in each manifest, whether the chunk is here or not. About 100
-    /// bytes per mebibyte.
+    /// The position at which each chunk first occurs in each blob's manifest, whether the chunk is stored or not. This map takes about 100 bytes per mebibyte of blobs.
     chunk_positions: BTreeMap<(ChunkId, BlobId), u32>,
 }
 
@@ -64,9 +63,9 @@ pub(super) struct IndexedBlob {
     pub(super) body: Arc<BlobBody>,
     pub(super) last_use: u64,
     pub(super) pin_owners: BTreeSet<Owner>,
-    /// Number of handles.
+    /// The number of live handles on the blob, including partial handles.
     handle_count: usize,
-    /// How many of them are partial.
+    /// The number of partial handles, which protect only the chunks in use from eviction.
     partial_handles: usize,
     pub(super) disk_bytes: u64,
 }
@@ -123,7 +122,7 @@ impl Index {
         self.blobs.values()
     }
 
-    /// Returns the number of the next use.
+    /// Advances the logical clock that orders the uses of blobs, and returns its new value.
     pub(super) fn tick(&mut self) -> u64 {
         self.clock += 1;
         self.clock
@@ -157,8 +156,7 @@ impl Index {
         }
     }
 
-    /// Records a use. Returns the new number to write to the entry, or `None` if the blob is
-    /// already the most recent.
+    /// Marks a blob as the most recently used. Returns the clock value to write to its metadata file, or `None` if the blob already was the most recent.
     pub(super) fn touch(&mut self, id: &BlobId) -> Option<u64> {
         let blob = self.blobs.get_mut(id)?;
         if blob.last_use == self.clock {
@@ -294,12 +292,12 @@ impl Index {
         StoreFull { needed_bytes, quota_bytes, held_bytes: used_bytes, pinned_bytes }
     }
 
-    /// Counts space for a stream that has no id yet.
+    /// Counts `bytes` against the quota for data that is not a blob, such as a stream that is still being stored.
     pub(super) fn charge_quota(&mut self, bytes: u64) {
         self.incoming_bytes += bytes;
     }
 
-    /// Undoes [`Index::charge`].
+    /// Undoes [`Index::charge_quota`].
     pub(super) fn refund_quota(&mut self, bytes: u64) {
         self.incoming_bytes -= bytes;
     }
@@ -334,7 +332,7 @@ impl Index {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
     pub quota_bytes: u64,
-    /// The space in use: blobs with their entries, in whole blocks, and streams being stored.
+    /// The space in use, in whole blocks: blobs with their metadata files, and streams that are being stored.
     pub used_bytes: u64,
     /// The part that cannot be evicted: it is pinned, or has a handle.
     pub pinned_bytes: u64,

@@ -78,7 +78,7 @@ impl Layout {
     }
 }
 
-/// Returns `None` for a foreign name. Such files are left alone.
+/// Parses the name of a file in `blobs/`. Returns `None` for a name that the store did not create; such files are left alone.
 pub(super) fn parse_blob_file_name(name: &str) -> Option<BlobFile> {
     match name.split_once('.')? {
         (id, "bytes") => id.parse().ok().map(BlobFile::Bytes),
@@ -88,7 +88,7 @@ pub(super) fn parse_blob_file_name(name: &str) -> Option<BlobFile> {
     }
 }
 
-/// Returns `None` for a foreign name.
+/// Parses the name of a file in `pins/`. Returns `None` for a name that the store did not create.
 pub(super) fn parse_pin_file_name(name: &str) -> Option<(Owner, BlobId)> {
     let (owner, id) = name.split_once('.')?;
     Some((owner.parse().ok()?, id.parse().ok()?))

@@ -1,9 +1,7 @@
 //! Shares one file between two stores of a machine. A program and the workers beside it each have a
 //! store, and a complete blob need not be copied between them.
 //!
-//! One store lends an open file ([`Blob::lend`]), and the other hard-links it ([`Store::share`]).
-//! Complete files are never written, and no holes are punched into a file with several links
-//! (`body/space.rs`). The file goes with its last link, and counts towards each store's quota.
+//! One store lends an open file ([`Blob::lend`]), and the other hard-links it ([`Store::link_lent_file`]). Complete files are never written, and no holes are punched into a file with several links (`body/space.rs`). The file is deleted with its last link, and counts towards each store's quota.
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -17,7 +15,7 @@ use super::body::{BlobBody, ChunkState};
 use super::error::{ReadError, ReserveError};
 use super::{Blob, Store};
 
-/// Log filters use this name, so it does not follow the path of the module.
+/// Users' log filters rely on this target, so it stays fixed although the module's path differs.
 const LOG_TARGET: &str = "allhands_store::blobs::lent";
 
 impl Blob {
@@ -51,7 +49,7 @@ impl Store {
         self.link_file(manifest, file, ChunkState::Claimed)
     }
 
-    /// As [`Store::share`], with all chunks in `state`.
+    /// Like [`Store::link_lent_file`], but all chunks start in `state`.
     pub(super) fn link_file(
         &self,
         manifest: &Manifest,

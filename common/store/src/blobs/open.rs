@@ -1,9 +1,6 @@
-//! Opens a store: checks its lock and stamp, and cleans up after a crash.
+//! Opens a store: takes its lock, checks its stamp (the file with the format version and cluster id), and cleans up after a crash.
 //!
-//! Opening removes data files without an entry, entries without a data file of the right length,
-//! torn entries, pins of absent blobs, and everything in `incoming/`. Foreign file names are left
-//! alone. An entry's claims are trusted until first use (`body.rs`), so opening reads only entries
-//! and no data.
+//! Each blob has a data file and an *entry* file with its metadata. Opening removes data files without an entry, entries without a data file of the right length, torn entries, pins of absent blobs, and everything in `incoming/`. Files with unknown names are left alone. No data is read, because an entry's list of stored chunks is trusted until their first use (`body.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, TryLockError};
@@ -177,7 +174,7 @@ fn remove_orphan(disk: &dyn Disk, path: &PathBuf) {
 }
 
 impl Store {
-    /// Adds the found blobs to the index in order of last use, and renumbers the uses.
+    /// Adds the blobs found on disk to the index, least recently used first, and gives them consecutive `last_use` numbers.
     fn populate_index(&self, mut found: Vec<(BlobId, Entry)>) {
         found.sort_by_key(|(_, entry)| entry.last_use);
         let mut index = self.lock_index();
@@ -189,7 +186,7 @@ impl Store {
             let chunks = (0..entry.manifest.chunks().len() as u32).map(chunk).collect();
             let used = index.tick();
             if used != entry.last_use {
-                // Otherwise, after another start, later uses could seem earlier than this one.
+                // Persist the new number. With its old, higher number, the blob could seem more recent after the next restart than blobs that were used later.
                 self.new_body(id, entry.manifest.clone(), Vec::new()).record_use(used);
             }
             let body = self.new_body(id, entry.manifest, chunks);

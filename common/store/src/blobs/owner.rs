@@ -8,7 +8,7 @@ use allhands_common::id::JobId;
 /// The owner of a pin, which keeps a blob from being evicted. A blob may have any number of owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Owner {
-    /// A job: until it ends.
+    /// A job, which pins the blob until the job ends.
     Job(JobId),
     /// The result cache. Its results can be recomputed, so a blob with no other pin is evicted when
     /// there is no other room. Not persistent.

@@ -117,8 +117,7 @@ impl Store {
         Ok(blob)
     }
 
-    /// As [`Store::put_bytes`], for the map of a whole `file` that is no longer written. If the
-    /// file is on the store's disk, it is hard-linked instead of copied.
+    /// Like [`Store::put_bytes`], for a `file` that is no longer written, where `map` is a memory map of the whole file. If the file is on the store's disk, it is hard-linked instead of copied.
     ///
     /// # Errors
     /// As [`Store::put_bytes`].
@@ -236,7 +235,7 @@ fn read_next_pair(
     if cursor.ended {
         return Ok(None);
     }
-    // Reset below on success. If this fails, the other threads stop.
+    // Mark the stream as ended, so that the other threads stop if this function fails. The flag is corrected below on success.
     cursor.ended = true;
     one.fill(&mut cursor.source).map_err(PutError::ReadSource)?;
     two.resize(0);
@@ -269,7 +268,7 @@ struct IncomingFile<'s> {
 struct IncomingSpace {
     /// The file's length.
     allocated_bytes: u64,
-    /// The bytes in use.
+    /// The part of the file that holds data of the stream.
     used_bytes: u64,
     /// The bytes counted towards the quota.
     charged_bytes: u64,
@@ -286,7 +285,7 @@ impl<'s> IncomingFile<'s> {
         }
     }
 
-    /// Allocates space for the first `bytes` bytes, and some ahead if there is room.
+    /// Allocates disk space for the first `bytes` bytes of the file, and preallocates more if there is room.
     fn ensure_allocated(&self, bytes: u64) -> Result<(), PutError> {
         let mut space = self.lock();
         space.used_bytes = bytes;
@@ -316,7 +315,7 @@ impl<'s> IncomingFile<'s> {
             // Undo a partial allocation.
             _ = self.file.set_length(space.allocated_bytes);
             let is_full = is_full(&source);
-            // Others have filled the disk, so evict even within the quota.
+            // Other programs have filled the disk, so evict blobs although the store is within its quota.
             if is_full && self.store.evict_one() {
                 continue;
             }
@@ -345,7 +344,7 @@ impl<'s> IncomingFile<'s> {
         if let Some(blob) = existing {
             return self.complete_existing(blob);
         }
-        // Space was allocated ahead.
+        // Cut off the preallocated space that the stream did not need.
         if self.file.length().map_err(|source| self.io_error(source))? > bytes {
             self.file.set_length(bytes).map_err(|source| self.io_error(source))?;
         }

@@ -17,12 +17,10 @@ use super::index::{Index, Victim, disk_bytes};
 use super::layout::BlobPaths;
 use super::{Blob, RemovedBlob, Store, entry};
 
-/// Longest wait for room that others are using. Without a limit, two callers that each use what the
-/// other needs would deadlock.
+/// The longest wait for space that other callers are using. Without a limit, two callers that each hold the space that the other needs would deadlock.
 const QUOTA_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Longest wait on a full disk. A removed blob takes space until it is unmapped, and the holders of
-/// maps are notified.
+/// The longest wait for space on a full disk. Waiting can help because a removed blob occupies space until it is unmapped, and the store asks the holders of maps to drop them.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The pause between tries on a full disk. It is long because each try briefly takes all remaining
@@ -139,13 +137,12 @@ impl Store {
                 taken => return taken,
             };
             let could_fit = self.lock_index().could_fit(bytes);
-            // Room that others only use for a moment is worth a short wait.
+            // The space may only be in use for a moment, so back off for a while before giving up quota that is reserved for other files.
             let is_short = !could_fit || pause == RETRY_PAUSES.1;
             if is_short && bytes <= full.quota_bytes && self.inner.full_callbacks.release_claim() {
                 continue;
             }
-            // Not under the index's lock: the callback has its own locks, under which it may use
-            // the store.
+            // Call this without the index's lock: the callback takes its own locks, and their holders may be using the store.
             let helps = could_fit || self.inner.full_callbacks.may_wait();
             if start.elapsed() > QUOTA_WAIT_MAX || !helps {
                 return Err(ReserveError::Full(full));
@@ -195,8 +192,7 @@ impl Store {
             .inspect_err(|_| self.shrink_usage(body, bytes))
     }
 
-    /// Calls `take`, which allocates disk space. While others have filled the disk, evicts even
-    /// within the quota and retries.
+    /// Calls `take`, which allocates disk space. As long as the disk is full, evicts a blob and retries, even if the store is within its quota.
     fn retry_with_eviction<T>(
         &self,
         id: BlobId,
@@ -228,7 +224,7 @@ impl Store {
         self.write_entry(paths, manifest, last_use, false)
     }
 
-    /// Writes the entry of a blob.
+    /// Writes a blob's entry (metadata) file. With `claimed`, all chunks are marked as present.
     pub(super) fn write_entry(
         &self,
         paths: &BlobPaths,
@@ -339,9 +335,7 @@ impl Store {
 /// An eviction whose space is not yet freed.
 enum Evicted {
     Nothing,
-    /// A blob.
     WholeBlob(RemovedBlob),
-    /// Chunks of a blob.
     IdleChunks {
         body: Arc<BlobBody>,
         chunks: EvictedChunks,

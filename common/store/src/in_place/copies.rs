@@ -41,8 +41,7 @@ impl Copies {
     /// A new directory in `parent`.
     ///
     /// # Errors
-    /// It cannot be made. Or `parent` is on a network file system, where a file's time may change
-    /// after it was written.
+    /// The directory cannot be created, or `parent` is on a network file system, where a file's timestamp may change after it was written.
     pub fn within(parent: &Path) -> io::Result<Self> {
         if file_system::is_shared(parent) {
             return Err(io::ErrorKind::Unsupported.into());
@@ -51,7 +50,7 @@ impl Copies {
         Ok(Self { directory, next_number: AtomicU64::new(0) })
     }
 
-    /// A file with these bytes, which is removed when it is dropped.
+    /// Writes `bytes` to a new file, which is removed when the returned value is dropped.
     ///
     /// # Errors
     /// The disk has no room or fails, or there are too many copies.

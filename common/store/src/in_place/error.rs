@@ -39,7 +39,7 @@ pub enum InPlaceError {
         /// The requested position.
         at: u64,
     },
-    /// It cannot be mapped.
+    /// The file cannot be memory-mapped.
     #[error("cannot map {path}")]
     Map {
         path: PathBuf,

@@ -1,5 +1,4 @@
-//! Copies of the programs that a user has uploaded last. A rebuild replaces the executable, and the
-//! next upload needs it as the base of its [compression](super::compression).
+//! Copies of the programs that a user has uploaded most recently. A rebuild overwrites the executable, but the next upload needs the previous build as the base of its [compression](super::compression).
 //!
 //! The copies need not be intact or survive a crash: a damaged copy only makes an upload take
 //! longer.
@@ -14,7 +13,7 @@ use allhands_common::program::ProgramId;
 
 use super::{for_each_chunk, list_programs, path};
 
-/// Enough for a few programs, each with its debug and its release build.
+/// The maximum number of builds to keep: enough for a few programs, each with its debug and its release build.
 const BUILDS_MAX: usize = 8;
 
 /// The limit on the disk space of all kept builds. The newest build is kept even if it exceeds
@@ -58,7 +57,7 @@ impl Builds {
         for (kept, (other, bytes)) in (1..).zip(list_programs(&self.0)?) {
             total += bytes;
             if kept >= BUILDS_MAX || total > TOTAL_BYTES_MAX {
-                // Another program may have been faster.
+                // Another process may already have removed the file.
                 _ = fs::remove_file(path(&self.0, other));
             }
         }

@@ -1,10 +1,7 @@
 //! Compresses the chunks of a program with zstd, each as its difference from an earlier build, the
 //! *base*.
 //!
-//! A small change moves most code, and so changes addresses in nearly every chunk. But zstd finds
-//! the pieces between them in the base, as `zstd --patch-from` does. Each chunk is compressed
-//! alone, against the part of the base that it can have come from. So chunks travel in any order,
-//! and memory does not grow with the program.
+//! A small change moves most code, and so changes addresses in nearly every chunk. But zstd finds the unchanged bytes between those addresses in the base, as `zstd --patch-from` does. Each chunk is compressed alone, against the part of the base that it can have come from. So chunks travel in any order, and memory use does not grow with the program.
 
 use std::fs::File;
 use std::io;
@@ -16,15 +13,14 @@ use zstd::zstd_safe::{CCtx, CParameter, DCtx, compress_bound, get_error_name};
 
 use super::{offset_of, read_chunk, read_up_to};
 
-/// zstd's default. It keeps a line of some hundred Mbit/s busy on one core.
+/// zstd's default level. At this level one core saturates a link of a few hundred Mbit/s.
 const COMPRESSION_LEVEL: i32 = 3;
 
 /// How far code may have moved, in addition to the size difference between the program and the
 /// base.
 const SEARCH_MARGIN_BYTES: u64 = 1 << 20;
 
-/// The limit on how much the size difference widens the searched part of the base. The time per
-/// chunk is proportional to that part.
+/// The searched part of the base grows with the size difference between program and base, but by at most this many bytes. Compression time per chunk is proportional to the searched part.
 const SHIFT_BYTES_MAX: u64 = 12 << 20;
 
 /// zstd's window has to span the searched part of the base, and the chunk.
@@ -75,7 +71,7 @@ pub(super) fn decompress(
     Ok(plain.into())
 }
 
-/// The bytes of the base in which a chunk's pieces are searched.
+/// Reads the part of the base against which a chunk is compressed.
 fn read_base_window(base: Option<&File>, chunk: u32, program_bytes: u64) -> io::Result<Vec<u8>> {
     let Some(base) = base else { return Ok(Vec::new()) };
     let range = base_window(chunk, program_bytes, base.metadata()?.len());

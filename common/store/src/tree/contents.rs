@@ -8,7 +8,7 @@ use super::scan::Scan;
 use super::{digest, error_context};
 use crate::program::manifest_of;
 
-/// Reads all files of a scan. Blocks.
+/// Computes a digest of the contents of all files of a scan. Blocks while it reads them.
 ///
 /// # Errors
 /// A file cannot be read.

@@ -11,7 +11,7 @@ use allhands_os::elf::{self, Dependencies};
 
 use crate::map;
 
-/// Libraries that have to be the worker's own: glibc's, and those that belong to a driver.
+/// Name prefixes of libraries that are never sent, because the worker must use its own: glibc's, and those of device drivers.
 const HOST_LIBRARY_PREFIXES: [&str; 18] = [
     "ld-linux",
     "libBrokenLocale.so",
@@ -71,8 +71,7 @@ impl LoaderSearchPath {
         self.interpreter_rpath = rpath_for_dependencies(path, needs, &[]);
     }
 
-    /// Sorts resolved directories into the loader's search order. Directories that only an
-    /// individual file refers to come first.
+    /// Sorts canonical directory paths into the loader's search order. Directories that are not on the general search path, such as those in one file's `RPATH`, come first.
     pub(super) fn sort_in_search_order(&self, directories: &mut [OsString]) {
         let all = || {
             self.interpreter_rpath.iter().chain(&self.library_path).chain(&self.system_directories)
@@ -172,7 +171,7 @@ fn is_host_library(name: &str) -> bool {
     HOST_LIBRARY_PREFIXES.iter().any(|start| name.starts_with(start))
 }
 
-/// What the file needs; `None` if this machine could not load it.
+/// Reads the dynamic dependencies of an ELF file. Returns `None` if this machine could not load the file.
 pub(super) fn read_dependencies(path: &Path) -> Option<Dependencies> {
     let file = File::open(path).ok()?;
     let bytes = map::map(file.as_fd(), 0, file.metadata().ok()?.len()).ok()?;

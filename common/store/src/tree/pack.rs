@@ -1,4 +1,4 @@
-//! The blobs of a tree: packs and the listing.
+//! The formats in which a tree of files travels as blobs: *packs*, which are archives of files, and the *listing*, which indexes the packs.
 //!
 //! ```text
 //! pack     = length u64 LE | encoded list of its files | the bytes of each file
@@ -31,7 +31,7 @@ const BLOCK_BYTES: usize = 1 << 20;
 /// holds one such file in memory.
 const MUTABLE_FILE_BYTES_MAX: u64 = 256 << 20;
 
-/// The longest listing, or list of a pack's files.
+/// The maximum encoded size of a listing, or of a pack's file list.
 const HEAD_BYTES_MAX: u64 = 256 << 20;
 
 /// The name of the file list in an unpacked pack. Each file is named by its position in that list.
@@ -60,7 +60,7 @@ pub fn encode_files(entries: &[ScannedFile]) -> io::Result<impl Read + Send> {
     Ok(BlockReader::new(encode_head(&files).chain(Cursor::new(ahead)).chain(rest), compress_block))
 }
 
-/// Returns a reader of a listing's blob. `blobs` lists the blobs of its packs, or is empty.
+/// Returns a reader of a listing's blob. `blobs` holds the blobs of the listed packs if the cluster keeps them, and is empty otherwise.
 pub fn encode_listing(listing: &Listing, blobs: &[BlobRef]) -> impl Read + Send + use<> {
     BlockReader::new(encode_head(&(listing, blobs)), compress_block)
 }
@@ -68,7 +68,7 @@ pub fn encode_listing(listing: &Listing, blobs: &[BlobRef]) -> impl Read + Send 
 /// The inverse of [`encode_listing`].
 ///
 /// # Errors
-/// The blob is no listing.
+/// The blob is not a valid listing.
 pub fn decode_listing(blob: &[u8]) -> io::Result<(Listing, Vec<BlobRef>)> {
     read_head(&mut BlockReader::new(blob, decompress_block))
 }
@@ -86,8 +86,7 @@ pub(super) fn unpack(
     let room = claim(
         files.iter().fold(0u64, |sum, file| sum.saturating_add(round_to_blocks(file.size_bytes))),
     )?;
-    // Python trusts bytecode if the time and length of its source are equal. So each version of a
-    // module gets a time of its own, between 1980 and 2014.
+    // Python reuses cached bytecode if the source's mtime and size are unchanged. So derive the mtime (between 1980 and 2014) from the pack's id, which differs for each version of a module.
     let seconds = u128::from_le_bytes(pack.id.0) as u64 % (1 << 30) + 315_705_600;
     for (number, packed) in files.iter().enumerate() {
         let since_1970 = match packed.path.as_encoded_bytes().ends_with(b".py") {
@@ -172,7 +171,7 @@ impl Read for ConcatenatedFiles<'_> {
     }
 }
 
-/// A reader that transforms `source` block by block with `next`. An empty block marks the end.
+/// A reader that transforms `source` block by block with `next_block`. An empty block marks the end.
 struct BlockReader<R> {
     source: R,
     next_block: fn(&mut dyn Read) -> io::Result<Vec<u8>>,

@@ -24,29 +24,27 @@ use crate::scratch;
 /// a pack of its own.
 const PACK_BYTES_MAX: u64 = 8 << 20;
 
-/// Most files of a tree. More are a mistake, such as a link to the root directory.
+/// The maximum number of files in a tree. Exceeding it indicates a mistake, such as a link to the root directory.
 const FILES_MAX: usize = 1_000_000;
 
-/// Most symbolic links on the way to a file, as in Linux.
+/// The maximum number of symbolic links that are followed to resolve one path. Linux has the same limit.
 const SYMLINK_HOPS_MAX: u32 = 40;
 
-/// The files of a tree, as they were at one time.
+/// The result of scanning a tree: its listing, and the files of each pack as they were at the time of the scan.
 #[derive(Debug)]
 pub struct Scan {
     pub listing: Listing,
     pub packs: BTreeMap<PackId, Vec<ScannedFile>>,
 }
 
-/// One version of a file.
+/// A file's metadata at the time of the scan, which identifies that version of the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ScannedFile {
     pub(super) file: PackedFile,
-    /// The file's ctime. Users cannot set the ctime or the inode, so one of them differs after any
-    /// change.
+    /// The change time in seconds and nanoseconds. Users can set neither the ctime nor the inode, so one of the two differs after any change.
     ctime: (i64, i64),
     inode: u64,
-    /// Whether a later version of the file is acceptable. This is true in editable packages, which
-    /// the program may not even use.
+    /// Whether the file may change between the scan and packing without causing an error. This is true for files of editable Python packages, which the program may not even use.
     pub(super) may_change: bool,
 }
 
@@ -72,8 +70,7 @@ impl ScannedFile {
         }
     }
 
-    /// Whether the file still is this version. Its ctime does not count: uv changes that by linking
-    /// it into another venv.
+    /// Whether the file is unchanged since the scan. The ctime is ignored, because uv changes it when it hard-links the file into another venv.
     pub(super) fn is_unchanged(&self, stat: &Metadata) -> bool {
         Self { ctime: self.ctime, ..Self::new(self.file.path.as_ref(), stat, self.may_change) }
             == *self
@@ -94,7 +91,7 @@ impl ScannedFile {
     }
 }
 
-/// Lists the files. Blocks.
+/// Lists the selected files and groups them into packs. Blocks on the disk.
 ///
 /// # Errors
 /// A root does not exist, or a directory cannot be read.
@@ -112,7 +109,7 @@ pub fn scan(selection: &Selection) -> io::Result<Scan> {
     Ok(walk.finish(selection))
 }
 
-/// Lists exactly these shared libraries. Blocks.
+/// Scans only the shared libraries at `paths`, without following their dependencies. Blocks on the disk.
 ///
 /// # Errors
 /// One of them cannot be read.
@@ -129,7 +126,7 @@ pub fn scan_libraries(paths: &[PathBuf]) -> io::Result<Scan> {
 
 #[derive(Debug, Default)]
 struct TreeWalker {
-    /// The resolved roots. `unwalked` lists those that have not been walked yet.
+    /// The resolved roots. `pending_roots` lists those that have not been walked yet.
     roots: BTreeMap<PathBuf, Kind>,
     pending_roots: VecDeque<PathBuf>,
     /// Files, by the package or root that they belong to.
@@ -182,13 +179,12 @@ impl TreeWalker {
         }
     }
 
-    /// Whether the walk of some root has met `path`, or has left it out on purpose.
+    /// Whether `path` lies under a root, so that the walk of that root includes it or excludes it on purpose.
     fn is_under_root(&self, path: &Path) -> bool {
         path.ancestors().any(|directory| self.roots.contains_key(directory))
     }
 
-    /// Resolves a path, and notes the links and directories on its way, so that it resolves alike
-    /// in the tree.
+    /// Resolves a path, and records the links and directories that it passes through, so that the path resolves the same way in a worker's copy of the tree.
     fn resolve(&mut self, path: &Path) -> io::Result<PathBuf> {
         let mut done = PathBuf::from("/");
         let mut rest = path.to_owned();
@@ -231,7 +227,7 @@ impl TreeWalker {
                 }
             }
             let Some((link, kind)) = self.pending_symlinks.pop() else { return Ok(()) };
-            // A broken link stays broken.
+            // A dangling link is copied as it is, and adds no files.
             let Ok(target) = self.resolve(&link) else { continue };
             let is_secret =
                 target.iter().any(|name| secrets::is_secret_name(&name.to_string_lossy()))
@@ -242,11 +238,11 @@ impl TreeWalker {
         }
     }
 
-    /// `group` is `None` at the top of a root.
+    /// Adds the files under `directory`. `group` is the package that they belong to, or `None` if `directory` is itself a root.
     fn walk_directory(&mut self, directory: &Path, group: Option<&Path>, kind: Kind) -> io::Result<()> {
         let listed = fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let mut entries = match listed {
-            // The program cannot use it either.
+            // Skip an unreadable subdirectory, since the program cannot use it either.
             Err(error) if is_unavailable(&error) && group.is_some() => return Ok(()),
             listed => listed.map_err(error_context("read", directory))?,
         };
@@ -319,8 +315,7 @@ impl TreeWalker {
         Ok(())
     }
 
-    /// Adds the libraries that the files need, and those that these need. The first root is the
-    /// interpreter.
+    /// Adds the shared libraries that the scanned files need, directly or indirectly. The first root must be the Python interpreter.
     fn add_libraries(&mut self, mut loader: LoaderSearchPath) -> io::Result<()> {
         let mut is_first = true;
         let mut requeued = BTreeSet::new();

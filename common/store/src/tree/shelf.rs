@@ -1,4 +1,4 @@
-//! A worker's unpacked packs, and the trees that are linked from them.
+//! The *shelf* is a worker's disk cache of programs' files. It holds unpacked archives (packs), and the directory trees that are assembled from them with hard links.
 //!
 //! ```text
 //! DIR/NUMBER/root/      a pack's files by number, or a tree's files by their paths
@@ -29,7 +29,7 @@ use super::stamp::User;
 use super::{ListedPack, Listing, PathStyle, encoded, error_context, pack};
 use crate::blobs::{Claim, ReserveError, Store};
 
-/// Most trees that are kept without being in use. Each edit of an editable package makes one.
+/// The maximum number of unused trees to keep. Each edit of an editable Python package creates a new tree.
 const IDLE_TREES_MAX: usize = 16;
 
 /// The quota that a tree is charged for each directory.
@@ -38,7 +38,7 @@ const BYTES_PER_DIRECTORY: u64 = 4096;
 /// Names a pack or a tree on a shelf.
 pub type Key = [u8; 16];
 
-/// The packs and trees of a worker.
+/// A worker's disk cache of unpacked packs and assembled trees.
 #[derive(Debug)]
 pub struct Shelf {
     directory: PathBuf,
@@ -55,7 +55,7 @@ struct State {
     clock: u64,
 }
 
-/// A pack or a tree. It stays while a clone of its `Arc` exists.
+/// A pack or a tree on the shelf. It cannot be evicted while a clone of its `Arc` exists.
 #[derive(Debug)]
 pub struct ShelfItem {
     directory: PathBuf,
@@ -65,6 +65,7 @@ pub struct ShelfItem {
     _quota_claim: Claim,
 }
 
+/// The record that marks an item as complete, and by which later changes to its files are detected.
 #[derive(Debug, Serialize, Deserialize)]
 struct Seal {
     key: Key,
@@ -103,7 +104,7 @@ impl Shelf {
                 Err(_) => remove_directory(&path),
             }
         }
-        // A tree is newer than its packs.
+        // Load the items in order of creation, so that a tree's packs are loaded before the tree.
         found.sort_by_key(|(number, ..)| *number);
         for (_, directory, seal) in found {
             let packs = seal.pack_keys.iter().flatten().map(|key| state.get(key)).collect();
@@ -178,8 +179,7 @@ impl Shelf {
             if listing.selection.library_path.is_some() {
                 assemble::share_bytecode(directory, &self.directory.join("bytecode"), user)?;
             }
-            // Grant access through the group. As the owner, the user could replace the seal and
-            // pass the tree off as another user's.
+            // Grant access through the group. If the tasks' user owned the directory, that user could replace the seal and pass the tree off as another user's.
             if let Some((_, group)) = user {
                 chown(directory, None, Some(group))
                     .map_err(error_context("give away", directory))?;
@@ -259,7 +259,7 @@ impl State {
         item
     }
 
-    /// Counts as a use.
+    /// Returns the intact item with this key, and marks it as the most recently used.
     fn get(&mut self, key: &Key) -> Option<Arc<ShelfItem>> {
         let item = self.items.remove(self.last_use_by_key.get(key)?)?;
         Some(self.add(item))
@@ -275,7 +275,7 @@ fn storage_full_error(error: ReserveError) -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, error)
 }
 
-/// A digest of the names, lengths and times in a directory, in whichever order they are listed.
+/// A digest of the names, sizes and mtimes of all files under a directory. It does not depend on the order in which they are listed.
 fn metadata_digest(directory: &Path) -> io::Result<u64> {
     let mut sum = 0u64;
     for entry in fs::read_dir(directory)? {

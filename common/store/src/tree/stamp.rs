@@ -1,5 +1,4 @@
-//! A *stamp* is the value of the environment variable that names a tree. It also identifies the
-//! tree's roots, so a worker can tell at once whether it sees the same files as the program.
+//! A *stamp* is a string, passed in an environment variable, that identifies a tree (a set of a program's files) and the inodes of its roots. With the stamp, a worker can tell at once whether it sees the same files as the program.
 //!
 //! ```text
 //! TREE BOOT           the tree's id, and the boot id of the program's machine
@@ -22,7 +21,7 @@ use super::Selection;
 /// worker compares the listing instead.
 const ROOTS_MAX: usize = 64;
 
-/// A user and a group.
+/// A Unix user id and group id.
 pub type User = (u32, u32);
 
 /// Makes the stamp of a tree on this machine.
@@ -41,9 +40,7 @@ pub fn tree_id(stamp: &str) -> Option<TreeId> {
     stamp.split_once(' ')?.0.parse().ok()
 }
 
-/// Whether the roots here are those of the program, on the same machine or on a network file
-/// system, and `user` may read them. Equal inodes alone prove nothing: a disk may be the clone of
-/// another. Blocks.
+/// Whether this machine sees the very same roots as the program, and `user` may read them. That requires the same machine or a network file system: equal inode numbers alone prove nothing, since a disk may be a clone. Blocks on the disk.
 pub fn is_tree_shared(stamp: &str, user: Option<User>) -> bool {
     let Some((head, roots)) = stamp.split_once('\n') else { return false };
     let boot = head.split_once(' ').map_or("", |(_, boot)| boot);
@@ -60,7 +57,7 @@ pub fn for_path(path: &Path) -> String {
     format!("{} {inode} {device}", *BOOT_ID)
 }
 
-/// As [`is_shared`], for the stamp of `path` alone.
+/// Like [`is_tree_shared`], for the stamp of the single file or directory `path`.
 pub fn is_path_shared(stamp: &str, path: &Path, user: Option<User>) -> bool {
     let parts = stamp.split(' ').collect::<Vec<_>>().try_into();
     parts.is_ok_and(|parts| is_same_file(parts, path, user))
@@ -75,12 +72,12 @@ fn is_same_file([boot, inode, device]: [&str; 3], path: &Path, user: Option<User
     })
 }
 
-/// Whether `user` may read `path`, by the modes on the way to it. `None` is this process's user.
+/// Whether `user` may read `path`, judging by the permission bits of the path and its ancestors. `None` means this process's user.
 pub fn may_read(user: Option<User>, path: &Path) -> bool {
     has_access(user, path, Access::READ_OK)
 }
 
-/// Likewise, whether `user` may reach what is in the directory `path`.
+/// Like [`may_read`], but checks whether `user` may enter the directory `path`.
 pub fn may_enter(user: Option<User>, path: &Path) -> bool {
     has_access(user, path, Access::EXEC_OK)
 }

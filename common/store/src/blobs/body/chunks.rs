@@ -18,21 +18,21 @@ use std::ops::Deref;
 /// The state of one chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in super::super) enum ChunkState {
-    /// Not here, and no space is allocated.
+    /// The chunk is missing, and no disk space is allocated for it.
     Unallocated,
-    /// Not here, but space is allocated.
+    /// The chunk is missing, but disk space is allocated for it.
     Absent,
     /// A thread writes it.
     Writing,
     /// Evicted. A thread is freeing its space.
     Freeing,
-    /// Here according to the entry, but not yet verified.
+    /// The blob's metadata file says that the chunk is on disk, but it has not been verified yet.
     Claimed,
     /// Here and verified: this process has written it or checked it.
     Proven,
     /// Verified a while ago, and due for another check.
     Stale,
-    /// The disk returned wrong bytes. It is never overwritten in this file.
+    /// The disk returned wrong bytes. The chunk is never overwritten in place: repairing it takes a new file.
     Damaged,
 }
 
@@ -53,8 +53,7 @@ impl ChunkState {
     }
 }
 
-/// The states of all chunks of a blob. Counts those that are here, because completeness is tested
-/// after each write and a blob may have a million chunks.
+/// The states of all chunks of a blob. The number of present chunks is cached, because completeness is tested after each write and a blob may have a million chunks.
 #[derive(Debug, Clone)]
 pub(super) struct ChunkStates {
     states: Vec<ChunkState>,

@@ -26,7 +26,7 @@ pub(in super::super) struct EvictedChunks {
 }
 
 impl BlobBody {
-    /// Its disk usage, including its entry; 0 for an external blob.
+    /// The blob's disk usage, including its metadata file. It is 0 for an external blob, whose file was imported and does not count towards the quota.
     pub(in super::super) fn disk_bytes(&self) -> u64 {
         if self.is_external {
             return 0;
@@ -68,7 +68,7 @@ impl BlobBody {
         unallocated
     }
 
-    /// Allocates space for chunks that have none. The caller holds `allocating`.
+    /// Allocates space for chunks that have none. The caller holds `allocation_lock`.
     pub(in super::super) fn allocate_space(&self, unallocated: &[Range<u32>]) -> io::Result<()> {
         let state = self.lock();
         if state.removed {
@@ -83,8 +83,7 @@ impl BlobBody {
                 let taken = bytes.try_for_each(|bytes| file.allocate(bytes));
                 taken.inspect_err(|_| self.free_in_file(&*file, unallocated))?;
             }
-            // The file was sealed, and then a crash lost some claims. These chunks will go into a
-            // new file, which has space.
+            // The file was made read-only when it was complete, and then a crash lost the record of some chunks. These chunks will go into a new file, which gets its own space.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             Err(error) => return Err(error),
         }
@@ -110,7 +109,7 @@ impl BlobBody {
         }
     }
 
-    /// Whether any part may be mapped. False if the file cannot be opened.
+    /// Whether some process may have a part of the blob mapped. False if the file cannot be opened.
     pub(in super::super) fn is_mapped(&self) -> bool {
         let state = self.lock();
         self.open_for_reading(&state).is_ok_and(|file| {
@@ -124,7 +123,7 @@ impl BlobBody {
         self.idle_chunks(&self.lock()).map_or(0, |idle| self.disk_bytes_of(&idle))
     }
 
-    /// The chunks that have space allocated, here or not, and are neither in use nor mapped.
+    /// The chunks that occupy disk space, whether written or not, and are neither in use nor mapped.
     fn idle_chunks(&self, state: &BodyState) -> io::Result<Vec<Range<u32>>> {
         if self.is_external || state.removed || state.renewing {
             return Ok(Vec::new());
@@ -205,7 +204,7 @@ impl BlobBody {
         }
     }
 
-    /// As [`Self::free`], on an open file, whose path may belong to another `Body` by now.
+    /// Like [`Self::free_leftover_space`], but takes the open file, because its path may belong to another `BlobBody` by now.
     fn free_in_file(&self, file: &dyn DiskFile, unallocated: &[Range<u32>]) {
         let free = || {
             // The file is shared through a hard link. The other store may have these chunks, and

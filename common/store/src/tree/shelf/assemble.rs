@@ -78,8 +78,7 @@ pub(super) fn link_tree(
     Ok(directories.created.len() as u64)
 }
 
-/// Makes the tree in `directory` share a bytecode cache under `all` with the other trees of `user`.
-/// After an installation, only the new package is then compiled.
+/// Makes the tree in `directory` share a bytecode cache under `bytecode_root` with the other trees of `user`. After a package is installed, Python then compiles only that package.
 pub(super) fn share_bytecode(directory: &Path, bytecode_root: &Path, user: Option<User>) -> io::Result<()> {
     let shared = &bytecode_root.join(user.map_or_else(|| "own".into(), |(user, _)| user.to_string()));
     make_directory(bytecode_root, 0o711)?;
@@ -99,7 +98,7 @@ struct TreeDirectories<'a> {
 }
 
 impl TreeDirectories<'_> {
-    /// The place of `path` in the tree. Makes the directories above it.
+    /// Returns the location of `path` in the tree, and creates its parent directories.
     fn prepare_path(&mut self, path: &OsStr) -> io::Result<PathBuf> {
         if Path::new(path).components().any(|component| component == Component::ParentDir) {
             return Err(error_context("make", path.as_ref())(
@@ -123,7 +122,7 @@ impl TreeDirectories<'_> {
     }
 }
 
-/// Whether this is a file by which Python finds its library, or an editable package.
+/// Whether this file holds paths by which Python finds its standard library or an editable package.
 fn is_path_config(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let is_installed =
@@ -133,7 +132,7 @@ fn is_path_config(path: &Path) -> bool {
             && is_installed()
 }
 
-/// Whether `file`, which is to be at `place`, is a command that names its interpreter.
+/// Whether `file` starts with `#!` and its destination, `place`, is in a `bin` directory.
 fn is_script(file: &Path, place: &Path) -> bool {
     let mut start = [0; 2];
     place.parent().is_some_and(|directory| directory.ends_with("bin"))
@@ -152,12 +151,11 @@ fn relocate_script(text: &[u8], directory: &Path, root: &Path) -> Vec<u8> {
     }
 }
 
-/// The text with `root` before each absolute path that the tree has. A path is a line, the rest of
-/// one after `=`, or a string of Python.
+/// Prefixes `root` to each absolute path in `text` that exists in the tree. A path is recognised if it is a whole line, follows a `=`, or is a Python string literal.
 fn relocate_paths(text: &[u8], root: &Path) -> Vec<u8> {
     let is_here = |path: &[u8]| {
         let place = under_root(root, OsStr::from_bytes(path));
-        // setuptools names a single module without its ending.
+        // setuptools lists a single-file module without its `.py` extension.
         path.len() > 1 && (place.exists() || place.with_added_extension("py").exists())
     };
     let mut new = Vec::new();
@@ -210,7 +208,7 @@ fn parse_python_string(text: &[u8], quote: u8) -> Option<(Vec<u8>, usize)> {
                     };
                     let add = |code, digit| Some(code << 4 | char::from(digit).to_digit(16)?);
                     match rest.by_ref().take(digits).try_fold(0u32, add)? {
-                        // A byte of a file's name that is not UTF-8.
+                        // Python uses these surrogates for bytes of a file name that are not valid UTF-8.
                         code @ 0xdc80..=0xdcff => value.push(code as u8),
                         code => {
                             value.extend(char::from_u32(code)?.encode_utf8(&mut [0; 4]).bytes());
