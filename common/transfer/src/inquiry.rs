@@ -11,9 +11,7 @@ use allhands_common::wire::data::Holder;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// How long one leader may keep reporting that a blob has no holder. Holders announce themselves at
-/// once, and again to a new leader. Time without a response does not count: the leader is then
-/// dead, or waits for a program that may have the blob.
+/// How long one leader may keep reporting that a blob has no holder before the wait fails. Holders announce themselves to each leader at once. Time without any response does not count, since the leader is then dead or is waiting for a program that may have the blob.
 pub const NO_HOLDER_TIMEOUT: Duration = Duration::from_millis(BLOB_HOLDER_TIMEOUT_MS);
 
 /// How long to wait for a response from a leader. This is longer than any failover.
@@ -26,11 +24,10 @@ pub const FETCH_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How many sets of holders from the leader are tried before a fetch fails.
 pub const FETCH_ROUNDS_MAX: u32 = 3;
 
-/// The interval for repeating the request. The leader reports new holders unasked; repeating covers
-/// a lost request, and a leader that believes that nobody waits any more.
+/// The interval at which the request is repeated. The leader reports new holders on its own, but the request may have been lost, or the leader may believe that nobody is waiting any more.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The leader's latest answer.
+/// The leader's latest response.
 #[derive(Debug, Clone)]
 struct LeaderResponse {
     /// The latest request has no response yet.
@@ -40,7 +37,7 @@ struct LeaderResponse {
     holders: Vec<(Holder, bool)>,
 }
 
-/// The sending side of a request about one blob, owned by the code that talks to the leader.
+/// An open request to the leader for the holders of one blob. It publishes the leader's responses to all waiters.
 #[derive(Debug)]
 pub struct HolderInquiry(watch::Sender<LeaderResponse>);
 
@@ -48,9 +45,9 @@ pub struct HolderInquiry(watch::Sender<LeaderResponse>);
 #[derive(Debug)]
 pub struct HolderUpdates {
     latest: watch::Receiver<LeaderResponse>,
-    /// The last response did not help, so only a newer one counts.
+    /// Whether the holders in the latest response have failed, so that the waiter needs a newer response.
     is_latest_discarded: bool,
-    /// The leader whose last response named no holder, and for how long it has been reporting none.
+    /// Set while the leader reports no holder: that leader's generation, and how long it has been reporting this.
     no_holder_streak: Option<(u64, Duration)>,
     /// When the last response came, or the wait began.
     last_response_at: Instant,
@@ -116,7 +113,7 @@ impl HolderInquiry {
 }
 
 impl HolderUpdates {
-    /// Discards the current answer, whose holders did not help. The caller asks again.
+    /// Discards the current response, because its holders have failed. The caller must then ask the leader again.
     pub fn discard_current(&mut self) {
         let now = Instant::now();
         self.latest.borrow_and_update();
@@ -175,11 +172,11 @@ impl HolderUpdates {
         (waited >= NO_HOLDER_TIMEOUT).then_some(Err(NoHolderReason::NobodyHasIt(NO_HOLDER_TIMEOUT)))
     }
 
-    /// Waits for a further answer that names holders, while a fetch is running.
+    /// Waits for another response that names holders. Used while a fetch is running.
     pub async fn next_holders(&mut self) -> Vec<(Holder, bool)> {
         loop {
             if self.latest.changed().await.is_err() {
-                // The inquiry's owner ends the fetch as well.
+                // The inquiry was dropped. Its owner also cancels the fetch, so there is nothing to return.
                 std::future::pending().await;
             }
             let LeaderResponse { is_pending, holders, .. } =

@@ -34,24 +34,24 @@ use tokio::task::{JoinSet, spawn_blocking};
 /// The most requests that are served at a time.
 const REQUESTERS_MAX: usize = 16;
 
-/// The most neighbours that are asked for one blob. Each takes some ten microseconds.
+/// The maximum number of neighbours that are asked for one blob. Asking a neighbour takes tens of microseconds.
 const NEIGHBOURS_TRIED_MAX: usize = 64;
 
 /// How long a neighbour may take to say whether it has a blob. A stopped process never answers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a silent neighbour is not asked again.
+/// How long a neighbour is skipped after it failed to respond.
 const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(60);
 
-/// How long a neighbour may take for the next bytes.
+/// The timeout of each read and write on a neighbour's socket.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The size of a response's header: the `stored` flag and the blob's length.
+/// The size of a response's header: the `is_store_file` flag and the blob's length.
 const RESPONSE_HEADER_BYTES: usize = 9;
 
 const CHUNK_ID_BYTES: usize = 32;
 
-/// A blob's bytes in a file.
+/// A complete blob that one process lends to another as an open file.
 #[derive(Debug)]
 pub struct LentBlob {
     pub manifest: Arc<Manifest>,
@@ -63,7 +63,7 @@ pub struct LentBlob {
 
 /// A source of blobs that other processes on this machine may read.
 pub trait Lender: Send + Sync + 'static {
-    /// All bytes of a blob, if they are in one file here. May block.
+    /// Returns the blob as an open file, if this process has all of it in one file. May block.
     fn lend(&self, blob: BlobId) -> Option<LentBlob>;
 }
 
@@ -78,8 +78,7 @@ impl Lender for Store {
     }
 }
 
-/// One store's access to the other stores of this machine. Cheap to clone; it lends until the last
-/// clone is dropped.
+/// Lets a store borrow blobs from the other stores of this machine, and lend its own. Cheap to clone. Lending stops when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Neighbours {
     store: Store,
@@ -140,7 +139,7 @@ impl Neighbours {
         drop(silent);
         others.iter().take(NEIGHBOURS_TRIED_MAX).find_map(|socket| {
             let lent = request_blob(socket, self.response_timeout, blob).unwrap_or_else(|error| {
-                // Its process may have ended in this moment.
+                // The neighbour's process may just have exited.
                 tracing::debug!(?socket, %error, "another allhands process on this machine does not answer a request for a blob");
                 if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
                     self.lock_unresponsive().insert(socket.clone(), Instant::now());
@@ -155,8 +154,7 @@ impl Neighbours {
         self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Shares the lent file, or copies `bytes` out of it. Returns `None` if some of them are still
-    /// missing afterwards.
+    /// Hard-links the lent file into the store, or copies the range `bytes` out of it. Returns `None` if part of the range is still missing afterwards.
     fn import(&self, lent: &LentBlob, bytes: Range<u64>) -> Option<InUse> {
         let manifest = &*lent.manifest;
         let id = lent.manifest.id();
@@ -258,7 +256,7 @@ fn set_timeouts(socket: &UnixStream) -> io::Result<()> {
     socket.set_write_timeout(Some(IO_TIMEOUT))
 }
 
-/// Whether the other end is a process of this user. Others may not read what is here.
+/// Whether the socket's peer runs as the same user. Other users must not read this store's blobs.
 fn is_same_user(socket: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(sockopt::socket_peercred(socket)?.uid == rustix::process::geteuid())
 }

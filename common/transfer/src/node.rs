@@ -1,4 +1,4 @@
-//! The shell: an [`Exchange`](crate::exchange::Exchange) with links, a store and a clock.
+//! A node of the chunk transfer: an event loop that connects the [`Exchange`](crate::exchange::Exchange) state machine to network links, a store and a clock.
 //!
 //! ```text
 //! fetch() ─► ┌──────────┐ ─► link to ask on, one a holder ─► its reader ─► back into the loop
@@ -52,13 +52,13 @@ const QUEUED_INPUTS_MAX: usize = 32;
 /// The capacity of the report queue. Further reports are only logged.
 const QUEUED_REPORTS_MAX: usize = 64;
 
-/// Most direct links that wait to be served. Further ones are refused.
+/// The maximum number of incoming direct links (from programs to this worker) that may wait to be accepted. Further links are refused.
 const PENDING_DIRECT_LINKS_MAX: usize = 64;
 
 const NETWORK_THREAD_NAME: &str = "allhands-chunks";
 const DISK_THREAD_NAME: &str = "allhands-disk";
 
-/// Release of this node, for the other side's log.
+/// This node's release, which is sent to peers so that they can log it.
 const RELEASE_NAME: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// The settings of a node.
@@ -82,7 +82,7 @@ pub struct Fetch {
     pub byte_range: Option<Range<u64>>,
     /// Known holders, and whether each has the whole blob.
     pub holders: Vec<(Holder, bool)>,
-    /// The time limit.
+    /// How long the whole fetch may take.
     pub timeout: Duration,
 }
 
@@ -106,12 +106,11 @@ pub enum Report {
         /// The length according to `node`.
         reported_bytes: u64,
     },
-    /// A local chunk is damaged on disk. This node tries to get it back from the peer that
-    /// requested it. A reader of this report that knows other holders should fetch it from them.
+    /// A local chunk is damaged on disk. This node tries to refetch it from the peer that requested it. If the receiver of this report knows other holders, it should fetch the chunk from them.
     Damaged { blob: BlobId, chunk: u32 },
 }
 
-/// Generates unique ids for wants.
+/// Generates a unique id for each *want*, a local caller's request for chunks.
 #[derive(Debug, Clone, Default)]
 struct WantIdGenerator(Arc<AtomicU64>);
 
@@ -121,8 +120,7 @@ impl WantIdGenerator {
     }
 }
 
-/// Fetches chunks for this process and serves those of its store. Cheap to clone; it ends with the
-/// last clone.
+/// Fetches chunks for this process, and serves the chunks in its store to other nodes. Cheap to clone. The node stops when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Transfer {
     inputs: mpsc::Sender<Input>,
@@ -141,8 +139,7 @@ impl core::fmt::Debug for DynStore {
     }
 }
 
-/// Prepares a runtime for a node, with a blocking pool for the disk. It takes one thread for every
-/// two cores: the rest is for tasks and hashing.
+/// Prepares a runtime for a node, with a blocking pool for the disk. The runtime has one network thread for every two cores, which leaves the other cores to tasks and hashing.
 pub fn runtime_builder() -> Builder {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(network_thread_count()).thread_name(NETWORK_THREAD_NAME).enable_all();
@@ -200,8 +197,7 @@ impl Transfer {
         Self::start_serving_from(endpoint, Arc::clone(&store), store, options)
     }
 
-    /// Like [`Self::start`], but serves other nodes from a second store. That store may offer more
-    /// than is kept, for example by fetching on demand.
+    /// Like [`Self::start`], but serves other nodes from a second store, `serve_from`. That store may offer chunks that are not on this machine, for example by fetching them on demand.
     pub fn start_serving_from(
         endpoint: Endpoint,
         store: Arc<dyn ChunkStore>,
@@ -260,11 +256,11 @@ impl Transfer {
         tokio::spawn(async move {
             tokio::select! {
                 outcome = outcome => {
-                    // The caller may have gone.
+                    // The caller may have stopped waiting for the result.
                     let _ = reply.send(outcome);
                 }
                 () = reply.closed() => {
-                    // Fails only if the loop has ended.
+                    // Sending fails only if the node's event loop has ended.
                     let _ = inputs.send(Input::CancelWant(want)).await;
                 }
             }
@@ -272,18 +268,18 @@ impl Transfer {
         replied.await.map_err(stopped)?.map_err(stopped)?
     }
 
-    /// What has gone over this node's links since its start.
+    /// The number of bytes that this node has sent and received since it started.
     pub fn traffic(&self) -> Traffic {
         self.traffic_counter.snapshot()
     }
 
     /// Adds holders that the leader has named, if the blob is being fetched.
     pub async fn add_holders(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
-        // Fails only if the loop has ended.
+        // Sending fails only if the node's event loop has ended.
         let _ = self.inputs.send(Input::AddHolders { blob, holders }).await;
     }
 
-    /// Dials a node that wants chunks from this one, but cannot dial it.
+    /// Dials a node that wants chunks from this node but cannot open the connection itself.
     ///
     /// # Errors
     /// The node does not respond at any of its addresses.
@@ -301,7 +297,7 @@ impl Transfer {
     /// called, they are refused.
     pub async fn accept_direct_links(&self) -> mpsc::Receiver<IncomingLink> {
         let (applicants, receiver) = mpsc::channel(PENDING_DIRECT_LINKS_MAX);
-        // Fails only if the loop has ended.
+        // Sending fails only if the node's event loop has ended.
         let _ = self.inputs.send(Input::AcceptDirectLinks(applicants)).await;
         receiver
     }
@@ -315,7 +311,7 @@ impl Transfer {
 
     /// Serves and requests chunks on a connection that was established elsewhere.
     pub async fn add_connection(&self, connection: Connection) {
-        // Fails only if the loop has ended.
+        // Sending fails only if the node's event loop has ended.
         let _ = self.inputs.send(Input::Connected(connection)).await;
     }
 }

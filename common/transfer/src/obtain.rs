@@ -1,5 +1,4 @@
-//! Fetches bytes of a blob from the holders that the leader names. Workers and programs share this,
-//! and ask over different links.
+//! Fetches bytes of a blob from the holders that the leader lists. Workers and programs both use this code, each with its own way to ask the leader.
 
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
@@ -26,12 +25,11 @@ pub trait HolderLookup {
     /// The leader's responses.
     fn responses(&mut self) -> &mut HolderUpdates;
 
-    /// Builds the error for a blob without a named holder.
+    /// Builds the error for a blob for which the leader has listed no holder.
     fn no_holder_error(&self, why: NoHolderReason) -> Self::Error;
 }
 
-/// Fetches from the holders that the leader names. The caller has already asked once; this asks
-/// again if those holders fail.
+/// Fetches from the holders that the leader lists. The caller must already have sent the first request to the leader. If the listed holders fail, this function asks the leader again.
 ///
 /// # Errors
 /// The blob has no holder, its holders do not deliver, or there is no leader.

@@ -28,15 +28,13 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// The store cannot be read.
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError>;
 
-    /// Stores a blob's manifest, unless it is there already. The returned guard keeps it.
+    /// Stores a blob's manifest, unless it is there already. The returned guard protects the manifest from eviction.
     ///
     /// # Errors
     /// There is no room, or the store cannot be written.
     fn open_blob(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError>;
 
-    /// Prepares `bytes` of a blob for fetching, and returns the chunks that are present. Within
-    /// `bytes`, stored chunks are checked, chunks that other blobs contain are copied, and room is
-    /// reserved for the rest. The returned guard keeps those chunks and their room.
+    /// Prepares the range `bytes` of a blob for fetching, and returns the chunks that are present. Within the range, stored chunks are verified, chunks that other blobs contain are copied, and space is reserved for the rest. The returned guard protects those chunks and their space from eviction.
     ///
     /// # Errors
     /// There is no room, or the store cannot be read, or written.
@@ -101,6 +99,6 @@ pub struct StoreError {
     pub what: String,
     /// Whether a retry may succeed.
     pub retry_can_help: bool,
-    /// The cause.
+    /// The underlying error, if there is one.
     pub source: Option<Box<dyn Error + Send + Sync>>,
 }

@@ -1,4 +1,4 @@
-//! The output of the exchange: what the shell must do.
+//! The actions that the exchange's state machine returns for its shell, the surrounding I/O loop, to carry out.
 
 use allhands_common::blob::BlobId;
 use allhands_common::wire::data::ChunkRange;
@@ -10,8 +10,7 @@ use super::{FetchRequestId, Peer, RequestTicket, WantFailure, WantId};
 pub enum Action {
     /// Ask `peer` for a blob's manifest, page by page; verify it and keep it.
     RequestManifest { peer: Peer, request: FetchRequestId, blob: BlobId },
-    /// Reserve and pin space for the wanted part of a blob whose manifest is here; then
-    /// [`Event::Reserved`](super::Event::Reserved).
+    /// Reserve and pin store space for the wanted part of a blob whose manifest is known, and then report [`Event::Reserved`](super::Event::Reserved).
     Reserve { want: WantId },
     /// Ask `peer` for a chunk.
     RequestChunk {
@@ -26,14 +25,13 @@ pub enum Action {
     Cancel { peer: Peer, request: FetchRequestId },
     /// Subscribe to the chunks that `peer` has of a blob, now and later.
     Follow { peer: Peer, blob: BlobId },
-    /// End that subscription.
+    /// End the subscription that `Follow` started.
     Unfollow { peer: Peer, blob: BlobId },
-    /// `peer` is silent: close the link on which it is asked.
+    /// Close the link on which requests go to `peer`, because the peer has stopped responding.
     Disconnect { peer: Peer },
-    /// `peer` sent wrong bytes; it is not asked for this blob again. For the log and for the
-    /// leader.
+    /// Log that `peer` sent wrong bytes, and tell the leader. The peer is not asked for this blob again.
     ReportCorruption { peer: Peer, blob: BlobId },
-    /// A want has been met, or has failed.
+    /// Tell a local caller that the chunks it wanted have arrived, or that fetching them has failed.
     FinishWant { want: WantId, result: Result<(), WantFailure> },
 
     /// Read a chunk and send it; then [`Event::Served`](super::Event::Served).
@@ -47,10 +45,10 @@ pub enum Action {
     Redirect { ticket: RequestTicket, to: Peer },
     /// Respond that the chunk will not be sent.
     Refuse { ticket: RequestTicket, reason: super::RefusalReason },
-    /// Find out which chunks of a blob are here; then [`Event::Present`](super::Event::Present).
+    /// Find out which chunks of a blob are in the store, and then report [`Event::Present`](super::Event::Present).
     LookUp {
         blob: BlobId,
-        /// The follower that needs to know.
+        /// The subscribed peer that is to be told the result.
         peer: Peer,
     },
     /// Tell a follower which chunks have arrived, and which other nodes want the blob.

@@ -1,4 +1,4 @@
-//! The input of the exchange.
+//! The events that drive the chunk exchange's state machine.
 
 use allhands_common::blob::BlobId;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
@@ -14,7 +14,7 @@ pub enum RefusalReason {
     Busy,
 }
 
-/// Something that the shell reports to the exchange.
+/// An event that the surrounding I/O loop reports to the exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// Nothing but time has passed.
@@ -22,16 +22,15 @@ pub enum Event {
 
     /// A local caller wants chunks.
     Want { want: WantId, spec: WantSpec },
-    /// The caller has given up its want.
+    /// A local caller no longer needs the chunks that it asked for with `Want`.
     CancelWant { want: WantId },
-    /// The leader knows more holders of a blob that may be being fetched.
+    /// The leader has named more holders of a blob. Ignored unless the blob is being fetched.
     Holders {
         blob: BlobId,
         /// Each holder, and whether it has the whole blob.
         holders: Vec<(Peer, bool)>,
     },
-    /// A response has arrived in full, and is being verified and stored. That time does not count
-    /// against its peer.
+    /// A response has arrived in full, and is being verified and stored. The time that this takes does not count towards the peer's timeouts.
     ResponseReceived { request: FetchRequestId },
     /// A manifest has been verified and stored.
     ManifestStored {
@@ -40,7 +39,7 @@ pub enum Event {
         /// The blob's length.
         blob_bytes: u64,
     },
-    /// The store has made room for a want.
+    /// The store has reserved space for the chunks that a local caller wants.
     Reserved {
         want: WantId,
         /// Which chunks of the blob the store has.
@@ -79,7 +78,7 @@ pub enum Event {
     },
     /// A requester has disconnected.
     RequesterGone { peer: Peer },
-    /// A requester requests a chunk.
+    /// A peer asks this node for a chunk.
     ChunkRequested {
         ticket: RequestTicket,
         blob: BlobId,
@@ -97,11 +96,11 @@ pub enum Event {
     },
     /// A requester subscribes to the chunks that this node has of a blob.
     Followed { peer: Peer, blob: BlobId },
-    /// A requester ends that subscription.
+    /// A requester ends its subscription to a blob.
     Unfollowed { peer: Peer, blob: BlobId },
     /// The response to [`Action::LookUp`](super::Action::LookUp).
     Present {
-        /// The follower for which it was looked up.
+        /// The subscribed peer that is to be told the result.
         peer: Peer,
         blob: BlobId,
         /// The chunks in the store.

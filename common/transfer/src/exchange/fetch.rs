@@ -32,16 +32,13 @@ pub struct WantSpec {
     pub byte_range: Option<Range<u64>>,
     /// Known holders, and whether each has the whole blob.
     pub holders: Vec<(Peer, bool)>,
-    /// What the store already has, if it has the manifest. In that case room for the rest is
-    /// reserved.
+    /// The chunks that the store already has, or `None` if it lacks the blob's manifest. If this is set, space for the other wanted chunks is already reserved.
     pub local: Option<LocalChunks>,
     /// When the want times out.
     pub deadline: Instant,
-    /// Whether the want replaces a damaged chunk. Requests for that chunk are not parked, because
-    /// it may have to come from their senders.
+    /// Whether the fetch replaces a damaged chunk. Peers' requests for that chunk are not held until it arrives, because the replacement may have to come from those very peers.
     pub is_repair: bool,
-    /// The named holders may be fetching the blob themselves. Chunks are then requested from front
-    /// to back, as they arrive there, and from no other node.
+    /// Whether the given holders may still be fetching the blob themselves. If so, chunks are requested only from those holders, and from front to back, the order in which they get them.
     pub is_pipelined: bool,
 }
 
@@ -54,7 +51,7 @@ pub struct LocalChunks {
     pub present: ChunkSet,
 }
 
-/// Why a want was not met.
+/// Why the chunks that a local caller wanted could not be fetched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WantFailure {
     /// No reachable holder has the missing chunks.
@@ -67,7 +64,7 @@ pub enum WantFailure {
         /// The number of missing chunks; `None` if the manifest is missing.
         missing_chunks: Option<u32>,
     },
-    /// The store cannot keep it.
+    /// The local store cannot keep the blob.
     StoreFailed,
 }
 
@@ -98,7 +95,7 @@ struct PeerLoad {
     unstored_responses: u32,
     /// When any bytes last arrived from the peer.
     last_bytes_at: Instant,
-    /// When a complete answer last arrived.
+    /// When a complete response last arrived.
     last_response_at: Instant,
 }
 
@@ -131,8 +128,7 @@ impl Fetcher {
         self.blobs.get(&blob).is_some_and(|blob| blob.is_missing(chunk))
     }
 
-    /// Whether a request may be parked until this chunk arrives. False while a disk write hangs,
-    /// since the request would wait for ever.
+    /// Whether a peer's request may be parked (held) until this chunk arrives here. False while a disk write hangs, since the request would wait for ever.
     pub(super) fn may_park_for(
         &self,
         config: &Config,
@@ -183,7 +179,7 @@ impl Fetcher {
         Some(taken)
     }
 
-    /// Records a complete answer from `peer`.
+    /// Records a complete response from `peer`.
     fn record_response(&mut self, peer: Peer, now: Instant) {
         if let Some(load) = self.peer_loads.get_mut(&peer) {
             load.last_bytes_at = now;
@@ -203,7 +199,7 @@ impl Fetcher {
         self.record_response(peer, now);
     }
 
-    /// Records a partial answer from `peer`.
+    /// Records that part of a response has arrived from `peer`.
     pub(super) fn on_partial_response(&mut self, now: Instant, peer: Peer) {
         if let Some(load) = self.peer_loads.get_mut(&peer) {
             load.last_bytes_at = now;

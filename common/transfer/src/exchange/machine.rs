@@ -1,4 +1,4 @@
-//! Combines the fetching and the serving half.
+//! The chunk exchange's state machine, which passes each event to its fetching half or its serving half.
 
 use allhands_common::time::Instant;
 
@@ -20,7 +20,7 @@ pub struct Exchange {
 pub struct Violation(pub(super) String);
 
 impl Exchange {
-    /// Starts without wants, holders or requesters.
+    /// Creates an idle exchange that knows no peers.
     pub fn new(config: Config) -> Self {
         Self { config, fetcher: Fetcher::new(), server: Server::new() }
     }

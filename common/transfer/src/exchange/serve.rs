@@ -1,9 +1,6 @@
 //! The serving half of the exchange.
 //!
-//! A chunk that was just sent is not sent again: later requesters are redirected to earlier ones,
-//! forming a binary tree (see `redirects`). So a chunk that all nodes want leaves this node about
-//! once a second. A request for a chunk that this node is still fetching is *parked* until the
-//! chunk arrives.
+//! A chunk that was just sent is not sent again: later requesters are redirected to earlier ones, forming a binary tree (see `redirects`). So this node sends a chunk at most about once a second, however many nodes want it. A request for a chunk that this node is still fetching is *parked* until the chunk arrives.
 
 mod adverts;
 mod redirects;
@@ -39,7 +36,7 @@ struct Requester {
 #[derive(Debug, Clone, Copy)]
 struct ActiveSend {
     key: ChunkKey,
-    /// Whether the chunk has arrived since the read began.
+    /// Whether this node has received the chunk since the disk read began. If so, a read that found nothing is repeated.
     arrived_during_read: bool,
 }
 
@@ -117,7 +114,7 @@ impl Server {
         let requesters = &self.requesters;
         let Some(requester) = requesters.get(&ticket.peer) else { return };
         if requester.has_request(ticket.request) {
-            // The requester reused a request id. It gets one answer.
+            // The requester has reused the id of a pending request. Ignore the duplicate, so that the id gets only one response.
             return;
         }
         let usable = |peer: Peer| {
@@ -192,8 +189,7 @@ impl Server {
         }
     }
 
-    /// Handles a newly stored chunk: queues the requests parked for it, and schedules an advert to
-    /// followers.
+    /// Handles a newly stored chunk: queues the requests parked for it, and schedules its announcement to the peers that subscribe to the blob.
     pub(super) fn on_chunk_stored(
         &mut self,
         config: &Config,
@@ -202,7 +198,7 @@ impl Server {
         chunk: u32,
     ) {
         self.adverts.on_chunk_stored(now + config.advert_delay, blob, chunk);
-        // A read that is under way may have just missed it.
+        // A disk read that is in progress may have just missed the new chunk.
         let sending =
             self.requesters.values_mut().flat_map(|requester| requester.sending.values_mut());
         for one in sending.filter(|one| one.key == (blob, chunk)) {

@@ -8,7 +8,7 @@ use allhands_common::wire::data::Node;
 
 use crate::store::StoreError;
 
-/// Why a blob, or the wanted part of it, is not here.
+/// Why a blob, or the wanted part of it, could not be fetched.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum FetchError {
     #[error("{}", Lost { blob, holders, unreached, closed })]
@@ -18,9 +18,9 @@ pub enum FetchError {
         holders: Vec<Node>,
         /// Clients that were named as holders, but have not connected.
         unreached: Vec<Node>,
-        /// Addresses of other named holders, at which nothing answers.
+        /// The addresses of holders that did not respond when dialled.
         closed: Vec<SocketAddr>,
-        /// Whether a named holder was unreachable from here. Other nodes may still reach it.
+        /// Whether this node could not reach one of the listed holders. Other nodes may still reach that holder.
         has_unreachable_holder: bool,
     },
     #[error(

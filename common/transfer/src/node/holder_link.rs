@@ -23,12 +23,10 @@ use crate::exchange::{Event, Peer};
 /// How long connecting to one address may take. A live node takes a few milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often the exchange is told that bytes of an incomplete answer are arriving, so that a slow
-/// peer does not count as silent.
+/// How often the exchange is told that an incomplete response is still arriving, so that a slow peer does not time out.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The capacity of a link's request queue. The exchange bounds chunk requests; follows and cancels
-/// come on top. The link is closed if the queue fills up.
+/// The capacity of a link's request queue. It must exceed the limit on chunk requests, because `Follow` and `Cancel` messages use the queue too. The link is closed if the queue fills up.
 pub(super) const QUEUED_REQUESTS_MAX: usize = 1024;
 
 /// A holder, and how to reach it.
@@ -81,7 +79,7 @@ pub(super) async fn run(
         Ok(()) => HolderLinkError::Ended,
         Err(why) => why,
     };
-    // Fails only if the loop has ended.
+    // Sending fails only if the node's event loop has ended.
     let _ = inputs.send(Input::HolderLinkEnded { peer, link, cause }).await;
 }
 
@@ -97,7 +95,7 @@ async fn connect_and_run(
         Some(connection) => connection,
         None => {
             let connection = dial(&route.endpoint, &route.node, &route.addresses).await?;
-            // Fails only if the loop has ended.
+            // Sending fails only if the node's event loop has ended.
             let _ = inputs.send(Input::Connected(connection.clone())).await;
             connection
         }
@@ -162,7 +160,7 @@ async fn read_responses(
         let Some((response, pieces)) = heard? else { break };
         counter.record_received(pieces.iter().map(Bytes::len).sum());
         let response = match response {
-            // Within one process, the chunk is in the message itself, in one piece.
+            // Over an in-process link, the chunk arrives inside the message instead of in separate pieces.
             DataResponse::Chunk { request, bytes } if pieces.is_empty() => {
                 HolderResponse::Chunk { request, pieces: vec![bytes.bytes] }
             }

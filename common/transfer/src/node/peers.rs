@@ -1,10 +1,6 @@
 //! Maps the nodes that this node has heard of to the [`Peer`] numbers that the exchange uses.
 //!
-//! A worker or coordinator keeps its number for the life of this process, so there are as many as
-//! the cluster ever had machines. Once [`KNOWN_PEERS_MAX`] are known, introductions by peers are
-//! ignored, because a peer can invent names freely. Clients cannot be dialled and may share a name.
-//! Each is tracked by its connection and forgotten with it, and a client's name stands for all
-//! clients of that name.
+//! A worker or coordinator keeps its number for the life of this process, so the table grows with every machine that the cluster has ever had. Once [`KNOWN_PEERS_MAX`] nodes are known, introductions by peers are ignored, because a peer can invent names freely. Clients cannot be dialled and may share a name. So each client is tracked by its connection and forgotten when that closes, and a client's name stands for all clients of that name.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,7 +12,7 @@ use allhands_common::wire::data::{ADDRESSES_MAX, Holder, Node};
 
 use crate::exchange::Peer;
 
-/// With this many known peers, nodes that only a peer has named are no longer added.
+/// Once this many peers are known, further nodes that other peers introduce are ignored.
 const KNOWN_PEERS_MAX: usize = 1 << 14;
 
 #[derive(Debug)]
@@ -26,8 +22,7 @@ struct PeerEntry {
     connection: Option<Connection>,
 }
 
-/// Whether `node` is a client of this name. Admins count as clients, because the node that names
-/// one may not know its role.
+/// Whether `node` is a client with this name. Admins count as clients, because a node that lists a holder may not know which of the two roles it has.
 pub(super) fn is_client_named(node: &Node, name: &str) -> bool {
     matches!(node.role, Role::Client | Role::Admin) && node.name == name
 }
@@ -115,7 +110,7 @@ impl Peers {
         peer
     }
 
-    /// A connection has ended.
+    /// Forgets a peer's closed connection, and the peer itself if it is a client.
     pub(super) fn on_disconnected(&mut self, peer: Peer) {
         if let Some(entry) = self.entries.get_mut(&peer)
             && entry.connection.as_ref().is_some_and(|held| held.close_cause().is_some())
@@ -137,7 +132,7 @@ impl Peers {
         }
     }
 
-    /// The number of a node, if it ever got one.
+    /// Returns the [`Peer`] number of a node, if the node is known.
     pub(super) fn peer_of(&self, node: &Node) -> Option<Peer> {
         self.by_node.get(node).copied()
     }

@@ -8,11 +8,10 @@ use bytes::Bytes;
 
 use crate::exchange::{FetchRequestId, Peer};
 
-/// The most cancelled requests whose answer is still accepted: twice the limit of requests in
-/// flight.
+/// How many cancelled requests are remembered, so that their late responses can still be used. This is twice the limit of requests in flight.
 const CANCELLED_REQUESTS_MAX: usize = 128;
 
-/// One request.
+/// A request that was sent to a peer and has no response yet.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     pub(super) peer: Peer,
@@ -36,7 +35,7 @@ pub(super) struct PartialManifest {
 /// The state of a manifest after a page was added.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ManifestProgress {
-    /// The next page starts here.
+    /// Another page is needed, starting at this chunk index.
     NeedsPage(u32),
     Complete(u64, Vec<ChunkId>),
     /// The page does not fit the earlier ones.

@@ -1,8 +1,6 @@
 //! Refetches a chunk that was found damaged while serving it.
 //!
-//! The requester will soon get the chunk from another holder, so this node requests it from the
-//! requester. In case that fails, the damage is also reported: the report's reader may know other
-//! holders ([`Transfer::fetch`](super::Transfer)).
+//! The peer that requested the damaged chunk will soon get it from another holder, so this node fetches it back from that peer. In case that fails, the damage is also reported to the node's owner, which may know other holders ([`Transfer::fetch`](super::Transfer)).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +18,7 @@ use super::{Fetch, WantIdGenerator};
 /// The most concurrent repairs. Other damaged chunks are repaired when they are requested again.
 const REPAIRS_MAX: usize = 64;
 
-/// How often the chunk is requested, a second apart: the requester has to get it first.
+/// How many times the chunk is requested. Early tries may fail, because the peer has to fetch the chunk itself first.
 const TRIES_MAX: u32 = 10;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -65,7 +63,7 @@ pub(super) async fn run(
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
-    // Fails only if the loop has ended.
+    // Sending fails only if the node's event loop has ended.
     let _ = inputs.send(Input::RepairEnded { blob, chunk }).await;
 }
 

@@ -16,14 +16,13 @@ use super::shell::Input;
 use super::traffic::TrafficCounter;
 use crate::exchange::{Event, Peer, RequestTicket};
 
-/// The capacity of a link's response queue. The exchange bounds chunks; adverts, redirects and
-/// refusals come on top. A requester that lets the queue fill up is dropped.
+/// The capacity of a link's response queue. It must exceed the limit on chunks being sent, because adverts, redirects and refusals use the queue too. A requester that lets the queue fill up is disconnected.
 pub(super) const QUEUED_RESPONSES_MAX: usize = 1024;
 
-/// The most links per connection: one, and its replacement.
+/// The maximum number of links per connection: the current link, and a new link that is replacing it.
 const LINKS_MAX: usize = 2;
 
-/// An outgoing answer, and the chunk request that it completes.
+/// A response to send. If it carries a chunk, `completed_request` identifies the request that is then reported as served.
 #[derive(Debug)]
 pub(super) struct OutgoingResponse {
     pub(super) response: DataResponse,
@@ -52,7 +51,7 @@ pub(super) async fn accept_connections(endpoint: Endpoint, inputs: mpsc::Sender<
     }
 }
 
-/// Serves every link that `peer` opens on a connection, until that ends.
+/// Serves every link that `peer` opens on a connection, until the connection closes.
 pub(super) async fn serve_connection(
     peer: Peer,
     connection: Connection,
@@ -63,7 +62,7 @@ pub(super) async fn serve_connection(
     loop {
         match accept_link(&connection).await {
             Ok(Some(applicant)) if applicant.hello().purpose == Purpose::Direct => {
-                // Fails only if the loop has ended.
+                // Sending fails only if the node's event loop has ended.
                 let _ = inputs.send(Input::IncomingDirectLink(Box::new(applicant))).await;
             }
             Ok(Some(applicant)) => {
@@ -95,9 +94,9 @@ pub(super) async fn serve_connection(
             ),
         }
     }
-    // This closes the links' answer queues, which tells the loop that their requesters are gone.
+    // This closes the links' response queues, which tells the event loop that their requesters are gone.
     links.shutdown().await;
-    // Fails only if the loop has ended.
+    // Sending fails only if the node's event loop has ended.
     let _ = inputs.send(Input::Disconnected(peer)).await;
 }
 
@@ -110,14 +109,14 @@ async fn serve_link(
     let link: Link<DataResponse, DataRequest> = applicant.accept(RELEASE_NAME).await?;
     let (sender, receiver) = link.split();
     let (responses, queue) = mpsc::channel(QUEUED_RESPONSES_MAX);
-    // The queue identifies the link. It stays open as long as the loop holds its sender.
+    // The event loop identifies a link by its response queue. Keep only a weak sender here, so that the queue closes when the loop drops its sender.
     let name = responses.downgrade();
     let ended = tokio::select! {
         ended = write_responses(sender, queue, counter, inputs) => ended,
         ended = read_requests(peer, receiver, responses, inputs) => ended,
     };
     if let Some(responses) = name.upgrade() {
-        // Fails only if the loop has ended.
+        // Sending fails only if the node's event loop has ended.
         let _ = inputs.send(Input::RequesterLinkEnded { peer, responses }).await;
     }
     ended.map_err(Into::into)

@@ -38,7 +38,7 @@ use crate::store::{BlobGuard, ChunkLookup, StoreError};
 
 type FetchResult = Result<CompletedFetch, FetchError>;
 
-/// A new want, with the channel for its result.
+/// A local caller's new request for chunks (a *want*), with the channel for its result.
 #[derive(Debug)]
 pub(super) struct NewWant {
     pub(super) want: WantId,
@@ -78,8 +78,7 @@ pub(super) enum Input {
     ExchangeEvent(Event),
 }
 
-/// The link on which a request arrived. A requester may reconnect during a read, and reuse request
-/// ids on its new link.
+/// The link on which a request arrived. The response may only go to this link, because a requester that reconnects during the disk read may reuse the request's id.
 type ReplyLink = mpsc::WeakSender<OutgoingResponse>;
 
 /// An open link to a holder.
@@ -160,14 +159,14 @@ pub(super) struct Shell {
     failed_dials: BTreeSet<Peer>,
     requesters: BTreeMap<Peer, mpsc::Sender<OutgoingResponse>>,
     last_link_id: u64,
-    /// Receives the direct links that peers open.
+    /// The channel to which incoming direct links are passed. While it is `None`, such links are refused.
     direct_link_sender: Option<mpsc::Sender<IncomingLink>>,
     repairs: Repairs,
     want_ids: WantIdGenerator,
     traffic_counter: TrafficCounter,
     /// The number of manifest pages being read for requesters.
     manifest_reads: usize,
-    /// Running [`Action::LookUp`]s.
+    /// The store queries that are in progress for [`Action::LookUp`].
     pending_lookups: BTreeSet<(Peer, BlobId)>,
     tasks: JoinSet<()>,
     /// The buffer for the exchange's actions. Empty between steps.
@@ -212,7 +211,7 @@ impl Shell {
         }
     }
 
-    /// Runs until `stop`.
+    /// Runs the event loop until `stop` is cancelled.
     pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Input>, stop: CancellationToken) {
         // A node without addresses accepts no connections.
         if !self.options.addresses.is_empty() {

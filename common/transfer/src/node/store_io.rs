@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::CompletedFetch;
 use crate::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 
-/// Log filters use this name, so it does not follow the path of the module.
+/// Users' log filters rely on this target, so it stays fixed although the module's path differs.
 const LOG_TARGET: &str = "allhands_transfer::node::jobs";
 
 pub(super) type Store = Arc<dyn ChunkStore>;
@@ -48,7 +48,7 @@ async fn run_blocking<T: Send + 'static>(
     job: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
     tokio::task::spawn_blocking(job).await.unwrap_or_else(|error| {
-        // The panic hook has printed the details. Tokio's task number would read as a user's task.
+        // The panic hook has printed the details. Tokio's message is left out, because users would mistake its task number for one of their own tasks.
         let what = match error.is_panic() {
             true => "the data store panicked (this is a bug in allhands)",
             false => "the data store is shutting down",
@@ -97,7 +97,7 @@ pub(super) async fn store_chunk(
     }
 }
 
-/// Makes room for these bytes of a blob whose manifest has come.
+/// Reserves store space for the byte range `bytes` of the manifest's blob, or for all of it if `None`.
 pub(super) async fn reserve(
     store: Store,
     manifest: Arc<Manifest>,
@@ -106,7 +106,7 @@ pub(super) async fn reserve(
     run_blocking(move || open_blob(&*store, manifest, bytes)).await
 }
 
-/// Verifies a manifest and keeps it.
+/// Verifies a manifest against the blob's id, and stores it.
 pub(super) async fn store_manifest(
     store: Store,
     blob: BlobId,

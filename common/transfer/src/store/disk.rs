@@ -1,5 +1,4 @@
-//! Implements [`ChunkStore`] for this machine's on-disk [`Store`]. Reading or writing a chunk does
-//! not prevent the eviction of others.
+//! Implements [`ChunkStore`] for this machine's on-disk [`Store`]. Reading or writing one chunk does not protect the blob's other chunks from eviction.
 
 use std::error::Error;
 use std::ops::Range;
@@ -21,7 +20,7 @@ impl ChunkStore for Store {
     }
 
     fn open_blob(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
-        // Space is reserved later, by `gather`.
+        // Space is reserved later, by `prepare_fetch`.
         let blob = self
             .reserve_part(manifest, 0..0)
             .map_err(|source| store_error(WRITE_ERROR_MESSAGE, true, source))?;

@@ -1,7 +1,6 @@
-//! A directory of programs as a [`ChunkStore`], in front of the store for data.
+//! A [`ChunkStore`] that serves executables from a directory of programs, and passes all other blobs on to the data store.
 //!
-//! A program's chunks go straight into its file and are served from there. So a program is on the
-//! disk once, and takes no room from data.
+//! A program's chunks go straight into its file and are served from there. So a program is on the disk only once, and uses none of the data store's quota.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -47,8 +46,7 @@ impl ProgramOverlay {
         AssemblyGuard { store: Arc::clone(self), blob }
     }
 
-    /// Waits until `blob` is no longer being assembled as a program, so that its fetched chunks go
-    /// to the data store. A program's file may be used as data too.
+    /// Waits until `blob` is no longer being assembled as a program, so that its fetched chunks go to the data store. This matters when a task uses a program's executable as data.
     pub async fn wait_until_not_assembling(&self, blob: BlobId) {
         // This cannot fail: `self` holds the sender.
         _ = self.assemblies.subscribe().wait_for(|arriving| !arriving.contains_key(&blob)).await;
@@ -58,7 +56,7 @@ impl ProgramOverlay {
         self.assemblies.borrow().get(&blob).cloned()
     }
 
-    /// A complete program, and its number of chunks. It is not hashed here: the receiver does that.
+    /// Opens a complete program's file, and returns it with its number of chunks. The file is not verified, because the node that receives a chunk hashes it.
     fn open_program(&self, blob: BlobId) -> Option<(File, u32)> {
         let file = File::open(program::path(self.directory.as_ref()?, ProgramId(blob.0))).ok()?;
         let chunks = chunks_covering(0..file.metadata().ok()?.len()).end;

@@ -10,15 +10,14 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use super::super::{Config, Peer, WantId};
 use super::Violation;
 
-/// One want for the blob.
+/// One local caller that waits for chunks of the blob.
 #[derive(Debug)]
 pub(super) struct Waiter {
     pub(super) byte_range: Option<Range<u64>>,
     pub(super) deadline: Instant,
     /// Whether the store has made room for the wanted bytes.
     pub(super) reserved: bool,
-    /// The chunks that were stored while the reservation was in progress. Its result may not list
-    /// them.
+    /// The chunks that were stored while space was being reserved. The store's list of present chunks, which comes with the reservation, may miss them.
     pub(super) arrived_while_reserving: ChunkSet,
     /// The wanted chunks. Empty until `reserved`.
     pub(super) chunks: ChunkRange,
@@ -36,7 +35,7 @@ pub(super) struct RetryState {
     pub(super) redirected_to: Option<Peer>,
     /// Redirects since the last failure.
     pub(super) redirects: u32,
-    /// `Busy` answers since the last failure.
+    /// The number of `Busy` responses since the last failure.
     pub(super) busy_count: u32,
     /// Rounds in which all holders failed.
     pub(super) failed_rounds: u32,
@@ -60,9 +59,10 @@ impl RetryState {
 /// What this node knows about a holder.
 #[derive(Debug, Default)]
 pub(super) struct HolderState {
-    /// The chunks that the holder has advertised. A source has all chunks, whatever this says.
+    /// The chunks that the holder has advertised. Ignored if the holder is a source, which has the whole blob.
     pub(super) advertised: ChunkSet,
     pub(super) is_source: bool,
+    /// Whether this node subscribes to the holder's adverts for the blob.
     pub(super) is_followed: bool,
 }
 
@@ -75,7 +75,7 @@ impl HolderState {
 #[derive(Debug)]
 pub(super) struct BlobFetch {
     pub(super) id: BlobId,
-    /// The blob's key in the fetcher's `order`.
+    /// The blob's key in the fetcher's `blob_queue`.
     pub(super) order_key: u64,
     /// The blob's length; `None` until the manifest is known.
     pub(super) blob_bytes: Option<u64>,
@@ -89,8 +89,7 @@ pub(super) struct BlobFetch {
     /// The retry state of the manifest.
     pub(super) manifest_retry: RetryState,
     pub(super) holders: BTreeMap<Peer, HolderState>,
-    /// Chunks that secondaries have, that is, holders other than sources. They are not requested
-    /// from a source.
+    /// The chunks that secondaries (holders not known to have the whole blob) have advertised. These chunks are not requested from a source.
     pub(super) secondary_chunks: ChunkSet,
     /// When to redial each source whose link was lost.
     pub(super) redial_at: BTreeMap<Peer, Instant>,
@@ -100,8 +99,7 @@ pub(super) struct BlobFetch {
     pub(super) past_holders: BTreeSet<Peer>,
     /// The chunk at which the search for the next request starts.
     pub(super) cursor: u32,
-    /// Whether chunks are requested from front to back, and only from the named holders. The blob's
-    /// first want decides.
+    /// Whether chunks are requested from front to back, and only from the holders that the caller gave. The first caller that wants the blob sets this.
     pub(super) is_pipelined: bool,
     pub(super) requests_in_flight: u32,
     /// Since when no holder has had the missing chunks.
@@ -141,8 +139,7 @@ impl BlobFetch {
         }
     }
 
-    /// Whether a chunk is missing and wanted other than for a repair. A repair may depend on the
-    /// requester itself.
+    /// Whether a peer's request may be held until this chunk arrives. The chunk must be missing and wanted, but not only for a repair, since a repair may need the chunk from that same peer.
     pub(super) fn may_park_for(&self, chunk: u32) -> bool {
         let promised = |waiter: &Waiter| !waiter.is_repair && waiter.chunks.contains(chunk);
         self.is_missing(chunk) && (self.blob_bytes.is_none() || self.waiters.values().any(promised))
@@ -172,7 +169,7 @@ impl BlobFetch {
         Some(holder)
     }
 
-    /// Recomputes `at_secondaries`, after a secondary has gone or turned out to lack a chunk.
+    /// Recomputes `secondary_chunks`, after a secondary has gone or turned out to lack a chunk.
     pub(super) fn update_secondary_chunks(&mut self) {
         let secondaries = self.holders.values().filter(|holder| !holder.is_source);
         self.secondary_chunks = secondaries.flat_map(|holder| holder.advertised.iter()).collect();
@@ -223,8 +220,7 @@ impl BlobFetch {
         if let Some(waiter) = self.waiters.get_mut(&want) {
             waiter.reserved = true;
             waiter.chunks = chunks;
-            // A chunk that arrived meanwhile counts only if another want has protected it from
-            // eviction.
+            // A chunk that arrived during the reservation may have been evicted again, so count it as stored only if another waiter's reservation protected it.
             let held = waiter.arrived_while_reserving.iter().flat_map(|run| self.wanted.intersection(run));
             for run in held.flat_map(|run| before.intersection(run)) {
                 self.stored.insert(run);
@@ -235,8 +231,7 @@ impl BlobFetch {
         }
     }
 
-    /// Chunk ranges in request order: first those of partial wants, fewest missing chunks first,
-    /// then the whole blob.
+    /// Returns chunk ranges in the order in which to request them. The ranges of waiters that want only a part come first, sorted by their number of missing chunks. The whole blob comes last.
     pub(super) fn priority_ranges(&self) -> Vec<ChunkRange> {
         let mut ranges = Vec::new();
         if self.waiters.len() > 1 {

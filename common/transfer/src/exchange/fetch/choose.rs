@@ -117,8 +117,7 @@ impl Fetcher {
         }
     }
 
-    /// Requests from sources the chunks that no other holder has. Pending retries count against the
-    /// limit, so a node that was redirected for many chunks fetches some of those first.
+    /// Asks the sources (holders of the whole blob) for the chunks that no other holder has. Pending retries count against the request limit, so a node that was redirected for many chunks fetches some of those first.
     fn request_from_sources(
         &mut self,
         config: &Config,
@@ -235,7 +234,7 @@ impl Fetcher {
         self.requests.insert(request, asked);
     }
 
-    /// Fails a blob's wants if no holder has had its missing chunks for the grace period.
+    /// Fails all local waiters for a blob if no holder has had its missing chunks for `no_holder_timeout`.
     pub(super) fn fail_if_unavailable(
         &mut self,
         config: &Config,
@@ -250,8 +249,7 @@ impl Fetcher {
             || match blob.blob_bytes {
                 None => !blob.holders.is_empty() && blob.manifest_retry.failed_rounds <= config.retry_rounds_max,
                 Some(_) => {
-                    // While retries fill the limit, `request_from_sources` requests no further
-                    // chunk.
+                    // A source is of no use while pending retries fill the request limit, because `request_from_sources` then requests nothing.
                     let source = blob.holders.values().any(|holder| holder.is_source)
                         && blob.retries.len() < config.total_chunks_max as usize;
                     let open = blob.unrequested.iter().any(|run| {
@@ -269,7 +267,7 @@ impl Fetcher {
             return;
         }
         let since = *blob.unavailable_since.get_or_insert(now);
-        // A pipelined fetch ignores adverts, so waiting cannot bring it another holder.
+        // A pipelined fetch only uses the holders that it was given, so there is no point in waiting for another holder to announce itself.
         if blob.is_pipelined || since + config.no_holder_timeout <= now {
             let holders = blob.past_holders.iter().copied().collect();
             self.fail_all_wants(id, &WantFailure::Lost { holders }, out);
@@ -304,8 +302,7 @@ fn decide_retry(
     }
 }
 
-/// Starts another round after all holders failed: each may be asked again after a backoff, up to
-/// `rounds_max` times.
+/// Starts another round after all holders failed: each holder may be asked again after a backoff, up to `retry_rounds_max` times.
 fn start_next_round(config: &Config, now: Instant, retry: &mut RetryState) {
     if retry.failed_rounds > config.retry_rounds_max {
         return;

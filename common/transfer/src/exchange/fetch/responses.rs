@@ -1,4 +1,4 @@
-//! Handles answers from holders, and requests that time out.
+//! Handles responses from holders, and requests that time out.
 
 use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
@@ -123,7 +123,7 @@ impl Fetcher {
         self.record_response(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         if blob.is_pipelined {
-            // The holder serves the chunk itself once the request names `to` as failed.
+            // A pipelined fetch does not follow redirects. Listing `to` as failed in the next request makes the holder serve the chunk itself.
             retry.record_failure(to);
             return self.requeue(id, piece, retry);
         }
@@ -136,7 +136,7 @@ impl Fetcher {
             retry.record_failure(to);
         }
         if blob.holders.get(&peer).is_some_and(|holder| holder.is_source) {
-            // Another node is just ahead of us at this offset: jump elsewhere.
+            // A redirect from a source means that another node is fetching the same region just ahead of us, so continue at a random offset.
             let end = blob.wanted.iter().next_back().map_or(0, |run| run.end);
             blob.cursor = random_below(config.seed ^ request.0, end);
         }
@@ -156,8 +156,7 @@ impl Fetcher {
         };
         self.record_response(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        // A source is busy because it has many requests. A secondary may itself be waiting for the
-        // chunk, even from this node, if it has lost the chunk or another holder has failed.
+        // `Busy` from a source (a holder of the whole blob) only means overload, so waiting is safe. Any other holder may itself be waiting for the chunk, possibly from this node, so waiting for it could deadlock.
         let is_source = blob.holders.get(&peer).is_some_and(|holder| holder.is_source);
         let may_be_in_a_circle = retry.redirected_to == Some(peer) && !retry.failed_peers.is_empty();
         let waits =
@@ -214,7 +213,7 @@ impl Fetcher {
                 blob.redial_at.insert(peer, now + config.initial_backoff * *redials);
             }
         }
-        // Answers that have arrived are stored even though their sender is gone.
+        // Responses that have arrived are stored even though their sender is gone.
         let is_outstanding = |request: &FetchRequestId| {
             self.requests.get(request).is_some_and(|asked| asked.received_at.is_none())
         };

@@ -1,4 +1,4 @@
-//! Adds, completes and removes wants.
+//! Adds, completes and removes *wants*: local callers' requests for chunks of a blob.
 
 use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
@@ -49,7 +49,7 @@ impl Fetcher {
         }
     }
 
-    /// Records that room is reserved for `want`, and that the store has `present`.
+    /// Records that store space is reserved for `want`, and that the store already has the chunks in `present`.
     pub(in super::super) fn on_reserved(
         &mut self,
         want: WantId,
@@ -99,7 +99,7 @@ impl Fetcher {
         self.remove_wants(id, &wants, out);
     }
 
-    /// Records the blob's length, and requests room for its wants.
+    /// Records the blob's length, and asks the store to reserve space for each of its wants.
     pub(super) fn set_blob_length(
         &mut self,
         config: &Config,
@@ -163,7 +163,7 @@ impl Fetcher {
         }
     }
 
-    /// Cancels requests for chunks that are here or no longer wanted.
+    /// Cancels requests for chunks that are already stored or no longer wanted.
     fn cancel_unneeded(&mut self, id: BlobId, out: &mut Vec<Action>) {
         let last = self.blobs.get(&id).is_none_or(|blob| blob.waiters.is_empty());
         let needless: Vec<FetchRequestId> = self
@@ -213,7 +213,7 @@ impl Fetcher {
     }
 }
 
-/// The chunk at which a node starts: evenly spread, and different for each node and blob.
+/// The chunk at which a node starts to fetch a blob. It is pseudo-random, so that different nodes start at different chunks.
 fn start_chunk(seed: u64, id: BlobId, chunks: u32) -> u32 {
     let salt = id.0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
     random_below(seed ^ salt, chunks)

@@ -1,4 +1,4 @@
-//! Tracks the followers of each blob, and batches the adverts to be sent to them.
+//! Tracks the *followers* of each blob, the peers that subscribe to it, and batches the *adverts* that tell them about new chunks and about each other.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet, HAVE_NODES_MAX, HAVE_RAN
 
 use super::super::{Action, Config, Peer};
 
-/// The unsent advert of one follower.
+/// What has yet to be announced to one follower.
 #[derive(Debug, Default)]
 struct Follower {
     unannounced_chunks: ChunkSet,
     peers_to_introduce: Vec<Peer>,
-    /// How many other followers were introduced to it in total.
+    /// How many other followers this follower has been told about in total.
     introduction_count: usize,
 }
 
@@ -29,7 +29,7 @@ impl Adverts {
         self.next_send_at
     }
 
-    /// Adds a follower. Returns `false` if it is one already, or follows too many blobs.
+    /// Adds `peer` as a follower of `blob`. Returns `false` if the peer already follows this blob, or follows too many blobs.
     pub(super) fn add_follower(
         &mut self,
         config: &Config,

@@ -38,7 +38,7 @@ pub(super) struct RecentSends {
 }
 
 impl RecentSends {
-    /// Returns the peer to which `peer` is redirected, or `None` if it is served here.
+    /// Returns the node to which `peer`'s request is redirected, or `None` if this node should serve it.
     pub(super) fn redirect_target(
         &mut self,
         now: Instant,
@@ -81,7 +81,7 @@ impl RecentSends {
         tree.pending.push(peer);
     }
 
-    /// `peer` was served.
+    /// Records that `peer` got the chunk. Later requesters are redirected until `until`.
     pub(super) fn record_served(&mut self, key: ChunkKey, peer: Peer, until: Instant) {
         if let Some(tree) = self.trees.get_mut(&key) {
             remove_one(&mut tree.pending, peer);
@@ -90,7 +90,7 @@ impl RecentSends {
         }
     }
 
-    /// `peer` will not be served after all.
+    /// Removes `peer` from the chunk's tree, because its accepted request will not be served.
     pub(super) fn remove_requester(&mut self, key: ChunkKey, peer: Peer) {
         let Some(tree) = self.trees.get_mut(&key) else { return };
         remove_one(&mut tree.pending, peer);

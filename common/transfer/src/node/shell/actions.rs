@@ -14,7 +14,7 @@ use super::super::store_io;
 use super::{CompletedFetch, HolderLink, Input, ReplyLink, Report, Shell};
 use crate::exchange::{Action, Event, Peer, RefusalReason, WantFailure, WantId};
 
-/// Log filters use this name, so it does not follow the path of the module.
+/// Users' log filters rely on this target, so it stays fixed although the module's path differs.
 const LOG_TARGET: &str = "allhands_transfer::node::shell::act";
 
 impl Shell {
@@ -35,7 +35,7 @@ impl Shell {
                 let fetched = self.waiters_by_blob.get(&blob).and_then(|blob| blob.stored_manifest.as_ref());
                 let manifest = fetched.map(|fetched| &fetched.manifest);
                 let Some(id) = manifest.and_then(|all| all.chunks().get(chunk as usize)) else {
-                    // The blob's last waiter left in this very step.
+                    // An earlier action of the same event has removed the blob's last waiter.
                     failed.push(Event::Refused { request, reason: RefusalReason::NotHere });
                     return;
                 };
@@ -75,14 +75,14 @@ impl Shell {
             }
             Action::FinishWant { want, result } => self.finish_want(want, result),
             Action::Serve { ticket, blob, chunk } => {
-                // The exchange is about to learn that the requester is gone.
+                // If the requester has disconnected, do nothing: an event that tells the exchange is already on its way.
                 let Some(link) = self.requesters.get(&ticket.peer) else { return };
                 let link = link.downgrade();
                 let store = Arc::clone(&self.serve_from.0);
                 let inputs = self.inputs.clone();
                 self.tasks.spawn(async move {
                     let found = store_io::read_chunk(store, blob, chunk).await;
-                    // Fails only if the loop has ended.
+                    // Sending fails only if the node's event loop has ended.
                     let _ =
                         inputs.send(Input::ChunkRead { ticket, link, blob, chunk, found }).await;
                 });
@@ -104,8 +104,7 @@ impl Shell {
                 self.respond(ticket.peer, OutgoingResponse { response, completed_request: None });
             }
             Action::LookUp { blob, peer } => {
-                // A peer that follows blobs faster than the store can look them up is told only of
-                // newly arriving chunks.
+                // Skip the store query if this peer has too many in progress. The peer then learns only of chunks that arrive from now on.
                 let theirs =
                     self.pending_lookups.range((peer, BlobId([0; 32]))..=(peer, BlobId([0xff; 32])));
                 if theirs.count() >= self.options.config.follows_max
@@ -117,7 +116,7 @@ impl Shell {
                 let inputs = self.inputs.clone();
                 self.tasks.spawn(async move {
                     let chunks = store_io::present_chunks(store, blob).await;
-                    // Fails only if the loop has ended.
+                    // Sending fails only if the node's event loop has ended.
                     let _ = inputs.send(Input::StoredChunksListed { blob, peer, chunks }).await;
                 });
             }
@@ -130,25 +129,25 @@ impl Shell {
         }
     }
 
-    /// Has the store make room for a want.
+    /// Asks the store to reserve space for the bytes that a local caller wants.
     fn reserve_space(&mut self, want: WantId) {
         let found = self.waiters_by_blob.iter().find_map(|(blob, awaited)| {
             let waiter = awaited.waiters.get(&want)?;
             Some((*blob, Arc::clone(&awaited.stored_manifest.as_ref()?.manifest), waiter.byte_range.clone()))
         });
-        // The waiter left in this very step.
+        // An earlier action of the same event may have removed the waiter.
         let Some((blob, manifest, bytes)) = found else { return };
         let store = Arc::clone(&self.store.0);
         let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
             let reserved = store_io::reserve(store, manifest, bytes).await;
-            // Fails only if the loop has ended.
+            // Sending fails only if the node's event loop has ended.
             let _ = inputs.send(Input::SpaceReserved { want, blob, reserved }).await;
         });
     }
 
     pub(super) fn report(&mut self, report: Report) {
-        // If nobody reads the reports, the log has them.
+        // The report may be dropped if the queue is full, since the problem was also logged.
         let _ = self.reports.try_send(report);
     }
 
@@ -186,7 +185,7 @@ impl Shell {
             holder_link.task.abort();
             self.tasks.spawn(async move {
                 let cause = holder_link::HolderLinkError::Ended;
-                // Fails only if the loop has ended.
+                // Sending fails only if the node's event loop has ended.
                 let _ = inputs.send(Input::HolderLinkEnded { peer, link, cause }).await;
             });
         }
@@ -200,17 +199,16 @@ impl Shell {
         requester.is_some_and(|(held, link)| held.same_channel(&link))
     }
 
-    /// Puts a response on the link of a requester, if there still is one.
+    /// Queues a response on the link of `peer`. Does nothing if that link has closed.
     pub(super) fn respond(&mut self, peer: Peer, outgoing: OutgoingResponse) {
         let Some(responses) = self.requesters.get(&peer) else { return };
         if responses.try_send(outgoing).is_err() {
-            // The requester does not read. Dropping its queue ends the link, and the exchange
-            // forgets it.
+            // The requester is not reading its responses. Dropping the queue ends the link, and the exchange is told to forget the requester.
             self.requesters.remove(&peer);
             let inputs = self.inputs.clone();
             let event = Event::RequesterGone { peer };
             self.tasks.spawn(async move {
-                // Fails only if the loop has ended.
+                // Sending fails only if the node's event loop has ended.
                 let _ = inputs.send(Input::ExchangeEvent(event)).await;
             });
         }
@@ -249,7 +247,7 @@ impl Shell {
                 {
                     let expected = waiter.blob_bytes;
                     let error = FetchError::HolderLengthMismatch { node, blob, expected, bytes };
-                    // The caller may have gone.
+                    // The caller may have stopped waiting for the result.
                     let _ = waiter.result_sender.send(Err(error));
                     return;
                 }
@@ -265,7 +263,7 @@ impl Shell {
             Err(WantFailure::StoreFailed) => Err(failure
                 .map_or(FetchError::Stopped { blob }, |source| FetchError::Store { blob, source })),
         };
-        // The caller may have gone.
+        // The caller may have stopped waiting for the result.
         let _ = waiter.result_sender.send(outcome);
     }
 }

@@ -1,5 +1,4 @@
-//! Clients that were named as holders. Clients cannot be dialled: they connect when the leader
-//! tells them who wants their blob, which may be after this node has learned of them.
+//! Tracks clients that hold a blob but may not be connected yet. A client cannot be dialled. It connects to this node when the leader tells it to, which may be after the leader has listed it as a holder.
 
 use allhands_common::net::access::Role;
 use allhands_common::wire::data::{Holder, Node};

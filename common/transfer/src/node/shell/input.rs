@@ -92,7 +92,7 @@ impl Shell {
                     self.handle_event(Event::Stored { request, blob, chunk });
                 }
                 WriteResult::Corrupt => self.handle_event(Event::VerificationFailed { request }),
-                // A late response: no room is reserved for a chunk that nobody waits for.
+                // This is a late response for a chunk that nobody needs any more. No space is reserved for such a chunk, so the failed write is not a store failure.
                 WriteResult::Failed(_)
                     if self.waiters_by_blob.get(&blob).is_none_or(|all| !all.needs(chunk)) =>
                 {
@@ -138,8 +138,7 @@ impl Shell {
                     }
                     ChunkLookup::Intact(_) | ChunkLookup::Absent => {}
                     ChunkLookup::Damaged => {
-                        // Report the damage first: if the chunk is refetched anyway, the requester
-                        // is parked for it.
+                        // Tell the exchange about the damage first. If that makes it refetch the chunk, the peer's request waits for the new copy instead of being refused.
                         self.handle_event(Event::Damaged { blob, chunk });
                         if is_asked {
                             self.handle_event(Event::Served { ticket, found: false });
@@ -183,7 +182,7 @@ impl Shell {
         let bytes = local_blob.as_ref().map(|opened| opened.manifest.bytes()).or(known_bytes);
         if let Some(bytes) = bytes.filter(|bytes| *bytes != fetch.blob_bytes) {
             let error = FetchError::HandleLengthMismatch { blob, expected: fetch.blob_bytes, bytes };
-            // The caller may have gone.
+            // The caller may have stopped waiting for the result.
             let _ = result_sender.send(Err(error));
             return;
         }
@@ -222,7 +221,7 @@ impl Shell {
                 if awaited.waiters.is_empty() {
                     self.waiters_by_blob.remove(&blob);
                 }
-                // The caller may have gone.
+                // The caller may have stopped waiting for the result.
                 let _ = waiter.result_sender.send(Err(FetchError::Store { blob, source: Arc::new(error) }));
                 self.handle_event(Event::CancelWant { want });
             }
@@ -235,7 +234,7 @@ impl Shell {
         let others = awaited.waiters.extract_if(.., |_, waiter| waiter.blob_bytes != bytes);
         let others: Vec<(WantId, Waiter)> = others.collect();
         for (want, Waiter { blob_bytes, result_sender, .. }) in others {
-            // The caller may have gone.
+            // The caller may have stopped waiting for the result.
             let _ =
                 result_sender.send(Err(FetchError::HandleLengthMismatch { blob, expected: blob_bytes, bytes }));
             self.handle_event(Event::CancelWant { want });
@@ -245,7 +244,7 @@ impl Shell {
         }
     }
 
-    /// Fetches a chunk again that was damaged when `requester` wanted it.
+    /// Starts to refetch a chunk that was found damaged while it was being served to `requester`.
     fn start_repair(&mut self, blob: BlobId, chunk: u32, requester: Peer) {
         let Some(holder) = self.peers.as_holder(requester) else { return };
         if self.repairs.begin(blob, chunk) {
@@ -266,7 +265,7 @@ impl Shell {
         peers
     }
 
-    /// The peers for holders that a peer has named, without this node.
+    /// Converts holders that another node has introduced into peer numbers, and leaves out this node itself.
     fn resolve_introduced_holders(&mut self, holders: Vec<Holder>) -> Vec<Peer> {
         let others = holders.into_iter().filter(|holder| !self.is_this_node(holder));
         let others: Vec<_> = others.collect();
@@ -299,14 +298,14 @@ impl Shell {
         let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
             let result = store_io::store_chunk(store, blob, chunk, id, pieces).await;
-            // Fails only if the loop has ended.
+            // Sending fails only if the node's event loop has ended.
             let _ = inputs.send(Input::ChunkStored { request, blob, chunk, result }).await;
         });
     }
 
     fn on_response(&mut self, peer: Peer, response: DataResponse) {
         match response {
-            // The link's reader turns these into `HolderResponse::Chunk`.
+            // Chunks do not normally get here, because the link's reader turns them into `HolderResponse::Chunk`.
             DataResponse::Chunk { request, bytes } => {
                 self.on_chunk(peer, request, vec![bytes.bytes]);
             }
@@ -350,7 +349,7 @@ impl Shell {
                         self.tasks.spawn(async move {
                             let result = store_io::store_manifest(store, blob, bytes, ids).await;
                             let request = FetchRequestId(request);
-                            // Fails only if the loop has ended.
+                            // Sending fails only if the node's event loop has ended.
                             let _ =
                                 inputs.send(Input::ManifestStored { request, blob, result }).await;
                         });
@@ -423,7 +422,7 @@ impl Shell {
                 let link = responses.downgrade();
                 self.tasks.spawn(async move {
                     let page = store_io::manifest_page(store, blob, first_chunk).await;
-                    // Fails only if the loop has ended.
+                    // Sending fails only if the node's event loop has ended.
                     let _ = inputs.send(Input::ManifestRead { ticket, link, first_chunk, page }).await;
                 });
             }
