@@ -1,8 +1,7 @@
 //! Decides whether this coordinator may take part in the log. A cluster is founded only once, and a
 //! coordinator that has lost its data must not vote.
 //!
-//! A coordinator with an empty log is either new or has lost its directory. It asks all the others,
-//! and refuses raft calls until it knows which:
+//! A coordinator with an empty log is either new or has lost its data directory. It queries all other coordinators, and refuses Raft calls until it knows which case applies:
 //!
 //! | the others | this coordinator |
 //! |---|---|
@@ -36,27 +35,26 @@ use crate::raft::types::{Member, NodeId};
 /// Pause between two rounds of requests, and between two checks of the copy's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Pause between two rounds while waiting for an operator. Longer, because each round makes the
-/// leader ask a majority.
+/// The polling interval while this coordinator waits for an operator. It is longer, because each poll makes the leader contact a majority.
 const NOT_ADDED_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How far this coordinator is admitted to the log.
+/// The stage that this coordinator has reached in joining the replicated log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// Not admitted: its log is empty, and it has not heard from all coordinators.
+    /// The local log is empty, and not all other coordinators have responded yet.
     Waiting {
         /// Number of coordinators that answer, itself included.
         responding: usize,
         /// Number of coordinators that must answer.
         required: usize,
     },
-    /// Not admitted: it is new, and no operator has added it to the cluster yet.
+    /// This coordinator is new, and no operator has added it to the cluster yet.
     NotAdded,
-    /// Not admitted: there was a cluster, and no coordinator has its log.
+    /// A cluster existed before, but no coordinator still has its log.
     LogLost,
-    /// It copies the log, and does not vote.
+    /// This coordinator is copying the leader's log, and does not vote yet.
     Copying,
-    /// It takes part fully.
+    /// This coordinator takes part fully, and may vote.
     Admitted,
 }
 
@@ -73,7 +71,7 @@ impl Admission {
     }
 }
 
-/// The next step, given the others' answers.
+/// What to do next, given the other coordinators' responses.
 #[derive(Debug, PartialEq, Eq)]
 enum AdmissionStep {
     Wait {
@@ -111,8 +109,7 @@ fn next_step(own_id: NodeId, statuses: &PeerStatuses, members: Option<&Members>)
     let others: Vec<Option<PeerLogStatus>> = others.map(|one| heard(&one.coordinator.0)).collect();
     let heard: Vec<PeerLogStatus> = others.iter().copied().flatten().collect();
     let wait = AdmissionStep::Wait { responding: 1 + heard.len(), required: 1 + others.len() };
-    // A silent coordinator may have received a vote that this one has forgotten. A learner has
-    // never voted.
+    // A voter must hear from all other voters, because it may have voted for a silent one before it lost its data. A learner has never voted.
     if own_member.is_voter && heard.len() < others.len() {
         return wait;
     }
@@ -133,7 +130,7 @@ pub enum AdmissionError {
     /// The log has stopped.
     #[error(transparent)]
     Stopped(#[from] StoppedError),
-    /// Its data directory cannot be written.
+    /// The data directory cannot be written.
     #[error("cannot write to the data directory")]
     Directory(#[from] std::io::Error),
 }
@@ -226,12 +223,11 @@ impl AdmissionTask {
         let (knows_most, _) =
             old.max_by_key(|(_, one)| (one.leader_last_index.is_some(), one.term))?;
         let members = self.peers.members(knows_most).await;
-        // That coordinator may not know yet what is committed.
+        // The list is empty if the queried coordinator does not know yet which membership is committed.
         members.filter(|members| !members.coordinators.is_empty())
     }
 
-    /// Waits until the entries up to `to` are applied. Returns `false` if a new leader comes first,
-    /// whose log may lack some.
+    /// Waits until the entries up to `last_index` are applied. Returns `false` if a new leader is elected first, because its log may lack some of these entries.
     async fn wait_until_copied(&self, term: u64, last_index: u64) -> Result<bool, StoppedError> {
         loop {
             let leader = *self.node.leader().borrow();

@@ -1,6 +1,4 @@
-//! Checks that a coordinator starts with the directory that it used last. Only that one holds the
-//! votes and entries that it has acknowledged. With an empty directory or an older copy, it could
-//! vote twice or forget entries.
+//! Checks that a coordinator starts with the data directory that it used last. No other directory holds all the votes and entries that the coordinator has acknowledged. With an empty directory or an older copy, it could vote twice or forget entries.
 //!
 //! ```text
 //! DIR/incarnation    16 random digits, made with the directory, and the `LogStatus`
@@ -15,7 +13,7 @@ use allhands_common::net::random;
 use allhands_os::disk::{Disk as _, RealDisk};
 
 const INCARNATION_FILE: &str = "incarnation";
-/// The file in the identity's directory that names the last directory.
+/// The file in the identity's directory that records which data directory was used last.
 const MARKER_FILE: &str = "data";
 
 /// How far the log in a directory may be relied on.
@@ -23,9 +21,9 @@ const MARKER_FILE: &str = "data";
 pub(crate) enum LogStatus {
     /// The coordinator has not acknowledged any vote or entry with this log.
     New,
-    /// The log must be copied from the other coordinators, and must not be used to found a cluster.
+    /// The log must be copied from the other coordinators, and must not be used to bootstrap a cluster.
     Copying,
-    /// It has everything that the coordinator has acknowledged.
+    /// The log has every vote and entry that the coordinator has acknowledged.
     Complete,
 }
 
@@ -41,7 +39,7 @@ impl LogStatus {
     }
 }
 
-/// The directory is not the one that was used last.
+/// Why a coordinator cannot start with a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     /// The directory is empty.
@@ -126,8 +124,7 @@ impl DataDirectory {
         self.log_status
     }
 
-    /// Records the log's new status, and marks this directory as the last one. Call it before
-    /// acknowledging anything.
+    /// Saves the log's new status, and marks this directory as the one last used. Call this before the coordinator acknowledges any vote or entry.
     pub(crate) fn set_log_status(&mut self, log: LogStatus) -> io::Result<()> {
         self.log_status = log;
         self.save()?;
@@ -151,19 +148,17 @@ impl DataDirectory {
     }
 }
 
-/// Lets `dir` found a cluster only if it is this coordinator's first directory. This is for
-/// machines that keep nothing but `dir`, not even the marker file. The callback `first` receives
-/// the directory's incarnation, and returns the first incarnation that it has ever received.
+/// Allows bootstrapping a cluster from `dir` only if it is the first data directory that this coordinator has ever had. This is for machines that persist nothing but `dir`, not even the marker file. The callback `record_first` receives the directory's random id, and returns the first id that it has ever received.
 ///
 /// # Errors
-/// `dir` cannot be used, or it is unused and `first` fails.
+/// `dir` cannot be used, or it is unused and `record_first` fails.
 pub fn guard_bootstrap<E: From<DirectoryError>>(
     dir: &Path,
     identity: &Path,
     record_first: impl FnOnce(&str) -> Result<String, E>,
 ) -> Result<(), E> {
     let mut directory = DataDirectory::open(dir, identity, true)?;
-    // A used directory is reported too, in case the record was lost.
+    // Run the callback for a used directory too, in case the callback has lost its record.
     let first = record_first(&directory.incarnation);
     if directory.log_status == LogStatus::New {
         let is_first = first? == directory.incarnation;

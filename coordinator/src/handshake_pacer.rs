@@ -1,9 +1,7 @@
 //! Spaces out the handshakes of workers and programs, so that a thousand simultaneous dials do not
 //! starve the existing connections.
 //!
-//! Each pause counts from the real start of the handshake before, so an overloaded coordinator
-//! starts fewer. On a fixed schedule it would start them all, finish each after its peer has given
-//! up, and stay overloaded by their next dials.
+//! Each pause is measured from the actual start of the previous handshake, so an overloaded coordinator starts fewer handshakes. On a fixed schedule it would finish each handshake only after the peer had given up, and the peers' retries would keep it overloaded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,26 +10,24 @@ use allhands_common::net::endpoint::HANDSHAKES_MAX;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
-/// The least time between the starts of two handshakes: about twice what one costs.
+/// The minimum time between the starts of two handshakes. It is about twice the cost of one handshake.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A connection that has waited longer for its handshake is refused, which costs one packet. The
 /// peer itself gives up after 1.5 s.
 const WAIT_MAX: Duration = Duration::from_millis(750);
 
-/// The limit on connections that wait for their handshake or are in it. Further ones are refused
-/// and dial again. The rest of the endpoint's limit is left to other coordinators, which have three
-/// connections each.
+/// The limit on connections that are queued for a handshake or are performing one. Further connections are refused, and their peers dial again. The rest of `HANDSHAKES_MAX` is reserved for other coordinators, which have three connections each.
 const PENDING_CONNECTIONS_MAX: usize = HANDSHAKES_MAX - 32;
 
 #[derive(Debug)]
 pub(crate) struct HandshakePacer {
-    /// When the next handshake may start. The lock is fair, so it is the queue.
+    /// When the next handshake may start. The mutex is fair, so it also serves as a FIFO queue.
     next_start: Arc<Mutex<Instant>>,
     permits: Arc<Semaphore>,
 }
 
-/// A newcomer's place in the queue. Drop it once the handshake is over.
+/// An incoming connection's place in the queue. Drop it once the handshake is over.
 #[derive(Debug)]
 pub(crate) struct HandshakeTicket {
     next_start: Arc<Mutex<Instant>>,
@@ -47,7 +43,7 @@ impl HandshakePacer {
         }
     }
 
-    /// A place for a newcomer; `None` if too many wait.
+    /// Reserves a place in the queue for an incoming connection. Returns `None` if the queue is full.
     pub(crate) fn try_enqueue(&self, arrived: Instant) -> Option<HandshakeTicket> {
         let _permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
         Some(HandshakeTicket {
@@ -62,7 +58,7 @@ impl HandshakeTicket {
     /// Waits until the handshake may start. Returns `false` if it is too late for that.
     pub(crate) async fn wait(&self) -> bool {
         let mut next = self.next_start.lock().await;
-        // Even a timer that is due takes up to a millisecond.
+        // Skip the sleep if possible, because even an expired timer takes up to a millisecond.
         if *next > Instant::now() {
             sleep_until(*next).await;
         }

@@ -1,5 +1,4 @@
-//! Replicates the history by copying whatever the other coordinators' files have beyond the local
-//! ones. This is the only mechanism, also for a coordinator that is new or was away.
+//! Replicates the job history: polls the other coordinators' history files, and copies the data that the local files lack. A coordinator that is new or was offline catches up in the same way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +58,7 @@ pub(crate) async fn copy_from_peer(history: &History, peers: &QuicPeers, other: 
     };
     let mut last = None;
     while let Some((remote_file, offset)) = history.next_to_copy(files.clone()).await {
-        // No complete frame came: the file is gone or damaged there.
+        // The last request made no progress, so the peer's file is gone or damaged. Skip that file.
         if last.replace((remote_file, offset)) == Some((remote_file, offset)) {
             files.retain(|one| *one != remote_file);
             continue;

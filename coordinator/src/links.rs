@@ -64,7 +64,7 @@ impl Acceptor {
 
     /// Logs why a peer was refused. The same cause is logged only once in a while.
     fn log_refusal(&self, error: &(dyn std::error::Error + 'static)) {
-        // Compare the source: the error itself names a port, which differs each time.
+        // Throttle by the error's source, because the error itself includes a port number that differs each time.
         let cause = error.source().unwrap_or(error).to_string();
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         if refusals.throttle.should_log(&cause, Instant::now()) {

@@ -1,8 +1,6 @@
 //! Adds, removes and replaces coordinators, one change at a time, while the cluster runs.
 //!
-//! The leader takes one step per request, based only on the membership in its log. So it does not
-//! matter who led before, or whether the operator repeats an order. After each step the cluster
-//! tolerates the loss of one coordinator, if it did before.
+//! The leader takes one step per request, based only on the membership in its log. So it does not matter who led before, or whether the operator repeats a request. After each step the cluster tolerates the loss of one coordinator, if it did before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,15 +25,13 @@ use crate::raft::types::{Member, Membership, NodeId};
 /// Timeout of a step: shorter than the operator's wait for a response.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long to wait for followers to respond. A new leader has had no response yet, and a busy one
-/// gets them late.
+/// How long to wait for followers to respond before a change is refused. A new leader has had no responses yet, and a busy leader gets them late.
 const FOLLOWER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between two checks of which followers have responded.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Entries that a newcomer may lack when it becomes a voter. Under load it always lacks the last
-/// ones.
+/// How many entries a new coordinator may lag behind when it becomes a voter. Under load it always lags a little.
 const LAG_ENTRIES_MAX: u64 = 1000;
 
 /// The next step of a change.
@@ -86,7 +82,7 @@ fn format_ids(ids: &BTreeSet<NodeId>) -> String {
     ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// The next step of `change` for the leader `own`, which can reach the coordinators in `reachable`.
+/// The next step of `change` for the leader `own_id`, which can reach the coordinators in `reachable`.
 fn next_step(
     own_id: NodeId,
     change: &MemberChange,
@@ -102,7 +98,7 @@ fn next_step(
     if let Some(other) = membership.non_write_voter_ids().find(|id| !is_concerned(id)) {
         return Err(Refusal::ChangeInProgress(other));
     }
-    // A joint configuration: a leader was lost between the two halves of a change.
+    // The membership is a joint configuration, so a leader was lost halfway through a change. Complete that change first.
     if configs.next().is_some() {
         return Ok(ChangeStep::SetVoters(voters));
     }
@@ -152,7 +148,7 @@ pub(crate) struct MembershipChanger {
     pub(crate) peers: Arc<QuicPeers>,
     pub(crate) server: ServerHandle,
     pub(crate) identity: Identity,
-    /// Held during a step.
+    /// Ensures that only one step runs at a time.
     pub(crate) step_lock: Arc<Mutex<()>>,
 }
 
@@ -234,8 +230,7 @@ impl MembershipChanger {
         }
     }
 
-    /// The coordinators that have responded recently, and this one. A newcomer counts only if it
-    /// has the log.
+    /// This coordinator, and those that have responded recently. A coordinator that is being added counts only once it has caught up with the log.
     async fn reachable_coordinators(&self, change: &MemberChange) -> BTreeSet<NodeId> {
         let followers = self.node.followers();
         let is_heard =
@@ -303,8 +298,7 @@ impl MembershipChanger {
         change: &MemberChange,
         membership: &Membership,
     ) -> Result<AdminResponse, MembershipError> {
-        // The membership is from the end of the log. Until it is committed, another leader may
-        // truncate it.
+        // `membership` is the latest in the log, and may be uncommitted. Until it is committed, another leader may truncate it.
         let at_end = self.node.effective_members().await.map_err(|_| MembershipError::Unknown)?;
         if *self.node.members().borrow() != at_end {
             return Err(MembershipError::Busy);

@@ -33,7 +33,7 @@ pub struct Observer {
     pub(crate) admission: watch::Receiver<Admission>,
     pub(crate) peers: Arc<QuicPeers>,
     pub(crate) history: History,
-    /// The URL of its dashboard, if it serves one.
+    /// The URL of this coordinator's dashboard, if it serves one.
     pub(crate) dashboard_url: Arc<OnceLock<String>>,
     pub(crate) login_tickets: Arc<Secrets>,
 }
@@ -41,15 +41,15 @@ pub struct Observer {
 /// A coordinator's raft status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// The term of the leader that it knows, 0 without one.
+    /// The current leader's term, or 0 if no leader is known.
     pub term: u64,
-    /// The leader, as far as it knows.
+    /// The leader, as far as this coordinator knows.
     pub leader: Option<CoordinatorId>,
-    /// Whether it leads.
+    /// Whether this coordinator is the leader.
     pub is_leader: bool,
-    /// The last entry that it has applied.
+    /// The index of the last applied log entry.
     pub applied: u64,
-    /// The last entry purged from its log. A follower that lacks it needs a snapshot.
+    /// The index of the last purged log entry. A follower that lacks this entry needs a snapshot.
     pub purged: u64,
 }
 
@@ -76,7 +76,7 @@ impl Observer {
          their data, and can they be reached?";
         let is_heard = self.node.live_leader().await.is_some();
         let leadership = *self.node.leader().borrow();
-        // A leader's first entry follows everything that was committed before it.
+        // This coordinator has caught up once it has applied an entry of the current leader, because all earlier commits precede that entry.
         let applied = self.node.progress().applied.map(|entry| leader_of(entry.leader_id));
         match is_heard {
             false => Err(NO_LEADER),
@@ -93,12 +93,12 @@ impl Observer {
         self.request_as_operator(AdminRequest::Job(JobId(0))).await.is_some()
     }
 
-    /// The response that an operator would get here; `None` if the coordinator has ended.
+    /// Handles a request locally, with an operator's rights. Returns `None` if the coordinator has stopped.
     pub async fn request_as_operator(&self, request: AdminRequest) -> Option<AdminResponse> {
         self.respond(Requester::Operator(String::new()), request).await
     }
 
-    /// Asks coordinator `at` on behalf of `name`; `None` if it does not answer.
+    /// Sends a request to coordinator `target` on behalf of the operator `name`. Returns `None` if there is no response.
     pub async fn ask_coordinator(
         &self,
         target: CoordinatorId,
@@ -143,12 +143,12 @@ impl Observer {
         }
     }
 
-    /// From now on operators are told that pages are served at `url`.
+    /// Sets the dashboard URL that is reported to operators.
     pub fn set_dashboard_url(&self, url: String) {
         _ = self.dashboard_url.set(url);
     }
 
-    /// Redeems the ticket of a login link, and returns who has asked for it. A ticket works once.
+    /// Redeems the single-use ticket of a login link, and returns the identity that requested the link.
     pub fn redeem_ticket(&self, ticket: &str) -> Option<Requester> {
         self.login_tickets.redeem(ticket)
     }
@@ -198,8 +198,7 @@ impl Observer {
         Some(if is_visible { AdminResponse::Batches(vec![batch]) } else { response })
     }
 
-    /// A page of a job's history. For a job that `requester` may not see it is empty, as for one
-    /// that does not exist.
+    /// A page of a job's history. The page is empty if the job does not exist, or if `requester` may not see it.
     async fn history_excerpt(&self, requester: Requester, job: JobId, from: u64) -> Option<HistoryPage> {
         // The history learns a job's owner only when the job ends. The live job is checked first,
         // so that a job that ends meanwhile is found in the history.

@@ -24,12 +24,12 @@ use crate::raft::node::Node;
 #[derive(Debug, Clone)]
 pub(crate) struct PeerService {
     pub(crate) node: Node,
-    /// The directory of its programs.
+    /// The directory of stored programs.
     pub(crate) programs_dir: Arc<Path>,
     /// The core loop, which has the cached results.
     pub(crate) server: ServerHandle,
     pub(crate) observer: Observer,
-    /// How far this coordinator is admitted to the log.
+    /// The stage that this coordinator has reached in joining the replicated log.
     pub(crate) admission: watch::Receiver<Admission>,
 }
 
@@ -86,7 +86,7 @@ impl PeerService {
                     let tail = self.observer.history.read_file_from(file, offset).await;
                     PeerResponseFrame::HistoryTail(Bytes::from(tail).into())
                 }
-                // Logins are only for those who have shown their certificate to this coordinator.
+                // Refuse a forwarded login. Only users who have presented their certificate to this coordinator get a login link.
                 PeerFrame::Admin { request: AdminRequest::Dashboard { include_login: true }, .. } => return,
                 PeerFrame::Admin { name, request } => {
                     match self.observer.respond(Requester::Operator(name), request).await {

@@ -51,10 +51,10 @@ const LATE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a piece of a program. For the first piece, the peer hashes the whole program.
 const PROGRAM_PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for a page of cached results. The peer may have much to write first.
+/// Timeout for a page of cached results. The peer may first have to flush many results to disk.
 const CACHE_PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for a peer's log status. A leader asks a majority first.
+/// Timeout for a peer's log status. If the peer leads, it first confirms its leadership with a majority.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for requests of the history and the dashboard.
@@ -65,11 +65,11 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum PeerFrame {
     /// A raft call.
     Log { request: PeerRequest, bulk: Bulk },
-    /// A piece of a program.
+    /// Requests the manifest or a chunk of a program.
     Program { program: ProgramId, piece: Piece },
-    /// Cached results after a key.
+    /// Requests the page of cached results that follows the key `from`.
     Results { from: Bound<CacheKey> },
-    /// The receiver's log status. Asked by a coordinator whose log is empty.
+    /// Requests the receiver's log status. A coordinator sends this while its own log is empty.
     LogStatus,
     /// The members, as far as the receiver knows.
     Members,
@@ -79,7 +79,7 @@ pub enum PeerFrame {
     HistoryFiles,
     /// The bytes of a history file from `offset` on.
     HistoryTail { file: FileId, offset: u64 },
-    /// A request of the user `name` on the sender's dashboard.
+    /// An administrative request that the user `name` made on the sender's dashboard.
     Admin { name: String, request: AdminRequest },
 }
 
@@ -87,7 +87,7 @@ pub enum PeerFrame {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PeerResponseFrame {
     Log(PeerReply),
-    /// The piece; `None` if it is not here.
+    /// The requested piece, or `None` if the responder does not have the program.
     Program(Option<Bulk>),
     /// The last applied entry and a page of results; `None` if they cannot be read.
     Results(Option<(LogIndex, Bulk)>),
@@ -223,9 +223,7 @@ impl QuicPeers {
         self.configured_addresses.get(&node).cloned().or_else(learned)
     }
 
-    /// Whether a newcomer with this source port may be a coordinator, which dials from the port
-    /// that it listens on. Others dial from any port. It is a hint before the handshake, and grants
-    /// no access.
+    /// Whether a connection from this source port may come from a coordinator. Coordinators dial from their listening port, and other nodes from a random port. This is only a hint before the handshake, and grants no access.
     pub(crate) fn is_coordinator_port(&self, port: u16) -> bool {
         let learned = self.learned_addresses.lock().unwrap_or_else(PoisonError::into_inner);
         let mut places = self.configured_addresses.values().chain(learned.values());
@@ -291,8 +289,7 @@ impl QuicPeers {
         (peer_connection.connection.clone(), peer_connection.idle_links.pop())
     }
 
-    /// Dials in a task that outlives the call: name resolution or a distant peer may take longer
-    /// than a heartbeat's timeout.
+    /// Dials in a background task that outlives the calling request, because name resolution or a distant peer may take longer than a heartbeat's timeout.
     fn dial(&self, node: NodeId) -> PeerConnection {
         let endpoint = self.endpoint.clone();
         let place = self.address_of(node);
@@ -391,7 +388,7 @@ impl QuicPeers {
         self.request(node, TrafficClass::Snapshot, frame, QUERY_TIMEOUT).await.ok()
     }
 
-    /// Makes a request, and notes whether the peer answered.
+    /// Makes a request, and logs changes in the peer's reachability.
     async fn request_and_log(
         &self,
         node: NodeId,
@@ -452,8 +449,7 @@ impl QuicPeers {
         match tokio::time::timeout(ttl, &mut exchange).await {
             Ok(result) => result,
             Err(_) => {
-                // Let the late response free the link. With a distant peer, a heartbeat has no time
-                // to open a new one.
+                // Keep waiting for the response in the background, so that the link can be reused. With a distant peer, opening a new link takes longer than a heartbeat's timeout.
                 tokio::spawn(tokio::time::timeout(LATE_RESPONSE_TIMEOUT, exchange));
                 Err(no_response(format!("no reply within {} ms", ttl.as_millis())))
             }

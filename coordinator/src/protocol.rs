@@ -1,5 +1,4 @@
-//! Raises the log's protocol to the newest that all coordinators speak, once all of them have been
-//! reached.
+//! Raises the log's protocol version to the newest version that all coordinators support, once all of them have been reached.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +22,7 @@ pub(crate) async fn raise_while_leading(node: Node, peers: Arc<QuicPeers>, serve
         }
         let members = node.members().borrow().clone();
         let others = members.coordinators.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
-        // `None` is the minimum: a coordinator that was never reached may run an older release.
+        // `None` sorts lowest, so a coordinator that was never reached blocks the upgrade. It may run an older release.
         let common =
             others.map(|id| peers.protocol(id)).chain([Some(newest_version())]).min().flatten();
         if let Some(protocol) = common {

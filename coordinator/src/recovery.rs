@@ -1,8 +1,6 @@
 //! Recovers a cluster from one coordinator's data, when a majority is permanently lost.
 //!
-//! Two entries are appended to its log, as if by an elected leader. One revokes the other
-//! coordinators, and one makes this one the only voter. It then leads as soon as it starts, and
-//! refuses any old coordinator that returns.
+//! Two entries are appended to the survivor's log, as if by an elected leader. The first revokes the other coordinators, and the second makes the survivor the only voter. The survivor then leads as soon as it starts, and refuses any old coordinator that returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,8 +26,7 @@ use crate::raft::types::{
     members_of,
 };
 
-/// How far the term is advanced: more than the other coordinators can have reached since. The new
-/// leader must not reuse the term of a lost one, which workers and programs may still know.
+/// How far recovery advances the term. The jump exceeds any term that the lost coordinators can have reached, because workers and programs may still remember those terms.
 const TERM_INCREMENT: u64 = 1 << 20;
 
 /// Why the recovery of a cluster failed.
@@ -81,7 +78,7 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Opens the data in `dir` of the coordinator `identity`, whose directory is `identity_dir`.
+    /// Opens and locks the data directory `dir`. `identity` is the coordinator's identity, which is stored in `identity_dir`.
     ///
     /// # Errors
     /// The coordinator has no data there, or has used another directory since.
@@ -143,7 +140,7 @@ impl Survivor {
         self.membership.membership().voter_ids().count() / 2 + 1
     }
 
-    /// Term and index of its last entry.
+    /// The term and index of the survivor's last log entry.
     pub const fn last_term_and_index(&self) -> (u64, u64) {
         (self.last_log_id.leader_id.term, self.last_log_id.index)
     }

@@ -36,7 +36,7 @@ impl Secrets {
         Some(secret)
     }
 
-    /// Whom a valid secret identifies.
+    /// The requester to whom `secret` was issued, if the secret is still valid.
     pub fn holder(&self, secret: &str) -> Option<Requester> {
         let hash = blake3::hash(secret.as_bytes());
         self.lock_unexpired().iter().find(|one| one.secret_hash == hash).map(|one| one.holder.clone())

@@ -22,7 +22,7 @@ const RECOVERY_PERIOD: Duration = Duration::from_secs(2);
 /// Tracks which coordinators do not respond.
 #[derive(Debug, Default)]
 pub(crate) struct SilenceTracker {
-    /// The first of the current run of failed calls, for each traffic class.
+    /// When each coordinator's calls began to fail without a success in between, by traffic class.
     failing_since: BTreeMap<(NodeId, TrafficClass), Instant>,
     /// Coordinators reported as silent, with the time of their last failed call. One report covers
     /// all traffic classes, although their errors differ.

@@ -1,4 +1,4 @@
-//! Puts a coordinator of a cluster together.
+//! Starts a cluster's coordinator, and connects its components.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -42,13 +42,13 @@ use crate::threads::{SecondThread, Threads};
 /// How long a hand-over of leadership may take. An election takes longer.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause after a failed lookup of the coordinator's own name.
+/// The pause after a failed DNS lookup of the coordinator's own host name.
 const DNS_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Why a coordinator does not run, or runs no more.
+/// Why a coordinator failed to start, or has stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// Its address cannot be listened on.
+    /// The listening address cannot be bound.
     #[error("cannot listen")]
     Bind(#[from] BindError),
     /// The certificate is another coordinator's.
@@ -59,33 +59,33 @@ pub enum RunError {
     Identity {
         /// The name in the certificate.
         name: String,
-        /// The name that it should have.
+        /// The certificate name that belongs to this coordinator's id.
         expected: String,
     },
-    /// Its segments or its programs cannot be opened.
+    /// The segment files or the stored programs cannot be opened.
     #[error(transparent)]
     Server(#[from] allhands_server::StartError),
-    /// The thread of its history cannot be started.
+    /// The thread that writes the job history cannot be started.
     #[error("cannot start the thread that writes the job history")]
     History(#[source] std::io::Error),
-    /// Its second thread cannot be started.
+    /// The thread for network connections cannot be started.
     #[error("cannot start the thread for network connections")]
     Thread(#[source] std::io::Error),
     /// The log cannot be opened or joined.
     #[error("the coordinator's startup failed")]
     Raft(#[from] StartError),
-    /// Its directory is not the one that it used last.
+    /// The data directory is not the one that this coordinator used last.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// It cannot be admitted to the cluster.
+    /// The coordinator cannot be admitted to the cluster.
     #[error("the coordinator's startup failed")]
     Admission(#[from] AdmissionError),
-    /// It had to stop.
+    /// The coordinator has stopped because of a failure.
     #[error("{source}. The data directory is {dir}{}", operator_advice(source))]
     Stopped {
-        /// Its data directory.
+        /// The coordinator's data directory.
         dir: PathBuf,
-        /// Why it stopped.
+        /// Why Raft stopped.
         source: StoppedError,
     },
 }
@@ -122,7 +122,7 @@ pub struct Coordinator {
 /// Starts a coordinator of a cluster.
 ///
 /// # Errors
-/// When its address, directory or identity are not what they should be.
+/// Fails if the address, the data directory or the identity cannot be used.
 pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let own = config.identity.subject().clone();
     let expected = certificate_name(config.id);
@@ -159,8 +159,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         compaction: Compaction::default(),
         may_campaign: directory.log_status() != directory::LogStatus::Copying,
     };
-    // The log is restored through the loop, so the loop starts first and gets the log when it is
-    // up.
+    // Raft restores the state through the core loop. So the loop starts first, and receives the log once Raft is running.
     let (log_sender, log_ready) = tokio::sync::oneshot::channel();
     let ids = nodes.iter().copied().map(CoordinatorId).collect();
     let history = History::open(config.dir.join("history"), config.id, config.history)
@@ -185,7 +184,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let (server, core_loop) = allhands_server::clustered(parts, core_requests, log_ready)?;
     let core_loop = tokio::spawn(core_loop);
     let node = Node::start(raft, segments.clone(), Arc::clone(&peers), core).await?;
-    // If the loop no longer waits for this, it has stopped, which `Coordinator::stopped` reports.
+    // Sending fails only if the core loop has stopped, which `Coordinator::stopped` reports.
     let _ = log_sender.send(Arc::new(node.clone()));
     let (admission_sender, admission) =
         watch::channel(Admission::Waiting { responding: 1, required: addresses.len() });
@@ -243,8 +242,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     })
 }
 
-/// The address at which others reach this machine: the listening address, until its own member name
-/// resolves. A name server may learn of a machine only after its start.
+/// The IP address at which other nodes reach this machine. It is the listening address until the coordinator's own host name resolves, because DNS may learn of a machine only after its start.
 async fn advertised_ip(config: &Config) -> watch::Receiver<IpAddr> {
     let listen = config.listen.ip();
     let (sender, receiver) = watch::channel(listen);
@@ -270,32 +268,32 @@ async fn advertised_ip(config: &Config) -> watch::Receiver<IpAddr> {
 }
 
 impl Coordinator {
-    /// Where it listens.
+    /// The address on which the coordinator listens.
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The thread for work that must not delay Raft, such as pages. It ends with the coordinator.
+    /// The runtime for work that must not delay Raft, such as serving the dashboard. It ends with the coordinator.
     pub const fn background_runtime(&self) -> &Handle {
         &self.threads.second_runtime
     }
 
-    /// A handle for inspecting it from this process.
+    /// A handle for inspecting the coordinator from this process.
     pub fn observer(&self) -> Observer {
         self.observer.clone()
     }
 
-    /// The current leader, as far as it knows.
+    /// The current leader, as far as this coordinator knows.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.node.leader()
     }
 
-    /// Its admission status. The channel closes when it is fully admitted, or never will be.
+    /// The coordinator's progress in joining the replicated log. The channel closes once admission has succeeded or failed for good.
     pub fn admission(&self) -> watch::Receiver<Admission> {
         self.admission.clone()
     }
 
-    /// Waits until it is fully admitted.
+    /// Waits until the coordinator is fully admitted to the replicated log.
     ///
     /// # Errors
     /// Admission has failed for good.
@@ -313,29 +311,28 @@ impl Coordinator {
         }
     }
 
-    /// All coordinators that its log names.
+    /// All members of the cluster, according to the local log.
     ///
     /// # Errors
-    /// When it has stopped.
+    /// Fails if the coordinator has stopped.
     pub async fn members(&self) -> Result<Members, RunError> {
         let members = self.node.effective_members().await;
         members.map_err(|source| RunError::Stopped { source, dir: self.dir.clone() })
     }
 
-    /// Waits until the others say that it was removed from the cluster.
+    /// Waits until another coordinator reports that this coordinator was removed from the cluster.
     pub async fn removed(&self) {
         self.peers.wait_until_removed().await;
     }
 
-    /// Waits until it stops on a failure, and tells all connected peers why.
+    /// Waits until the coordinator stops because of a failure, and tells all connected peers the cause.
     pub async fn stopped(&self) -> RunError {
         let error = RunError::Stopped { source: self.node.wait_until_stopped().await, dir: self.dir.clone() };
         self.endpoint.close_with_fatal_error(&chain(&error)).await;
         error
     }
 
-    /// Stops it. Everything that it acknowledged is on disk already. A leader hands over first, so
-    /// programs wait only for a moment, not for an election.
+    /// Stops the coordinator. All acknowledged writes are already on disk. A leader first transfers its leadership, so that programs need not wait for an election.
     pub async fn stop(self) {
         if timeout(HAND_OVER_TIMEOUT, self.node.hand_over_leadership()).await.is_err() {
             tracing::warn!(

@@ -40,7 +40,7 @@ impl Compactor {
         // The last requested snapshot and purge, so that each is requested only once.
         let mut requested_snapshot = None;
         let mut purged = None;
-        // A file that cannot be rewritten stays as it is until the next start.
+        // After a failure, segment files are not compacted again until the next start.
         let mut rewriting = true;
         loop {
             tick.tick().await;
@@ -77,8 +77,7 @@ impl Compactor {
             *requested_snapshot = Some(applied);
             self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
         }
-        // Keep the log after the previous snapshot: the two together replace a damaged newest
-        // snapshot.
+        // Purge only up to the previous snapshot. If the newest snapshot is damaged, the previous snapshot and the log after it restore the state.
         if let Some(upto) = self.snapshots.previous_index()
             && Some(upto) > *purged
         {
@@ -88,7 +87,7 @@ impl Compactor {
         Ok(())
     }
 
-    /// Rewrites one mostly dead file. Returns `false` on failure.
+    /// Compacts one segment file that consists mostly of discarded segments. Returns `false` on failure.
     async fn compact_segment_file(&self) -> bool {
         let segments = self.segments.clone();
         let done = spawn_blocking(move || segments.compact().and_then(|()| segments.sync())).await;

@@ -10,9 +10,7 @@ pub use allhands_server::Durability;
 
 /// Interval of the leader's heartbeats.
 pub const HEARTBEAT_MS: u64 = 100;
-/// The heartbeat interval that openraft is configured with. It drops a response that takes more
-/// than three quarters of this, and without responses the lease ends. So this is as long as the
-/// election timeout allows, and `leadership::send_heartbeats` sends the actual heartbeats.
+/// The heartbeat interval that openraft is configured with. openraft drops responses that take more than three quarters of this interval, and a leader without responses loses its lease. So the interval is as long as the election timeout allows, and `leadership::send_heartbeats` sends the actual heartbeats.
 const OPENRAFT_HEARTBEAT_MS: u64 = 240;
 /// The minimum and maximum election timeout. The maximum is also the leader's lease. Measured
 /// failover takes 1.2 s at p99 and 1.5 s at most; doubling the timeouts would come too close to the
@@ -32,11 +30,11 @@ pub const SNAPSHOT_LOG_ENTRIES: u64 = 50_000;
 /// What a node is started with.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Stamped into the directory and into every message.
+    /// The cluster's id, which is recorded in the data directory and included in every message.
     pub cluster: ClusterId,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// Holds `log/`, `snapshots/`, the stamp and the lock.
+    /// The directory that holds `log/`, `snapshots/`, the lock file, and a file that identifies the owner.
     pub dir: PathBuf,
     /// When a write is acknowledged.
     pub durability: Durability,
@@ -50,9 +48,9 @@ pub struct Config {
 /// The thresholds at which a snapshot is taken.
 #[derive(Debug, Clone, Copy)]
 pub struct Compaction {
-    /// A snapshot after this many bytes of log.
+    /// A snapshot is taken after this many bytes of log.
     pub snapshot_log_bytes: u64,
-    /// A snapshot after this many entries.
+    /// A snapshot is taken after this many entries.
     pub snapshot_log_entries: u64,
 }
 
@@ -75,8 +73,7 @@ pub(crate) fn openraft_config(config: &Config) -> openraft::Config {
         // acknowledged.
         enable_leader_restore: Some(false),
         install_snapshot_timeout: SNAPSHOT_MESSAGE_TIMEOUT_MS,
-        // Snapshots and purges go by bytes, which openraft does not count: `compaction` triggers
-        // both.
+        // Snapshots and purges depend on the log's size in bytes, which openraft does not track. So `compaction` triggers both.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         // Replicate from the log as long as it is there; only a purged log needs a snapshot.

@@ -1,8 +1,6 @@
-//! Ownership of the data directory: an exclusive lock, and a stamp with cluster and node that is
-//! checked at every start.
+//! Guards the data directory with an exclusive lock and a *stamp*: a file with the ids of the owning cluster and node, which is checked at every start.
 //!
-//! The stamp is written once, before the first vote, and synced with its directory; the lock dies
-//! with the process. Starting with another node's directory would vote twice, so it is refused.
+//! The stamp is written and synced once, before the first vote. The lock is released when the process ends. Another node's directory is refused, because a node that used it could vote twice.
 
 use std::fs::{self, File};
 use std::io;
@@ -24,7 +22,7 @@ pub enum DirectoryLockError {
     /// Another process holds the lock, until it ends.
     #[error("{dir} is in use by another process")]
     InUse { dir: PathBuf },
-    /// It belongs to another node or cluster.
+    /// The directory belongs to another node or cluster.
     #[error(
         "{dir} belongs to another coordinator ({found}): give this one ({expected}) a directory of its own"
     )]

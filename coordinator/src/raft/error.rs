@@ -1,4 +1,4 @@
-//! One enum per operation of a node; each says whether trying again can help.
+//! The errors of a Raft node, with one enum for each operation.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use super::directory_lock::DirectoryLockError;
 use super::log::OpenLogError;
 use super::types::{NodeId, TypeConfig};
 
-/// Says why openraft stopped, without the names of its operations and types.
+/// Describes why openraft stopped, and omits openraft's internal operation and type names.
 pub(super) fn describe_fatal(fatal: &Fatal<TypeConfig>) -> String {
     match fatal {
         Fatal::StorageError(error) => {
@@ -40,25 +40,24 @@ pub enum StartError {
     Raft { cause: String },
 }
 
-/// Why a proposal did not get an index.
+/// Why a proposal was not confirmed as committed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// The proposal was certainly not appended. Send it to the leader, or retry once there is one.
     #[error("this coordinator is not the leader")]
     NotLeader {
-        /// Who leads, if known. May be this node, under another term than the proposal's fence.
+        /// The current leader, if known. It may be this node, in another term than the one that the proposal required.
         leader: Option<NodeId>,
     },
-    /// Appended by a leader that was deposed, so it may still be committed. The requester must ask
-    /// again with the same id.
+    /// The leader appended the proposal and was then deposed, so the proposal may or may not be committed. The requester must retry with the same id.
     #[error(
         "cannot tell whether the Raft log entry will be committed: {fence} appended it, but is no longer the leader"
     )]
     Unknown {
-        /// The fence it was proposed with.
+        /// The leader and term under which the entry was proposed.
         fence: Leader,
     },
-    /// Longer than an entry may be. Trying again cannot help.
+    /// The proposal exceeds the size limit of an entry. Trying again cannot help.
     #[error("a log entry of {bytes} bytes exceeds the limit of {max}")]
     TooLarge { bytes: usize, max: usize },
     /// This node has stopped; the outcome of a proposal in flight is unknown.
@@ -69,13 +68,13 @@ pub enum ProposeError {
 /// Why there is no read index.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadIndexError {
-    /// Ask the leader.
+    /// This node does not lead. Send the request to the leader.
     #[error("this coordinator is not the leader")]
     NotLeader {
         /// Who leads, if known.
         leader: Option<NodeId>,
     },
-    /// The leader hears no quorum. Trying again may help.
+    /// The leader cannot reach a quorum. Trying again may help.
     #[error("the leader cannot reach a majority of the coordinators: {cause}")]
     NoQuorum { cause: String },
     /// This node has stopped.
@@ -86,7 +85,7 @@ pub enum ReadIndexError {
 /// Why the membership was not changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// Ask the leader.
+    /// This node does not lead. Send the request to the leader.
     #[error("this coordinator is not the leader")]
     NotLeader {
         /// Who leads, if known.

@@ -1,10 +1,6 @@
-//! The replicated log on disk: votes, entries, the committed mark. openraft drives it through
-//! `RaftLogStorage`.
+//! The replicated log on disk: votes, entries and the commit index. openraft drives it through `RaftLogStorage`.
 //!
-//! It is `raft-log` (a write-ahead log in 4 MiB chunks, decision 0001) behind our own record
-//! layout. Writes go in order to one writer thread, which batches them and calls back after
-//! `fdatasync`; reads come from its cache (4 MiB, or what the open chunk has) or from the chunk
-//! files.
+//! The store wraps the crate `raft-log` (a write-ahead log in 4 MiB chunks, decision 0001), with our own record layout. Writes go in order to one writer thread, which batches them and calls back after `fdatasync`. Reads come from the chunk files, or from a cache that holds 4 MiB or the open chunk.
 //!
 //! After a crash, every write whose callback was called is there, and a torn last record is cut
 //! off. Any other damage prevents opening, because a node that forgets committed entries can lose
@@ -40,19 +36,15 @@ use super::types::{Entry, LogId, TypeConfig, Vote};
 
 /// The size of a chunk file. A purge frees whole chunks, and the open chunk is held in RAM.
 const CHUNK_BYTES: usize = 4 << 20;
-/// Entries kept in RAM. Replication that lags more reads from the chunk files, which are in the
-/// kernel's cache.
+/// Size limit for the entries cached in RAM. A follower that lags further is served from the chunk files, which are in the kernel's cache.
 const CACHE_BYTES_MAX: usize = 4 << 20;
 /// The limit on the number of cached entries, since even a small entry costs a map node.
 const CACHE_ENTRIES_MAX: usize = 100_000;
-/// Bytes handed to the writer thread and not yet written: 4 entries in flight and what replication
-/// sends.
+/// Size limit for the writer thread's queue. It has room for 4 entries in flight, and for those that replication delivers.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Buffer for the sequential read at start.
 const REPLAY_BUFFER_BYTES: usize = 1 << 20;
-/// How long the writer waits for more writes before a sync. Enough to take what is queued, but too
-/// short to sleep, since timers would wake it some 50 µs late. With zero it would not check the
-/// queue. Batches form during the previous sync.
+/// How long the writer waits for more writes before a sync. The value is just enough to drain the writes that were queued during the previous sync. With zero the writer would not check its queue, and with more it would sleep and wake some 50 µs late.
 const WRITE_BATCH_WAIT: Duration = Duration::from_nanos(50);
 
 /// Why the log in a directory cannot be used.
@@ -141,15 +133,14 @@ impl LogStore {
         Ok(self.files.read().await?.sizes.bytes_between(start, to.saturating_add(1)))
     }
 
-    /// Waits until everything written so far is as durable as this log promises.
+    /// Waits until all earlier writes have reached the configured durability.
     pub(crate) async fn flush(&self) -> io::Result<()> {
         let (done, flushed) = oneshot::channel();
         self.start_flush(FlushListener::Waiter(done))?;
         flushed.await.map_err(io::Error::other)?
     }
 
-    /// The error that has ended the writer, if one has. The write that closes a chunk has no
-    /// callback, so if that one fails, Raft only learns that the writer is gone.
+    /// The error that stopped the writer thread, if any. Raft may not have seen this error, because the write that closes a chunk has no callback.
     pub(crate) async fn writer_failure(&self) -> Option<io::Error> {
         let files = Arc::clone(&self.files);
         tokio::task::spawn_blocking(move || files.writer_failure()).await.ok()?
@@ -187,14 +178,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.flush().await
     }
 
-    /// Goes to the writer with the next append, because waking it for this alone would delay the
-    /// entry that is about to be applied. Losing it only makes the next start wait for the leader.
+    /// The commit index is flushed only with the next append, because waking the writer now would delay applying the entry. If the index is lost, the next start merely waits for the leader.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.files.write(RECORD_OVERHEAD_BYTES, move |OpenLog { log, .. }| {
             let stored = log.log_state().committed().map(|id| id.0);
             let last = log.log_state().last().map(|id| id.0);
-            // After a snapshot was installed the mark may lie beyond the log; the snapshot then
-            // covers it.
+            // After a snapshot was installed, the commit index may lie beyond the log. It need not be saved then, because the snapshot covers it.
             let committed = committed.filter(|id| Some(*id) > stored && Some(*id) <= last);
             committed.map_or(Ok(()), |id| log.commit(RecordId(id)).map(drop))
         })

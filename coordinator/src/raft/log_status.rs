@@ -2,13 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A coordinator's log status, as it reports it to one whose log is empty.
+/// The status of a coordinator's log, as reported to a peer whose own log is empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerLogStatus {
-    /// Its log is empty, or has only the initial membership.
+    /// Whether the log is empty, or has only the initial membership.
     pub(crate) is_new: bool,
-    /// The latest term that it knows.
+    /// The latest term that the reporting coordinator knows.
     pub(crate) term: u64,
-    /// Its last log index, if it leads and a majority has just confirmed that.
+    /// The last log index, if the reporting coordinator is the leader and a majority has just confirmed its leadership.
     pub(crate) leader_last_index: Option<u64>,
 }

@@ -1,5 +1,4 @@
-//! openraft's view of the replicated state: forwards what is committed to the core loop, and turns
-//! the core's images into snapshots.
+//! Adapts the core loop to openraft's state machine trait. Forwards committed entries to the loop, and stores the loop's encoded state as snapshots.
 //!
 //! Keeps only the log position and the membership. After a restart, openraft installs the last
 //! snapshot through this adapter, and applies the committed entries after it.
@@ -45,7 +44,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// The adapter with snapshots in `snapshots`, driving `core`.
+    /// Creates an adapter that sends its requests to `core`, and keeps snapshots in the directory `snapshots`.
     pub fn open(
         core: mpsc::Sender<CoreRequest>,
         segments: Segments,
@@ -165,8 +164,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.apply_buffer(&mut buffer).await
     }
 
-    /// Takes the image and links its segments before the next entry is applied. The builder does
-    /// the rest in the background.
+    /// Encodes the state and hard-links its segments before the next entry is applied. The builder does the rest in the background.
     async fn get_snapshot_builder(&mut self) -> Builder {
         let meta =
             SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() };

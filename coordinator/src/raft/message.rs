@@ -1,7 +1,6 @@
 //! The raft messages between coordinators: one request, one reply.
 //!
-//! Requests and replies are small and go through the wire codec; the bytes of entries, snapshots
-//! and segments follow as `bulk`, in the order of their heads, and are never decoded on the way.
+//! Requests and replies are small, and are encoded with the wire codec. The raw bytes of entries, snapshots and segments follow a request as its *bulk*, in the order in which the request lists them. The bulk is never decoded on the way.
 
 use allhands_common::id::{ClusterId, SegmentId};
 use allhands_server::segments::SegmentHead;
@@ -18,17 +17,17 @@ use super::types::{
 /// The limit on a message's bulk. It fits the largest entry, snapshot part or segment, or several
 /// smaller ones.
 pub const BULK_BYTES_MAX: usize = ENTRY_BYTES_MAX + 4096;
-/// Missing segments named in one reply; the sender asks again until there are none.
+/// The most missing segments that one reply lists. The snapshot's sender asks again until none are missing.
 pub const MISSING_SEGMENTS_MAX: usize = 4096;
 
 /// A call from one coordinator to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerRequest {
-    /// The cluster of the log.
+    /// The cluster that the sender belongs to.
     pub cluster: ClusterId,
     /// The sender. The link checks it against the certificate.
     pub from: NodeId,
-    /// The intended receiver. Its address may have been given to another node.
+    /// The intended receiver. The actual receiver checks this id, because addresses can be reassigned.
     pub to: NodeId,
     pub call: PeerCall,
 }
@@ -57,7 +56,7 @@ pub enum PeerCall {
         /// Offset in the file.
         offset: u64,
     },
-    /// The file is complete: which of its segments are missing?
+    /// Sent once the state file is complete. Asks which of the snapshot's segments the receiver lacks.
     SnapshotMissing { transfer: u64 },
     /// Segments; their bytes are the bulk, in this order.
     SnapshotSegments {
@@ -65,7 +64,7 @@ pub enum PeerCall {
         /// The segments in the bulk.
         heads: Vec<SegmentHead>,
     },
-    /// Everything is there: sync it and install it.
+    /// Tells the receiver to sync and install the snapshot, now that all of it was sent.
     SnapshotInstall {
         transfer: u64,
         /// The leader's vote.
@@ -80,7 +79,7 @@ pub struct Candidacy {
     pub vote: Vote,
     /// The candidate's last entry.
     pub last_log_id: Option<LogId>,
-    /// Whether the leader has asked it to stand, so that the leader's lease is no obstacle.
+    /// Whether the leader is transferring leadership to the candidate. Voters then ignore the leader's lease.
     pub is_leadership_transfer: bool,
 }
 
@@ -91,16 +90,16 @@ impl From<VoteRequest<TypeConfig>> for Candidacy {
     }
 }
 
-/// Entries to append after `previous`.
+/// Raft's AppendEntries request: entries to append after `prev_log_id`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Append {
     /// The position of this request in a pipeline; `None` for heartbeats, which are not pipelined.
     pub position: Option<PipelinePosition>,
     /// The leader's vote.
     pub vote: Vote,
-    /// The entry before the first.
+    /// The id of the log entry that directly precedes `entries`.
     pub prev_log_id: Option<LogId>,
-    /// Committed in the cluster.
+    /// The last entry that the leader knows to be committed.
     pub committed: Option<LogId>,
     /// The entries, whose payloads are the bulk.
     pub entries: Vec<EntryHead>,
@@ -111,9 +110,9 @@ pub struct Append {
 pub struct PipelinePosition {
     /// Identifies the sender's process. Each process numbers its pipelines anew.
     pub boot_id: u64,
-    /// A pipeline of that process; a later one has a higher number.
+    /// The pipeline's number within the sender's process. Later pipelines have higher numbers.
     pub pipeline: u64,
-    /// 0 for the first append in it.
+    /// The append's sequence number within the pipeline, starting at 0.
     pub sequence: u64,
 }
 
@@ -129,7 +128,7 @@ pub struct EntryHead {
 pub enum EntryKind {
     /// A leader's first entry.
     Blank,
-    /// This many bytes of the bulk.
+    /// A proposed entry, whose payload takes `bytes` bytes of the bulk.
     Proposal { bytes: u32 },
     /// The coordinators that vote from now on.
     Membership(Membership),
@@ -148,7 +147,7 @@ pub enum PeerReply {
     Stored,
     /// These segments of the snapshot are missing; at most [`MISSING_SEGMENTS_MAX`] are named.
     Missing(Vec<SegmentId>),
-    /// The snapshot is installed and durable, or was outdated by this vote.
+    /// The receiver's current vote. The snapshot is installed and durable, unless this vote is newer than the sender's.
     Installed(Vote),
     /// The call was not carried out.
     Refused(Refusal),
@@ -157,7 +156,7 @@ pub enum PeerReply {
 /// Why a call was not carried out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// Meant for another node or cluster: the sender's address book is outdated.
+    /// The request was meant for another node or cluster, so the sender has an outdated address.
     #[error(
         "the request reached the wrong node (coordinator {node} of cluster {cluster}): check --members"
     )]
@@ -166,14 +165,14 @@ pub enum Refusal {
         node: NodeId,
         cluster: ClusterId,
     },
-    /// Bulk and heads do not fit together, or a part is out of place.
+    /// The bulk does not match the lengths in the request, or a part of a snapshot has the wrong offset.
     #[error("the request is invalid: {what}")]
     Malformed { what: String },
     /// A later pipeline or transfer has taken over, or an earlier append of the pipeline never
     /// arrived.
     #[error("the request was dropped: {what}")]
     Superseded { what: String },
-    /// The node has stopped, or stops because of this.
+    /// The receiving node has stopped, possibly because it failed to handle this call.
     #[error("the receiving coordinator has stopped: {cause}")]
     Stopped { cause: String },
     /// The node's log is empty, and it does not take part yet.
@@ -184,7 +183,7 @@ pub enum Refusal {
     NotAdmitted,
 }
 
-/// Splits entries into heads and one bulk.
+/// Splits entries into their headers and one buffer with all their payloads.
 pub(crate) fn pack_entries(entries: Vec<Entry>) -> (Vec<EntryHead>, Bytes) {
     let mut proposals = Vec::new();
     let mut heads = Vec::with_capacity(entries.len());
@@ -192,7 +191,7 @@ pub(crate) fn pack_entries(entries: Vec<Entry>) -> (Vec<EntryHead>, Bytes) {
         let kind = match entry.payload {
             Payload::Blank => EntryKind::Blank,
             Payload::Normal(Proposal(bytes)) => {
-                // The log refuses longer entries.
+                // The length fits into 32 bits, because the log refuses larger entries.
                 let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
                 proposals.push(bytes);
                 EntryKind::Proposal { bytes: length }

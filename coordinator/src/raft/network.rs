@@ -1,8 +1,6 @@
 //! openraft's network over our transport: one client per peer and traffic class.
 //!
-//! Appends are pipelined, [`APPENDS_IN_FLIGHT_MAX`] at a time, numbered so that the receiver can
-//! put them in order. Nothing here survives a crash; every error ends in openraft sending again
-//! from what is known to match.
+//! Appends are pipelined, [`APPENDS_IN_FLIGHT_MAX`] at a time, and numbered so that the receiver can put them in order. Nothing here is persisted. After any error, openraft resends from the last entry that is known to match.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -40,9 +38,7 @@ pub const APPENDS_IN_FLIGHT_MAX: usize = 4;
 /// always needs longer never catches up. A dead peer is noticed much earlier, because its
 /// connection ends.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a commit notice may wait for an append to carry it. It only affects what the follower
-/// has applied, which matters when it becomes the leader. openraft would send each notice at once:
-/// half of all messages between coordinators, just when the leader has to act on the entry.
+/// How long a commit notice (a new commit index without entries) may wait to be piggybacked on an append. The delay only makes the follower apply entries later. openraft would send each notice at once, which would double the messages between coordinators just when the leader is busy with the entry.
 const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(10);
 
 /// Makes clients for peers.
@@ -62,8 +58,7 @@ pub(crate) struct SequenceNumbers {
 }
 
 impl SequenceNumbers {
-    /// Starts at a random number, to differ from other processes of this node. Their order does not
-    /// matter.
+    /// Starts at a random number, so that the numbers differ from those that this node used before a restart. They need not be higher.
     pub(crate) fn new() -> io::Result<Self> {
         let [a, b, c, d, e, f, g, h, ..] = nonce()?;
         let boot_id = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
@@ -199,8 +194,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for PeerClient<T> {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // openraft sends heartbeats as streams of one, beside the replication of entries to the
-        // same peer.
+        // Heartbeats get no pipeline position. openraft sends each as a separate one-item stream, in parallel with the stream of entries.
         let position = (self.class == TrafficClass::Append).then(|| PipelinePosition {
             boot_id: self.sequence_numbers.boot_id,
             pipeline: self.next_number(),
@@ -209,7 +203,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for PeerClient<T> {
         let pipeline = Pipeline {
             position,
             peer: &*self,
-            // openraft's ttl is the heartbeat interval, also for entries.
+            // openraft's timeout is the heartbeat interval, which is too short for entries.
             ttl: if position.is_some() { APPEND_TIMEOUT } else { option.soft_ttl() },
             input: Some(input),
             in_flight: InFlight::new(),
@@ -264,7 +258,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for PeerClient<T> {
     }
 }
 
-/// The appends in flight to one peer. Answers come out in the order of the requests.
+/// The appends in flight to one peer. Responses are yielded in the order of the requests.
 struct Pipeline<'s, T, S> {
     peer: &'s PeerClient<T>,
     position: Option<PipelinePosition>,
@@ -273,7 +267,7 @@ struct Pipeline<'s, T, S> {
     in_flight: InFlight,
     /// Last entry of each request in flight.
     last_ids_in_flight: VecDeque<Option<LogId>>,
-    /// A request of this pipeline was accepted, so the logs agree up to its end.
+    /// Whether the peer has accepted a request of this pipeline, which proves that the two logs match up to that request.
     logs_match: bool,
     /// A commit notice waiting for an append to carry it, and the deadline for sending it alone.
     delayed_commit: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
@@ -316,8 +310,7 @@ where
         }
     }
 
-    /// Whether `request` is only a commit notice. openraft accepts the response to a later request
-    /// in place of its response. Heartbeats and probes look the same, but need their own responses.
+    /// Whether `request` only announces a new commit index. Such a request may be dropped, because openraft accepts the response to any later request instead. Heartbeats and probes have no entries either, but need their own responses.
     fn is_commit_notice(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         self.position.is_some() && self.logs_match && request.entries.is_empty()
     }
@@ -348,8 +341,7 @@ where
                 let goes_on = matching == end;
                 (Ok(Ok(matching)), goes_on.then_some(self))
             }
-            // After an accepted request, a conflict can only be a response that is out of order.
-            // openraft would conclude that the follower has lost its log.
+            // After an accepted request, a conflict can only come from reordering. Report it as a network error, or openraft would conclude that the follower has lost its log.
             Ok(Err(AppendError::Conflict { log_id: at, .. })) if self.logs_match => {
                 let cause = format!(
                     "the follower accepted log entries, but then reported that its log differs from the leader's at entry {}",

@@ -1,9 +1,6 @@
 //! One member of the replicated log, as the rest of the coordinator sees it.
 //!
-//! The core loop must be running before [`Node::start`] returns: the last snapshot and the
-//! committed entries behind it are applied through it first. Everything acknowledged survives a
-//! crash of this node (with [`Durability::Disk`], of all nodes); proposals in flight have an
-//! unknown outcome.
+//! The core loop must already run during [`Node::start`], which restores the last snapshot and the later committed entries through the loop. Acknowledged entries survive a crash of this node, and with [`Durability::Disk`] a crash of all nodes. Proposals in flight during a crash have an unknown outcome.
 //!
 //! [`Durability::Disk`]: super::config::Durability::Disk
 
@@ -57,8 +54,7 @@ type RaftState = openraft::RaftState<TypeConfig>;
 /// second.
 pub(crate) const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A leader counts as gone after this long. It sends ten heartbeats a second, and an election takes
-/// a second.
+/// A leader counts as gone after this long without a message. Leaders send ten heartbeats a second, and an election takes a second.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a hand-over checks the new leader's progress.
@@ -87,7 +83,7 @@ struct NodeGuards {
 pub struct Follower {
     /// The time since the follower's last response.
     pub since_response: Option<Duration>,
-    /// The last entry that it has for certain.
+    /// The index of the last entry that the follower has confirmed.
     pub last_index: Option<u64>,
 }
 
@@ -176,7 +172,7 @@ impl Node {
     /// timeout.
     async fn elect_if_alone(&self) -> Result<(), StartError> {
         let failed = |fatal: Fatal<TypeConfig>| StartError::Raft { cause: describe_fatal(&fatal) };
-        // Not from the metrics: they are empty until the first event.
+        // Read the Raft state directly, because openraft's metrics are empty until its first event.
         let voters = self.raft.with_raft_state(|state| {
             state.membership_state.effective().voter_ids().collect::<Vec<_>>()
         });
@@ -186,8 +182,7 @@ impl Node {
         Ok(())
     }
 
-    /// Proposes an encoded entry, after all earlier proposals, if `fence` still leads. The returned
-    /// future gives the outcome. Dropping it does not withdraw the proposal.
+    /// Proposes an encoded entry, after all earlier proposals. The proposal is refused unless `fence` is still the leader. The returned future gives the outcome, and dropping it does not withdraw the proposal.
     pub async fn propose(
         &self,
         entry: Bytes,
@@ -218,8 +213,7 @@ impl Node {
         })
     }
 
-    /// Waits until everything committed before the call is applied here, and returns that index.
-    /// One call can serve all waiting readers. Asks a quorum, and trusts no clock.
+    /// Waits until everything committed before the call is applied here, and returns that index. One call can serve all waiting readers. Leadership is confirmed with a quorum, not with a clock-based lease.
     pub async fn read_index(&self) -> Result<u64, ReadIndexError> {
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.log_id().index),
@@ -261,7 +255,7 @@ impl Node {
         (heard.elapsed() < LEADER_TIMEOUT).then_some(leader)
     }
 
-    /// Whether it has no log, and has given no vote.
+    /// Whether this node has no log entries, and has never voted.
     pub(crate) async fn is_new(&self) -> Result<bool, StoppedError> {
         Ok(!self.raft.is_initialized().await.map_err(stopped_error)?)
     }
@@ -297,8 +291,7 @@ impl Node {
         Ok(status)
     }
 
-    /// Makes the first membership of a new cluster, on one node. `Ok` also when that was done
-    /// before.
+    /// Bootstraps a new cluster with `members`. Also returns `Ok` if this node is already initialized.
     pub async fn initialize(
         &self,
         members: BTreeMap<NodeId, Member>,
@@ -314,8 +307,7 @@ impl Node {
         }
     }
 
-    /// The members according to the end of the log, which may not be committed. Available as soon
-    /// as the node starts.
+    /// The members according to the latest membership entry, which may not be committed. They are available as soon as the node starts.
     pub async fn effective_members(&self) -> Result<Members, StoppedError> {
         let read_members = |state: &RaftState| members_of(state.membership_state.effective());
         self.raft.with_raft_state(read_members).await.map_err(stopped_error)
@@ -323,13 +315,13 @@ impl Node {
 
     /// The voters and learners.
     pub async fn membership(&self) -> Result<Membership, StoppedError> {
-        // Not from the metrics: they are empty until the first event.
+        // Read the Raft state directly, because openraft's metrics are empty until its first event.
         let read_members =
             |state: &RaftState| state.membership_state.effective().membership().clone();
         self.raft.with_raft_state(read_members).await.map_err(stopped_error)
     }
 
-    /// Lets a node receive the log without a vote. Its id must never have been used.
+    /// Adds a learner: a node that receives the log but does not vote. The node's id must never have been used before.
     pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), MembershipError> {
         membership_result(self.raft.add_learner(node, member, false).await)
     }
@@ -382,7 +374,7 @@ impl Node {
         }
     }
 
-    /// The others, as this node sees them while it leads.
+    /// The replication status of each follower. The map is empty unless this node leads.
     pub fn followers(&self) -> BTreeMap<NodeId, Follower> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let heard = metrics.heartbeat.unwrap_or_default();
@@ -449,7 +441,7 @@ impl Node {
         self.server.serve(request, bulk).await
     }
 
-    /// Ends this node; what it acknowledged is durable already.
+    /// Shuts this node down. Nothing needs to be flushed, because all acknowledged writes are already durable.
     pub async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft panicked");

@@ -1,8 +1,6 @@
 //! Puts the appends of a leader's pipeline in order, so that several can wait for the disk at once.
 //!
-//! Each pipeline has a task. It holds appends that arrive early, feeds openraft's `stream_append`
-//! in order, and hands out the answers, which come in the same order. A later pipeline of the same
-//! peer ends the previous one, and an idle one ends by itself. Nothing survives a crash.
+//! Each pipeline has a task, which buffers appends that arrive early, feeds them to openraft's `stream_append` in order, and returns the responses. A pipeline ends when the same peer opens a newer one, or when it is idle for too long. Nothing is persisted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -73,10 +71,9 @@ impl Pipelines {
         from: NodeId,
         position: PipelinePosition,
     ) -> Option<mpsc::Sender<PendingAppend>> {
-        // One map operation under the lock: a panic cannot leave it half done.
+        // Poisoning can be ignored, because the map is changed by a single operation.
         let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
-        // A late append from a dead process briefly replaces its successor's pipeline. The
-        // successor then opens a new one.
+        // A late append from before the peer's restart may replace the peer's current pipeline. That is harmless, because the peer then opens a new pipeline.
         if let Some(existing) = by_peer.get(&from).filter(|existing| existing.boot_id == position.boot_id)
         {
             if existing.pipeline == position.pipeline {

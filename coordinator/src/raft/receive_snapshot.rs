@@ -1,4 +1,4 @@
-//! The follower's side of a snapshot transfer. One at a time: a new one ends the one before.
+//! The follower's side of a snapshot transfer. Only one transfer runs at a time, so a new transfer cancels the previous one.
 //!
 //! The state file goes to a scratch directory. Segments go straight into the live store, although
 //! the state does not refer to them yet. Installing checks, syncs and publishes everything before
@@ -22,10 +22,10 @@ use super::types::{NodeId, TypeConfig, Vote};
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// Longest state file that is taken: 64 B for each of 64 million descriptors.
+/// The largest state file that is accepted. It allows 64 bytes for each of 64 million segment descriptors.
 const STATE_FILE_BYTES_MAX: u64 = 4 << 30;
 
-/// The transfer in progress.
+/// Receives snapshots from the leader, and tracks the transfer in progress.
 #[derive(Debug)]
 pub(crate) struct SnapshotReceiver {
     segments: Segments,
@@ -41,13 +41,13 @@ struct Transfer {
     file: Arc<File>,
     file_bytes: u64,
     received_bytes: u64,
-    /// Parsed when the file is complete.
+    /// The segments that the state file lists. They are parsed once the file is complete.
     segment_heads: Option<Arc<Vec<SegmentHead>>>,
 }
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        // The next start removes unpublished directories too. Until then this only costs space.
+        // A failure only wastes disk space, because the next start removes unpublished directories.
         if let Err(error) = fs::remove_dir_all(&self.scratch_dir) {
             tracing::warn!(scratch = ?self.scratch_dir, %error, "cannot remove the temporary files of a snapshot transfer");
         }

@@ -1,7 +1,4 @@
-//! The leader's side of a snapshot transfer: the state file in parts, then the segments that the
-//! follower lacks, then the order to install. Every message is small enough to be answered within
-//! its ttl. A lost message fails the transfer. openraft then starts again, and the follower lacks
-//! fewer segments.
+//! The leader's side of a snapshot transfer. It sends the state file in parts, then the segments that the follower lacks, and finally a request to install. Every message is small enough to complete within its timeout. A lost message fails the transfer. openraft then starts again, but segments that have arrived are not resent.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -71,8 +71,7 @@ impl Server {
         }
     }
 
-    /// openraft needs to know which leader has handed over. The message does not say, so this
-    /// node's current leader is assumed.
+    /// Builds openraft's vote request. For a leadership transfer, openraft needs to know the outgoing leader. The message does not include it, so this node's current leader is assumed.
     async fn vote_request(&self, candidacy: Candidacy) -> Result<VoteRequest<TypeConfig>, Refusal> {
         let mut request = VoteRequest::new(candidacy.vote, candidacy.last_log_id);
         if candidacy.is_leadership_transfer {

@@ -6,11 +6,7 @@
 //! snapshots/building-…, snapshots/incoming-…               removed at start
 //! ```
 //!
-//! Driven by the state machine adapter (build, install, read) and by the receiver of a leader's
-//! snapshot. A snapshot is written under another name, synced, renamed, and the directory synced:
-//! after a crash it is there whole or not at all. Its segment files are linked, so the live store
-//! may discard and unlink. The last two are kept; a snapshot that fails its checksum is passed over
-//! for the one before.
+//! The state machine adapter builds, installs and reads snapshots, and the snapshot receiver stores those from a leader. A snapshot is written under a temporary name, synced and renamed, so after a crash it is either complete or absent. Its segment files are hard links, so the live store may delete its own. The last two snapshots are kept, and the older is used if the newer fails its checksum.
 
 mod format;
 
@@ -31,8 +27,7 @@ use super::types::SnapshotMeta;
 const SNAPSHOTS_KEPT: usize = 2;
 const STATE_FILE: &str = "state";
 
-/// The location of a snapshot, as openraft passes it around. Its files do not change while it is
-/// one of the last two.
+/// The location of a snapshot, which openraft passes around in place of the data. The files stay unchanged until two newer snapshots exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotHandle {
     pub(crate) dir: PathBuf,
@@ -54,9 +49,9 @@ impl SnapshotHandle {
 pub(crate) struct Snapshots {
     root: PathBuf,
     durability: Durability,
-    /// Raft's thread takes this lock, so it is never held while the disk works.
+    /// Raft's thread takes this lock, so it is never held during disk I/O.
     state: Arc<Mutex<LatestSnapshots>>,
-    /// Held while a snapshot is named, so that the newest has the highest number.
+    /// Held while a snapshot gets its final name, so that the newest snapshot has the highest sequence number.
     publish_lock: Arc<Mutex<()>>,
 }
 
@@ -114,8 +109,7 @@ impl Snapshots {
         self.lock_latest().previous_index
     }
 
-    /// An empty directory, for a snapshot that is being built or received. Not a snapshot until
-    /// published.
+    /// Creates an empty directory for a snapshot that is being built or received. The directory counts as a snapshot only after `publish`.
     pub(crate) fn create_scratch_dir(&self, purpose: &str) -> io::Result<PathBuf> {
         let dir = self.root.join(format!("{purpose}-{:020}", self.next_sequence()));
         fs::create_dir(&dir)?;
@@ -163,7 +157,7 @@ impl Snapshots {
         for entry in fs::read_dir(&self.root)? {
             let entry = entry?;
             if let Some(order) = entry.file_name().to_str().and_then(parse_name) {
-                // By age, not by index: a leader's snapshot may replace a later one of ours.
+                // Sort by sequence number, not by log index, because a leader's snapshot may replace a local snapshot with a higher index.
                 published.push((order.1, entry.path()));
             }
         }

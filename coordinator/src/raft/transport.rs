@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::message::{PeerReply, PeerRequest};
 use super::types::{Member, NodeId};
 
-/// One connection of the three per peer: bulk must never delay heartbeats.
+/// Selects one of the three connections to a peer. They are separate so that bulk data never delays heartbeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TrafficClass {
     /// Entries. Up to 4 calls in flight.
@@ -21,7 +21,7 @@ pub enum TrafficClass {
     Snapshot,
 }
 
-/// Why a call has no response. It may have been carried out.
+/// Why a call got no response. The peer may still have carried the call out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// No connection: openraft waits before it tries again.
@@ -34,7 +34,7 @@ pub enum PeerError {
 
 /// The links to the other coordinators.
 pub trait PeerTransport: Send + Sync + 'static {
-    /// Gives the address, from the log, of a coordinator that will be called soon.
+    /// Tells the transport the address that the log has for a coordinator, before that coordinator is called.
     fn set_address(&self, _node: NodeId, _member: &Member) {}
 
     /// Sends `request` with its `bulk` to `target` and waits at most `ttl` for the response.

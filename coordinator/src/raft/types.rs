@@ -1,7 +1,6 @@
 //! The types that openraft is parametrised with, and this crate's aliases for them.
 //!
-//! This layer replicates opaque bytes: a [`Proposal`] is an encoded entry that only the core can
-//! read. All of them are plain data; the log store and the snapshots own their layout on disk.
+//! This layer replicates opaque bytes: a [`Proposal`] is an encoded entry that only the core loop can read. The types here are plain data, and the log store and the snapshots define their encoding on disk.
 
 use core::fmt;
 use std::collections::BTreeSet;
@@ -17,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// A coordinator's number. Never reused: a removed coordinator does not come back.
 pub type NodeId = u64;
 
-/// Longest encoded entry that may be proposed, in bytes. Larger payloads are segments or blobs.
+/// The size limit of a proposed entry, in bytes. Larger payloads are segments or blobs.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 
 openraft::declare_raft_types!(
@@ -30,7 +29,7 @@ openraft::declare_raft_types!(
         Node = Member,
 );
 
-/// The leader of a term, and the fence that every proposal carries.
+/// A term and its leader. Every proposal carries one as a fencing token.
 pub type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
 /// Converts openraft's leader id to the core loop's.
 pub(crate) const fn leader_of(id: LeaderId) -> Leader {
@@ -44,7 +43,7 @@ pub(crate) const fn leader_id_of(leader: Leader) -> LeaderId {
 
 /// Leader and index of an entry.
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
-/// A vote given, or (when committed) a leader recognised.
+/// A node's vote for a candidate. A *committed* vote means that a quorum has elected that candidate.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 /// The voters and learners, with their addresses.
 pub type Membership = openraft::Membership<NodeId, Member>;
@@ -81,12 +80,12 @@ pub struct ProposalReceipt {
 pub struct Member {
     /// `HOST:PORT`, as the operator wrote it. The first release wrote `coordinator-N`.
     pub name: String,
-    /// The addresses that `name` resolved to at that time.
+    /// The addresses that `name` resolved to when the member was added.
     pub addresses: Vec<SocketAddr>,
 }
 
 impl Member {
-    /// The coordinator at `place`.
+    /// Creates a member by resolving `place`. If the lookup fails, the member has no addresses.
     pub(crate) async fn resolve(place: &HostPort) -> Self {
         let addresses = place.addresses().await.unwrap_or_default();
         Self { name: place.name().to_owned(), addresses }

@@ -22,8 +22,7 @@ use crate::raft::types::LogId;
 /// The size from which an entry counts as large. Copying a smaller one is cheaper than waiting for
 /// the disk.
 pub(super) const LARGE_ENTRY_BYTES_MIN: u64 = 32 << 10;
-/// The other coordinators may commit an entry before this one has written it. Applying the entry
-/// waits for the write until this long after its append.
+/// How long, from an entry's append, applying the entry may wait for the local write. The wait arises because the other coordinators can commit an entry before this coordinator has written it.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The locations of large entries in the log's files. Clones share their state. The default value
@@ -31,7 +30,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Extents {
     directory: Option<Arc<Path>>,
-    /// Raft's thread takes this lock, so it is never held while the disk works.
+    /// Raft's thread takes this lock, so it is never held during disk I/O.
     state: Arc<Mutex<ExtentState>>,
     /// The hard links, by chunk number. This lock is held while links are created or removed.
     links: Arc<Mutex<BTreeMap<u64, Arc<LogFile>>>>,
@@ -105,9 +104,9 @@ impl Extents {
         }
     }
 
-    /// The extent of the proposal that is applied next, once it is written.
+    /// Waits until the entry `applied` is written, and returns its extent. Returns `None` if it has no extent, or if the write fails or times out.
     pub(crate) async fn take_when_written(&self, applied: LogId) -> Option<Extent> {
-        // Earlier ones were truncated, or replaced by a snapshot.
+        // Drop the records of earlier entries too. Those entries were truncated, or replaced by a snapshot.
         let last = lock(&self.state).unapplied.extract_if(..=applied.index, |_, _| true).last();
         let (_, AppendedEntry { extent, appended_at, mut is_written, .. }) =
             last.filter(|(_, it)| it.id == applied)?;

@@ -1,9 +1,6 @@
 //! Decides which thread writes to the log's files.
 //!
-//! `raft-log` leaves the disk to its writer thread, except when a chunk is full: then its caller
-//! creates the next file and syncs the directory. That would stop heartbeats for as long as the
-//! disk is busy. So a write that may fill the chunk is *deferred* to another thread, and so are the
-//! writes that come before it is done. Reads wait for them without blocking.
+//! `raft-log` does its disk I/O on a writer thread, with one exception: when a chunk is full, the calling thread creates the next file and syncs the directory. On Raft's thread, that would stop heartbeats while the disk is busy. So a write that may fill the chunk is *deferred* to another thread, as are all writes that arrive before it completes. Reads wait asynchronously for the deferred writes.
 
 use std::io;
 use std::sync::{Arc, RwLock, RwLockReadGuard, mpsc};
@@ -70,7 +67,7 @@ impl Files {
         &self.shared.failure
     }
 
-    /// The log with all writes so far.
+    /// Waits for the deferred writes, and locks the log for reading.
     pub(super) async fn read(&self) -> io::Result<RwLockReadGuard<'_, OpenLog>> {
         if self.is_deferring() {
             // This cannot fail: `self` holds the sender.
@@ -80,8 +77,7 @@ impl Files {
         self.shared.open_log.read().map_err(poisoned_error)
     }
 
-    /// Carries out a write of at most `bytes`, after all earlier ones. If a deferred write fails,
-    /// so does all that follows.
+    /// Carries out a write of at most `bytes` bytes, after all earlier writes. Once a deferred write has failed, all later reads and writes fail too.
     pub(super) fn write(
         &self,
         bytes: u64,
@@ -144,8 +140,7 @@ impl OpenLog {
     }
 }
 
-/// A write that panicked may have left half a step behind: the node must stop, as after a failed
-/// write.
+/// The error after a write has panicked. The log may be half updated, so the node must stop, as after a failed write.
 fn poisoned_error<E>(_: E) -> io::Error {
     io::Error::other("an earlier write to the raft log panicked; this is a bug in allhands")
 }

@@ -1,6 +1,4 @@
-//! Reads entries for replication and apply, by bytes: never more than [`READ_BYTES_MAX`] under one
-//! lock or in one message, however many entries are asked for. Holds nothing; a reader may be
-//! dropped and made at any time.
+//! Reads log entries, to replicate or apply them. At most [`READ_BYTES_MAX`] bytes are read under one lock or for one message, however many entries are requested. A reader has no state, so it may be created and dropped at any time.
 
 use std::fmt::Debug;
 use std::io;
@@ -69,7 +67,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
     {
         let (first, end) = half_open_bounds(&range);
         let reader = &*self;
-        // Applied in order, so a part is read only when the part before it has been taken.
+        // The stream is lazy: each batch of entries is read only after the previous batch was consumed.
         let parts = stream::try_unfold(first, move |start| async move {
             let part = if start < end { reader.read_batch(start, end).await? } else { Vec::new() };
             // A purge between two reads must not leave a gap.

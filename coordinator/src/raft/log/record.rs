@@ -1,5 +1,4 @@
-//! What one record of the log looks like to `raft-log`, which frames and checksums (CRC32) every
-//! record itself.
+//! The encoding of log records for the crate `raft-log`, which adds framing and a CRC32 to every record.
 //!
 //! ```text
 //! id    log id (24 bytes, see `layout`)
@@ -8,11 +7,9 @@
 //!       check: the first 4 bytes of the blake3 of kind and length
 //! ```
 //!
-//! The check keeps a flipped bit in `length` from looking like a torn tail: `raft-log` cuts the log
-//! where a record ends before its length says, and must only do that where the file itself ends.
+//! `check` prevents a corrupted `length` from being mistaken for a torn last write. `raft-log` truncates the log at a record that is shorter than its length, which is only safe at the real end of the file.
 //!
-//! Driven by the log store, on the caller's thread when encoding, on the opening thread when
-//! replaying. A record is on disk only once its [`FlushCallback`] callback has run.
+//! Records are encoded on the thread that writes to the log store, and decoded for replay on the thread that opens it. A record is on disk only once its [`FlushCallback`] has run.
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, OnceLock};
@@ -48,13 +45,12 @@ pub(crate) struct NoUserData;
 
 /// The party to notify when a write has reached the disk, or has failed.
 pub(crate) enum FlushListener {
-    /// openraft's callback, and a signal for the extents of any large entries in the write.
+    /// openraft's callback. If the write has large entries, the sender signals that their bytes can now be read from the file.
     Raft(IOFlushed<TypeConfig>, Option<watch::Sender<bool>>),
     Waiter(oneshot::Sender<io::Result<()>>),
 }
 
-/// The first failed write. It ends the writer, so later writes would only report that the writer is
-/// gone.
+/// The error of the first failed write. It is saved because that failure stops the writer, and later writes would only report that the writer is gone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FirstFailure(Arc<OnceLock<(io::ErrorKind, String)>>);
 
@@ -105,7 +101,7 @@ impl FlushListener {
                 }
                 flushed.io_completed(result);
             }
-            // The waiter may have been cancelled; the write itself stands.
+            // The waiter may have been cancelled, which does not affect the write.
             Self::Waiter(waiter) => drop(waiter.send(result)),
         }
     }
@@ -127,7 +123,7 @@ impl raft_log::Types for RecordTypes {
     }
 }
 
-/// Bytes that an entry counts for in every budget of this module.
+/// The size that an entry is charged in the log's size limits: its payload plus a fixed overhead.
 pub(crate) fn body_bytes(payload: &Payload) -> u64 {
     const OVERHEAD_BYTES: u64 = 64;
     match payload {

@@ -1,12 +1,11 @@
 //! How many bytes each entry of the log has, so that reads, snapshots and purges are bounded by
 //! bytes.
 //!
-//! Four bytes an entry, in RAM only: filled from the log when it is opened, kept in step by every
-//! write.
+//! The sizes take four bytes per entry, and are only in RAM. They are loaded when the log is opened, and updated by every write.
 
 use std::collections::VecDeque;
 
-/// Sizes of the entries `first..first + bytes.len()`.
+/// The sizes of consecutive log entries, starting at `first_index`.
 #[derive(Debug, Default)]
 pub(crate) struct EntrySizes {
     first_index: u64,
@@ -14,8 +13,7 @@ pub(crate) struct EntrySizes {
 }
 
 impl EntrySizes {
-    /// Records an entry. A gap (after a snapshot was installed) or an overwrite restarts from that
-    /// index.
+    /// Records an entry's size. If `index` leaves a gap, as after a snapshot was installed, all sizes are dropped first. If it overwrites an entry, the sizes from `index` on are dropped.
     pub(crate) fn append(&mut self, index: u64, bytes: u64) {
         if index != self.next_index() {
             if index > self.next_index() || index < self.first_index {
@@ -42,13 +40,12 @@ impl EntrySizes {
         self.first_index = self.first_index.max(index.saturating_add(1));
     }
 
-    /// Bytes of the entries `start..end` that are here.
+    /// The total size of the entries `start..end` that are still in the log.
     pub(crate) fn bytes_between(&self, start: u64, end: u64) -> u64 {
         self.range(start, end).map(|(_, bytes)| bytes).sum()
     }
 
-    /// The end of the longest run from `start` that has at most `budget` bytes: at least one entry,
-    /// at most `end`.
+    /// The exclusive end of the longest prefix of `start..end` that fits into `budget` bytes. The prefix has at least one entry.
     pub(crate) fn end_within_budget(&self, start: u64, end: u64, budget: u64) -> u64 {
         let mut total = 0;
         for (index, bytes) in self.range(start, end) {

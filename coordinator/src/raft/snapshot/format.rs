@@ -22,12 +22,12 @@ const MAGIC: &[u8] = b"AHSNAP01";
 const DIGEST_BYTES: usize = 32;
 const SEGMENT_RECORD_BYTES: usize = 8 + 4 + 32 + 8 + 8;
 
-/// A state file, read and checked.
+/// The decoded and verified contents of a snapshot's state file.
 #[derive(Debug)]
 pub struct SnapshotFile {
     pub meta: SnapshotMeta,
     pub state: Bytes,
-    /// Where the segments are in the snapshot's own directory, if it has them.
+    /// The file and offset of each segment, within the directory of the node that built the snapshot.
     pub segment_places: Vec<SegmentPlace>,
 }
 
