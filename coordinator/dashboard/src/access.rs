@@ -24,7 +24,7 @@ use crate::site::{Site, Viewer};
 
 const LOGIN_LIFETIME: Duration = Duration::from_hours(12);
 
-/// Passes only requests that come over loopback or TLS, and that no other site has triggered.
+/// Middleware that lets a request through only if it came over loopback or TLS, and is not a cross-site request that changes state.
 pub(crate) async fn check_origin(
     State(site): State<Arc<Site>>,
     Extension(peer): Extension<Peer>,
@@ -34,7 +34,7 @@ pub(crate) async fn check_origin(
     let host = header_text(&request, &header::HOST).and_then(|host| host.parse::<Authority>().ok());
     let host = host.ok_or_else(|| ErrorPage::forbidden("The request has no valid Host header."))?;
     if site.address.ip().is_loopback() {
-        // DNS rebinding: any site can point its own name at loopback.
+        // Check the host name to prevent DNS rebinding, in which a website points its own name at loopback.
         let name = host.host().trim_matches(['[', ']']);
         if name != "localhost" && !name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
             return Err(ErrorPage::forbidden(
@@ -53,7 +53,7 @@ pub(crate) async fn check_origin(
     Ok(next.run(request).await)
 }
 
-/// Gives a request its [`Viewer`], or refuses it.
+/// Middleware that attaches the authenticated [`Viewer`] to a request, or refuses the request.
 pub(crate) async fn authenticate(
     State(site): State<Arc<Site>>,
     Extension(peer): Extension<Peer>,
@@ -82,7 +82,7 @@ pub(crate) async fn authenticate(
     Ok(next.run(request).await)
 }
 
-/// Turns the ticket of a link into a cookie.
+/// Exchanges the one-time ticket in a login link for a session cookie.
 pub(crate) async fn log_in(
     State(site): State<Arc<Site>>,
     Extension(peer): Extension<Peer>,
@@ -97,8 +97,7 @@ pub(crate) async fn log_in(
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to("/")))
 }
 
-/// Sets headers that let the browser run and load only this site's own resources, in case a text is
-/// ever not escaped.
+/// Sets headers that restrict the browser to this site's own scripts and resources, as a defence against text that is not escaped by mistake.
 pub(crate) async fn add_security_headers(mut response: Response) -> Response {
     const POLICY: &str =
         "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";

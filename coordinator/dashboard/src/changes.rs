@@ -1,6 +1,4 @@
-//! The event stream that all tabs of a browser share. Once a second it reports the applied log
-//! index, and whether a leader is heard. Pages use it to decide when to reload. A stream causes no
-//! work for the leader.
+//! The stream of server-sent events that all tabs of a browser share. Once a second it reports the applied log index, and whether this coordinator is in contact with a leader. Pages use the events to decide when to reload. The stream causes no work for the leader.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,8 +16,7 @@ use crate::site::Site;
 
 const EVENT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Events per connection. The browser then reconnects, which checks its access again and updates
-/// the other coordinators' URLs.
+/// The stream ends after this many events. The browser then reconnects, so that its access is checked again and it gets fresh URLs of the other coordinators.
 const EVENTS_PER_CONNECTION: u32 = 60;
 
 pub(crate) async fn stream(
@@ -52,7 +49,7 @@ async fn other_dashboards(site: &Site) -> Vec<String> {
         let asked =
             observer.ask_coordinator(one.coordinator, "", AdminRequest::Dashboard { include_login: false });
         let AdminResponse::Dashboard { url, .. } = asked.await? else { return None };
-        // The loopback of another machine is of no use.
+        // A plain HTTP dashboard listens on loopback, so the browser can only reach it if that coordinator is on this machine.
         url.filter(|link| link.starts_with("https") || one.address.starts_with("127."))
     });
     join_all(links).await.into_iter().flatten().collect()

@@ -1,4 +1,4 @@
-//! What all pages have in common.
+//! The HTML frame, error pages and widgets that all pages share.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -19,17 +19,17 @@ const NAV_SECTIONS: [(&str, &str); 4] =
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) title: String,
-    /// The path of its entry in the header.
+    /// The URL path of the navigation link to highlight in the header.
     pub(crate) section: &'static str,
     pub(crate) refresh: Refresh,
     pub(crate) body: Markup,
 }
 
-/// When the script fetches a page again.
+/// When the browser's script reloads a page.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Refresh {
     Never,
-    /// When the log has grown.
+    /// Whenever the cluster's replicated log has grown.
     OnChange,
     Always,
 }
@@ -124,8 +124,7 @@ pub(crate) fn tasks_unit(total: Option<u64>) -> &'static str {
     if total == Some(1) { "task" } else { "tasks" }
 }
 
-/// A [`table`] whose rows wrap on a phone. It has no headings there, so a cell says what it counts
-/// in `data-unit`.
+/// A [`table`] whose rows wrap on a phone. The headings are hidden on phones, so each numeric cell names its unit in `data-unit`.
 pub(crate) fn wrapping_table(headings: &[&str], rows: Markup) -> Markup {
     html! { div.wrapping { (table(headings, rows)) } }
 }
@@ -135,7 +134,7 @@ pub(crate) fn count_cell(number: u64, unit: &str) -> Markup {
     html! { td.number.zero[number == 0].bad[number > 0 && unit == "failed"] data-unit=(unit) { (count(number)) } }
 }
 
-/// Buttons for the pages of a list. `link` gives the link to a page, from 0.
+/// Previous and next buttons for a paginated list. `link` returns the URL for a zero-based page number.
 pub(crate) fn pager(page: usize, pages: usize, link: impl Fn(usize) -> String) -> Markup {
     html! {
         @if pages > 1 {
@@ -188,7 +187,7 @@ pub(crate) fn progress_bar(counts: &Counts, total: Option<u64>) -> Markup {
     }
 }
 
-/// A job's duration. For a running job with a total, also the remaining time.
+/// Renders a job's duration. For a running job whose number of tasks is known, adds an estimate of the remaining time.
 pub(crate) fn job_duration(job: &Summary) -> Markup {
     html! {
         (duration(job.duration_ms(now_ms()) * 1000))

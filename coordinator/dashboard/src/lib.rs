@@ -1,5 +1,4 @@
-//! The pages that every coordinator serves: jobs as they run and afterwards, workers, data,
-//! coordinators.
+//! The web dashboard that every coordinator serves. It shows running and finished jobs, workers, data and coordinators.
 //!
 //! All HTML and SVG is rendered here by `maud`, which escapes all input. One short script
 //! (`assets/page.js`) reloads a page when the stream of `changes` says so. A page's whole view
@@ -44,7 +43,7 @@ use tokio_rustls::TlsAcceptor;
 use listener::Limits;
 use site::{Site, DataSource};
 
-/// How long the login link to the dashboard of local programs is valid.
+/// How long a login link is valid on the dashboard for programs that run without a cluster.
 const TICKET_LIFETIME: Duration = Duration::from_hours(1);
 
 /// How the pages are served.
@@ -55,13 +54,13 @@ pub struct Config {
     pub identity: Identity,
     /// The host name in links, if the listener is bound to all addresses.
     pub host: String,
-    /// PEM files of a certificate and its key, presented in place of the identity's.
+    /// The PEM files of a TLS certificate and its key. If set, browsers get this certificate instead of the coordinator's own.
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// Whether viewers must log in even on loopback.
     pub needs_login: bool,
 }
 
-/// Why no pages are served.
+/// Why the dashboard could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("cannot read a PEM certificate or key from {path}")]
@@ -97,7 +96,7 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
 /// cannot view the pages.
 ///
 /// # Errors
-/// There is no port, or no random bytes.
+/// No port can be bound, or the system provides no random bytes.
 pub async fn serve_local_programs(
     programs: LocalPrograms,
     announce: impl FnOnce(String),

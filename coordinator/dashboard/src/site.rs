@@ -1,4 +1,4 @@
-//! The state that all requests share, and the loading of runs.
+//! The state that all HTTP requests share, and the loading of a job's full record (its [`Run`]).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,18 +18,18 @@ use tokio::time::timeout;
 
 use crate::layout::ErrorPage;
 
-/// Limit on runs loaded at once. Loading the largest takes 200 MB and a second of CPU time.
+/// The maximum number of job records that are loaded at once. Loading the largest takes 200 MB and a second of CPU time.
 const LOADED_RUNS_MAX: usize = 2;
 
-/// How long a page waits for the history to catch up with the leader's.
+/// How long a page waits for this coordinator to copy the leader's newest job history.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where the data of pages comes from.
 #[derive(Debug)]
 pub(crate) enum DataSource {
-    /// The coordinator that serves them.
+    /// The coordinator that serves the dashboard.
     Cluster(Box<Observer>, Identity),
-    /// A user's programs without a cluster, and the ticket of that user's link.
+    /// The programs that a user runs without a cluster, and the tickets of that user's login link.
     Programs(LocalPrograms, Secrets),
 }
 
@@ -46,11 +46,11 @@ pub(crate) struct Site {
 /// The user behind a request.
 #[derive(Debug, Clone)]
 pub(crate) enum Viewer {
-    /// Anybody on this machine: sees all, cancels nothing.
+    /// An anonymous user on this machine, who may see all jobs but cancel none.
     Local,
     /// A client identity, which may see and cancel only the jobs that it owns.
     Owner(String),
-    /// Sees and cancels all.
+    /// An administrator, who may see and cancel all jobs.
     Operator(String),
 }
 
@@ -78,7 +78,7 @@ impl Site {
         Self { source, address, allows_anonymous, logins: Secrets::default(), load_permits }
     }
 
-    /// `None` without a cluster.
+    /// The handle on the coordinator that serves the dashboard, or `None` if there is no cluster.
     pub(crate) fn observer(&self) -> Option<&Observer> {
         match &self.source {
             DataSource::Cluster(observer, _) => Some(observer),
@@ -119,8 +119,7 @@ impl Site {
         }
     }
 
-    /// Copies the leader's newest history. Call it after asking the leader, so that the history has
-    /// what the leader has dropped.
+    /// Copies the leader's newest history to this coordinator. Call this after querying the leader, so that any records that the leader has already moved from memory to its history are available here.
     pub(crate) async fn sync_history(&self) {
         match &self.source {
             DataSource::Cluster(observer, _) => {
@@ -130,8 +129,7 @@ impl Site {
         }
     }
 
-    /// Loads a run and calls `make` on it, on a blocking thread, so that the core loop is not
-    /// delayed.
+    /// Loads a job's record and calls `make` on it. Both happen on a blocking thread, so that the coordinator's event loop is not delayed.
     pub(crate) async fn with_run<T: Send + 'static>(
         &self,
         viewer: Viewer,

@@ -1,4 +1,4 @@
-//! Boxes and arrows, laid out by `dagre`.
+//! Draws a job's task graph as SVG boxes and arrows, laid out by `dagre`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -146,7 +146,7 @@ fn draw_text_lines(lines: &[String], x: f64, top: f64) -> Markup {
     html! { @for (number, line) in lines.iter().enumerate() { text x=(x) y=(top + 11.0 + number as f64 * LINE_HEIGHT) { (line) } } }
 }
 
-/// A smooth path through points that lie in columns.
+/// Returns the SVG path of a smooth curve through `points`, which run from left to right.
 fn smooth_path(points: &[Point]) -> String {
     let mut path =
         points.first().map(|first| format!("M{} {}", first.x, first.y)).unwrap_or_default();

@@ -28,26 +28,26 @@ const LABEL_SHARE_MIN: f64 = 0.06;
 
 pub(crate) struct Row<'r, 'a> {
     pub(crate) label: Markup,
-    /// The worker, if the row is one of its tracks.
+    /// Set if the row shows one slot of this worker.
     pub(crate) worker: Option<WorkerId>,
-    /// In the order of their starts.
+    /// The row's bars, sorted by start time.
     pub(crate) bars: Cow<'r, [Bar<'a>]>,
 }
 
-/// Bars that are drawn as one.
+/// One rectangle in the picture: a single bar, or several neighbouring bars that were merged.
 struct Shape<'r, 'a> {
     first_bar: &'r Bar<'a>,
     interval: Range<u64>,
     tasks: u64,
     failed_tasks: u64,
-    /// The time of its bars, without the gaps between them.
+    /// The total duration of the merged bars, without the gaps between them.
     busy_us: u64,
     /// The busy time of each function.
     busy_us_by_function: BTreeMap<u32, u64>,
     is_single_bar: bool,
 }
 
-/// A row for each kind of waiting, then one for each slot.
+/// Builds the timeline's rows: one for each reason why tasks waited, and then one for each worker slot.
 pub(crate) fn track_rows<'r, 'a>(run: &Run, tracks: &'r Tracks<'a>) -> Vec<Row<'r, 'a>> {
     let waits = tracks.waits.iter().filter(|(phase, _)| **phase != Phase::Delayed);
     let waits = waits.map(|(phase, bars)| (html! { span.quiet { (phase.text()) } }, None, bars));
@@ -207,7 +207,7 @@ fn ticks(window: &Range<u64>) -> Vec<(u64, String)> {
     let (unit, name) = UNITS.into_iter().find(|(unit, _)| *unit < 2 * least).unwrap_or(UNITS[4]);
     let mut steps = (0..).flat_map(|power| [1, 2, 5].map(|step| step * 10_u64.pow(power) * unit));
     let step = steps.find(|step| *step >= least).unwrap_or(least);
-    // Late in a run, small steps are fractions of seconds.
+    // Past the first second of a run, label steps below a second in seconds too, to avoid labels with huge numbers.
     let (unit, name) =
         if unit < UNITS[2].0 && window.end > UNITS[2].0 { UNITS[2] } else { (unit, name) };
     let moments =

@@ -1,4 +1,4 @@
-//! Workers, data and coordinators, as they are now.
+//! The pages that show the current state of the cluster's workers, data and coordinators.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use maud::{Markup, html};
 use crate::layout::{Page, ErrorPage, Refresh, badge, table};
 use crate::site::{Site, Viewer};
 
-/// Rows of a table of data.
+/// The maximum number of rows in each table of the data page.
 const TABLE_ROWS_MAX: usize = 200;
 
 pub(super) async fn workers_page(

@@ -1,4 +1,4 @@
-//! The errors of a job: grouped by their cause, or all of one group. A page at a time.
+//! The errors tab of a job. It shows a paginated list of either the errors grouped by cause, or all errors of one group.
 
 use allhands_history::formatting::count;
 use allhands_history::{ErrorGroup, Run};
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::layout::{pager, query_link, task_link};
 
-/// Groups, or errors of one group, on a page.
+/// How many groups, or errors of the expanded group, one page shows.
 const ROWS_PER_PAGE: usize = 50;
 
 /// How many tasks a collapsed group lists.
@@ -16,8 +16,7 @@ const EXAMPLE_TASKS_MAX: usize = 12;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Params {
-    /// The kind of the expanded group. It is not an index, because the order of groups changes
-    /// while a job runs.
+    /// The grouping key of the expanded group. An index would not work, because the order of groups changes while a job runs.
     kind: Option<String>,
     page: usize,
 }

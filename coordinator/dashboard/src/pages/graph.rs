@@ -18,7 +18,7 @@ use crate::layout::{query_link, task_link};
 /// Limit on the boxes of an expanded function.
 const EXPANDED_BOXES_MAX: usize = 12;
 
-/// Limit on functions with a box. The last box stands for all the rest.
+/// The maximum number of functions that get a box. If there are more, the last box stands for all the rest.
 const FUNCTIONS_MAX: usize = 48;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ const FUNCTIONS_MAX: usize = 48;
 pub(super) struct Params {
     /// The expanded function.
     open: Option<String>,
-    /// The number of its spans to skip.
+    /// How many of the expanded function's task boxes to skip, for paging through them.
     skip: usize,
 }
 

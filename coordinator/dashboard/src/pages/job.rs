@@ -1,4 +1,4 @@
-//! What all pages of a job share: its numbers, its tabs, its trace, and cancelling it.
+//! The parts that all pages of a job share: the header with its task counts, the tabs, the trace download and the cancel button.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ const TABS: [(&str, &str, &str); 5] = [
     ("Logs", "/logs", "l"),
 ];
 
-/// The route of a tab. `body` renders it from the run and the query.
+/// Builds the route of a tab. `body` renders the tab from the job's record and the URL's query parameters.
 pub(super) fn tab_route<Q: DeserializeOwned + Send + 'static>(
     name: &'static str,
     body: fn(&Run, Q) -> Markup,

@@ -25,7 +25,9 @@ const JOBS_PER_PAGE: usize = 100;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Params {
+    /// The search text.
     q: String,
+    /// If set, only jobs with a lower id are listed.
     before: Option<u64>,
 }
 

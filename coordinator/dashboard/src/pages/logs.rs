@@ -14,6 +14,7 @@ const LINES_MAX: usize = 500;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Params {
+    /// The search text.
     q: String,
 }
 

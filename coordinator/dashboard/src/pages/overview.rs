@@ -24,7 +24,7 @@ use crate::layout::{
 };
 use crate::site::{Site, Viewer};
 
-/// Causes with a smaller share are not shown.
+/// The breakdown of a job's time omits causes that account for less than this share.
 const CAUSE_SHARE_MIN: f64 = 0.07;
 
 /// Limit on the timeline rows in the overview.
@@ -47,7 +47,7 @@ fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Mark
     let job = &run.summary;
     let tracks = Tracks::from_run(run);
     let rows = track_rows(run, &tracks);
-    // For calls that the program has not sent yet, only the total is known, not the function.
+    // Calls that the program has not sent yet count in the job's total, but their function is unknown. So a function has a total only if all calls were sent, or it is the job's only function.
     let total_of = |tasks| {
         job.total_tasks()
             .filter(|total| job.functions.len() == 1 || *total == job.counts.tasks)

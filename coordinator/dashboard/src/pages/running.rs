@@ -1,4 +1,4 @@
-//! What runs now, and the stacks of those tasks.
+//! Shows a job's running tasks and their stack traces.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use super::job::wrap_in_job_page;
 use crate::layout::{Page, ErrorPage, Refresh, badge, task_link, wrapping_table};
 use crate::site::{Site, Viewer};
 
-/// Rows in the overview.
+/// The maximum number of running tasks that the job's overview lists.
 const OVERVIEW_ROWS_MAX: usize = 12;
 
 /// Fetches the running tasks of a job, or none if the leader does not respond. The caller checks
@@ -28,7 +28,7 @@ pub(super) async fn fetch(site: &Site, viewer: &Viewer, job: JobId) -> RunningTa
     }
 }
 
-/// The overview's section.
+/// Renders the "Running now" section of a job's overview.
 pub(super) fn overview_section(job: JobId, running: &RunningTasks) -> Markup {
     html! {
         @if !running.tasks.is_empty() {

@@ -20,7 +20,7 @@ use crate::draw::timeline::{Row, draw};
 use crate::layout::{Page, ErrorPage, task_link};
 use crate::site::{Site, Viewer};
 
-/// Attempts, errors and arguments that are listed.
+/// The maximum length of each of the page's lists: attempts, errors and arguments.
 const LIST_ITEMS_MAX: usize = 50;
 
 pub(super) async fn page(

@@ -1,5 +1,4 @@
-//! The timeline of a job: the tracks of its workers, or the tree of its calls. A page of rows at a
-//! time.
+//! The timeline tab of a job. Its paginated rows are either the workers' slots or the job's call tree.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,7 +18,7 @@ use crate::layout::{pager, query_link, task_link};
 
 const ROWS_PER_PAGE: usize = 100;
 
-/// Levels of the tree that are open at once.
+/// The maximum number of levels of the call tree that are expanded at once.
 const DEPTH_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -28,7 +27,7 @@ pub(super) struct Params {
     by: GroupBy,
     /// The task whose calls are shown; `None` for the program's calls.
     under: Option<String>,
-    /// In microseconds.
+    /// The start of the visible time range, in microseconds since the job began.
     from: Option<u64>,
     to: Option<u64>,
     page: usize,
@@ -105,7 +104,7 @@ fn zoom_buttons(run: &Run, window: &Range<u64>, params: &Params) -> Markup {
 struct CallTree<'a> {
     run: &'a Run,
     window: &'a Range<u64>,
-    /// The spans that each task has called, by start time. `None` is the program.
+    /// For each calling task, the spans of the tasks that it submitted, sorted by start time. The key `None` stands for the program.
     spans_by_caller: BTreeMap<Option<TaskId>, Vec<&'a Span>>,
 }
 
@@ -133,8 +132,7 @@ impl<'a> CallTree<'a> {
         Self { run, window, spans_by_caller }
     }
 
-    /// The calls of `under`'s span, or of the program, with as many levels below them as fit on a
-    /// page.
+    /// Returns the calls made by the span that contains the task `under`, or by the program if that is `None`. Expands as many levels below these calls as fit on a page.
     fn visible_nodes(&self, under: Option<TaskId>) -> Vec<Node<'a>> {
         let closed = |span, depth| Node { span, depth, is_expanded: false };
         let top = match under.and_then(|task| self.run.tries_of(task).pop()) {
@@ -167,8 +165,7 @@ impl<'a> CallTree<'a> {
         theirs.flat_map(|(_, spans)| spans).copied()
     }
 
-    /// Whether a span is shown in the window. A caller stays visible after its end, because its
-    /// calls may end much later.
+    /// Whether a span gets a row in the visible time range. A span that has made calls stays visible after its end, because those calls may end much later.
     fn is_shown(&self, span: &Span) -> bool {
         let stretch = &span.stretch;
         let is_over = stretch.finished_at.is_some_and(|at| at.0 < self.window.start);
