@@ -1,7 +1,6 @@
 //! Explains a job's duration by attributing each moment of each slot of the cluster to one cause.
 //!
-//! A slot that has a task counts for what that task does. An idle slot counts for the first reason
-//! that holds at that moment, in the order of [`Cause`].
+//! A busy slot's time is attributed to what its task is doing. An idle slot's time is attributed to the first reason, in the order of [`Cause`], that applies at that moment.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -44,7 +43,7 @@ pub enum Cause {
     NothingSubmitted,
 }
 
-/// The causes of a run with their shares of its time, the largest first. The shares add up to 1.
+/// Returns each cause with its share of the job's total slot time, the largest first. The shares add up to 1.
 pub fn breakdown(
     run: &Run,
     tracks: &Tracks<'_>,
@@ -62,7 +61,7 @@ pub fn breakdown(
     let is_short = mean_attempt_us(run).is_some_and(|us| us < SHORT_ATTEMPT_US);
     changes.sort_unstable_by_key(|(at, ..)| *at);
     let worked: u32 = run.workers.values().map(|worker| worker.slots).sum();
-    // A cluster that has lost a worker may never have been seen with all its slots.
+    // If a worker was lost, the recorded cluster size may be too low, so also consider the total slots of the workers that ran tasks.
     let slots = i64::from(run.peak_slots.max(run.worker_losses().next().map_or(1, |_| worked)));
     let mut now = BTreeMap::<Cause, i64>::new();
     let mut sums = BTreeMap::<Cause, f64>::new();
@@ -88,8 +87,7 @@ pub fn breakdown(
                     cause => cause,
                 });
             }
-            // Tasks were ready, so the job would have used the slots that these causes kept from
-            // it.
+            // Tasks were ready to run, so first attribute the idle slots to other jobs and to program startup, which kept this job from using them.
             if let Cause::QueuedOnWorker | Cause::NoSuitableWorker = reason {
                 for cause in [Cause::OtherJobs, Cause::ProgramStartup] {
                     let kept = now.get(&cause).map_or(0, |count| idle.min(*count).max(0));
@@ -112,7 +110,7 @@ pub fn breakdown(
     shares
 }
 
-/// Whether any tasks are ready to start. If none are, idle slots wait for the slow tasks.
+/// Whether any tasks are ready to start, given the number of intervals of each cause that are open `now`.
 fn has_ready_tasks(now: &BTreeMap<Cause, i64>) -> bool {
     let limited = now.range(Cause::UnreadResults..=Cause::ConcurrencyLimit);
     limited.chain(now.range(Cause::QueuedOnWorker..=Cause::NoSuitableWorker)).any(|(_, count)| *count > 0)

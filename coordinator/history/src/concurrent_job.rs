@@ -1,4 +1,4 @@
-//! Another job that had slots while a job ran.
+//! Describes another job that competed for slots with the job being viewed.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use crate::tracks::Tracks;
 /// The intervals in which another job occupied slots, on the time axis of the job being viewed.
 #[derive(Debug)]
 pub struct ConcurrentJob {
-    /// `None` if the viewer may not know it.
+    /// The job's display name, or `None` if the viewer may not see that job.
     pub name: Option<String>,
     /// The intervals, each with the number of slots occupied.
     pub(crate) busy_intervals: Vec<(Range<u64>, u32)>,

@@ -42,7 +42,7 @@ pub fn short_name(name: &str) -> &str {
     }
 }
 
-/// Whether a letter changes the direction of the text around it.
+/// Whether a character is a Unicode control that changes the direction of the text around it.
 pub const fn is_direction_mark(letter: char) -> bool {
     matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

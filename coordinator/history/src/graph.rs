@@ -1,4 +1,4 @@
-//! The edges between the tasks of a run: one task calls another, is its argument, or returns it.
+//! The edges of a job's task graph. An edge means that a task has submitted another task, that its result is another task's argument, or that it has returned another task's result.
 
 use allhands_common::execution::DependencyKind;
 use allhands_common::id::TaskId;
@@ -14,14 +14,14 @@ pub enum Relation {
     Returned,
 }
 
-/// An edge from the task `from` to each of `tasks` consecutive tasks, starting at `to`.
+/// An edge from the task `from` to each of `target_count` consecutive tasks, starting at `to`.
 #[derive(Debug, Clone, Copy)]
 pub struct Edge {
     pub from: TaskId,
     pub to: TaskId,
     pub target_count: u32,
     pub relation: Relation,
-    /// Whether the argument is a handle, for which the task does not wait.
+    /// Whether `to` receives only a handle on `from`, and so can start before `from` has ended.
     pub is_handle: bool,
 }
 

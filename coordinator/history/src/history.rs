@@ -19,16 +19,16 @@ use tokio::task::spawn_blocking;
 use crate::journal::{Extent, FileId, FileInfo, Journal, Retention};
 use crate::run::Run;
 
-/// Capacity of the request queue. A restart replays the ends of all jobs in the log at once.
+/// The capacity of the request queue. It is large because a restart replays the Raft log, which adds the summaries of all its finished jobs at once.
 const QUEUED_REQUESTS_MAX: usize = 16_384;
 
-/// Limit on queued details. Each has at most 256 KiB, and usually far less.
+/// The maximum number of [`Details`] records that wait to be written. Each takes at most 256 KiB, and usually far less.
 const QUEUED_DETAILS_MAX: usize = 1024;
 
-/// An excerpt ends after this many bytes. With one more frame it still fits into a reply.
+/// A page of a job's history ends once it exceeds this size. The limit leaves room in a response for the frame that crosses it.
 const PAGE_BYTES: u64 = 384 << 10;
 
-/// Time limit on searching the files for a batch. The requester waits for five seconds.
+/// The time limit for searching the files for a batch. It must stay below the requester's timeout of five seconds.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum time between two warnings that the history cannot be written.
@@ -67,17 +67,17 @@ impl History {
         Ok(Self { requests, details_permits: Arc::new(Semaphore::new(QUEUED_DETAILS_MAX)) })
     }
 
-    /// Keeps the summary of a job that is over, unless the disk is far behind.
+    /// Queues the summary of a finished job for writing. The summary is dropped if the queue is full.
     pub fn add_summary(&self, summary: Summary) {
         _ = self.requests.try_send(Box::new(move |journal| journal.add_summary(&summary)));
     }
 
-    /// Keeps how the program of a job has ended, unless the disk is far behind.
+    /// Queues the report on how a job's program has ended for writing. The report is dropped if the queue is full.
     pub fn add_report(&self, job: JobId, report: Report) {
         _ = self.requests.try_send(Box::new(move |journal| journal.add_report(job, &report)));
     }
 
-    /// Keeps details, unless the disk is far behind.
+    /// Queues records of jobs' attempts and events for writing. The records are dropped if the queue is full.
     pub fn add_details(&self, details: Vec<Details>) {
         let count = details.len().min(QUEUED_DETAILS_MAX) as u32;
         let Ok(permit) = Arc::clone(&self.details_permits).try_acquire_many_owned(count) else { return };
@@ -103,7 +103,7 @@ impl History {
         .await
     }
 
-    /// Locates all frames of a job.
+    /// Finds where all records of a job are in the history files.
     pub async fn locate_job(&self, job: JobId) -> StoredJob {
         self.with_journal(move |journal| StoredJob {
             summary: journal.frames(job, SUMMARY).pop(),
@@ -135,13 +135,12 @@ impl History {
         None
     }
 
-    /// Reads what programs without a cluster have added to the files. Returns those that still run,
-    /// with their sockets.
+    /// Indexes the records that programs without a cluster have appended to the history files. Returns the job and the socket path of each program that is still running.
     pub(crate) async fn rescan_programs(&self) -> Vec<(JobId, PathBuf)> {
         self.with_journal(Journal::rescan_programs).await
     }
 
-    /// The local files.
+    /// Lists this coordinator's history files, the newest first.
     pub async fn list_files(&self) -> Vec<FileInfo> {
         self.with_journal(|journal| journal.list_files()).await
     }
@@ -162,7 +161,7 @@ impl History {
             .unwrap_or_default()
     }
 
-    /// Appends bytes from another coordinator's [`Self::tail`].
+    /// Appends bytes that another coordinator has returned from [`Self::read_file_from`] to the local copy of that file.
     pub async fn append_copied(
         &self,
         theirs: FileInfo,
@@ -198,13 +197,13 @@ pub struct StoredJob {
 }
 
 impl StoredJob {
-    /// Builds the run. Returns `None` unless the job has a stored summary or is `live`.
+    /// Reads the job's records and assembles them into a [`Run`]. Returns `None` if the job has neither a stored summary nor `live` data.
     pub fn load_run(&self, live: Option<LiveJob>) -> Option<Run> {
         let summary = live.as_ref().map(|live| live.summary.clone()).or_else(|| self.summary())?;
         Some(Run::new(summary, self.details.iter().filter_map(decode).collect(), live))
     }
 
-    /// As many details as fit into a reply, starting with number `from`.
+    /// Reads as many of the job's [`Details`] records as fit into one response, starting at index `from`.
     pub fn read_page(&self, from: u64) -> HistoryPage {
         let mut excerpt = HistoryPage { summary: self.summary(), details: Vec::new(), next_page: None };
         let mut bytes = 0;
@@ -218,7 +217,7 @@ impl StoredJob {
         excerpt
     }
 
-    /// The length of the job's details.
+    /// The total size on disk of the job's [`Details`] records.
     pub fn details_bytes(&self) -> u64 {
         self.details.iter().map(|extent| extent.bytes).sum()
     }

@@ -4,8 +4,7 @@
 //! coordinators copy it, so the shorter of two copies is a prefix of the longer. Files are removed
 //! whole, least recently written first.
 //!
-//! Nothing is synced. After a crash a file counts up to its first damaged frame, and the rest is
-//! copied from the others.
+//! Nothing is synced. After a crash a file is valid up to its first damaged frame, and the rest is copied from the other coordinators.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,19 +20,19 @@ use allhands_common::wire::report::Report;
 use allhands_store::frames::{self, DETAILS, Frame, INTERIM_SUMMARY, REPORT, SOCKET, SUMMARY};
 use serde::{Deserialize, Serialize};
 
-/// Limit on the details of one job, so that it cannot evict all others: some 300,000 attempts.
+/// The maximum size of one job's detailed records, so that a single job cannot evict all others. It holds about 300,000 attempts.
 const JOB_BYTES_MAX: u64 = 32 << 20;
 
 /// Limit on the jobs in the index, of some 600 bytes each.
 const JOBS_MAX: usize = 100_000;
 
-/// The retention limits, in bytes and in time, are spread over this many files.
+/// A new file is started when the current file reaches the retention size or time divided by this number, so that old history can be removed in small steps.
 const FILES_PER_RETENTION: u64 = 32;
 
 /// Limit on a file's size: it is read whole at start.
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
-/// Bytes copied per request: more than any frame.
+/// The maximum number of bytes that another coordinator copies per request. It must exceed the largest frame.
 const COPY_REQUEST_BYTES_MAX: u64 = 2 << 20;
 
 /// Free disk space that is left to the replicated log.
@@ -67,7 +66,7 @@ pub struct FileInfo {
     last_written_ms: u64,
 }
 
-/// Bytes of a file, which any thread can read.
+/// The location of a byte range in a history file. Any thread can read the range, without access to the journal.
 #[derive(Debug, Clone)]
 pub(crate) struct Extent {
     path: PathBuf,
@@ -155,7 +154,7 @@ impl Journal {
         Ok(())
     }
 
-    /// See [`History::follow_programs`](crate::History::follow_programs).
+    /// Indexes the new records of programs that run without a cluster. Returns the job and the socket path of each program that is still running.
     pub(crate) fn rescan_programs(&mut self) -> Vec<(JobId, PathBuf)> {
         if self.files.keys().any(|file| !self.path(*file).exists()) {
             (self.files, self.jobs) = Default::default();
@@ -232,7 +231,7 @@ impl Journal {
         if taken(self) >= room || !self.is_within_retention(self.now_ms) {
             return Ok(());
         }
-        // The second half of a job's room is reserved for attempts and errors.
+        // Once a job has used half of its size limit, drop its log lines, so that attempts and errors still fit.
         if taken(self) >= room / 2 {
             let lines =
                 details.events.extract_if(.., |(_, one)| matches!(one, Event::Logged { .. }));
@@ -296,7 +295,7 @@ impl Journal {
         (here < theirs.bytes && is_wanted && self.check_disk_space().is_ok()).then_some(here)
     }
 
-    /// The next bytes of a file, for another coordinator.
+    /// Locates the bytes of `file` from `offset` on, as many as another coordinator copies in one request.
     pub(crate) fn extent_from(&self, file: FileId, offset: u64) -> Option<Extent> {
         let bytes = self.files.get(&file)?.bytes.checked_sub(offset)?.min(COPY_REQUEST_BYTES_MAX);
         Some(Extent { path: self.path(file), offset, bytes })
@@ -321,7 +320,7 @@ impl Journal {
                 && age < self.retention.max_age / FILES_PER_RETENTION as u32
         });
         let file = open.map(|open| open.file).unwrap_or_else(|| {
-            // Later than all other files, whatever the clock says, so that no name is used twice.
+            // Give the new file a later time than all other files, even if the clock was set back, so that no name is used twice.
             let newest = self.files.keys().next_back().map_or(0, |file| file.created_ms);
             FileId { created_ms: self.now_ms.max(newest.saturating_add(1)), writer: self.own_id }
         });

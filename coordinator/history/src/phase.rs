@@ -1,4 +1,4 @@
-//! Splits the lifetime of a span into phases.
+//! Splits the lifetime of a span (consecutive tasks that were scheduled together) into phases, such as queued, running and blocked.
 
 use std::ops::Range;
 
@@ -11,18 +11,18 @@ use crate::run::Run;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     Running,
-    /// They run, and most of them end with an error.
+    /// The tasks are running, and most of them will end with an error.
     Failing,
-    /// They run, and their process dies or is ended.
+    /// The tasks are running, and their process will die or be killed.
     Killed,
-    /// They run, and their worker is lost or they are cancelled.
+    /// The tasks are running, and will be cancelled or lost with their worker.
     GivenUp,
-    /// Their worker fetches data that they need.
+    /// The tasks wait while their worker fetches data that they need.
     Fetching,
     Queued(QueueReason),
-    /// They are assigned to a worker, and wait there for a slot or for the program.
+    /// The tasks are assigned to a worker, and wait there for a free slot or for the program to start.
     Assigned,
-    /// They have not begun, and wait for other tasks.
+    /// The tasks have not started, because they depend on other tasks.
     Waiting,
     /// The task has begun, and waits for other tasks.
     Blocked,
@@ -30,7 +30,7 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// Whether it takes a slot.
+    /// Whether tasks in this phase occupy a worker's slot.
     pub const fn occupies_slot(self) -> bool {
         matches!(
             self,
@@ -58,7 +58,7 @@ impl Phase {
     }
 }
 
-/// A phase of a span.
+/// The time interval that a span spends in one phase. A timeline draws it as a bar.
 #[derive(Debug, Clone)]
 pub struct Bar<'a> {
     pub span: &'a Span,

@@ -25,7 +25,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The id that a program uses internally for its own job.
 const INTERNAL_JOB_ID: JobId = JobId(0);
 
-/// A handle on the history of programs.
+/// A handle on the job history of the programs that this user has run without a cluster.
 #[derive(Debug, Clone)]
 pub struct LocalPrograms(History);
 
@@ -33,7 +33,7 @@ impl LocalPrograms {
     /// # Errors
     /// No thread can be started.
     pub fn open(directory: PathBuf) -> io::Result<Self> {
-        // The programs remove old files.
+        // Remove nothing here, because the programs remove their old files themselves.
         let everything = Retention { max_age: Duration::MAX, max_bytes: u64::MAX };
         History::open(directory, CoordinatorId(0), everything).map(Self)
     }

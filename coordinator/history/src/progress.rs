@@ -1,5 +1,4 @@
-//! How far a job is, and how its program has ended, in the words that the command and the dashboard
-//! share.
+//! Estimates a job's remaining time and describes how its program has ended. The command line and the dashboard share this code.
 
 use allhands_common::wire::history::Summary;
 use allhands_common::wire::report::Exit;

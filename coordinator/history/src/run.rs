@@ -13,31 +13,29 @@ use allhands_common::wire::record::{EndReason, Moment, Stretch};
 
 use crate::formatting::{count, duration, short_name};
 
-/// One job. All its moments are microseconds since it began, unless it is [in cluster
-/// time](Self::in_cluster_time).
+/// The assembled record of one job. All its times are microseconds since the job began, unless it was built with [`Self::in_cluster_time`].
 #[derive(Debug, Default)]
 pub struct Run {
     pub summary: Summary,
-    /// When it ended; now, if it has not.
+    /// The time at which the job ended, or the current time if it is still running.
     pub end_us: u64,
     /// The most slots that the cluster had.
     pub peak_slots: u32,
     /// The function names that spans refer to by index.
     pub functions: Vec<String>,
     pub workers: BTreeMap<WorkerId, Worker>,
-    /// In the order in which they were recorded.
+    /// The spans of the job's tasks, in the order in which they were recorded.
     pub spans: Vec<Span>,
     /// The events in order of time, except for `Event::Observed`.
     pub events: Vec<(Moment, Event)>,
     /// For each leader after the first, the time of its first finished span.
     pub leader_changes: Vec<u64>,
-    /// When attempts waited for data.
+    /// For each attempt, the intervals in which it waited for its worker to fetch data.
     pub fetch_intervals: BTreeMap<AttemptId, Vec<Range<u64>>>,
     /// Whether parts of the record are missing.
     pub is_truncated: bool,
     call_texts: BTreeMap<TaskId, String>,
-    /// An interval index, sorted by first task. Each entry has a span's position in `spans`, and
-    /// the highest range end in its batch up to that span.
+    /// An index for finding the spans that contain a task, sorted by each span's first task. An entry holds the span's position in `spans`, and the running maximum of the range ends within its batch, which tells a backward search when to stop.
     span_index: Vec<(usize, u32)>,
 }
 
@@ -48,7 +46,7 @@ pub struct Worker {
     pub slots: u32,
 }
 
-/// Errors of one [kind](Error::kind).
+/// Similar errors, which share one [grouping key](Error::grouping_key).
 #[derive(Debug, Default)]
 pub struct ErrorGroup<'a> {
     pub kind: String,
@@ -66,7 +64,7 @@ impl Run {
             live.as_ref().map_or(0, |live| live.details.clock_offset_ms + live.now.0 / 1000);
         let mut run = Self { end_us: summary.duration_ms(now_ms) * 1000, summary, ..Self::default() };
         if let Some(LiveJob { details: mut open, .. }) = live {
-            // Attempts may have ended since the leader answered.
+            // Drop the live spans of attempts that have ended since the leader responded: the stored history has those too.
             let spans = details.iter().flat_map(|details| &details.spans);
             let over: BTreeSet<_> = spans.filter_map(|span| span.stretch.attempt).collect();
             open.spans.retain(|span| span.stretch.attempt.is_none_or(|one| !over.contains(&one)));
@@ -106,7 +104,7 @@ impl Run {
         run
     }
 
-    /// A run without a summary, whose moments stay as the leaders gave them.
+    /// Builds a run without a summary. Its times stay on the cluster's clock, instead of counting from the job's start.
     pub fn in_cluster_time(job: JobId, mut details: Vec<Details>) -> Self {
         for details in &mut details {
             details.clock_offset_ms = 0;
@@ -126,8 +124,7 @@ impl Run {
         self.span_index.iter().map(|(place, _)| &self.spans[*place])
     }
 
-    /// The spans that contain a task, newest last. A span that was given back unstarted is not a
-    /// try.
+    /// Returns the span of each try of a task, the newest last. Spans that a worker gave back unstarted are left out.
     pub fn tries_of(&self, task: TaskId) -> Vec<&Span> {
         let end = self.span_index.partition_point(|(at, _)| self.spans[*at].stretch.first_task() <= task);
         let before = self.span_index[..end].iter().rev().map(|(at, reach)| (&self.spans[*at], *reach));
@@ -149,7 +146,7 @@ impl Run {
         short_name(self.function_path(span))
     }
 
-    /// Function and arguments of a task, if they were kept.
+    /// The text of a task's function and arguments, if it was recorded.
     pub fn call_text(&self, task: TaskId) -> Option<&str> {
         self.call_texts.get(&task).map(|call| short_name(call))
     }

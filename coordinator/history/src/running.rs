@@ -23,7 +23,7 @@ pub const NO_STACK_TEXT: &str = "no stack trace: the task may have just started,
 /// leader.
 ///
 /// # Errors
-/// Those of `ask`.
+/// Fails if `ask` fails.
 pub async fn fetch_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
     job: JobId,
     ask: impl Fn(AdminRequest) -> F,

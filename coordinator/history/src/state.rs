@@ -1,4 +1,4 @@
-//! What has become of the tasks of a span.
+//! Classifies the current or final state of a group of tasks in a job's record.
 
 use allhands_common::wire::record::{EndReason, Stretch};
 use serde::Serialize;
@@ -11,12 +11,12 @@ pub enum State {
     Waiting,
     /// Waiting for a slot.
     Queued,
-    /// With a worker, and not known to run.
+    /// Assigned to a worker, but not known to have started.
     Assigned,
     Running,
     Blocked,
     Done,
-    /// Some or all of them failed.
+    /// Some or all of the tasks failed.
     Failed,
     /// Recurring tasks have finished a round, and have no result yet.
     Round,
@@ -31,7 +31,7 @@ pub enum State {
 }
 
 impl State {
-    /// As it is printed.
+    /// The name of the state that users see.
     pub const fn text(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",

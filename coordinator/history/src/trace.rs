@@ -1,8 +1,6 @@
-//! A run as a trace for Perfetto: a track for each slot, a slice for each bar, and an arrow from
-//! each task to those that it has called.
+//! Exports a job as a Perfetto trace, with a track for each worker slot, a slice for each bar of the timeline, and an arrow from each task to the tasks that it has called.
 //!
-//! The messages are the few fields of Perfetto's `trace.proto` that are needed, with their numbers
-//! there.
+//! The protobuf messages below declare only the needed fields of Perfetto's `trace.proto`, with the same field numbers.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +15,7 @@ const SLICE_BEGIN: i32 = 1;
 const SLICE_END: i32 = 2;
 const INSTANT: i32 = 3;
 
-/// The bytes of a `.pftrace` file.
+/// Encodes a job's record as the contents of a `.pftrace` file.
 pub fn trace(run: &Run) -> Vec<u8> {
     let tracks = Tracks::from_run(run);
     let mut bytes = Vec::new();
@@ -39,7 +37,7 @@ pub fn trace(run: &Run) -> Vec<u8> {
     }
     slices.sort_by_key(|(_, bar)| bar.interval.start);
     let mut begins: Vec<_> = slices.iter().map(|(track, bar)| slice_begin_event(run, *track, bar)).collect();
-    // The slices of each span so far, by its first task.
+    // The indices of the slices seen so far for each span, keyed by the span's first task.
     let mut earlier: BTreeMap<TaskId, Vec<usize>> = BTreeMap::new();
     for (place, (_, bar)) in slices.iter().enumerate() {
         let stretch = &bar.span.stretch;

@@ -10,8 +10,7 @@ use allhands_common::wire::record::EndReason;
 use crate::phase::{Bar, Phase, phase_bars};
 use crate::run::Run;
 
-/// Outcomes are reported in groups, up to this many microseconds late. Tasks that overlap by less
-/// ran one after the other.
+/// Workers report outcomes up to this many microseconds late. So tasks that seem to overlap by less than this are assumed to have run one after the other.
 const REPORT_DELAY_US: u64 = (HEARTBEAT_MS + RANGE_TARGET_MS) * 1000;
 
 /// Limit on the tracks of one worker, which may run more threads than it has slots.
@@ -23,14 +22,14 @@ pub struct Track<'a> {
     pub worker: WorkerId,
     /// The slot's number on its worker, starting at 1.
     pub number: usize,
-    /// In order; none overlaps the next.
+    /// The slot's bars, sorted by time and without overlaps.
     pub bars: Vec<Bar<'a>>,
 }
 
-/// All bars of a run.
+/// All timeline bars of a job, grouped by the slot that they occupy or by their reason for waiting.
 #[derive(Debug, Default)]
 pub struct Tracks<'a> {
-    /// In the order of the workers' names.
+    /// One track for each slot, sorted by the worker's name.
     pub slots: Vec<Track<'a>>,
     /// The bars that take no slot, in the order of their starts.
     pub waits: BTreeMap<Phase, Vec<Bar<'a>>>,
@@ -76,7 +75,7 @@ fn assign_tracks(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
                 (track.last().map_or(0, |last| last.interval.end).max(start), !is_own, place)
             });
             let Some((free, _, place)) = choices.min() else { break };
-            // The start is exact only for tasks that ran to their end.
+            // Add a track only for a real overlap. That is certain only for tasks that ran to their end, since other tasks' start times are inexact.
             if free - start > REPORT_DELAY_US
                 && stretch.end_reason == Some(EndReason::Ran)
                 && tracks.len() < TRACKS_MAX
