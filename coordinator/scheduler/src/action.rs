@@ -1,4 +1,4 @@
-//! Actions: everything a leader can ask its shell for.
+//! The actions that the leader's dispatcher asks for. Its shell, the event loop that does all I/O, performs them.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -24,7 +24,7 @@ pub enum Requester {
 /// One thing that the leader's shell must do.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Append this command to the log. It counts only once it comes back as an effect.
+    /// Append this command to the log. The dispatcher acts on the command only after it is committed and applied.
     Propose(Command),
     /// Send these orders to a worker, as one message. The shell adds the bytes: a `Run`'s argument
     /// segments (`Batch::arguments_of`, sliced to the range) and a `Batch`'s context.
@@ -36,7 +36,7 @@ pub enum Action {
     },
     /// Confirm a worker's registration. This precedes all orders.
     Welcome { worker: WorkerId },
-    /// Tell a worker who has a blob that it wants (`ToWorker::Holders`).
+    /// Tell a worker where to fetch a blob that it has asked for (`ToWorker::Holders`).
     SendHolders {
         worker: WorkerId,
         blob: BlobId,
@@ -58,14 +58,12 @@ pub enum Action {
         blob: BlobRef,
         /// Workers that hold the blob, and whether each has all of it.
         from: Vec<(WorkerId, Holder, bool)>,
-        /// Clients that hold the blob. Each must be told who wants it, and then dials.
+        /// Clients that hold the blob. Each client must be told who wants the blob, and then opens the connection itself.
         clients: Vec<(SessionId, Holder)>,
     },
     /// Send a message to a client.
     SendToClient { session: SessionId, message: ToClient },
-    /// Send a client the outcomes that it awaits. The shell finds them (`State::locate`) and reads
-    /// the bytes. It fills in a `Run`'s `input_outcomes` and an `Order::AwaitedOutcome` in the same
-    /// way.
+    /// Send a client the outcomes that it awaits. The shell finds them (`State::locate_outcome`) and reads their bytes, as it also does for a `Run`'s `input_outcomes` and for `Order::AwaitedOutcome`.
     SendAwaited { session: SessionId, awaited: Vec<Awaited> },
     /// Look these tasks up in the result cache; their keys are stored beside their arguments.
     /// Propose a [`Command::CacheHit`] for the hits, and respond with `Event::CacheResponse`.
@@ -104,6 +102,6 @@ pub enum Action {
     SendValue { to: Requester, id: ValueId, segment: Option<SegmentId> },
     /// Tell a drained worker that it may exit (`ToWorker::MayLeave`).
     MayLeave { worker: WorkerId },
-    /// Ask a worker for a whole heartbeat (`ToWorker::WantInventory`).
+    /// Ask a worker for a heartbeat that lists all its attempts (`ToWorker::WantInventory`).
     WantInventory { worker: WorkerId },
 }

@@ -22,10 +22,10 @@ use allhands_common::wire::resident::Value;
 use allhands_common::wire::worker::ChildCall;
 use serde::{Deserialize, Serialize};
 
-/// One entry of the log: everything that arrived while the last one was in flight.
+/// One entry of the log: all commands that arrived while the previous entry was being replicated.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The leader's cluster time when it was made.
+    /// The leader's cluster time when it proposed this entry.
     pub at: ClusterTime,
     /// Applied in order.
     pub commands: Vec<Command>,
@@ -48,7 +48,7 @@ pub enum Command {
         session: SessionId,
         /// Deduplicates the request within the session.
         request: RequestId,
-        /// The client has the responses to all requests below this one.
+        /// The client has received the responses to all requests with a lower id.
         low_water_mark: RequestId,
         program: Program,
         /// Shown to users.
@@ -62,58 +62,57 @@ pub enum Command {
         batch: BatchId,
         /// The batch's number within the session. Deduplicates the command.
         sequence: u32,
-        /// The `sequence` of the call's first batch, usually this one. Batches of one call share
-        /// its `n_jobs`.
+        /// The `sequence` of the first batch of the same `Parallel` call, which is usually this batch. The batches of one call share its `n_jobs` limit.
         call_number: u32,
         job: JobId,
         spec: Arc<BatchSpec>,
-        /// The context of `map_with`, or nothing.
+        /// The value that `map_with` passes to every task. Empty if there is none.
         context: Bulk,
-        /// How many tasks it begins with.
+        /// The initial number of tasks.
         tasks: u32,
-        /// Their arguments.
+        /// The encoded arguments of the initial tasks.
         segment: Bulk,
         /// Whether no more tasks follow.
         sealed: bool,
-        /// Whether its outcomes stay until it is forgotten.
+        /// Whether outcomes stay stored until the batch is removed, even after the client has read them.
         keeps_outcomes: bool,
-        /// The tasks that these tasks refer to.
+        /// Other tasks that the initial tasks depend on or hold handles to.
         dependencies: Vec<Dependency>,
     },
-    /// A batch grows.
+    /// Adds tasks to an open batch.
     Append {
         batch: BatchId,
         /// Index of the first new task. Deduplicates the command.
         first: u32,
         tasks: u32,
-        /// Their arguments.
+        /// The encoded arguments of the new tasks.
         segment: Bulk,
         /// The tasks that the new tasks refer to.
         dependencies: Vec<Dependency>,
     },
-    /// A batch has all its tasks.
+    /// Marks a batch as complete: no more tasks will be appended.
     Seal { batch: BatchId, tasks: u32 },
     /// For each batch: how many outcome segments its client has consumed.
     Acknowledge(Vec<(BatchId, u32)>),
     /// Stops a batch: no more of its tasks run.
     Stop {
         batch: BatchId,
-        /// The failure of its unfinished tasks.
+        /// The error with which the batch's unfinished tasks end.
         remaining_failure: Failed,
     },
     /// Stops every batch of a job.
     StopJob {
         job: JobId,
-        /// The failure of its unfinished tasks.
+        /// The error with which the job's unfinished tasks end.
         remaining_failure: Failed,
     },
-    /// Tasks ended, as a worker reported.
+    /// Records the outcomes that a worker has reported.
     Finish {
         batch: BatchId,
         attempt: AttemptId,
         worker: WorkerId,
         range: TaskRange,
-        /// Their outcomes.
+        /// The encoded outcomes of the tasks in `range`.
         segment: Bulk,
         /// The tasks that these outcomes refer to.
         dependencies: Vec<Dependency>,
@@ -138,12 +137,12 @@ pub enum Command {
         /// The earliest time of the next try.
         not_before: ClusterTime,
     },
-    /// Tasks that must not run twice are given to a worker.
+    /// Records that non-idempotent tasks are assigned to a worker, so that no leader runs them again.
     Start { batch: BatchId, attempt: AttemptId, worker: WorkerId, range: TaskRange },
     /// A worker has come, or has been restarted.
     JoinWorker {
         worker: WorkerId,
-        /// Identifies this start of its daemon.
+        /// Distinguishes this run of the worker's daemon from earlier runs.
         boot: BootId,
         /// The host name.
         name: String,
@@ -155,10 +154,10 @@ pub enum Command {
     CancelTasks {
         batch: BatchId,
         range: TaskRange,
-        /// The failure that they end with.
+        /// The error with which the cancelled tasks end.
         failed: Failed,
     },
-    /// A task has called others.
+    /// Creates a child batch for calls that a running task has made.
     Call { worker: WorkerId, child: ChildCall },
     /// A client attaches to a detached job.
     AttachJob {
@@ -167,21 +166,20 @@ pub enum Command {
         request: RequestId,
         job: JobId,
     },
-    /// Forwards a deferred call that has not started to a newer equal call.
+    /// Replaces a deferred call that has not started: it gets the outcome of a newer, equal call.
     Forward { task: TaskId },
     /// Cancels a job's tasks in one group, unless other callers want them.
     CancelGroup {
         job: JobId,
         group: String,
-        /// The failure that they end with.
+        /// The error with which the cancelled tasks end.
         failed: Failed,
     },
     /// Removes a detached job whose retention has passed, if no client is attached.
     ExpireJob { job: JobId },
-    /// Removes results from the cache. Clearing it also keeps out matching results that are being
-    /// computed.
+    /// Removes results from the cache. If the selection is cleared entirely, matching results that are still being computed will not be cached either.
     ReduceCache {
-        /// Whose results. `None` means everybody's, which an operator may ask for.
+        /// The user whose results are removed. `None` means all users, which an operator may ask for.
         owner: Option<String>,
         /// The results to remove.
         selection: CacheSelection,
@@ -195,7 +193,7 @@ pub enum Command {
     CacheHit {
         batch: BatchId,
         range: TaskRange,
-        /// Their outcomes.
+        /// The encoded outcomes of the tasks in `range`.
         segment: Bulk,
     },
     /// Asks workers to keep the blobs that a detached job's calls refer to.
@@ -218,7 +216,7 @@ pub enum Command {
     /// Sets the offset from cluster time to the leader's wall clock, in milliseconds since 1970.
     /// For display only.
     Clock { clock_ms: u64 },
-    /// Stores a resident value that has lost a replica, or that a reader cannot reach.
+    /// Moves a resident value (a result in workers' memory) into the log, because it has lost a replica or a reader cannot reach it.
     StoreValue(Value),
     /// The program has no handle on these tasks any more.
     DropValues { batch: BatchId, tasks: Vec<TaskRange> },
@@ -229,16 +227,15 @@ pub enum Command {
 pub enum RerunReason {
     /// The function panicked, timed out or returned `Err`, and the user allows another try.
     Failure,
-    /// It killed its executor.
+    /// The task crashed its executor process.
     KilledExecutor,
-    /// It was running on a worker that was lost.
+    /// The task was running on a worker that was lost.
     WorkerLost,
-    /// It was one of several that were running when their executor died.
+    /// The task was one of several that were running when their executor died.
     SuspectedOfCrash,
-    /// It came back unstarted: it was given out as a task that must not run twice, or some of its
-    /// data is being recomputed.
+    /// The worker returned the task without running it. Either the task is non-idempotent, so its assignment was logged, or some of its data is being recomputed.
     ReturnedUnstarted,
-    /// It ran a round and has no result yet.
+    /// A recurring task has finished one round and has no result yet.
     NextRound,
 }
 

@@ -7,9 +7,7 @@
 //! Nothing runs before it is committed: batches, cancels and outcomes are learned from applied
 //! entries only ([`Event::Applied`]).
 //!
-//! Each part is a type with private fields. A step that involves several parts runs on one of the
-//! [`handlers`]. The dispatcher itself routes events, runs the steps that involve nearly all parts,
-//! and responds to operators.
+//! Each part of the dispatcher is a type with private fields. Operations that involve several parts are methods of the [`handlers`]. The dispatcher itself routes events, runs the operations that involve nearly all parts, and responds to operators.
 //!
 //! | what is decided | where |
 //! |---|---|
@@ -76,7 +74,7 @@ pub use view::explain::{Explanation, TaskEnd};
 /// The settings of a dispatcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// The leader.
+    /// The coordinator that runs this dispatcher.
     pub leader: CoordinatorId,
     pub term: Term,
     /// Number of the first attempt. Must be above those that an earlier dispatcher of the same term
@@ -86,14 +84,13 @@ pub struct Config {
     pub worker_timeout: Duration,
     /// How long a client may be silent.
     pub client_lease: Duration,
-    /// How long to wait for the workers of the roster before new work is given out.
+    /// How long a new leader waits for the known workers to register before it assigns new work.
     pub resume_wait: Duration,
     /// How long tasks wait when no present worker can run them. A suitable worker may be joining.
     pub unplaceable_grace: Duration,
     /// A batch gets no new attempts while its client has more bytes of unread results than this.
     pub unread_bytes_max: u64,
-    /// Roughly the most ranges that run at once. In a cluster with n times this many slots, n slots
-    /// of a worker share each range.
+    /// Approximate limit on the ranges that run at once. If the cluster has n times as many slots, each range is spread over n slots of a worker.
     pub ranges_max: u32,
 }
 
@@ -138,7 +135,7 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Creates the dispatcher of a new leader. Its first own entry must be applied to `state`.
+    /// Creates the dispatcher of a new leader. The first log entry of its term must already be applied to `state`.
     pub fn resume(config: Config, now: Instant, state: &State) -> Self {
         let mut timers = Timers::new(now, state.applied_at);
         let wait = if state.workers.is_empty() { Duration::ZERO } else { config.resume_wait };
@@ -169,7 +166,7 @@ impl Dispatcher {
         for id in state.batches.keys() {
             dispatcher.task_handler(state).track_batch(*id, place::FULL_RANGE);
         }
-        // Tasks that run again wait for a success of their function.
+        // Retries may wait until their function has succeeded somewhere, so track the health of functions that have failed.
         for batch in state.batches.values() {
             let mut try_counts = batch.progress().into_iter().flat_map(|it| it.try_counts.values());
             if try_counts.any(TryCounts::has_failed) {
@@ -233,7 +230,7 @@ impl Dispatcher {
                     self.handle_effect(now, state, effect, out);
                 }
                 if state.has_unpinned_calls() {
-                    // Each command removes a few loose calls, and no other command may come.
+                    // Applying any command garbage-collects a few unpinned calls. Propose an empty command, in case no other comes.
                     out.push(Action::Propose(Command::Acknowledge(Vec::new())));
                 }
             }

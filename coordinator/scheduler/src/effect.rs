@@ -1,5 +1,4 @@
-//! Effects: what applying an entry changed. Every replica computes them and carries out those on
-//! storage, such as `StoreSegment` and `DeleteSegment`. The others inform the leader's dispatcher.
+//! Effects describe what applying a log entry has changed. Every coordinator performs the storage effects, such as `StoreSegment` and `DeleteSegment`. The other effects inform the leader's dispatcher.
 
 use crate::state::ValueLocation;
 
@@ -29,13 +28,13 @@ pub enum Effect {
     PublishToCache {
         batch: BatchId,
         tasks: TaskRange,
-        /// The segment that holds their keys, and the task of its first row.
+        /// The argument segment that holds the tasks' cache keys, and the index of the task in its first row.
         arguments: (SegmentId, u32),
-        /// Their outcome segment, and the task of its first row.
+        /// The tasks' outcome segment, and the index of the task in its first row.
         outcomes: (Bytes, u32),
         /// Approximate run time per task, in microseconds.
         task_us: u32,
-        /// When they ended, by the wall clock, in milliseconds.
+        /// The wall-clock time at which the tasks ended, in milliseconds.
         at_ms: u64,
     },
     /// Remove results from the cache.
@@ -50,15 +49,15 @@ pub enum Effect {
         /// Calls made after this command have their arguments in this segment or later ones.
         first_later_segment: SegmentId,
     },
-    /// A session is open. Repeated if the command is.
+    /// A session was opened. Also emitted for a duplicate command.
     SessionOpened { session: SessionId },
-    /// A session is forgotten, with its batches.
+    /// A session was removed, together with its batches.
     SessionClosed { session: SessionId },
-    /// A job is open. Repeated if the request is.
+    /// A job was opened. Also emitted for a duplicate request.
     JobOpened { session: SessionId, request: RequestId, job: JobId },
-    /// A client is attached to a detached job. Repeated if the request is.
+    /// A client was attached to a detached job. Also emitted for a duplicate request.
     JobAttached { session: SessionId, request: RequestId, job: JobId },
-    /// A job has left the state: every coordinator writes this to its history.
+    /// A job was removed from the state. Every coordinator writes this summary to its history.
     JobEnded(Box<Summary>),
     /// A client's request or batch was refused.
     Refused {
@@ -73,30 +72,28 @@ pub enum Effect {
     BatchOpened { batch: BatchId, tasks: u32 },
     /// A batch has grown by `range`.
     TasksAppended { batch: BatchId, range: TaskRange },
-    /// A batch has all its tasks.
+    /// No more tasks will be appended to a batch.
     BatchSealed { batch: BatchId },
-    /// An `OpenBatch`, `Append` or `Seal` changed nothing, usually because it was a duplicate. The
-    /// client can go on.
+    /// An `OpenBatch`, `Append` or `Seal` changed nothing, usually because it was a duplicate. The client still gets a confirmation.
     DuplicateSubmission { batch: BatchId },
-    /// These tasks have ended for good, in any way. The accepted part of `range` is in the batch's
-    /// outcome segments.
+    /// The tasks in `range` have their final outcomes, successful or not. The accepted outcomes are in the batch's outcome segments.
     TasksEnded { batch: BatchId, range: TaskRange },
-    /// Tasks that attempts may hold were cancelled.
+    /// Tasks were cancelled, and may still be queued or running on workers.
     TasksCancelled { batch: BatchId, range: TaskRange },
-    /// An attempt's report on `range` is decided, whether it was accepted or not.
+    /// A worker's outcomes for `range` have passed through the log, whether they were accepted or not.
     ReportCommitted { worker: WorkerId, attempt: AttemptId, batch: BatchId, range: TaskRange },
-    /// A task was charged and waits to be tried again.
+    /// A try of a task was counted, and the task may now be retried.
     TryCounted { batch: BatchId, index: u32 },
     /// A newer equal call was made while this deferred call was unfinished.
     Superseded {
         /// The older call.
         task: TaskId,
     },
-    /// A deferred call was not forwarded after all, and waits again.
+    /// A deferred call could not be merged into a newer equal call, and must be scheduled again.
     ForwardFailed { task: TaskId },
     /// A range that must not run twice may be sent to its worker now.
     StartCommitted { batch: BatchId, attempt: AttemptId, worker: WorkerId, range: TaskRange },
-    /// A task's call is decided: it became a batch, was one already, or was dropped.
+    /// A call that a task made has been applied. It created a child batch, matched an existing one, or was dropped.
     ChildCallCommitted {
         /// The batch to schedule, if it exists.
         batch: BatchId,
@@ -107,10 +104,9 @@ pub enum Effect {
         /// Whether this command created the batch.
         is_new: bool,
     },
-    /// A task's call holds handles on arrays. Their holders must keep them until
-    /// [`Effect::CallsEnded`].
+    /// The arguments of a child call refer to shared arrays. The nodes that hold the arrays must keep them until [`Effect::CallArraysReleased`].
     CalledWithArrays {
-        /// The session that holds the arrays put by the job's program. `None` for a detached job.
+        /// The session that holds the arrays which the job's program has shared. `None` for a detached job.
         holder: Option<SessionId>,
         /// The caller's worker.
         worker: WorkerId,
@@ -121,19 +117,19 @@ pub enum Effect {
     },
     /// A call that held handles on these arrays is over.
     CallArraysReleased {
-        /// As in [`Effect::CalledWithArrays`].
+        /// The session that holds the arrays which the job's program has shared. `None` for a detached job.
         holder: Option<SessionId>,
         arrays: Vec<BlobId>,
     },
     /// All tasks of a batch have ended, or it was stopped.
     BatchEnded { batch: BatchId },
-    /// A finished call of a task was shrunk: the state keeps only where its value is.
+    /// The batch of a finished child call was replaced by a compact record, which holds only the location of its value.
     CallShrunk {
         batch: BatchId,
         job: JobId,
         /// The batch's sequence number.
         sequence: u32,
-        /// The call whose `n_jobs` it shared.
+        /// Identifies the `Parallel` call whose `n_jobs` limit the batch shared.
         call_number: u32,
     },
     /// The client has consumed outcomes.
@@ -144,16 +140,15 @@ pub enum Effect {
         /// The affected blobs. The state has their current status.
         blobs: Vec<BlobId>,
     },
-    /// Like `JobBlobs`, but requested by the job's client, which wants to know when workers keep
-    /// the blobs.
+    /// Like `JobBlobsChanged`, but requested by the job's client, which must be told once workers have stored the blobs.
     PersistRequested { session: SessionId, job: JobId, blobs: Vec<BlobId> },
-    /// A batch has left the state.
+    /// A batch was removed from the replicated state.
     BatchForgotten {
         batch: BatchId,
         job: JobId,
         /// The batch's number within the session.
         sequence: u32,
-        /// The `sequence` of its call's first batch.
+        /// The `sequence` of the first batch of the same `Parallel` call.
         call_number: u32,
     },
     /// A change of who may join was applied or refused.
@@ -163,15 +158,14 @@ pub enum Effect {
         /// The reason, if it was refused.
         refused: Option<TrustError>,
     },
-    /// The roster has changed.
+    /// A worker has joined or left the cluster.
     RosterChanged {
         worker: WorkerId,
-        /// Whether the worker joined or left.
+        /// `true` if the worker has joined, and `false` if it has left.
         present: bool,
     },
-    /// A task has ended with a resident value.
+    /// A task has ended with a large result that stays in the memory of two workers.
     ResidentValueAdded(ResidentRef),
-    /// A large value is no longer needed at this place: it has no user left, or the coordinators
-    /// have stored it.
+    /// The copy of a large value at `place` is no longer needed: nothing refers to the value any more, or the coordinators have stored it.
     ValueRemoved { task: TaskId, place: ValueLocation },
 }

@@ -13,28 +13,26 @@ use allhands_common::wire::worker::FromWorker;
 
 use crate::Effect;
 
-/// One thing that happened.
+/// One input to the leader's dispatcher.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
     /// A deadline passed; see `Dispatcher::next_deadline`.
     Tick,
     /// An entry was applied to the state, with these consequences.
     Applied(Vec<Effect>),
-    /// A message from a client. It is an `Attach`, or its connection has sent one to this leader
-    /// before.
+    /// A message from a client. The first message of each connection to this leader is always `Attach`.
     Client {
         session: SessionId,
         /// The name in the client's certificate.
         owner: String,
         message: FromClient,
     },
-    /// The cache has answered an `Action::LookUp`, or the first part of it.
+    /// The cache's response to an `Action::LookUpInCache`. It may cover only the first of the requested tasks.
     CacheResponse {
         batch: BatchId,
-        /// The tasks answered: a prefix of those asked about. The shell looks up the rest without
-        /// another action.
+        /// The tasks that this response covers: a prefix of the requested range. Responses for the rest follow without another action.
         range: TaskRange,
-        /// Their keys, for those that have one.
+        /// The cache key of each task in `range`, if it has one.
         keys: Vec<Option<CacheKey>>,
         /// The tasks whose results are in the cache. A command that ends them has been proposed.
         hits: RangeSet,
@@ -49,20 +47,18 @@ pub enum Event {
     /// These tasks cannot take the outcome that an `Action::ShareOutcome` offered them.
     OutcomeSharingFailed {
         tasks: Vec<TaskId>,
-        /// Whether the outcome concerned only that task, as a cancellation does. Otherwise its
-        /// result is not shareable.
+        /// Whether the outcome applies only to the source task, as a cancellation does. If `false`, this kind of result can never be shared.
         is_task_specific: bool,
     },
-    /// A client's connection broke. Its lease runs on.
+    /// A client's connection broke. Its session stays open until its lease expires.
     ClientDisconnected { session: SessionId },
-    /// A message from a worker. It is a `Register`, or its connection has sent one to this leader
-    /// before.
+    /// A message from a worker. The first message of each connection to this leader is always `Register`.
     Worker { worker: WorkerId, message: FromWorker },
-    /// A worker's connection broke. It counts as lost when it does not come back in time.
+    /// A worker's connection broke. The worker is declared lost unless it reconnects in time.
     WorkerDisconnected { worker: WorkerId },
     /// An operator's command. Read-only requests do not come here.
     Operator {
-        /// The name in the certificate.
+        /// The name in the operator's certificate.
         name: String,
         request: AdminRequest,
     },

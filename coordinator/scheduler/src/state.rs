@@ -71,16 +71,16 @@ use summaries::Summaries;
 /// The result of applying the log.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct State {
-    /// The last applied entry.
+    /// The index of the last applied log entry.
     pub last_applied: LogIndex,
-    /// The time of that entry.
+    /// The cluster time of the last applied log entry.
     pub applied_at: ClusterTime,
     pub sessions: BTreeMap<SessionId, Session>,
-    /// Jobs that are not forgotten.
+    /// The running jobs, and the detached jobs that have not expired.
     pub jobs: BTreeMap<JobId, Job>,
-    /// Batches that are not forgotten.
+    /// The batches that are running, or whose outcomes are still needed.
     pub batches: Batches,
-    /// The roster.
+    /// The workers that belong to the cluster, also called the roster.
     pub workers: BTreeMap<WorkerId, WorkerRecord>,
     /// Finished calls that tasks made.
     ended_calls: EndedCalls,
@@ -88,9 +88,9 @@ pub struct State {
     next_job: JobId,
     /// The id of the next segment.
     next_segment: SegmentId,
-    /// Pins on batches that are not in the state: not yet opened, or already gone.
+    /// Reference counts of batches that are not in the state, because they are not yet opened or already removed.
     absent_batch_pins: BTreeMap<BatchId, u32>,
-    /// Leases of the sessions that set their own, in milliseconds.
+    /// The lease durations, in milliseconds, of the sessions that do not use the default.
     pub leases: BTreeMap<SessionId, u32>,
     /// Who may join the cluster.
     pub trust: Trust,
@@ -98,8 +98,7 @@ pub struct State {
     pub protocol: u16,
     /// Task counts per job, for the history.
     summaries: Summaries,
-    /// The large values of executions, or `None` while the protocol is too old for them. A snapshot
-    /// stores them after the other fields.
+    /// The large results that are stored outside their segments. `None` while the cluster's protocol is too old for them. A snapshot stores this table after the other fields.
     #[serde(skip)]
     value_table: Option<ValueTable>,
     /// Batches that may have become removable. Checked at the end of each command.
@@ -115,28 +114,27 @@ pub struct State {
 pub struct Session {
     /// The name in the client's certificate.
     pub owner: String,
-    /// Answers to requests, kept until the client is known to have received them.
+    /// The job that each request has opened or attached to. An entry stays until the client is known to have received the response.
     pub replies: BTreeMap<RequestId, JobId>,
-    /// Sequence numbers of all batches opened, including forgotten ones. Takes one range per gap.
+    /// The sequence numbers of all batches that the session has ever opened. They are mostly consecutive, so the set stays small.
     pub opened_sequences: RangeSet,
 }
 
 /// All batches of one program run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Job {
-    /// The session that owns it. For a detached job, the one that attached last.
+    /// The session that owns the job. For a detached job, the session that attached last.
     pub session: SessionId,
-    /// The request that opened it.
+    /// The request that opened the job, or last attached to it.
     pub request: RequestId,
     /// The name in the client's certificate.
     pub owner: String,
     /// Shown to users.
     pub name: String,
     pub program: Program,
-    /// The last few specifications, so that equal ones are stored once.
+    /// The job's most recent batch specifications, so that batches with equal specifications share one copy.
     pub interned_specs: Vec<Arc<BatchSpec>>,
-    /// For each key of equal calls: the call that stands for all. That is the first for a memo, and
-    /// the newest if deferred.
+    /// For each set of equal calls, the task that runs on behalf of all: the first call if they are memoised, and the newest if they are deferred.
     pub equal_calls: BTreeMap<CallKey, TaskId>,
     /// Set if the job outlives its client.
     pub detached: Option<Detached>,
@@ -144,10 +142,10 @@ pub struct Job {
     pub cancelled: Option<Failed>,
 }
 
-/// A worker of the roster.
+/// The replicated record of a worker that belongs to the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WorkerRecord {
-    /// Identifies this start of its daemon.
+    /// Distinguishes this run of the worker's daemon from earlier runs.
     pub boot: BootId,
     /// The host name.
     pub name: String,
@@ -182,19 +180,18 @@ impl State {
         self.jobs.get(&batch.job)
     }
 
-    /// The job of a batch, or of a shrunk call.
+    /// The job of the batch with this id, even if only a compact record of the finished batch remains.
     pub fn job_by_batch(&self, batch: &BatchId) -> Option<&Job> {
         let job = self.batches.get(batch).map(|batch_state| batch_state.job);
         self.jobs.get(&job.or_else(|| self.ended_calls.job_of(batch))?)
     }
 
-    /// The batches of a job, in the same order on all replicas. Scans all batches: this is rarely
-    /// needed, and an index would cost every batch.
+    /// The batches of a job, in the same order on all replicas. This scans all batches, because it is rarely needed and an index would add memory to every batch.
     pub fn batches_of(&self, job: JobId) -> impl Iterator<Item = (&BatchId, &Batch)> {
         self.batches.iter().filter(move |(_, batch)| batch.job == job)
     }
 
-    /// Every segment that the state names, in no order.
+    /// Every segment that the state refers to, in no particular order.
     pub fn segments(&self) -> impl Iterator<Item = SegmentId> + '_ {
         let of_batches = self.batches.values().flat_map(|batch| {
             let arguments = batch.arguments.iter().map(|argument| argument.segment);

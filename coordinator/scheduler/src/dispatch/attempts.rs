@@ -90,8 +90,7 @@ impl Attempts {
         self.by_id.get_mut(&id).map(|attempt| (attempt.batch, &mut attempt.move_deferred_since))
     }
 
-    /// Counts whatever was sent in a worker's earlier registration as sent in message 0 of its new
-    /// one.
+    /// Message numbers restart when a worker registers again, so this marks the attempts that it was already sent as part of message 0.
     pub(super) fn on_worker_registered(&mut self, worker: &Worker) {
         for id in &worker.attempts {
             if let Some(attempt) =
@@ -169,8 +168,7 @@ impl Attempts {
     }
 }
 
-/// Tasks assigned to a worker. Each task is in at most one of `open`, `copied`, `unreported` and
-/// `committing`. The attempt is removed when all are empty.
+/// Tasks assigned to a worker. Each task is in at most one of `open`, `superseded`, `unreported` and `committing`. The attempt is removed when all four sets are empty.
 #[derive(Debug)]
 pub(super) struct Attempt {
     pub(super) batch: BatchId,
@@ -190,37 +188,34 @@ pub(super) struct Attempt {
     pub(super) unreported: RangeSet,
     /// Tasks whose outcomes have arrived and are being committed.
     pub(super) committing: RangeSet,
-    /// Number of the message that carried the range. [`UNSENT`] until its `Command::Start` is
-    /// committed.
+    /// Number of the message that carried the range. [`NOT_YET_SENT`] until the attempt's `Command::Start` is committed.
     pub(super) sent_in_message: u64,
     /// Whether the worker has reported the attempt as running.
     pub(super) is_running: bool,
     /// When the unanswered `Order::Retract` was sent, if there is one.
     pub(super) retract_sent_at: Option<Instant>,
-    /// Since when balancing has left the tasks here because moving their data would take longer
-    /// than waiting.
+    /// When load balancing first chose not to move these tasks, because moving their data would take longer than waiting.
     pub(super) move_deferred_since: Option<Instant>,
     /// Whether some of its tasks were cancelled and may still be on the worker.
     pub(super) has_cancelled_tasks: bool,
-    /// When it was assigned.
+    /// When the leader assigned the attempt to its worker.
     pub(super) assigned_at: Instant,
-    /// Whether it was expected to finish within a message's round trip.
+    /// Whether the attempt was expected to finish within one network round trip.
     pub(super) is_short: bool,
-    /// Whether its tasks are a chain (`chains`).
+    /// Whether the tasks form a chain: they depend on each other and run in order on one worker (see `chains`).
     pub(super) is_chain: bool,
     /// Number of threads that share its tasks.
     pub(super) threads: u16,
-    /// Number of slots that it was spread over. If that is more than 1, `need` shrinks to a slot
-    /// for each task that is left.
+    /// Number of slots that the range was spread over. If that is more than 1, `required_resources` shrinks to one slot per remaining task.
     pub(super) spread_slots: u32,
-    /// What it occupies on its worker while it runs.
+    /// The resources that the attempt occupies on its worker while it runs.
     pub(super) required_resources: Resources,
 }
 
-/// Which of the resources that an attempt needs it currently holds on its worker.
+/// How much of its required resources an attempt currently occupies on its worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResourceHold {
-    /// Everything.
+    /// All required resources, including slots.
     All,
     /// Everything but slots, because all open tasks are blocked.
     AllButSlots,
@@ -233,7 +228,7 @@ pub(super) enum ResourceHold {
 const RETRACT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Attempt {
-    /// When the next `Order::Retract` may be sent. Counts from `now` if none is unanswered.
+    /// The earliest time for the next `Order::Retract`: one timeout after the outstanding order, or after `now` if there is none.
     fn next_retract_at(&self, now: Instant) -> Instant {
         self.retract_sent_at.unwrap_or(now) + RETRACT_TIMEOUT
     }
@@ -242,7 +237,7 @@ impl Attempt {
         self.retract_sent_at.is_none() || self.next_retract_at(now) <= now
     }
 
-    /// The value that `hold` should have, given the open and blocked tasks.
+    /// The value that `resource_hold` should have, given the open and blocked tasks.
     pub(super) fn expected_hold(&self) -> ResourceHold {
         match self.open.len() + self.superseded.len() {
             0 => ResourceHold::Nothing,
@@ -262,12 +257,11 @@ impl Attempt {
         if self.is_short { 0 } else { self.spread_slots }
     }
 
-    /// Whether it occupies slots.
     pub(super) fn occupies_slots(&self) -> bool {
         self.resource_hold == ResourceHold::All
     }
 
-    /// The part of `need` that is currently held.
+    /// The part of `required_resources` that is currently held.
     pub(super) fn held_resources(&self) -> Resources {
         match self.resource_hold {
             ResourceHold::All => self.required_resources.clone(),

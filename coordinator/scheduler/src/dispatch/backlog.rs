@@ -35,8 +35,7 @@ use crate::state::{Batch, Job};
 use cap::{CallId, CappedCall};
 use queue::{QueuePosition, Queues};
 
-/// The batches that have tasks to run. Their queue entries follow their state through
-/// [`TaskHandler::requeue`].
+/// The batches that have tasks to run. [`TaskHandler::requeue`] updates a batch's queue entry after its state has changed.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     /// Batches that need more than a queue entry, such as those with attempts.
@@ -44,7 +43,7 @@ pub(super) struct Backlog {
     queues: Queues,
     /// The fair-share accounting between the owners of jobs.
     pub(super) fair_share: FairShare,
-    /// Batches with an `n_jobs` other than -1, by the call that they belong to.
+    /// Batches with a concurrency limit (`n_jobs` other than -1), grouped by the `Parallel` call that shares the limit.
     capped_calls: SortedMap<CallId, CappedCall>,
     /// Measured run time of one task, per function. Kept while a job runs the program.
     function_costs: SortedMap<(ProgramId, FunctionName), Cost>,
@@ -60,15 +59,13 @@ pub(super) struct ActiveBatch {
     /// Unassigned tasks that use large values. They run first, so that those values can be freed
     /// before new ones are made.
     pub(super) large_value_consumers: RangeSet,
-    /// Since when tasks have waited for a worker with their data, although another worker could
-    /// take them.
+    /// When tasks began to wait for the worker that has their data, although another worker could run them.
     pub(super) locality_wait_since: Option<Instant>,
     /// Tasks that belong to an attempt.
     pub(super) assigned: RangeSet,
     /// Tasks that wait for a delay or a retry, with the time at which they are due.
     pub(super) delayed: BTreeMap<u32, ClusterTime>,
-    /// Tasks that wait for dependencies, with the number of unmet ones and the log entry after
-    /// which they were counted.
+    /// For each task that waits for dependencies: the number of unmet dependencies, and the last applied log index when they were counted.
     awaiting_dependencies: BTreeMap<u32, (u32, LogIndex)>,
     /// When tasks that waited for dependencies or the cache became ready. Only recorded for a queue
     /// timeout, which counts from then.
@@ -88,7 +85,7 @@ pub(super) struct ActiveBatch {
     pub(super) cost: Cost,
     pub(super) memory_need: MemoryNeed,
     pub(super) tried_tasks: TriedTasks,
-    /// Its position in the queue, while it is queued.
+    /// The batch's position in the queue. `None` while it is not queued.
     position: Option<QueuePosition>,
     /// The batch's large results that are still on workers.
     pub(super) unfetched_results: UnfetchedResults,
@@ -186,8 +183,7 @@ impl ActiveBatch {
     /// Counts one dependency of a task as met. Returns whether it was the last.
     pub(super) fn mark_dependency_met(&mut self, index: u32, applied: LogIndex) -> bool {
         let Some((unmet, counted)) = self.awaiting_dependencies.get_mut(&index) else { return false };
-        // The count was taken after this dependency was met, so it does not include it. The
-        // notification comes from an earlier wait of the task.
+        // This notification is left over from an earlier wait of the task. The count was taken after the dependency was met, so it must not be decremented.
         if *counted == applied {
             return false;
         }
@@ -236,8 +232,7 @@ impl ActiveBatch {
         }
     }
 
-    /// Stops tracking tasks that have an outcome or will never run. Those that belong to attempts
-    /// stay there.
+    /// Stops tracking tasks that have an outcome or will never run. Assigned tasks stay in their attempts.
     pub(super) fn remove_ended(&mut self, range: TaskRange) {
         self.large_value_consumers.remove(range);
         self.pending.remove(range);
@@ -338,22 +333,20 @@ impl Backlog {
         self.get_mut(&id)
     }
 
-    /// Drops the [`ActiveBatch`] of a finished batch without attempts. This saves memory, as one
-    /// running task may have called a million batches.
+    /// Drops the [`ActiveBatch`] of a finished batch without attempts. This saves memory, as one running task may have created a million child batches.
     pub(super) fn deactivate_if_finished(&mut self, state: &State, id: BatchId) {
         let Some(active) = self.get(&id) else { return };
         if active.attempts.is_empty()
             && active.unfetched_results.is_empty()
             && state.batches.get(&id).is_some_and(Batch::is_over)
-            // The state already includes the last entry, whose effects may still have to record
-            // these tasks.
+            // The state is ahead of the dispatcher here: effects of the last log entry that are not yet handled may still need these tasks.
             && active.unassigned(FULL_RANGE).next().is_none()
         {
             self.active.remove(&id);
         }
     }
 
-    /// The run time measured across batches for this batch's function, if it has only one.
+    /// The run time of this batch's function, as measured over all batches. Unknown if the batch has several functions.
     pub(super) fn learned_cost(&self, state: &State, batch: &Batch) -> Cost {
         let key = state.job_of(batch).and_then(|job| cost_key(job, batch));
         key.and_then(|key| self.function_costs.get(&key)).copied().unwrap_or_default()
@@ -396,7 +389,7 @@ impl Backlog {
         cost.or(self.learned_cost(state, batch)).is_short(pending)
     }
 
-    /// Whether a task waits only for a worker. For a segment, whether any task of the batch does.
+    /// Whether a task is ready and waits only for a worker. If `task` names a segment instead of one task, checks for any such task in the batch.
     pub(super) fn is_pending(&self, state: &State, task: TaskId) -> bool {
         let Some(batch) = state.batches.get(&task.batch) else { return false };
         match (self.get(&task.batch), task.segment_number()) {
@@ -408,8 +401,7 @@ impl Backlog {
         }
     }
 
-    /// Whether `task` is unstarted and will not start before `other`. It may wait for dependencies,
-    /// its batch may be paused, or it may come later by priority and position in its batch.
+    /// Whether `task` is unstarted and will not start before `other`. That is so if `task` waits for dependencies, if its batch is paused, or if it ranks later by priority and position in its batch.
     pub(super) fn starts_after(&self, state: &State, task: TaskId, other: TaskId) -> bool {
         let Some(active) = self.get(&task.batch) else { return false };
         let priority = |task: TaskId| Some(state.batches.get(&task.batch)?.spec.policy.priority);
@@ -445,7 +437,7 @@ impl Backlog {
         }
         let fixed = policy.batch_size;
         let position = initial_position(batch, class);
-        // With threads the cap depends on the worker, so `assignment` checks it.
+        // With threads, the `n_jobs` limit depends on the worker, so the function `assignment` checks it later.
         if policy.prefer == Prefer::Processes && self.is_at_cap(attempts, batch, workers.slots()) {
             return None;
         }
@@ -454,7 +446,7 @@ impl Backlog {
             let all = RangeSet::from_range(TaskRange::new(0, batch.task_count));
             return can_cut_range(&all, fixed, batch).then_some(position);
         };
-        // Batches called by a task keep their order, because the task may wait for the first one.
+        // Child batches of a task stay in creation order, because the parent task may be waiting for the first.
         let running_ranges = if batch.depth() == 0 { active.running_ranges } else { 0 };
         let has_consumers = Reverse(!active.large_value_consumers.is_empty());
         can_cut_range(&active.pending, fixed, batch).then_some(QueuePosition {
@@ -566,9 +558,7 @@ impl TaskHandler<'_> {
         self.requeue(id);
     }
 
-    /// Starts the queue timeout of a task whose wait for other tasks is over: now, or when its
-    /// delay ends. The log does not say when the wait ended, so it also starts now under a new
-    /// leader.
+    /// Starts the queue timeout of a task that no longer waits for other tasks. The timeout counts from now, or from the end of the task's delay if that is later. A new leader restarts it, because the log does not record when the wait ended.
     pub(super) fn start_queue_timeout(&mut self, id: BatchId, index: u32) {
         let Some(batch) = self.state.batches.get(&id) else { return };
         let policy = &batch.spec.policy;
@@ -594,7 +584,7 @@ impl TaskHandler<'_> {
                 active.pending.insert(part);
                 self.records.note_ready(id, part, self.records.now);
             }
-            // All tasks of a chain but the first had an unmet dependency when they were assigned.
+            // A chain of dependent tasks is assigned as one range, so returned tasks may still have unmet dependencies.
             self.register_dependencies(id, range);
             self.timers.schedule_queue_timeout_check(batch, id);
         }
@@ -645,7 +635,7 @@ impl TaskHandler<'_> {
     }
 }
 
-/// The key under which a batch's run time is remembered. `None` if it has several functions.
+/// The key of a batch's function in the table of run times. `None` if the batch has several functions.
 fn cost_key(job: &Job, batch: &Batch) -> Option<(ProgramId, FunctionName)> {
     match batch.spec.functions.as_slice() {
         [only] => Some((job.program.id, only.name)),
@@ -669,8 +659,7 @@ fn initial_position(batch: &Batch, class: ClassId) -> QueuePosition {
     }
 }
 
-/// Whether a range can be cut. With a `fixed` length, the first range must be complete or the batch
-/// sealed.
+/// Whether enough tasks are pending to form a range. If the user has `fixed` the range length, a full range must have arrived, unless the batch is sealed.
 fn can_cut_range(pending: &RangeSet, fixed: Option<u32>, batch: &Batch) -> bool {
     match (pending.first(), fixed) {
         (None, _) => false,

@@ -1,8 +1,6 @@
-//! The leader's directory of blobs, through which workers find chunks.
+//! The leader's index of which nodes hold each blob. Workers query it to find chunks.
 //!
-//! The directory is soft state. Workers report their stores when they register and on each change.
-//! Clients repeat their offers after each attach. Nodes that lack chunks ask each new leader again.
-//! Sessions ask too, for large results, which stay on the worker that computed them.
+//! The index is soft state. Workers report their stores when they register and on each change. Clients repeat their offers after each attach. Nodes that lack chunks ask each new leader again. Sessions query the index too, for large results, which stay on the worker that computed them.
 //!
 //! A response lists a few holders in rotation, so that a thousand simultaneous requests are spread
 //! over many. A worker that has asked is listed for later requesters, because it will have chunks
@@ -46,17 +44,17 @@ use locations::ChunkLocations;
 use needs::ChunkNeeds;
 use replication::ClaimedBlob;
 
-/// Maximum number of complete holders in one answer.
+/// Maximum number of workers with the complete blob that one response lists.
 const COMPLETE_HOLDERS_MAX: usize = HOLDERS_LISTED_MAX / 2;
 
-/// If fewer workers than this have the complete blob, clients that offer it are named too.
+/// If fewer workers than this have the complete blob, the response also lists clients that offer it.
 const ENOUGH_COMPLETE_HOLDERS: usize = 2;
 
 /// A node that has sent corrupt bytes to this many workers is distrusted for all blobs. Its memory
 /// or disk may be bad.
 const CORRUPTION_REPORTS_MAX: usize = 2;
 
-/// Maximum number of clients in one answer. Each of them dials the worker.
+/// Maximum number of clients that one response lists as holders. Each of them connects to the requesting worker.
 const CLIENT_HOLDERS_MAX: usize = 2;
 
 /// Which nodes hold, offer, want and must keep each blob.
@@ -68,7 +66,7 @@ pub(super) struct Blobs {
     offers: SortedMap<SessionId, Offers>,
     /// The blobs that each session has asked for.
     session_wants: SortedMap<SessionId, SortedSet<BlobId>>,
-    /// Blobs that workers must keep for some owner.
+    /// Blobs that workers must not evict, because a job, a session, a call or the cache needs them.
     claimed: SortedMap<BlobId, ClaimedBlob>,
     /// Number of blobs that the result cache claims.
     cache_claim_count: usize,
@@ -77,9 +75,9 @@ pub(super) struct Blobs {
     session_claims: SortedMap<SessionId, SortedMap<BlobId, bool>>,
     /// The blobs that each worker was told to keep.
     kept_by_worker: SortedMap<WorkerId, SortedSet<BlobId>>,
-    /// Claimed blobs with too few replicas. Planned again when a worker registers.
+    /// Claimed blobs with too few replicas. The leader tries again to find replicas when a worker registers.
     under_replicated: SortedSet<BlobId>,
-    /// Persisted blobs whose placement may have changed in this step.
+    /// Blobs of detached jobs whose placement may have changed in this step, so that waiting clients need an update.
     changed_placements: SortedSet<BlobId>,
     /// The worker that was last told to fetch a blob. Replicas are chosen in rotation.
     last_chosen_replica: Option<WorkerId>,
@@ -87,58 +85,58 @@ pub(super) struct Blobs {
     corruption_reports: SortedMap<String, SortedSet<WorkerId>>,
     /// Nodes that cannot reach holders, and until when their blobs are relayed.
     relayed_until: SortedMap<Requester, Instant>,
-    /// When a node that others may have tried to reach was last lost.
+    /// When a worker or a client that offered blobs was last lost. Such a loss may explain a failed transfer.
     last_peer_lost_at: Option<Instant>,
-    /// Which chunks went to which worker with its tasks.
+    /// Which chunks each worker probably has, inferred from the tasks that it was assigned.
     locations: ChunkLocations,
     pub(super) chunk_needs: ChunkNeeds,
-    /// Blobs that tasks have just missed, and that a session can have recomputed.
+    /// Lost blobs that tasks have just failed to read, and that a session can recompute.
     to_recompute: SortedSet<BlobId>,
 }
 
-/// What a session offers.
+/// The blobs that one client can send to workers.
 #[derive(Debug)]
 struct Offers {
-    /// The name in its certificate, by which workers recognise its connections.
+    /// The name in the client's certificate, by which workers recognise its connections.
     owner: String,
     blobs: SortedSet<BlobId>,
 }
 
-/// The directory entry of a blob that some node has, offers or wants.
+/// What the leader knows about one blob that some node has, offers or wants.
 #[derive(Debug, Default)]
 struct BlobEntry {
-    /// The length, as reported by the first node that named the blob.
+    /// The blob's size, as reported by the first node that mentioned it.
     size_bytes: u64,
-    /// Workers that hold all of it.
+    /// Workers that hold every chunk of the blob.
     complete_holders: SortedSet<WorkerId>,
-    /// Workers that hold some of it.
+    /// Workers that hold only some chunks of the blob.
     partial_holders: SortedSet<WorkerId>,
-    /// Holders that have sent corrupt bytes. They are named only if there is no other holder.
+    /// Holders that have sent corrupt bytes. A response lists them only if there is no other holder.
     distrusted: SortedSet<WorkerId>,
-    /// Sessions that offer it.
+    /// Sessions whose clients can send the blob.
     offered_by: SortedSet<SessionId>,
-    /// Sessions whose in-place file for the blob has changed, with the file's path.
+    /// Sessions that served the blob straight from a file that has since changed, each with the file's path.
     changed_files: SortedMap<SessionId, String>,
-    /// Workers that want it, with the last response for each.
+    /// Workers that have asked for the blob, each with the availability that the leader last found for it.
     wanting_workers: SortedMap<WorkerId, Availability>,
-    /// Sessions that want it, and whether a holder was named to them.
+    /// Sessions that have asked for the blob, and whether each has been told of a holder.
     wanting_sessions: SortedMap<SessionId, bool>,
-    /// Rotation cursors: the last named complete holder, partial holder and wanting worker.
+    /// Round-robin positions: the complete holder, the partial holder and the wanting worker that were last listed in a response.
     rotation_cursors: [Option<WorkerId>; 3],
 }
 
 /// What a response says about a blob's holders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Availability {
-    /// Nobody has it.
+    /// No reachable node has any of the blob.
     NoHolder,
     /// There are only partial holders. A disconnected client may bring the rest back.
     Partial,
-    /// A complete holder was named, or no better holder can be expected.
+    /// The response lists a complete holder, or no better holder can be expected.
     Complete,
 }
 
-/// A worker's store.
+/// The leader's view of one worker's blob store.
 #[derive(Debug)]
 struct WorkerStore {
     holder: Holder,
@@ -175,9 +173,7 @@ impl Blobs {
         is_new
     }
 
-    /// Records that a worker has the blobs of the uploads that it has run. Their outcomes can
-    /// overtake the report of its store, and a cache lookup in between would consider the results
-    /// lost.
+    /// Records that a worker holds the blobs of the cache uploads that it has run. An upload's outcome can arrive before the worker reports the blob, and a cache lookup in between would consider the result lost.
     pub(super) fn note_uploads(&mut self, worker: WorkerId, outcomes: &Bytes) {
         let Ok(outcomes) = Segment::parse(outcomes.clone()) else { return };
         let mut strings = [&[][..]; ARITY_MAX];
@@ -216,8 +212,7 @@ impl Blobs {
         self.locations.count_held_chunks(worker, blob, chunks).unwrap_or_else(half)
     }
 
-    /// A few workers that may have some of these chunks: the last ones to be assigned them, then
-    /// complete holders, then partial ones.
+    /// A few workers that may have some of these chunks: first those that most recently got tasks which use the chunks, then complete holders, then partial holders.
     pub(super) fn likely_holders(
         &self,
         blob: BlobId,
@@ -248,7 +243,7 @@ impl Blobs {
         entry.distrusted.extend(wrong);
     }
 
-    /// Whether a worker may be named for a blob only as a last resort.
+    /// Whether a worker has sent corrupt bytes, and so is listed as a holder of this blob only as a last resort.
     fn is_distrusted(&self, worker: WorkerId, blob: &BlobEntry) -> bool {
         let node = self.stores.get(&worker).map(|store| &store.holder.node.name);
         let corruption_reports = node.and_then(|node| self.corruption_reports.get(node));
@@ -284,7 +279,7 @@ impl Blobs {
         }
     }
 
-    /// Removes a session's offers and wants, because it has ended or will send them again.
+    /// Forgets which blobs a session offers and wants, because the session has ended or will announce them again.
     pub(super) fn remove_session(&mut self, session: SessionId) {
         self.forget_session_wants(session);
         let Some(offers) = self.offers.remove(&session) else { return };
@@ -309,7 +304,7 @@ impl Blobs {
         self.locations.retain(worker, |_| false);
     }
 
-    /// Forgets the wants of a disconnected worker. It asks again when it reconnects.
+    /// Forgets which blobs a disconnected worker has asked for. The worker asks again when it reconnects.
     pub(super) fn forget_wants(&mut self, worker: WorkerId) {
         let wants = self.stores.get(&worker).map(|store| store.wanted_blobs.clone());
         for blob in wants.unwrap_or_default() {
@@ -335,7 +330,7 @@ impl Blobs {
         })
     }
 
-    /// Classifies a response that names these holders.
+    /// How available a blob is to a requester that is told of the `chosen` holders.
     fn availability(
         &self,
         clients: &Clients,
@@ -387,7 +382,7 @@ fn rotate_after<'a, I: Iterator<Item = &'a WorkerId>>(
     from((behind, Bound::Unbounded)).chain(from((Bound::Unbounded, before))).copied()
 }
 
-/// The holders in one answer. Each worker comes with whether it has the complete blob.
+/// The holders that one response lists. Each worker's flag says whether it has the complete blob.
 #[derive(Debug, Default)]
 struct ChosenHolders {
     workers: Vec<(WorkerId, bool)>,
@@ -423,7 +418,7 @@ impl BlobHandler<'_> {
         locations.retain(worker, |blob| there.is_some_and(|there| there.contains(blob)));
     }
 
-    /// Restores a worker that was given up and has reappeared on its old connection.
+    /// Puts a worker's store back into use after the worker was declared lost and has reappeared on its old connection.
     pub(super) fn reinstate_store(&mut self, worker: WorkerId, out: &mut Vec<Action>) {
         self.resend_keep_orders(worker);
         let Some(store) = self.blobs.stores.get(&worker) else { return };
@@ -519,7 +514,7 @@ impl BlobHandler<'_> {
         });
         let mut holders = self.blobs.holder_addresses(&chosen.workers);
         holders.extend(clients);
-        // Two clients with the same name are one node to the worker.
+        // The worker identifies nodes by name, so it cannot tell two clients with the same name apart.
         holders.dedup();
         out.push(Action::SendHolders { worker, blob, holders });
         let by = self.blobs.stores.get(&worker).map(|store| store.holder.clone());
@@ -569,7 +564,7 @@ impl BlobHandler<'_> {
             whole.retain(|id| !self.workers.disk_hangs(*id));
         }
         let usable = |id: &WorkerId| usable(id) && !self.workers.disk_hangs(*id);
-        // Clients cannot be dialled, so they are named only to workers that they can dial.
+        // Clients accept no connections, so they are listed only for a worker that they can connect to.
         let attached = |session: &&SessionId| self.clients.is_attached(session);
         let mut clients: Vec<SessionId> = Vec::new();
         if whole.len() < ENOUGH_COMPLETE_HOLDERS && worker.as_ref().is_some_and(can_be_dialled) {

@@ -35,7 +35,7 @@ pub(super) struct Clients {
     deliveries: SortedMap<BatchId, Delivery>,
     /// Clients with unsent [`CommitNotices`].
     with_unsent_notices: SortedSet<SessionId>,
-    /// Clients that get another message in this step, which their notices can travel with.
+    /// Clients that are sent a message in this step anyway, so that their notices can be sent along with it.
     messaged_this_step: SortedSet<SessionId>,
     /// The latest sessions whose job an operator has cancelled, with that operator's name.
     cancelled_sessions: VecDeque<(SessionId, String)>,
@@ -44,23 +44,21 @@ pub(super) struct Clients {
 /// A client that this leader knows of.
 #[derive(Debug)]
 struct ClientEntry {
-    /// Whether it has a connection to this leader.
+    /// Whether the client is connected to this leader.
     is_attached: bool,
-    /// Whether it has ever attached to this leader. If so, its offers are known.
+    /// Whether the client has ever attached to this leader. If so, the leader knows which blobs it offers.
     was_attached: bool,
     last_seen: Instant,
-    /// The batches that it named when attaching, with the number of outcome segments received. Kept
-    /// until it is welcomed.
+    /// The batches that the client listed in `Attach`, each with the number of outcome segments that it has received. Cleared when the leader responds.
     resumed_batches: Vec<(BatchId, u32)>,
-    /// Requests below this id are known to be answered.
+    /// The client has received the responses to all requests with a lower id.
     lowest_open_request: RequestId,
     notices: CommitNotices,
-    /// Rate limit for forwarding its tasks' messages.
+    /// Rate limit for forwarding messages from tasks to this client.
     message_budget: MessageBudget,
 }
 
-/// Batches whose commit progress a client has not been told yet. Sent with the next message to it,
-/// or after a short delay.
+/// Pending notices that tell a client how many tasks of its batches are committed. They are sent with the next message to the client, or after a short delay.
 #[derive(Debug, Default)]
 struct CommitNotices {
     batches: SortedSet<BatchId>,
@@ -69,15 +67,14 @@ struct CommitNotices {
     due_at: Option<Instant>,
 }
 
-/// How long a notice waits for another message to travel with.
+/// How long a commit notice is held back in the hope of sending it along with another message.
 const NOTICE_DELAY: Duration = Duration::from_millis(5);
 
 /// Worker names per message. At up to 64 bytes each they take about 400 KiB, and a message's header
 /// may have 6 MiB.
 const WORKER_NAMES_PER_MESSAGE: usize = 4096;
 
-/// From this many committed bytes on, a notice is sent at once, because the client may run out of
-/// credit.
+/// A notice that covers this many committed bytes is sent at once, because the client may otherwise run out of flow-control credit.
 const NOTICE_FLUSH_BYTES: u64 = UNCOMMITTED_SUBMIT_BYTES_MAX as u64 / 16;
 
 /// How many cancelled jobs a leader remembers for disconnected programs. Operators cancel jobs one
@@ -100,7 +97,7 @@ impl ClientEntry {
 }
 
 impl Clients {
-    /// The clients of a new leader: those of all sessions, none attached yet.
+    /// Creates the table of a new leader, with an unattached client for every session in the replicated state.
     pub(super) fn resume(
         config: &Config,
         now: Instant,
@@ -287,8 +284,7 @@ impl Clients {
         let message = ToClient::Attached { term: self.term, batches, slots };
         self.send(session, message, out);
         self.send_worker_names(state, session, out);
-        // A batch that is not named is left alone: this may be a late `Attach` of an old
-        // connection. A client that is done with a batch says so explicitly, on each connection.
+        // Ignore batches that the client did not list, because this may be a late `Attach` from an old connection. A client that is done with a batch says so explicitly, on each connection.
         for (id, received) in named.iter().filter(|(id, _)| owned_batch(id).is_some()) {
             self.redeliver(state, *id, *received, out);
             self.queue_commit_notice(state, *id, 0);
@@ -308,8 +304,7 @@ impl Clients {
         }
     }
 
-    /// Sends the notices that are due or can travel with another message. Skips batches whose end
-    /// the client knows.
+    /// Sends the commit notices that are due, or whose client gets another message anyway. Skips a batch if the client already knows that it has ended.
     pub(super) fn flush_notices(
         &mut self,
         timers: &mut Timers,
@@ -558,7 +553,7 @@ impl Dispatcher {
         let lease = self.clients.lease_of(state, &session);
         self.timers.set(client.last_seen + lease, Timer::SessionLease(session));
         self.clients.by_session.insert(session, client);
-        // The client will repeat its offers, wants, awaits and claims.
+        // After attaching, the client resends its blob offers, blob requests, waits for outcomes and claims.
         self.blobs.remove_session(session);
         self.graph.clear_client_waits(session);
         self.blobs.unconfirm_claims(session);
@@ -584,8 +579,7 @@ impl Dispatcher {
     }
 }
 
-/// The commit progress of a batch. A stopped batch counts as fully committed, so that its client
-/// drops what it would append.
+/// How many tasks of a batch are committed. A stopped batch is reported as fully committed, so that its client discards the tasks that it has not sent yet.
 fn commit_progress(batch: BatchId, batch_state: &Batch) -> CommittedTasks {
     let stopped = batch_state.stop_reason().is_some();
     let tasks = if stopped { u32::MAX } else { batch_state.task_count };

@@ -130,7 +130,7 @@ impl Dispatcher {
             }
             Effect::BatchEnded { batch } => self.on_batch_ended(now, state, batch, out),
             Effect::CallShrunk { batch, job, sequence, call_number } => {
-                // The job may have ended with the same entry.
+                // The same log entry may also have ended the job.
                 self.timers.schedule_job_expiry(state, job);
                 self.untrack_batch(now, state, batch, job, sequence, call_number);
             }
@@ -243,7 +243,7 @@ impl Dispatcher {
         sequence: u32,
         call_number: u32,
     ) {
-        // A batch called by a task may be the job's last to end, and is forgotten at once.
+        // The job's last batch to end may be a child batch, which is removed at once. So the job's expiry must be scheduled here too.
         if !crate::planted("last_call_not_watched") {
             self.timers.schedule_job_expiry(state, job);
         }

@@ -1,8 +1,6 @@
-//! Waiters for outcomes: dependants that have not started, blocked tasks that have, and clients.
+//! Tracks who waits for which outcome: unstarted tasks with dependencies, running tasks that are blocked, and clients.
 //!
-//! A waiter is registered at the end of the chain of forwards that starts at the task it names. It
-//! is checked again when that task ends. None of this is replicated. A new leader finds dependants
-//! in the state, blocked tasks in the workers' inventories, and is told again by clients.
+//! A task may *forward* to another task, whose outcome then becomes its own. A waiter is registered on the last task of such a chain, and is checked again when that task ends. None of this is replicated. A new leader finds dependants in the state and blocked tasks in the workers' inventories, and clients repeat their requests.
 
 pub(super) mod chains;
 pub(super) mod cycles;
@@ -39,7 +37,7 @@ use crate::{Action, Command, State};
 use deadlocks::DeadlockCheck;
 use unknown_tasks::UnknownTaskWaits;
 
-/// Weighted size of the order that sends an outcome to a worker, without the outcome itself.
+/// What an order that sends an outcome counts towards the message size limit, excluding the outcome itself.
 const OUTCOME_ORDER_OVERHEAD_BYTES: usize = 4 * 80;
 
 /// A waiter for an outcome.
@@ -49,12 +47,12 @@ enum Watcher {
     Dependant {
         task: TaskId,
         kind: DependencyKind,
-        /// The dependency as the task names it, before following forwards.
+        /// The task that the dependant refers to, before any forwards are followed.
         dependency: TaskId,
     },
-    /// Blocked tasks of a worker.
+    /// A worker that wants the outcome for its running tasks.
     Worker(WorkerId, Awaited),
-    /// A client.
+    /// A client that has asked for the outcome.
     Session(SessionId, Awaited),
 }
 
@@ -71,8 +69,7 @@ pub(super) struct Graph {
     /// Dependants whose dependencies cannot be met. They are failed at the end of this step.
     failed_dependants: Vec<(TaskId, Cause)>,
     unknown_task_waits: UnknownTaskWaits,
-    /// How far each forwarded task has been followed, so that each forward is walked once for all
-    /// waiters.
+    /// For each forwarded task, the furthest known task in its chain of forwards. This saves walking the chain again for every waiter.
     forward_targets: BTreeMap<TaskId, TaskId>,
     deadlock_check: DeadlockCheck,
 }
@@ -109,7 +106,7 @@ impl Graph {
         self.forward_targets.get(&task).copied().unwrap_or(task)
     }
 
-    /// Forgets the forwards of a batch whose tasks can no longer be named.
+    /// Drops the cached forward targets of a batch that has been removed.
     pub(super) fn forget_forwards(&mut self, batch: BatchId) {
         let at = |index| TaskId { batch, index };
         self.forward_targets.extract_if(at(0)..=at(u32::MAX), |_, _| true).for_each(drop);
@@ -146,7 +143,7 @@ impl Graph {
         }
     }
 
-    /// The state of `task`'s dependency on `named`. Registers a watcher if it is pending.
+    /// Whether `task`'s `dependency` is met, pending or failed. Registers a watcher if it is pending.
     fn check_dependency(
         &mut self,
         state: &State,
@@ -193,7 +190,7 @@ impl Graph {
 
     fn watch(&mut self, end: TaskId, watcher: Watcher, is_unknown: bool) {
         let is_new = self.watchers.entry(end).or_default().insert(watcher);
-        // A worker repeats its waits with each heartbeat. That must not extend their grace period.
+        // A worker repeats its waits with each heartbeat. A repeat must not extend the time for which an unknown task is waited for.
         if is_new || !matches!(watcher, Watcher::Worker(..)) {
             self.unknown_task_waits.end_grace_period(end, watcher);
         }
@@ -211,7 +208,7 @@ impl Graph {
         }
     }
 
-    /// Removes a client's waits for `of`.
+    /// Removes a client's waits for the given outcomes.
     pub(super) fn remove_client_waits(
         &mut self,
         state: &State,
@@ -238,8 +235,7 @@ impl Graph {
         }
     }
 
-    /// Removes the waits of a worker that has lost its tasks. Their next attempts repeat the same
-    /// calls. A stale answer could then report a call as unknown while it is being committed.
+    /// Removes the waits of a worker that has lost its tasks. The retries of these tasks make the same child calls again, and a response to a stale wait could report such a call as unknown while it is being committed.
     pub(super) fn clear_worker_waits(&mut self, worker: WorkerId) {
         self.remove_watchers(|by| matches!(by, Watcher::Worker(of, _) if *of == worker));
     }
@@ -379,7 +375,7 @@ impl Graph {
 #[derive(Debug)]
 struct BlockedTask {
     awaited: Vec<Awaited>,
-    /// Whether the task is part of a cycle and is being told so.
+    /// Whether the task is deadlocked in a cycle of waits, which the leader is reporting to it.
     is_in_cycle: bool,
 }
 
@@ -556,8 +552,7 @@ pub(super) fn outcome_placeholder(awaited: Awaited) -> OutcomeReply {
     OutcomeReply { awaited, first_task_index: 0, outcome: Bulk::default() }
 }
 
-/// Approximate size of a kept task's outcome, or of a segment, as a task gets it: with its resident
-/// values.
+/// Approximate size of the stored outcome of a task, or of a whole segment. It includes resident values (large results in workers' memory), because a reading task gets those too.
 pub(super) fn outcome_bytes(state: &State, task: TaskId) -> usize {
     if task.segment_number().is_some() {
         return state
@@ -589,7 +584,7 @@ fn access_denied_cause(task: TaskId) -> Cause {
     Cause::Expired { message: format!("execution {task} belongs to a job of another identity") }
 }
 
-/// Why a dependant of `end` does not run.
+/// The error for a task that cannot run because its dependency `end` has no value.
 fn dependency_failure(end: TaskId, status: TaskStatus<'_>) -> Cause {
     let (root, message) = match status {
         TaskStatus::Fault(FaultKind::Failed { root, message }) => {

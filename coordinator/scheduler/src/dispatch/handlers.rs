@@ -1,5 +1,4 @@
-//! Handlers. A step that involves several parts runs on a handler, which borrows just those parts.
-//! So its fields say what the step can read and change.
+//! A handler bundles borrows of the dispatcher's parts that one kind of operation needs. Its fields show what the operation can read and change.
 
 use allhands_common::time::Instant;
 
@@ -70,11 +69,11 @@ pub(super) struct Placer<'a> {
     pub(super) values: &'a LargeValues,
     pub(super) graph: &'a Graph,
     pub(super) health: &'a Health,
-    /// When this leader began.
+    /// When this coordinator became the leader.
     pub(super) leader_since: Instant,
 }
 
-/// Finds out what tasks wait for. Changes nothing.
+/// Searches the graph of which tasks wait for which, to find cycles and deadlocks. Changes nothing.
 pub(super) struct WaitSearch<'a> {
     pub(super) state: &'a State,
     pub(super) graph: &'a Graph,

@@ -1,13 +1,8 @@
 //! Finds the workers on which a function fails although it succeeds elsewhere.
 //!
-//! A worker whose last report of a function had no value has a *streak*. Bad inputs cause streaks
-//! too, so a streak only slows the worker down: it gets single calls, *probes*, with growing
-//! pauses. Its first value ends the streak.
+//! A worker has a *streak* for a function if every task in its last report of that function failed. Bad inputs cause streaks too, so a streak only throttles the worker: it gets single calls, *probes*, with growing pauses. Its first success ends the streak.
 //!
-//! A *strike* is a failure that the inputs do not explain: the same call has then succeeded
-//! elsewhere, or the call came after neighbours that did. A block of bad inputs gives at most one.
-//! The worker is *excluded* when it has more strikes in a row than the function's other failures
-//! would give by chance.
+//! A *strike* is a failure that the inputs do not explain: the same call later succeeded on another worker, or the calls just before it did. A block of consecutive bad inputs causes at most one strike. The worker is *excluded* when it has more strikes in a row than the function's overall failure rate would cause by chance.
 //!
 //! Nothing is recorded about a function before its first failure. A new leader starts without
 //! records.
@@ -28,7 +23,7 @@ use super::handlers::AttemptHandler;
 use super::timers::Timer;
 use crate::state::Batch;
 
-/// The pause after the second failed wave of calls. Each further one has four times the pause.
+/// The pause before a worker's next probe after its calls have failed in two successive waves. Each further failed wave quadruples the pause.
 const PROBE_PAUSE_INITIAL: Duration = Duration::from_millis(25);
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
@@ -38,8 +33,7 @@ const EXCLUDED_PAUSE_MIN: Duration = Duration::from_secs(10);
 /// A healthy worker is excluded by chance in at most one of this many jobs.
 const JOBS_PER_FALSE_EXCLUSION: f64 = 1000.0;
 
-/// The maximum number of successes on other workers that are required between two strikes. The
-/// required number varies, so that evenly spaced bad inputs cannot match it.
+/// Between two strikes, the function must succeed on other workers, up to this many times. The required number varies, so that evenly spaced bad inputs cannot fall into step with it.
 const SUCCESSES_BETWEEN_STRIKES_MAX: usize = 4;
 
 /// Maximum number of tracked functions per job.
@@ -49,7 +43,7 @@ const FUNCTIONS_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct Health {
     jobs: SortedMap<JobId, JobHealth>,
-    /// The number of the last streak.
+    /// The sequence number most recently issued for a streak.
     last_streak_number: u64,
 }
 
@@ -64,21 +58,20 @@ struct JobHealth {
 /// The record of one function of a job, kept since its first failure.
 #[derive(Debug, Default)]
 pub(super) struct FunctionHealth {
-    /// The workers whose last report of this function had a value.
+    /// The workers whose last report of this function included a success.
     proven_workers: BTreeSet<WorkerId>,
     streaks: BTreeMap<WorkerId, Streak>,
     /// How many of the workers with a streak are excluded.
     excluded_count: u32,
     /// The number of successful calls.
     success_count: u64,
-    /// The number of failed calls, without those of streaks that continue or have led to an
-    /// exclusion.
+    /// The number of failed calls. It omits the failures in streaks that are still going on or that led to an exclusion.
     failure_count: u64,
-    /// The newest attempts that had a value, newest first.
+    /// The latest attempts in which a task succeeded, newest first.
     recent_successes: [AttemptId; SUCCESSES_BETWEEN_STRIKES_MAX],
 }
 
-/// The failures of a function on a worker since its last value there.
+/// The failures of a function on one worker since it last succeeded there.
 #[derive(Debug, Default)]
 struct Streak {
     id: u64,
@@ -86,28 +79,27 @@ struct Streak {
     /// The number of failed waves. Calls that were assigned before a failure was known count as one
     /// wave.
     failed_waves: u32,
-    /// The first attempt of the next wave.
+    /// Attempts from this id on belong to the next wave.
     next_wave_start: AttemptId,
     next_probe_at: Instant,
     strikes: u32,
-    /// The latest probes that were sent after successes on other workers, oldest first. If one of
-    /// them fails, that is a strike.
+    /// The latest control probes (see [`Probe::Control`]), oldest first. If one of them fails, that is a strike.
     control_probes: VecDeque<AttemptId>,
-    /// Only attempts after this one count as successes toward the next witness probe.
+    /// The next control probe is due only once attempts newer than this one have succeeded on other workers.
     count_successes_after: AttemptId,
     is_excluded: bool,
-    /// The last failure, and its task.
+    /// The message of the last failure, and the task that failed.
     last_error: (String, Option<TaskId>),
 }
 
-/// What a worker with a streak may get now.
+/// The kind of single test call that a worker with a streak of failures gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Probe {
-    /// The next call.
+    /// The batch's next pending call.
     Next,
-    /// The next call, whose neighbours have succeeded elsewhere.
+    /// The next pending call, sent after its neighbours have succeeded on other workers. So a failure points at this worker.
     Control,
-    /// A call from further on, in case the next ones are all bad inputs.
+    /// A call from later in the batch, in case the next calls all have bad inputs.
     SkipAhead,
 }
 
@@ -138,12 +130,12 @@ impl FunctionHealth {
         self.excluded_count > 0
     }
 
-    /// The number of a worker's streak.
+    /// The number that identifies a worker's current streak, if it has one.
     pub(super) fn streak_number(&self, worker: WorkerId) -> Option<u64> {
         self.streaks.get(&worker).map(|streak| streak.id)
     }
 
-    /// The probe that is due for a worker with a streak, if one is.
+    /// The kind of probe that a worker with a streak should get now. `None` during its pause.
     pub(super) fn due_probe(&self, now: Instant, worker: WorkerId) -> Option<Probe> {
         let streak = self.streaks.get(&worker)?;
         let between = streak.strikes as usize % SUCCESSES_BETWEEN_STRIKES_MAX;
@@ -187,8 +179,7 @@ impl FunctionHealth {
     fn add_strike(&mut self, worker: WorkerId) -> bool {
         let Some(streak) = self.streaks.get_mut(&worker) else { return false };
         streak.strikes += 1;
-        // Laplace's estimate, which is cautious while there are few outcomes. Each outcome could
-        // have begun such a streak.
+        // Estimate the failure rate with Laplace's rule, which is cautious for few outcomes. A chance streak could start at any outcome, so multiply its probability by their number.
         let outcomes = (self.success_count + self.failure_count + 2) as f64;
         let rate = (self.failure_count + 1) as f64 / outcomes;
         let mistakes = (0..streak.strikes.min(1 << 10)).fold(outcomes, |all, _| all * rate);
@@ -243,7 +234,7 @@ impl Health {
 }
 
 impl AttemptHandler<'_> {
-    /// Notes that a report has values. `succeeded` are those tasks, and `errors` counts the others.
+    /// Records a report in which the tasks `succeeded` returned values, and `errors` other tasks failed.
     pub(super) fn note_success(
         &mut self,
         batch: &Batch,
@@ -271,8 +262,7 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Records a report in which all `tasks` tasks failed. `error` is the failure of `task`, one of
-    /// them.
+    /// Records a report in which every task failed. `tasks` is their number, and `task` with its `error` is an example.
     pub(super) fn note_failures(
         &mut self,
         batch: &Batch,
@@ -319,7 +309,7 @@ impl AttemptHandler<'_> {
         self.timers.set(streak.next_probe_at, Timer::Wake);
     }
 
-    /// Makes the worker wait for its next probe, and tells the program, once for each worker.
+    /// Pauses a newly excluded worker until its next probe, and warns the job's program. Each worker causes only one warning per job.
     fn announce_exclusion(&mut self, batch: &Batch, attempt: AttemptId, worker: WorkerId) {
         self.note_probe(batch, worker, Probe::Next);
         let label = batch.spec.label();

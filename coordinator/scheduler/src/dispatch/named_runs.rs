@@ -1,8 +1,6 @@
-//! A named run replaces the earlier runs of that name whose programs are gone.
+//! A named run is a computation that a later program can resume under the same name. The new run replaces the earlier runs whose programs have exited.
 //!
-//! The earlier runs' running calls continue, and the new run waits for those that it has also
-//! submitted. Their other calls are cancelled: the new run has submitted those that it still wants,
-//! and both runs together would exceed its `n_jobs`.
+//! Calls of an earlier run that are already running continue, and the new run reuses their results. The remaining calls of the earlier run are cancelled: the new run has resubmitted those that it still wants, and both runs together would exceed its `n_jobs`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -14,7 +12,7 @@ use super::{Dispatcher, cancellation_error};
 use crate::state::{Batch, Job};
 use crate::{Action, Command, State};
 
-/// The job of a batch of a named run, and the run's namespace.
+/// If a batch belongs to a named run, returns its job and the run's cache namespace.
 pub(super) fn named_run_of<'a>(state: &'a State, batch: &'a Batch) -> Option<(&'a Job, &'a str)> {
     let namespace = &batch.spec.policy.caching.as_ref()?.namespace;
     let job = state.job_of(batch).filter(|job| job.detached.is_some())?;

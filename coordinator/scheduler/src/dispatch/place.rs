@@ -14,8 +14,7 @@
 //! | pin | [`affinity`] | the worker that earlier calls of the same affinity went to |
 //! | | [`threads`] | a worker that runs the call already, if `n_jobs` leaves no threads for another |
 //!
-//! The first worker of the ranking that passes all filters gets the range, unless a pin names
-//! another. That is usually the very first, so a range costs the same in a cluster of any size.
+//! The highest-ranked worker that passes all filters gets the range, unless a pin rule selects another. Usually the top worker passes, so placing a range takes the same time in a cluster of any size.
 //!
 //! [`shares`] says whose turn it is, [`size`] how long the range is, [`spread`] how many slots
 //! share it, and [`limits`] when a task may begin. [`balance`] moves tasks afterwards, and
@@ -51,13 +50,13 @@ use threads::Assignment;
 /// The range of all possible tasks.
 pub(super) const FULL_RANGE: TaskRange = TaskRange::new(0, u32::MAX);
 
-/// The batch whose turn it is.
+/// The batch from which the next range is to be placed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CandidateBatch {
     pub(super) class: ClassId,
     pub(super) batch: BatchId,
     pub(super) job: JobId,
-    /// Whether the batch's pending tasks make a short range.
+    /// Whether all pending tasks of the batch are expected to finish within one network round trip.
     pub(super) is_short: bool,
 }
 
@@ -66,7 +65,7 @@ pub(super) struct CandidateBatch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct WaitUntil(Option<Instant>);
 
-/// A worker, and the tasks from which its range is cut.
+/// A rule's result: the chosen worker and the tasks from which to take its range, or the decision to wait.
 type WorkerChoice = Result<(WorkerId, TaskRange), WaitUntil>;
 
 /// Decides whether a worker may get the range. A filter is built once for a range, and then called
@@ -134,12 +133,11 @@ impl Placer<'_> {
         Err(WaitUntil(soonest))
     }
 
-    /// The workers that could run a task of the batch sooner or later, so that it may wait for
-    /// them.
+    /// The workers that can run a task of the batch now or later, and are therefore worth waiting for.
     fn eligible_workers(&self, candidate: CandidateBatch) -> impl Iterator<Item = (WorkerId, &Worker)> {
         let memory_bytes = self.memory_need(candidate.class, candidate.batch);
         self.workers.class(candidate.class).into_iter().flat_map(move |class| {
-            // A blocked task keeps its GPU and its memory, and may wait for this very task.
+            // A blocked task keeps its GPU and its memory, and may be waiting for the task that is being placed. So a full worker may never free these resources.
             let frees_all = class.required_resources.is_plain() || !self.graph.has_blocked_tasks();
             let all = class
                 .workers_below_load(u32::MAX)
@@ -155,7 +153,7 @@ impl Placer<'_> {
         self.workers.class(class).is_some_and(|it| worker.has_room(&it.required_resources, Some(job), is_short))
     }
 
-    /// Whether `worker` would get the tasks `open` of a batch, if they were pending.
+    /// Whether `worker` would pass the failure filters for the tasks `open`, if they were retracted and placed again.
     pub(super) fn passes_failure_filters(
         &self,
         candidate: CandidateBatch,

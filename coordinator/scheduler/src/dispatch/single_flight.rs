@@ -34,20 +34,19 @@ const LOOKUPS_PER_STEP_MAX: u32 = 1 << 14;
 #[derive(Debug, Default)]
 pub(super) struct SingleFlight {
     in_progress: BTreeMap<CacheKey, Computation>,
-    /// The key of each computing task.
+    /// The cache key of each task that computes a result.
     computing_keys: BTreeMap<TaskId, CacheKey>,
     /// Computing tasks that have ever had a waiter from another batch.
     with_cross_batch_waiters: BTreeSet<TaskId>,
-    /// The key of each waiting task.
+    /// The cache key of each task that waits for another task's result.
     waiter_keys: BTreeMap<TaskId, CacheKey>,
-    /// Waiters of computations that began before the cache was cleared, by computing task. No task
-    /// may join these.
+    /// Computations that began before the cache was cleared, as a map from the computing task to its waiters. They accept no new waiters.
     closed_computations: SortedMap<TaskId, Vec<TaskId>>,
     /// Tasks that still have to be looked up.
     queued_lookups: VecDeque<(BatchId, TaskRange)>,
-    /// Outstanding look-ups by their first task: the look-up's number and its exclusive end.
+    /// The lookups without a response yet. Maps the first task of each to the lookup's number and the end of its task range.
     open_lookups: SortedMap<TaskId, (u64, u32)>,
-    /// Number of the latest look-up.
+    /// The sequence number of the most recent cache lookup.
     last_lookup_number: u64,
     /// Keys whose computation ended while look-ups were outstanding, with the number of the latest
     /// look-up at that time. Look-ups up to that number may have missed the result.
@@ -103,8 +102,7 @@ impl SingleFlight {
                 .all(|(key, computation)| self.computing_keys.get(&computation.computing_task) == Some(key))
     }
 
-    /// Looks up the tasks that a new leader found on workers, so that tasks with the same key wait
-    /// for them.
+    /// Queues cache lookups for the tasks that a new leader found running on workers. This reveals their keys, so that tasks with the same key can wait for them.
     pub(super) fn queue_lookups_for_running(&mut self, attempts: &Attempts, state: &State) {
         let cached = |id: &BatchId| {
             let batch = state.batches.get(id);
@@ -168,8 +166,7 @@ impl SingleFlight {
         }
     }
 
-    /// Closes computations to new waiters after the cache was cleared, if their results will not be
-    /// published.
+    /// After the cache was cleared, stops new waiters from joining the computations whose results will no longer be cached.
     pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
         let in_progress = &self.in_progress;
         let is_stale = |computation: &Computation| {
@@ -241,7 +238,7 @@ impl TaskHandler<'_> {
         // A batch that was stopped before this leader saw it is not tracked.
         let caching = |batch: &Batch| {
             let caching = batch.spec.policy.caching.as_ref();
-            // A cache step is always looked up, because the lookup also returns its key.
+            // A `CacheStep` (a cache operation of a caller that computes the result itself) is always looked up, because only the lookup reveals its key.
             let needs_lookup = caching.is_some_and(|caching| !caching.refresh)
                 || batch.spec.cache_step().is_some();
             needs_lookup && batch.stop_reason().is_none()
@@ -286,8 +283,7 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Makes each task that missed the cache compute its result or wait for another task's. Returns
-    /// the misses that are cache steps, whose callers do the computing.
+    /// Makes each task that missed the cache either compute its result or wait for another task's. Misses that are `CacheStep`s are returned instead, because their callers compute the results.
     fn handle_misses(
         &mut self,
         LookupResponse { batch: id, range, keys, hits }: LookupResponse<'_>,
@@ -335,7 +331,7 @@ impl TaskHandler<'_> {
                 }
                 // A task that an earlier leader assigned just keeps running.
                 Some((_, Entry::Occupied(_))) if !awaits_cache => false,
-                // Waiting for its own caller would deadlock.
+                // The computing task is an ancestor of this task, so waiting for it would deadlock.
                 Some((_, Entry::Occupied(computation)))
                     if was_called_by(
                         self.state,
@@ -394,8 +390,7 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Makes tasks pending that waited for the cache or for a computation. Their queue timeout
-    /// starts now.
+    /// Moves tasks from waiting for the cache, or for another task's result, to pending. Their queue timeout starts now.
     fn make_pending(&mut self, id: BatchId, range: TaskRange) {
         let Some(active) = self.backlog.get_mut(&id) else { return };
         active.awaiting_cache.remove(range);

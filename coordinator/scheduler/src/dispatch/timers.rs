@@ -23,7 +23,7 @@ const RESUME_STALL_THRESHOLD: Duration = Duration::from_millis(500);
 /// The purpose of a timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
-    /// The time for the roster's workers to register is over.
+    /// A new leader's wait for the known workers to register has ended.
     ResumeDeadline,
     /// A worker may have been silent too long.
     WorkerTimeout(WorkerId),
@@ -33,9 +33,9 @@ pub(super) enum Timer {
     JobExpiry(JobId),
     /// A batch has a deadline, a queue timeout, or a task to be tried again.
     BatchTimeLimit(BatchId),
-    /// The grace period of a class that no worker can run may be over.
+    /// Tasks of this class, which no worker can run, may have waited long enough to be failed.
     UnplaceableClass(ClassId),
-    /// A worker is idle while others may have too much.
+    /// A worker is idle, so queued tasks may need to move to it from other workers.
     Balance,
     /// Blocked tasks may be in a resource deadlock.
     Deadlock,
@@ -43,18 +43,18 @@ pub(super) enum Timer {
     UnknownTask,
     /// The caller that has reserved a cache key may have ended.
     Reservations,
-    /// A resident value may have lost a replica.
+    /// A large result in workers' memory may have lost one of its two replicas.
     ValueReplicas,
     /// A worker's delayed orders are due.
     DelayedOrders(WorkerId),
-    /// Only triggers a step, whose end sends or assigns whatever is due.
+    /// Only wakes the dispatcher, which then sends or assigns whatever is due.
     Wake,
 }
 
 /// The pending timers, and the conversion between the leader's clock and the cluster's.
 #[derive(Debug)]
 pub(super) struct Timers {
-    /// Earliest first.
+    /// The timers that have not fired yet, earliest first.
     pending: BTreeSet<(Instant, Timer)>,
     /// The moment at which the dispatcher was created, on both clocks.
     epoch: (Instant, ClusterTime),
@@ -98,7 +98,7 @@ impl Timers {
         at.plus_ms(u64::try_from(now.since(then).as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// The cluster's time in microseconds, for the record.
+    /// Converts local time to cluster time in microseconds, as job timelines use it.
     pub(super) fn cluster_time_us(&self, now: Instant) -> Moment {
         let (then, at) = self.epoch;
         let since = u64::try_from(now.since(then).as_micros()).unwrap_or(u64::MAX);
@@ -120,8 +120,7 @@ pub(super) enum SilenceCheck {
 }
 
 impl SilenceCheck {
-    /// `ends` is the peer's deadline, and `at` is when this check was due. If the check is late,
-    /// the leader itself was stalled, and the peer gets `allowed` once more.
+    /// Decides whether a peer has timed out. `deadline` is when its `timeout` ends, and `due_at` is when this check should have run. If the check is late, the leader itself was stalled, so the peer gets another full `timeout`.
     pub(super) fn evaluate(deadline: Instant, due_at: Instant, now: Instant, timeout: Duration) -> Self {
         if deadline > now {
             Self::RecheckAt(deadline)
@@ -137,8 +136,7 @@ impl Dispatcher {
     pub(super) fn fire_timers(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         while let Some((at, timer)) = self.timers.pop_due(now) {
             match timer {
-                // The leader was stalled before the workers could register. They get the time once
-                // more.
+                // The leader was stalled before the workers could register, so restart the wait once.
                 Timer::ResumeDeadline
                     if now > at + RESUME_STALL_THRESHOLD
                         && at <= self.timers.started_at() + self.config.resume_wait =>

@@ -1,5 +1,4 @@
-//! The leader's tracking of large values. Their bytes pass through it only when something has gone
-//! wrong.
+//! Tracks the large results that stay on workers. Their bytes pass through the leader only when something has gone wrong.
 //!
 //! There is one remedy for everything that can go wrong with a
 //! [resident](allhands_common::resident) value: a replica sends it to the leader, and the log
@@ -29,16 +28,14 @@ use crate::state::{LargeValue, State, ValueLocation};
 /// can hold.
 const MOVING_TO_LOG_BYTES_MAX: usize = 16 << 20;
 
-/// How long readers wait while both replicas of a value are away. They may only be cut off from the
-/// leader.
+/// How long readers wait while both replicas of a value are disconnected. The replicas may be alive, and only cut off from the leader.
 const REPLICA_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct LargeValues {
-    /// The resident values, by their replicas. A worker seldom changes its partner, so there are
-    /// few pairs.
+    /// The resident values, grouped by the two workers that hold them. A worker usually sends its second copies to the same partner, so there are few pairs.
     by_replicas: BTreeMap<[Replica; 2], ReplicaPair>,
-    /// The replica that was asked for each value that is to be stored, and the value's length.
+    /// The values that are being moved into the log, each with the replica that was asked to send it, and its size.
     moving_to_log: BTreeMap<TaskId, (Replica, u32)>,
     /// The replicas that have responded that they do not have a value.
     reported_missing: BTreeSet<(TaskId, Replica)>,
@@ -54,7 +51,7 @@ pub(super) struct LargeValues {
 #[derive(Debug, Default)]
 struct ReplicaPair {
     tasks: BTreeSet<TaskId>,
-    /// Since when both replicas have been away.
+    /// When both replicas were first seen to be disconnected. `None` while either is connected.
     disconnected_since: Option<Instant>,
 }
 
@@ -135,7 +132,7 @@ impl LargeValues {
         replicas.iter().any(|it| state.is_replica_gone(*it)) && replicas.iter().any(may_have)
     }
 
-    /// Whether a worker keeps a value that is not stored.
+    /// Whether a worker holds a resident value that is not in the log yet.
     pub(super) fn holds_unstored_value(&self, workers: &Workers, worker: WorkerId) -> bool {
         self.by_replicas.iter().any(|(replicas, pair)| {
             let mut own = replicas
@@ -145,8 +142,7 @@ impl LargeValues {
         })
     }
 
-    /// Handles a reader that has reached no replica. With `owner`, it gets only the values of that
-    /// identity.
+    /// Handles the request of a reader that could reach neither replica. If `owner` is given, the reader gets only values that belong to that user.
     pub(super) fn on_values_requested(
         &mut self,
         state: &State,
@@ -164,7 +160,7 @@ impl LargeValues {
         self.needs_check = true;
     }
 
-    /// Handles a replica's response.
+    /// Handles a replica's response to a request for a value: proposes the value for the log, or notes that the replica lacks it.
     pub(super) fn on_value_received(
         &mut self,
         worker: WorkerId,
@@ -184,7 +180,7 @@ impl LargeValues {
         self.needs_check = true;
     }
 
-    /// Forgets what a worker was asked over an earlier connection.
+    /// Forgets the value requests that were sent over a worker's previous connection, so that they are sent again.
     pub(super) fn on_worker_registered(&mut self, worker: WorkerId) {
         self.moving_to_log.retain(|_, (replica, _)| replica.worker != worker);
     }

@@ -25,12 +25,12 @@ use crate::State;
 use crate::state::{Batch, Job};
 
 impl Dispatcher {
-    /// The paths under which programs' files appear on each worker that has reported them.
+    /// For each worker that has reported it, how the worker makes programs' files available to tasks.
     pub fn worker_path_modes(&self) -> Vec<(WorkerId, PathMode)> {
         self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.path_mode.clone()?))).collect()
     }
 
-    /// A worker's paths, and each reason for which it is passed over.
+    /// How a worker makes programs' files available, and every reason why the leader withholds tasks from it.
     pub fn worker_details(&self, id: WorkerId) -> WorkerDetails {
         let worker = self.workers.get(&id);
         let disk_fault = worker.and_then(|worker| worker.disk_fault());
@@ -43,7 +43,7 @@ impl Dispatcher {
         }
     }
 
-    /// The cluster at a glance; the shell adds the coordinators.
+    /// An overview of the cluster. The caller must fill in the list of coordinators.
     pub fn status(&self, now: Instant, state: &State) -> Status {
         let held = |worker: &_| -> u64 {
             let theirs = self
@@ -173,7 +173,7 @@ impl Dispatcher {
     }
 }
 
-/// Counts a shrunk call: one that ended with a value, and of which nothing else is stored.
+/// Adds a shrunk call to the summary. That is a successful child call of which only the value's location is still stored.
 const fn add_shrunk_call(summary: &mut JobSummary) {
     summary.batches += 1;
     summary.tasks += 1;

@@ -1,5 +1,4 @@
-//! The capacity and load of workers. `roster` handles their registration and silence, `losses`
-//! their loss.
+//! The capacity and load of workers. The module `roster` handles registration and timeouts, and `losses` handles workers that are lost.
 
 mod batches;
 pub(super) mod classes;
@@ -44,10 +43,10 @@ pub(super) const FULL_LOAD: u32 = 1000;
 /// for the leader.
 pub(super) const RANGES_PER_SLOT: u32 = 2;
 
-/// Like [`PREFILL`], for short ranges. Many of them finish while one message travels.
+/// Like [`RANGES_PER_SLOT`], for ranges with a very short run time. Many of those finish within one network round trip.
 const SHORT_RANGES_PER_SLOT: u32 = 32;
 
-/// How long a worker is not given a program that it has refused. Its disk may have room afterwards.
+/// How long a worker gets no tasks of a program that it has refused. The cause, such as a full disk, may have passed by then.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// Number of earlier boot ids that are remembered per worker.
@@ -60,11 +59,10 @@ pub(super) struct ProgramRefusal {
     until: Instant,
 }
 
-/// The workers that have registered. Only this module changes one, so the slot counts and the
-/// classes follow each change.
+/// The workers that have registered. Only this module modifies a worker, which keeps the slot counts and the class index up to date.
 #[derive(Debug, Default)]
 pub(super) struct Workers {
-    /// The workers are boxed, so that a lookup by id touches only ids.
+    /// The workers are boxed to keep the B-tree's nodes small, which makes lookups cache-friendly.
     by_id: BTreeMap<WorkerId, Box<Worker>>,
     classes: Classes,
     /// Slots of all usable workers.
@@ -79,16 +77,16 @@ pub(super) struct Workers {
     slots_changed: bool,
     /// Workers that may have orders to be sent at the end of this step.
     to_flush: Vec<WorkerId>,
-    /// Per batch, the workers that hold something of it.
+    /// For each batch, the workers that hold its description or some of its results.
     batch_holders: HashMap<BatchId, SmallVec<[WorkerId; 1]>>,
     /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign
     /// work.
     awaiting_registration: Option<SortedSet<WorkerId>>,
     /// Workers that were lost and have not come back. Only for display.
     lost: SortedMap<WorkerId, LostWorker>,
-    /// Idle workers whose blobs go to others, so that they can leave.
+    /// Idle workers that want to shut down. Their blobs are being moved to other workers.
     leaving: BTreeSet<WorkerId>,
-    /// The resources and architecture of each pool's workers, and when the entry expires.
+    /// The kinds of workers that autoscaling pools can start (resources and architecture), each with the time at which the entry expires.
     pools: SortedMap<(Resources, Option<String>), Instant>,
 }
 
@@ -96,26 +94,25 @@ pub(super) struct Workers {
 #[derive(Debug)]
 pub(super) struct Worker {
     boot_id: BootId,
-    /// The latest earlier boot ids of its daemon.
+    /// The boot ids of the most recent previous runs of the worker's daemon.
     earlier_boots: Vec<BootId>,
     pub(super) name: String,
     pub(super) platform: Platform,
-    /// Its capacity.
+    /// All resources that the worker offers.
     pub(super) capacity: Resources,
-    /// The resources that its attempts occupy.
+    /// The resources that the worker's attempts occupy.
     pub(super) occupied: Resources,
-    /// For each job, the slots among `held` whose ranges wait for their program to start, as of the
-    /// last heartbeat.
+    /// For each job, how many occupied slots only wait for its program to start, as of the last heartbeat. Other jobs may use these slots meanwhile.
     lent_slots: SortedMap<JobId, u32>,
-    /// The attempts of those ranges.
+    /// The attempts that wait for their program to start.
     starting_attempts: SortedSet<AttemptId>,
-    /// Number of its attempts that occupy slots and are not short.
+    /// How many slot-occupying ranges are expected to run longer than a network round trip. A range counts once for each slot that it is spread over.
     long_running_ranges: u32,
-    /// Whether it is connected and not given up.
+    /// Whether the worker is connected and has not been declared lost.
     pub(super) is_present: bool,
-    /// Whether it was silent too long. Its attempts were given up, but it is still connected.
+    /// Whether the worker has timed out although its connection is still open. Its attempts have been abandoned.
     is_declared_lost: bool,
-    /// Whether it takes nothing new.
+    /// Whether the worker is shutting down and accepts no new tasks.
     pub(super) draining: bool,
     /// The paths under which programs' files appear on this worker, once it has reported them.
     pub(super) path_mode: Option<PathMode>,
@@ -123,39 +120,38 @@ pub(super) struct Worker {
     /// Whether the worker gets no new work because of its disk.
     is_quarantined: bool,
     last_seen: Instant,
-    /// Number of the last message to it in this registration.
+    /// Sequence number of the last message sent to the worker since it registered.
     last_sent_number: u64,
-    /// Number of its last heartbeat.
+    /// Sequence number of the worker's last heartbeat.
     last_heartbeat_number: u64,
-    /// The value of `last_message` at the last heartbeat.
+    /// The value of `last_sent_number` when the last heartbeat arrived.
     sent_number_at_heartbeat: u64,
-    /// Batches of which it holds something, and whether it has their shared part.
+    /// The batches for which the worker holds data, and whether it has received each batch's description (`Order::Batch`).
     held_batches: HashMap<BatchId, bool>,
     pub(super) attempts: BTreeSet<AttemptId>,
-    /// Programs that it has refused.
+    /// Programs that the worker has recently refused to run.
     pub(super) refused_programs: SortedMap<ProgramId, ProgramRefusal>,
-    /// Outcomes sent for its tasks, with the number of the message, until it has processed that
-    /// message.
+    /// Awaited outcomes that were sent to the worker but not yet processed, each with the number of its message.
     outcomes_in_flight: SortedMap<Awaited, u64>,
     /// Orders that are not sent yet.
     unsent_orders: Vec<Order>,
-    /// Indices in `orders` at which a new message begins because the previous one is full.
+    /// Indices in `unsent_orders` at which a new message begins because the previous one is full.
     message_boundaries: Vec<usize>,
-    /// Weighted size of the last of these messages, see [`Workers::order_sized`].
+    /// The estimated size of the message that is being filled. See [`Workers::queue_sized_order`].
     current_message_bytes: usize,
-    /// Whether it is listed in `Workers::to_flush`.
+    /// Whether this worker is listed in `Workers::to_flush`.
     needs_flush: bool,
     /// When non-urgent orders are sent at the latest.
     orders_due_at: Option<Instant>,
 }
 
 impl Worker {
-    /// Whether it may be assigned work.
+    /// Whether the worker may be assigned work.
     pub(super) const fn is_usable(&self) -> bool {
         self.is_present && !self.draining && !self.is_quarantined
     }
 
-    /// Whether it can ever hold a task of this kind.
+    /// Whether the worker could run a task of `program` that requires `need`, ignoring its current load.
     pub(super) fn can_run(&self, need: &Resources, program: &Program) -> bool {
         need.fits(&self.capacity)
             && !self.refused_programs.contains_key(&program.id)
@@ -174,21 +170,18 @@ impl Worker {
         FULL_LOAD * if short { SHORT_RANGES_PER_SLOT } else { RANGES_PER_SLOT }
     }
 
-    /// Slots in which it could start a task at once.
+    /// The number of slots in which the worker could start a task at once.
     pub(super) const fn idle_slots(&self) -> u32 {
         if self.is_usable() { self.capacity.cpus.saturating_sub(self.occupied.cpus) } else { 0 }
     }
 
-    /// Whether the worker can take another range of `need`, to run or to queue. Short ranges may
-    /// queue deeper, unless every slot has a long-running one. With a `job`, the slots that other
-    /// jobs lend to it count as free.
+    /// Whether the worker can run or queue another range that requires `need`. More `short` ranges may be queued, unless every slot has a long-running range. If `job` is given, slots in which other jobs only wait for their programs to start count as free.
     pub(super) fn has_room(&self, need: &Resources, job: Option<JobId>, short: bool) -> bool {
         let queues = short && self.long_running_ranges < self.capacity.cpus;
         self.has_room_at_depth(need, job, if queues { SHORT_RANGES_PER_SLOT } else { RANGES_PER_SLOT })
     }
 
-    /// Whether `need` fits if each slot may hold `depth` ranges. Other resources are not
-    /// multiplied, because a blocked task keeps them.
+    /// Whether `need` fits if each slot may be booked by `depth` ranges. Other resources are not overbooked, because a blocked task does not release them.
     pub(super) fn has_room_at_depth(
         &self,
         need: &Resources,
@@ -202,7 +195,7 @@ impl Worker {
             && self.has_custom_resources(need)
     }
 
-    /// Whether there is enough of each custom resource beside what it holds.
+    /// Whether the worker has enough of each custom resource free for `need`.
     pub(super) fn has_custom_resources(&self, need: &Resources) -> bool {
         need.custom.iter().all(|(name, need)| {
             let of = |all: &Resources| u64::from(all.custom.get(name).copied().unwrap_or(0));
@@ -217,7 +210,7 @@ impl Worker {
 }
 
 impl Workers {
-    /// The workers of a new leader: none yet, and it waits for those of the roster.
+    /// Creates the empty table of a new leader, which then waits for the workers in the replicated state to register.
     pub(super) fn awaiting_roster(state: &State) -> Self {
         Self {
             awaiting_registration: Some(state.workers.keys().copied().collect()),
@@ -256,7 +249,7 @@ impl Workers {
         self.get(&id).is_some_and(|worker| worker.has_room(need, Some(job), short))
     }
 
-    /// Whether some usable worker can hold a task of this kind.
+    /// Whether any usable worker could run a task of `program` that requires `need`.
     pub(super) fn any_can_run(&self, need: &Resources, program: &Program) -> bool {
         self.values().any(|worker| worker.is_usable() && worker.can_run(need, program))
     }
@@ -275,7 +268,7 @@ impl Workers {
         core::mem::take(&mut self.slots_changed)
     }
 
-    /// Whether a new leader still waits for workers to say what they hold.
+    /// Whether a new leader is still waiting for the workers to register and report their tasks.
     pub(super) const fn is_resuming(&self) -> bool {
         self.awaiting_registration.is_some()
     }
@@ -328,8 +321,7 @@ impl Workers {
         });
     }
 
-    /// The boot ids of a worker's daemon before `boot`, and whether `boot` differs from the last
-    /// one.
+    /// The earlier boot ids of a worker that registers with `boot`, and whether its daemon has restarted since its last registration.
     fn boot_history(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
         let Some(worker) = self.get(&id) else { return (Vec::new(), false) };
         let mut earlier_boots = worker.earlier_boots.clone();
@@ -354,7 +346,7 @@ impl Workers {
     /// Replaces what is known of a worker, except its attempts.
     fn register(&mut self, now: Instant, new: &Registration, earlier_boots: Vec<BootId>) {
         let id = new.worker;
-        // A worker that has lost its directory comes back with a new id and the same name.
+        // A worker that has lost its data directory comes back with a new id and the same name.
         self.lost.retain(|worker, lost| *worker != id && lost.name != new.name);
         let (occupied, long_running_ranges, attempts) = match self.get(&id) {
             Some(worker) => (worker.occupied.clone(), worker.long_running_ranges, worker.attempts.clone()),
@@ -447,8 +439,7 @@ impl Workers {
         self.update_capabilities(id, |worker| _ = worker.refused_programs.insert(program, refusal));
     }
 
-    /// Lets a new job try a refused program. All Python programs of one interpreter are the same to
-    /// the cluster.
+    /// Clears all refusals of a program when a new job starts. Different Python programs share an id if they use the same interpreter, so the refusals may not apply.
     pub(super) fn forget_refusals_of(&mut self, program: ProgramId) {
         let refusing = self.iter().filter(|(_, worker)| worker.refused_programs.contains_key(&program));
         for id in refusing.map(|(id, _)| *id).collect::<Vec<_>>() {

@@ -20,7 +20,7 @@ use super::links::SurvivingChildren;
 use super::{ArgumentSegment, Batch, Detached, Job, Session, StartedRange, State};
 use crate::{Effect, RerunReason};
 
-/// How many recent specifications a job interns. Calls that are made in a loop have equal ones.
+/// How many recent batch specifications a job remembers for deduplication. Calls that are made in a loop have equal specifications.
 const INTERNED_SPECS_MAX: usize = 8;
 
 /// The fields of a `Command::OpenJob` that describe the job.
@@ -44,7 +44,7 @@ pub(super) struct NewBatch {
 /// The tasks that a `Command::OpenBatch` carries.
 pub(super) struct InitialTasks<'a> {
     pub(super) tasks: u32,
-    /// Their argument segment.
+    /// The encoded arguments of the tasks.
     pub(super) argument_segment: Bytes,
     pub(super) sealed: bool,
     pub(super) dependencies: &'a [Dependency],
@@ -120,7 +120,7 @@ impl State {
             out.push(Effect::Refused { session, batch: Some(batch), request: None, reason });
             return false;
         };
-        // Clients choose the ids. A taken id belongs to another client's batch, or is a mistake.
+        // Clients choose batch ids, so the id may already be in use, by another client or through a bug.
         let is_taken = self.batches.contains_key(&batch) || self.ended_calls.contains(&batch);
         if is_taken && !crate::planted("batch_opened_twice") {
             let reason =
@@ -128,7 +128,7 @@ impl State {
             out.push(Effect::Refused { session, batch: Some(batch), request: None, reason });
             return false;
         }
-        // A client that opens a batch has received its job's id, so that reply can go.
+        // A client that opens a batch has received its job's id, so the stored reply with that id can be dropped.
         session_state.replies.remove(&owner.request);
         session_state.opened_sequences.insert(TaskRange::new(sequence, sequence.saturating_add(1)));
         let spec = owner.intern_spec(spec);
@@ -186,8 +186,7 @@ impl State {
         }
     }
 
-    /// Handles a repeated `OpenBatch` from a client that missed the response. It may carry more
-    /// than the first one.
+    /// Handles a repeated `OpenBatch` from a client that missed the response. The repeat may carry tasks, or seal the batch, even if the original did not.
     pub(super) fn handle_repeated_open(
         &mut self,
         session: SessionId,
@@ -295,7 +294,7 @@ impl State {
         counts.not_before = counts.not_before.max(not_before);
         batch_state.remove_from_started(index);
         if reason == RerunReason::NextRound && is_new {
-            // The next round makes its own calls, so those of this round are released.
+            // Each round of a recurring task makes its own child calls, so release the children of the finished round.
             let one = TaskRange::new(index, index + 1);
             self.release_children(batch, one, SurvivingChildren::FromAttempt(attempt));
         }
@@ -358,7 +357,7 @@ impl Batch {
         });
     }
 
-    /// Removes a task that must not run twice from the ranges that are with a worker.
+    /// Removes a task from the record of non-idempotent ranges that are assigned to workers.
     fn remove_from_started(&mut self, index: u32) {
         let Some(progress) = self.progress.as_deref_mut() else { return };
         let one = TaskRange::new(index, index + 1);

@@ -1,5 +1,4 @@
-//! A batch in the replicated state: descriptors and counts, never bytes. Only retried tasks have an
-//! entry of their own.
+//! A batch in the replicated state. It holds segment ids and counts, but no argument or outcome bytes. Try counts are stored only for retried tasks.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -22,24 +21,22 @@ use super::links::Links;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Batch {
     pub job: JobId,
-    /// The batch's number within the session. For a batch called by a task, just an increasing
-    /// number.
+    /// The batch's number within its session. A child batch, which a task has created, has an arbitrary increasing number instead.
     pub sequence: u32,
-    /// The `sequence` of its call's first batch.
+    /// Identifies the `Parallel` call that the batch belongs to, by the `sequence` of that call's first batch.
     pub call_number: u32,
-    /// Tasks so far.
+    /// The number of tasks that have been appended so far.
     pub task_count: u32,
     pub spec: Arc<BatchSpec>,
-    /// When it was opened.
+    /// The cluster time at which the batch was opened.
     pub opened_at: ClusterTime,
     /// Its argument segments, in order. A segment is dropped once all its tasks have ended.
     pub arguments: SmallVec<[ArgumentSegment; 1]>,
-    /// Whether it has all its tasks.
+    /// Whether the batch is complete, so that no more tasks will be appended.
     pub sealed: bool,
-    /// Whether its outcomes stay until it is forgotten, because tasks or handles refer to its
-    /// tasks.
+    /// Whether outcomes stay stored after they were read, until the batch is removed. This is needed if handles or other tasks refer to its tasks.
     pub keeps_outcomes: bool,
-    /// The batch's outcomes, tries and links. Allocated when first needed.
+    /// The batch's outcomes, try counts and references to other tasks. Allocated when first needed.
     pub progress: Option<Box<Progress>>,
 }
 
@@ -48,50 +45,50 @@ pub struct Batch {
 pub struct ArgumentSegment {
     pub segment: SegmentId,
     pub tasks: TaskRange,
-    /// The segment's length.
+    /// The size of the encoded arguments.
     pub size_bytes: u32,
-    /// When it was appended, in milliseconds after the batch was opened.
+    /// When the segment was appended, in milliseconds after the batch was opened.
     pub appended_after_ms: u32,
 }
 
-/// The outcomes, tries and links of a batch.
+/// The outcomes and try counts of a batch, and its references to other tasks.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Progress {
-    /// The context of `map_with`.
+    /// The segment with the value that `map_with` passes to every task.
     pub context: Option<SegmentId>,
     /// Tasks that have ended.
     pub ended: RangeSet,
     /// How many ended tasks have no value, including those whose function returned an error.
     pub failed_count: u32,
-    /// How many of the failed tasks count for `fail_after`.
+    /// How many of the failed tasks count towards the policy's `fail_after` limit.
     pub counted_failures: u32,
-    /// Outcome segments in the order of their commit, from `dropped` on.
+    /// The stored outcome segments in commit order. The first `dropped_segments` segments are no longer listed.
     pub outcomes: SmallVec<[OutcomeSegment; 1]>,
-    /// How many outcome segments were dropped after being consumed. Kept batches drop none.
+    /// How many outcome segments were dropped after the client had consumed them. Always 0 if the batch `keeps_outcomes`.
     pub dropped_segments: u32,
     /// How many outcome segments the client has consumed.
     pub acknowledged_segments: u32,
-    /// Whether no client reads the batch any more. It is removed once nothing pins it.
+    /// Whether no client reads the batch any more. The batch is then removed once it has ended and nothing refers to it.
     pub has_no_reader: bool,
     /// Bytes of outcomes that the client has not consumed.
     pub unread_bytes: u64,
-    /// Tasks that were tried before.
+    /// The counts of earlier tries, for each task that has had any.
     pub try_counts: LazyBox<BTreeMap<u32, TryCounts>>,
-    /// Ranges that must not run twice and are with a worker.
+    /// The non-idempotent ranges that are currently assigned to workers.
     pub started_ranges: LazyBox<Vec<StartedRange>>,
     /// Set if the batch was stopped early.
     pub stopped: Option<Box<StopReason>>,
     /// Results of tasks below this index are not cached, because the cache was cleared after their
     /// submission.
     pub uncached_below: u32,
-    /// References between its tasks and other tasks, if any.
+    /// References between the batch's tasks and other tasks, such as dependencies and child calls.
     pub links: Option<Box<Links>>,
 }
 
 /// Why a batch ended early.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StopReason {
-    /// The failure of its unfinished tasks.
+    /// The error with which the batch's unfinished tasks end.
     pub failure: Failed,
 }
 
@@ -99,15 +96,15 @@ pub struct StopReason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutcomeSegment {
     pub segment: SegmentId,
-    /// The task of the segment's first row.
+    /// The index of the task whose outcome is in the segment's first row.
     pub first_task: u32,
     /// The tasks whose outcomes were accepted from the segment.
     pub tasks: TaskRange,
-    /// The attempt that produced them. The default (lowest) id if the tasks did not run.
+    /// The attempt that produced the outcomes. The default (lowest) id if the tasks did not run.
     pub attempt: AttemptId,
     /// These tasks' approximate share of the segment's bytes.
     pub size_bytes: u32,
-    /// Whether this is the last record that refers to the segment.
+    /// Several `OutcomeSegment`s may share one stored segment. This says whether this is the last of them.
     pub is_last_reference: bool,
 }
 
@@ -118,16 +115,15 @@ pub struct TryCounts {
     pub failures: u32,
     /// How many executors died while running the task.
     pub executor_deaths: u8,
-    /// Workers that were lost while it ran.
+    /// How many workers were lost while running the task.
     pub worker_losses: u8,
-    /// For a task that runs in rounds until it has a result: its tries up to and including the last
-    /// successful round.
+    /// For a recurring task, which runs in rounds until it has a result: the total number of tries in its completed rounds.
     pub tries_in_past_rounds: u32,
-    /// Whether it must run alone, because it was one of several running when its executor died.
+    /// Whether the task must run alone, because it was one of several that were running when their executor died.
     pub is_crash_suspect: bool,
     /// The earliest time of the next try.
     pub not_before: ClusterTime,
-    /// The newest attempt that was counted.
+    /// The newest attempt that these counts include. It prevents counting an attempt twice.
     pub last_counted_attempt: AttemptId,
 }
 
@@ -137,12 +133,12 @@ impl TryCounts {
         self.is_crash_suspect || self.tries_in_past_rounds > 0 || self.failed_tries() > 0
     }
 
-    /// Whether it has failed or killed its executor since its last round.
+    /// Whether the task has failed or crashed its executor. For a recurring task, only the current round counts.
     pub const fn has_failed(&self) -> bool {
         self.failures > 0 || self.executor_deaths > 0
     }
 
-    /// How often it was tried since its last round.
+    /// The number of failed tries. For a recurring task, only the current round counts.
     const fn failed_tries(&self) -> u32 {
         self.failures + self.executor_deaths as u32 + self.worker_losses as u32
     }
@@ -170,7 +166,7 @@ impl Batch {
         self.progress.as_deref()
     }
 
-    /// References between its tasks and other tasks, if any.
+    /// References between the batch's tasks and other tasks, such as dependencies and child calls.
     pub fn links(&self) -> Option<&Links> {
         self.progress()?.links.as_deref()
     }
@@ -198,17 +194,17 @@ impl Batch {
         self.progress().is_some_and(|progress| progress.ended.contains(index))
     }
 
-    /// The task that has called it, if one has.
+    /// The task that created this batch. `None` if a client did.
     pub fn parent(&self) -> Option<TaskId> {
         Some(self.links()?.parent?.task)
     }
 
-    /// Its nesting depth: 0 if a client called it.
+    /// The batch's nesting depth: 0 if a client created it, 1 if a task of such a batch did, and so on.
     pub fn depth(&self) -> u32 {
         self.links().and_then(|links| links.parent).map_or(0, |parent| parent.depth)
     }
 
-    /// Whether nothing more of it will run.
+    /// Whether no more tasks of the batch will run: it was stopped, or it is sealed and all its tasks have ended.
     pub fn is_over(&self) -> bool {
         self.stop_reason().is_some()
             || self.sealed
@@ -218,8 +214,7 @@ impl Batch {
                         .is_some_and(|p| p.ended.covers(TaskRange::new(0, self.task_count))))
     }
 
-    /// Whether any of its tasks was forwarded: it returned an execution, or is the same as another
-    /// task.
+    /// Whether any task takes its outcome from another task, because it returned a handle or was merged with an equal call.
     pub(super) fn has_forwards(&self) -> bool {
         self.links().is_some_and(|links| !links.forwards.is_empty())
     }
@@ -230,19 +225,18 @@ impl Batch {
         callers.is_some_and(|mut callers| callers.next().is_some())
     }
 
-    /// Whether a retried caller makes this call anew: it is over, some task has no value, and it
-    /// may run twice.
+    /// Whether this child batch runs again when its parent task is retried. It does if it is idempotent and has ended with some task unsuccessful.
     pub fn is_repeated_on_retry(&self) -> bool {
         let failed = self.progress().is_some_and(|progress| progress.failed_count > 0);
         self.is_over() && (failed || self.stop_reason().is_some()) && self.spec.policy.idempotent
     }
 
-    /// Whether it is over and nobody reads it.
+    /// Whether the batch has ended and no client reads it any more.
     pub(super) fn is_over_without_reader(&self) -> bool {
         self.is_over() && self.progress().is_some_and(|progress| progress.has_no_reader)
     }
 
-    /// How many outcome segments it has had.
+    /// The number of outcome segments committed so far, including those that were dropped.
     pub fn outcome_segment_count(&self) -> u32 {
         self.progress().map_or(0, |p| p.dropped_segments + p.outcomes.len() as u32)
     }
@@ -253,8 +247,7 @@ impl Batch {
         progress.outcomes.get(number.checked_sub(progress.dropped_segments)? as usize)
     }
 
-    /// Whether a task called it with several tasks at once. Such a batch is read by outcome
-    /// segment, not by task.
+    /// Whether this is a child batch with several tasks. Its parent reads the outcomes segment by segment, not task by task.
     pub fn is_read_in_segments(&self) -> bool {
         self.task_count > 1 && self.depth() > 0
     }

@@ -24,7 +24,7 @@ pub struct Batches {
     positions: HashTable<u32>,
 }
 
-/// An id is a hash already. It is mixed just enough that sequential ids spread too.
+/// Hashes a batch id cheaply. Most ids are hashes already, so they are mixed only enough to spread sequential ids too.
 fn hash_id(id: &BatchId) -> u64 {
     let number = u128::from_le_bytes(id.0);
     let folded = (number >> 64) as u64 ^ (number as u64).rotate_left(32);
@@ -45,7 +45,6 @@ impl Batches {
         self.position(id).map(|place| &mut self.list[place].1)
     }
 
-    /// Whether there is a batch of this id.
     pub fn contains_key(&self, id: &BatchId) -> bool {
         self.position(id).is_some()
     }
@@ -75,7 +74,7 @@ impl Batches {
         self.list.iter_mut().map(|(_, batch)| batch)
     }
 
-    /// Adds a batch. One of the same id is replaced.
+    /// Adds a batch, replacing any batch with the same id.
     pub(super) fn insert(&mut self, id: BatchId, batch: Batch) {
         if let Some(batch_state) = self.get_mut(&id) {
             *batch_state = batch;

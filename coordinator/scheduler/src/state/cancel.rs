@@ -11,8 +11,7 @@ use super::{State, TaskStatus};
 use crate::Effect;
 
 impl State {
-    /// Cancels these tasks on behalf of their caller, and the tasks that they were forwarded to.
-    /// Tasks that other callers want go on.
+    /// Cancels the tasks in `range` on behalf of their caller, along with the tasks from which they take their outcomes. A task that other callers still want keeps running.
     pub(super) fn cancel_tasks(
         &mut self,
         batch: BatchId,
@@ -21,7 +20,7 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let Some(batch_state) = self.batches.get(&batch) else { return };
-        // A deadline belongs to the call itself, and ends it for all callers.
+        // Only an explicit cancellation respects other callers. A missed deadline ends the task for all of them.
         let links = batch_state.links().filter(|_| matches!(failed.cause, Cause::Cancelled { .. }));
         let shared: BTreeSet<u32> = links.map_or_else(BTreeSet::new, |links| {
             let led = links.forwards.range(range.start..range.end).map(|(index, _)| *index);
@@ -53,9 +52,7 @@ impl State {
         out.push(Effect::TasksCancelled { batch, range });
     }
 
-    /// Withdraws the caller's interest in `task`. Returns the task to end, if no other caller wants
-    /// it: `task` itself, the task that it is the same as, or its own call that it was forwarded
-    /// to.
+    /// Withdraws the caller's interest in `task`. If no other caller wants the result, returns the task to cancel: `task` itself, the equal call that it was merged into, or the child call whose handle it returned.
     fn withdraw_interest(&mut self, task: TaskId) -> Option<TaskId> {
         let (end, status) = self.follow_forwards(task);
         if status != TaskStatus::Unfinished {
@@ -68,7 +65,7 @@ impl State {
         };
         let withdrawn: Vec<TaskId> = match wanted.contains(&task) {
             true => [task].into(),
-            // It is one of the calls of `task`, not `task` itself, that was merged into `end`.
+            // `task` itself was not merged into `end`, but one of its descendants may have been.
             false => {
                 wanted.iter().copied().filter(|one| self.is_descendant_of(*one, task)).collect()
             }

@@ -1,5 +1,4 @@
-//! Detached jobs, which outlive their client. Any client of the same identity can attach to one,
-//! and its outcomes stay for a while after it is over.
+//! Detached jobs, which outlive their client. Any client of the same user can attach to such a job. The job's outcomes are retained for a while after it has ended.
 
 use alloc::vec::Vec;
 
@@ -16,13 +15,13 @@ use crate::Effect;
 pub struct Detached {
     /// How long outcomes stay once the job is over and no client is attached, in milliseconds.
     pub retention_ms: u64,
-    /// The number of its batches that are not over.
+    /// The number of the job's batches that have not ended.
     pub open_batches: u32,
     /// When the last batch ended or the last client left, whichever is later.
     pub retention_start: ClusterTime,
     /// Whether a client has attached with `AttachJob`, as opposed to opening the job.
     pub was_attached: bool,
-    /// Blobs that workers keep for it.
+    /// The blobs that workers must keep for the job.
     pub blobs: JobBlobs,
 }
 

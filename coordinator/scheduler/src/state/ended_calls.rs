@@ -1,8 +1,6 @@
-//! Compact records of the finished calls of tasks. A task may make a million calls. Each must be
-//! found until the task has ended, because the task may run again.
+//! Compact records of finished child calls, the calls that tasks make. A task may make a million calls. Each result must stay available until the task has ended, because the task may be retried and repeat its calls.
 //!
-//! The newest finished calls stay whole batches. An older one with a plain value is *shrunk* to the
-//! location of that value and its pin count.
+//! The newest finished calls remain full batches. An older call whose value refers to nothing else is *shrunk* to the location of that value and a reference count, its *pins*.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -15,26 +13,26 @@ use serde::{Deserialize, Serialize};
 use super::{Batch, OutcomeSegment, State};
 use crate::Effect;
 
-/// How many finished calls stay whole batches.
+/// How many of the newest finished calls remain full batches.
 const UNSHRUNK_CALLS_MAX: u32 = 1024;
 
-/// The most shrunk calls forgotten per command: their caller may have made a million.
+/// Limits how many shrunk calls one command removes. A task that ends may release a million at once.
 const REMOVALS_PER_COMMAND_MAX: usize = 1024;
 
-/// The finished calls of tasks.
+/// The finished calls that tasks have made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EndedCalls {
-    /// How many stay whole batches.
+    /// How many of the newest finished calls remain full batches.
     unshrunk_max: u32,
-    /// The calls that are still whole batches, oldest first. Some may be forgotten already.
+    /// The finished calls that are still full batches, oldest first. Some may already have been removed from the state.
     unshrunk: VecDeque<BatchId>,
-    /// The older calls.
+    /// The older calls, each reduced to a compact record.
     shrunk: BTreeMap<BatchId, ShrunkCall>,
-    /// Shrunk calls without pins. They are removed during this command and the following ones.
+    /// Shrunk calls that nothing refers to any more. Each command removes a limited number of them.
     unpinned: VecDeque<BatchId>,
 }
 
-/// The record of a shrunk call.
+/// The compact record that replaces the batch of a finished call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ShrunkCall {
     job: JobId,
@@ -66,7 +64,7 @@ impl EndedCalls {
         self.get_pinned(batch).map(|record| record.job)
     }
 
-    /// A shrunk call that is pinned. An unpinned one counts as gone, even while it awaits removal.
+    /// A shrunk call that something still refers to. A call without references counts as gone, even while it awaits removal.
     fn get_pinned(&self, batch: &BatchId) -> Option<&ShrunkCall> {
         self.shrunk.get(batch).filter(|record| record.pin_count > 0)
     }
@@ -79,13 +77,13 @@ impl EndedCalls {
         Some(OutcomeSegment { segment, first_task: 0, tasks, attempt, size_bytes: value_bytes, is_last_reference: true })
     }
 
-    /// Pins a shrunk call. Returns `false` if `batch` is not one.
+    /// Adds a reference to a shrunk call. Returns `false` if `batch` is not a live shrunk call.
     pub(super) fn pin(&mut self, batch: &BatchId) -> bool {
         let named = self.shrunk.get_mut(batch).filter(|record| record.pin_count > 0);
         named.map(|record| record.pin_count += 1).is_some()
     }
 
-    /// The reverse of [`pin`](Self::pin).
+    /// Removes a reference to a shrunk call, and queues the call for removal if it was the last. Returns `false` if `batch` is not a live shrunk call.
     pub(super) fn unpin(&mut self, batch: &BatchId) -> bool {
         let named = self.shrunk.get_mut(batch).filter(|record| record.pin_count > 0);
         let Some(record) = named else { return false };
@@ -128,13 +126,12 @@ impl ShrunkCall {
 }
 
 impl State {
-    /// Sets how many finished calls stay whole batches. For tests, which make fewer than the
-    /// default.
+    /// Sets how many finished calls remain full batches. Tests lower this limit to exercise shrinking with few calls.
     pub fn set_unshrunk_max(&mut self, calls: u32) {
         self.ended_calls.unshrunk_max = calls;
     }
 
-    /// Whether calls are left to be forgotten with the next commands.
+    /// Whether unreferenced calls still wait to be removed by later commands.
     pub fn has_unpinned_calls(&self) -> bool {
         !self.ended_calls.unpinned.is_empty()
     }
@@ -150,8 +147,7 @@ impl State {
         self.ended_calls.job_of(&task.batch).filter(|_| is_it)
     }
 
-    /// Queues a task's call for shrinking, if it has ended with a plain value. It stays whole until
-    /// enough others have ended, so that the handlers of its end and the views still find it.
+    /// Queues a child call for shrinking, if it has ended with a value that refers to nothing else. It remains a full batch until enough later calls have ended, so that the dispatcher and the operators' views can still find it.
     pub(super) fn note_ended_call(&mut self, batch: BatchId, outcomes: &Segment) {
         let is_call = |batch_state: &Batch| batch_state.task_count == 1 && batch_state.depth() > 0;
         if self.batches.get(&batch).is_some_and(is_call)

@@ -1,10 +1,6 @@
-//! Merges equal calls of a job. *Memo* calls merge into the first one. *Deferred* calls that have
-//! not started merge into the newest one.
+//! Merges equal calls of a job. Memoised (*memo*) calls merge into the first equal call. *Deferred* calls that have not started merge into the newest equal call.
 //!
-//! A merged call ends as "the same as" the other call, and its waiters wait for that one. A memo
-//! call ends so at once, a deferred call when the leader confirms that it has not started. Calls
-//! are compared by the bytes of their arguments, without decoding, and only if the policy asks for
-//! it.
+//! A merged call ends with a reference to the surviving call, and its waiters then wait for the surviving call. A memo call is merged at once, and a deferred call when the leader confirms that it has not started. Calls are compared by the bytes of their arguments, without decoding, and only if the policy asks for it.
 //!
 //! The surviving call is cancelled once all callers have cancelled (`cancel.rs`).
 
@@ -29,7 +25,7 @@ use crate::Effect;
 pub struct CallKey([u8; 16]);
 
 impl CallKey {
-    /// The key of one row of arguments.
+    /// Computes the key of the call whose arguments are in `row` of `segment`.
     fn from_arguments(spec: &BatchSpec, how: &EqualCalls, segment: &Segment, row: u32) -> Option<Self> {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings)?;
@@ -109,7 +105,7 @@ impl State {
             && !self.resident_value(end).is_some_and(|it| self.is_value_lost(it))
     }
 
-    /// The newest of the deferred calls that are equal to `task`, if that is another.
+    /// The newest deferred call that is equal to `task`. `None` if that is `task` itself, or if `task` has ended.
     pub fn newest_equal_call(&self, task: TaskId) -> Option<TaskId> {
         let batch = self.batches.get(&task.batch)?;
         let key = batch.links()?.call_keys.get(&task.index)?;
@@ -161,7 +157,7 @@ impl State {
         self.accept_outcomes(batch, one, outcome, &[dependency], SurvivingChildren::All, out);
     }
 
-    /// The task that `task` was merged into. Usually `task` itself.
+    /// The equal call that `task` was merged into, or `task` itself if it was not merged.
     pub fn merge_target(&self, task: TaskId) -> TaskId {
         let mut end = task;
         for _ in 0..FORWARD_CHAIN_MAX {
@@ -175,8 +171,7 @@ impl State {
         end
     }
 
-    /// For each task in `ended` that was forwarded, registers the calls that were merged into it as
-    /// interested in the target.
+    /// If a task in `ended` takes its outcome from another task, moves its list of interested callers to that other task. So the other task is cancelled only when all of them cancel.
     pub(super) fn transfer_interested_callers(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
         let wanted = links.wanted_by.range(ended.start..ended.end);

@@ -71,8 +71,7 @@ impl State {
         Ok(())
     }
 
-    /// Checks that a batch's links belong to its unfinished tasks or, if it is kept, to its
-    /// outcomes.
+    /// Checks a batch's references to other tasks. Each must belong to an unfinished task or, if the batch keeps its outcomes, to an outcome.
     fn check_links(&self, id: BatchId, batch: &Batch, links: &Links) -> Result<(), Violation> {
         let named = links.dependencies.keys().chain(links.children.keys());
         let waits = |index: &&u32| {
@@ -162,7 +161,7 @@ impl State {
             }
         }
         for (id, recorded) in self.ended_calls.pin_counts() {
-            // References to a call that awaits removal count as early pins.
+            // References to a call that awaits removal are counted in `absent_batch_pins`.
             let named = if recorded > 0 { pins.remove(id).unwrap_or(0) } else { 0 };
             let goes = recorded > 0 || self.ended_calls.awaits_removal(id);
             if named != recorded || !goes || self.batches.contains_key(id) {

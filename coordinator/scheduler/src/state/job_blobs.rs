@@ -1,9 +1,7 @@
 //! Blobs that a detached job needs: the inputs of its calls, its large results, and arrays that
 //! results hold handles on.
 //!
-//! No program keeps these blobs, so workers do. The list is in the replicated state because a new
-//! leader must know it. Inputs are needed as long as calls can still run, and results as long as
-//! their batch exists.
+//! The job's program may have exited, so workers must keep these blobs. The list is in the replicated state because a new leader must know it. Inputs are needed as long as calls can still run, and results as long as their batch exists.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -32,16 +30,16 @@ pub struct JobBlobs {
 /// A blob that a job needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct JobBlob {
-    /// Its length.
+    /// The size of the whole blob.
     pub size_bytes: u64,
     /// The replicas that the client asked for when it persisted the blob. 0 if it did not.
     requested_replicas: u8,
-    /// The number of batches with an outcome that refers to it.
+    /// The number of batches whose outcomes refer to the blob.
     referring_batches: u32,
 }
 
 impl JobBlob {
-    /// How many workers are to keep it.
+    /// How many workers must keep the blob.
     pub fn replicas(&self) -> u8 {
         self.requested_replicas.max(if self.referring_batches > 0 { JOB_REPLICAS } else { 0 })
     }
@@ -94,7 +92,7 @@ impl JobBlobs {
         named
     }
 
-    /// Drops the inputs of calls, once no more calls can come. Returns the affected blobs.
+    /// Releases the blobs that were kept as arguments, once the job can make no more calls. Returns the affected blobs.
     fn release_inputs(&mut self) -> Vec<BlobId> {
         let mut released = Vec::new();
         self.blobs.retain(|blob, job_blob| {

@@ -1,8 +1,6 @@
-//! The large values of executions: where each is, and who still uses it.
+//! Large task results that are stored outside their segments: where each is, and what still refers to it.
 //!
-//! A batch stays as long as anything refers to one of its tasks, but a large value is removed with
-//! its own last user: the program's handle, or an unfinished task. So a pipeline needs room only
-//! for the values that are in use.
+//! A batch stays as long as anything refers to any of its tasks. A large value is removed sooner, when its own last reference goes, be that the program's handle or an unfinished task. So a pipeline needs room only for the values that are in use.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -22,18 +20,16 @@ use serde::{Deserialize, Serialize};
 use super::{Batch, State};
 use crate::Effect;
 
-/// The part of the state that exists from
-/// [`RESIDENT_VERSION`](allhands_common::frame::RESIDENT_VERSION) on.
+/// All large values and their reference counts. The state has this table from protocol [`RESIDENT_VALUES_VERSION`](allhands_common::frame::RESIDENT_VALUES_VERSION) on.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct ValueTable {
-    /// When tracking began. Outcomes may refer to tasks of older batches without being recorded
-    /// here.
+    /// When this table was created. References from outcomes to the tasks of older batches may be missing from it.
     tracked_since: ClusterTime,
     by_task: BTreeMap<TaskId, LargeValue>,
     /// The number of references to each task, from unfinished tasks and from
     /// [`LargeValue::inputs`].
     reference_counts: BTreeMap<TaskId, u32>,
-    /// The tasks that outcomes refer to. Their values stay as long as their batch.
+    /// The tasks whose handles were returned in outcomes. Their values stay as long as their batch.
     returned_handles: BTreeSet<TaskId>,
 }
 
@@ -42,20 +38,20 @@ pub(super) struct ValueTable {
 pub struct LargeValue {
     pub size_bytes: u64,
     pub location: ValueLocation,
-    /// Whether the program has dropped its handles.
+    /// Whether the program has dropped all its handles on this value.
     handles_dropped: bool,
-    /// The tasks from whose values the program may have to recompute lost blobs, until it drops its
-    /// handles.
+    /// The tasks whose values this value was computed from. They are retained until the program drops its handles, so that lost blobs can be recomputed.
     inputs: Vec<TaskId>,
 }
 
 /// Where the bytes of a [`LargeValue`] are.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum ValueLocation {
+    /// The value is in the memory of two workers.
     Resident(ResidentRef),
-    /// It was resident, and the coordinators have stored it since.
+    /// The value was in workers' memory, and has since been moved to a segment on the coordinators.
     Stored(ValueId, SegmentId),
-    /// In blobs that this worker has made: a stored result, or arrays.
+    /// The value consists of blobs that this worker has made: a result that became a blob, or shared arrays.
     Blobs(WorkerId),
 }
 
@@ -67,7 +63,7 @@ impl ValueLocation {
         }
     }
 
-    /// The workers that the log knows to have the bytes.
+    /// The workers that have the value's bytes, according to the replicated state.
     pub fn workers(&self) -> impl Iterator<Item = WorkerId> + use<> {
         let workers = match self {
             Self::Resident(resident) => resident.replicas.map(|replica| Some(replica.worker)),
@@ -89,8 +85,7 @@ pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64
         }
         let names = ResultRefs::decode(outcomes.result_refs(row)?).ok()?;
         let stored = BlobRef::from_bytes(string).filter(|_| tag == STORED).map(|blob| blob.bytes);
-        // An array that is only handed on adds no bytes, but its worker holds it for this outcome
-        // too.
+        // An array that the task received and merely returned counts as 0 bytes. The outcome is still tracked, because the worker keeps the array for it.
         let arrays = names.referenced_data.iter().map(|(it, made)| if *made { it.bytes() } else { 0 });
         Some((
             row,
@@ -127,8 +122,7 @@ impl ValueTable {
         }
     }
 
-    /// Removes a value and releases its inputs. This recurses only once, because a dropped value
-    /// has no inputs.
+    /// Removes a value and releases its inputs. The recursion is at most one level deep, because an input is removed only after its own inputs were released.
     fn remove(&mut self, task: TaskId, out: &mut Vec<Effect>) {
         let Some(LargeValue { location, inputs, .. }) = self.by_task.remove(&task) else { return };
         if let ValueLocation::Stored(_, segment) = location {
@@ -155,7 +149,7 @@ impl ValueTable {
 }
 
 impl State {
-    /// Whether outcomes may be resident.
+    /// Whether the cluster's protocol is new enough for results to stay in workers' memory.
     pub const fn supports_resident_values(&self) -> bool {
         self.value_table.is_some()
     }
@@ -204,24 +198,23 @@ impl State {
         residents.map(|value| value.size_bytes as usize).sum()
     }
 
-    /// The value of a task, while it is resident.
+    /// A task's value, if it is currently held in workers' memory.
     pub(crate) fn resident_value(&self, task: TaskId) -> Option<ResidentRef> {
         self.large_value(task)?.location.resident()
     }
 
-    /// The resident values that readers of a batch get: its own, and those of the executions that
-    /// it has returned.
+    /// The values in workers' memory that a reader of this batch gets: the batch's own results, and those of the tasks whose handles it has returned.
     pub(crate) fn resident_values_of(&self, batch: BatchId) -> impl Iterator<Item = ResidentRef> {
         let own = self.large_values_of(batch, TaskRange::new(0, u32::MAX));
         let links = self.batches.get(&batch).and_then(Batch::links).into_iter();
-        // A shrunk call has one task, and no links.
+        // Always check task 0, because a finished call that was compacted has just that task, and no links.
         let forwarding = links.flat_map(|links| links.forwards.keys().copied()).chain([0]);
         let returned = forwarding
             .filter_map(move |index| self.resident_value(self.follow_forwards(TaskId { batch, index }).0));
         own.filter_map(|value| value.location.resident()).chain(returned)
     }
 
-    /// Whether a replica's process has left the roster.
+    /// Whether the worker that held a replica has left the cluster or has restarted.
     pub(crate) fn is_replica_gone(&self, replica: Replica) -> bool {
         self.workers.get(&replica.worker).is_none_or(|worker| worker.boot != replica.boot)
     }
@@ -230,7 +223,7 @@ impl State {
         value.replicas.into_iter().all(|replica| self.is_replica_gone(replica))
     }
 
-    /// Begins to track values, and counts the users that exist.
+    /// Creates the table of large values, with reference counts for the dependencies that already exist.
     pub(super) fn start_tracking_values(&mut self) {
         let mut values = ValueTable { tracked_since: self.applied_at, ..ValueTable::default() };
         let links = self.batches.values().filter_map(Batch::links);
@@ -241,8 +234,7 @@ impl State {
         self.value_table = Some(values);
     }
 
-    /// Records the large values of the `accepted` tasks, and the executions that they have
-    /// returned. `first` is the task of row 0.
+    /// Records the large values of the `accepted` tasks, and the task handles that they have returned. `first` is the task of row 0.
     pub(super) fn record_values(
         &mut self,
         first: TaskId,
@@ -280,7 +272,7 @@ impl State {
     /// Notes that the program has no handle on these tasks any more.
     pub(super) fn drop_values(&mut self, id: BatchId, tasks: &[TaskRange], out: &mut Vec<Effect>) {
         let (Some(values), Some(batch)) = (&mut self.value_table, self.batches.get(&id)) else { return };
-        // A later program, or a later equal call, may still ask for them.
+        // Keep the values if a program that attaches later, or a later equal call, may still ask for them.
         let is_detached = self.jobs.get(&batch.job).is_none_or(|job| job.detached.is_some());
         if is_detached
             || batch.spec.policy.equal_calls.is_some()
@@ -300,7 +292,7 @@ impl State {
         }
     }
 
-    /// Stores a resident value, which then needs no replica.
+    /// Moves a value from workers' memory into a segment, so that its replicas can drop it.
     pub(super) fn store_value(&mut self, value: &Value, out: &mut Vec<Effect>) {
         let task = value.id.task;
         let segment = self.next_segment;

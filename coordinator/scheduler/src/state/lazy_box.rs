@@ -7,9 +7,7 @@ use core::ops::{Deref, DerefMut};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A collection that takes 8 bytes while it is empty. An empty map takes 24, and a task may call a
-/// million batches. Mutable access allocates; remove items through `LazyBox::update`, which frees
-/// the memory again.
+/// A collection that takes only 8 bytes while it is empty, where a map takes 24. That matters because a task may create a million batches. Mutable access allocates. Remove items through `LazyBox::update`, which frees the memory again.
 #[derive(Debug, Clone)]
 pub struct LazyBox<T>(Option<Box<T>>);
 
@@ -62,7 +60,7 @@ where
     }
 }
 
-/// Allocation does not affect equality: a snapshot does not record it.
+/// An allocated empty collection equals an unallocated one, because a snapshot does not preserve the difference.
 impl<T: Collection + PartialEq> PartialEq for LazyBox<T> {
     fn eq(&self, other: &Self) -> bool {
         **self == **other

@@ -1,10 +1,7 @@
 //! References between tasks (dependencies, parents and children, forwards), and how long they keep
 //! an outcome alive.
 //!
-//! Three things *pin* a batch: an unfinished task that refers to one of its tasks, an outcome that
-//! does so (until its own batch is forgotten), and the unfinished parent that called it. A kept
-//! batch is removed once its client is done with it and nothing pins it. A batch called by a task
-//! has no client.
+//! A *pin* keeps a batch in the state. A batch is pinned by an unfinished task that refers to one of the batch's tasks, by an outcome with such a reference (until the outcome's batch is removed), and by the unfinished task that called the batch. A kept batch (a batch of executions) is removed once its client is done with it and it has no pins. A batch called by a task has no client.
 //!
 //! Chains of such batches may be long, so nothing here recurses. Unpinned and orphaned batches go
 //! on lists, which are processed at the end of the command.
@@ -28,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use super::{Batch, CallKey, LazyBox, OutcomeSegment, State};
 use crate::Effect;
 
-/// Longest text of a root cause that dependants are told, in bytes.
+/// Size limit, in bytes, for the root cause's message that the dependants of a failed task receive.
 const MESSAGE_BYTES_MAX: usize = 400;
 
 /// The references between a batch's tasks and other tasks.
@@ -39,29 +36,27 @@ pub struct Links {
     /// Arrays that the call's arguments hold handles on, sorted. They are needed until the call is
     /// over.
     pub arrays: LazyBox<Vec<BlobRef>>,
-    /// Batches that its unfinished tasks have called.
+    /// For each unfinished task of this batch, the batches that the task has called.
     pub children: LazyBox<BTreeMap<u32, Vec<BatchId>>>,
-    /// The tasks that its unfinished tasks refer to.
+    /// For each unfinished task of this batch, the tasks that it refers to.
     pub dependencies: LazyBox<BTreeMap<u32, Vec<(TaskId, DependencyKind)>>>,
-    /// How many unfinished tasks, outcomes and parents pin it.
+    /// How many unfinished tasks, outcomes and parents pin this batch.
     pub pins: u32,
-    /// Batches that its outcomes pin.
+    /// The other batches that this batch's outcomes pin.
     pub pinned_batches: LazyBox<Vec<BatchId>>,
     /// Index from the first task of each outcome segment to the segment's position. Empty while
     /// there is only one segment.
     pub outcome_positions: LazyBox<BTreeMap<u32, u32>>,
-    /// Runs of tasks that ended without a value or with the function's own error, by the first task
-    /// of each run.
+    /// Ranges of tasks that failed or returned `Err`, keyed by the first task of each range.
     pub faults: LazyBox<BTreeMap<u32, Fault>>,
     /// The target of each task that ended by returning an execution, or by being merged into an
     /// equal call.
     pub forwards: LazyBox<BTreeMap<u32, TaskId>>,
     /// The tasks in `forwards` that were merged into an equal call.
     pub merged: LazyBox<BTreeSet<u32>>,
-    /// The keys by which its tasks are compared, if the policy merges equal calls.
+    /// Each task's key for detecting equal calls, if the policy merges equal calls.
     pub call_keys: LazyBox<BTreeMap<u32, CallKey>>,
-    /// For each unfinished task that others were merged into: which of those tasks, itself
-    /// included, are not cancelled.
+    /// For each unfinished task that equal calls were merged into, the uncancelled tasks that still want its outcome. The set may include the task itself.
     pub wanted_by: LazyBox<BTreeMap<u32, BTreeSet<TaskId>>>,
 }
 
@@ -79,10 +74,10 @@ pub struct Parent {
     pub is_released: bool,
 }
 
-/// How a run of kept tasks ended without a value.
+/// Why a range of consecutive tasks ended without a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// The exclusive end of the run.
+    /// The exclusive end of the range.
     pub end: u32,
     pub kind: FaultKind,
 }
@@ -92,14 +87,14 @@ pub struct Fault {
 pub enum FaultKind {
     /// Its function returned `Err`.
     ReturnedErrWithoutText,
-    /// It failed.
+    /// The task failed in another way than by returning `Err`.
     Failed {
         /// The task whose failure caused this one. `None` if it is the root cause itself.
         root: Option<TaskId>,
         /// The cause, shortened.
         message: String,
     },
-    /// It returned an execution that leads back to it.
+    /// The task returned an execution whose chain of forwards leads back to the task.
     Cycle,
     /// Its function returned `Err`. The text describes the error and the call.
     ReturnedErr(String),
@@ -118,7 +113,7 @@ pub enum TaskStatus<'a> {
     Fault(&'a FaultKind),
     /// Its batch was stopped before it ended.
     Stopped(&'a Failed),
-    /// Its outcome is that of another.
+    /// The task takes its outcome from the given task.
     Forwarded(TaskId),
 }
 
@@ -166,7 +161,7 @@ impl Links {
         (index < fault.end).then_some(&fault.kind)
     }
 
-    /// Records how `tasks` ended. Merges with the preceding run if that ended alike.
+    /// Records the fault of `tasks`. Extends the preceding range if it has the same fault.
     fn record_fault(&mut self, tasks: TaskRange, kind: FaultKind) {
         if let Some((_, last)) = self.faults.range_mut(..tasks.start).next_back()
             && last.end == tasks.start
@@ -180,7 +175,7 @@ impl Links {
 }
 
 impl Batch {
-    /// The segment that holds the outcome of a kept task.
+    /// The segment that holds the outcome of task `index`, in a batch of executions.
     pub fn outcome_of(&self, index: u32) -> Option<&OutcomeSegment> {
         let progress = self.progress()?;
         let place = self
@@ -193,8 +188,7 @@ impl Batch {
         outcome.tasks.contains(index).then_some(outcome)
     }
 
-    /// Indexes the accepted tasks `part` for dependants: their segment, faults and forwards.
-    /// `first` is the task of row 0.
+    /// Records the segment, faults and forwards of the tasks in `part`, so that dependants can find them. Row 0 of `outcomes` belongs to task `first`.
     pub(super) fn index_outcomes(&mut self, first: u32, part: TaskRange, outcomes: &Segment) {
         let outcomes_before = &self.progress_mut().outcomes;
         let place = u32::try_from(outcomes_before.len()).unwrap_or(u32::MAX);
@@ -352,7 +346,7 @@ impl State {
         }
     }
 
-    /// Moves early pins to a batch that was just opened.
+    /// Transfers to a newly opened batch the pins that were added before it was opened.
     pub(super) fn take_early_pins(&mut self, batch: BatchId) {
         if let Some(pins) = self.absent_batch_pins.remove(&batch)
             && let Some(batch_state) = self.batches.get_mut(&batch)
@@ -361,8 +355,7 @@ impl State {
         }
     }
 
-    /// Drops the dependencies and children of ended tasks. `by` selects the children that go on
-    /// running.
+    /// Drops the dependencies and children of ended tasks. `survivors` selects the children that keep running.
     pub(super) fn unlink_ended_tasks(
         &mut self,
         batch: BatchId,
@@ -389,8 +382,7 @@ impl State {
         self.release_children(batch, ended, survivors);
     }
 
-    /// Releases the children of tasks that have ended or finished a round. Those not selected by
-    /// `by` are cancelled.
+    /// Unpins the child batches of tasks that have ended or finished a round. Children that `survivors` does not select are cancelled.
     pub(super) fn release_children(
         &mut self,
         batch: BatchId,
@@ -449,8 +441,7 @@ impl State {
         }
     }
 
-    /// Turns forwards of the `ended` tasks that lead back to themselves into faults, and shortens
-    /// the other forwards.
+    /// Checks the forwards of the `ended` tasks. A forward that forms a cycle becomes a fault, and the other forwards are path-compressed.
     pub(super) fn break_cycles(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
         let forwarded = links.forwards.range(ended.start..ended.end);
@@ -473,9 +464,7 @@ impl State {
         }
     }
 
-    /// Path compression: points `from` and every task on the way at the end of the chain. Otherwise
-    /// a chain that ends back to front would be walked anew for each task. "Same as" links stay
-    /// unchanged.
+    /// Makes `from` and every task along its chain of forwards point directly to the chain's last task. Otherwise a chain that grows from back to front would be walked anew for each task. Forwards of merged calls stay unchanged.
     fn compress_path(&mut self, from: TaskId) {
         let (end, _) = self.follow_forwards(from);
         let mut next = from;

@@ -27,7 +27,7 @@ pub enum OutcomeLocation {
 }
 
 impl State {
-    /// The segment in which the outcome of a kept task is.
+    /// The segment that holds a task's outcome, in a batch of executions.
     pub fn outcome_of(&self, task: TaskId) -> Option<OutcomeSegment> {
         match self.batches.get(&task.batch) {
             Some(batch) => batch.outcome_of(task.index).copied(),
@@ -35,7 +35,7 @@ impl State {
         }
     }
 
-    /// The outcome segment that `task` stands for, if it is a segment id and the segment exists.
+    /// A `TaskId` may identify a whole outcome segment instead of a task. Returns that segment, if it exists.
     pub fn outcome_segment_of(&self, task: TaskId) -> Option<OutcomeSegment> {
         let number = task.segment_number()?;
         match self.batches.get(&task.batch) {
@@ -86,8 +86,7 @@ impl State {
     }
 }
 
-/// The failure for an unfinished task. Such a task is located only when the requester would wait
-/// for itself.
+/// The failure for a request that would deadlock. Only such a request tries to locate the outcome of an unfinished task.
 fn cycle_failure(task: TaskId) -> OutcomeLocation {
     let what = match task.segment_number() {
         Some(_) => alloc::format!("every unfinished task of batch {}", task.batch),

@@ -49,8 +49,7 @@ impl State {
         if accepted.is_empty() {
             return;
         }
-        // Only attached clients must read outcomes. Those of tasks' calls and of detached jobs are
-        // read on request.
+        // Outcomes count as unread only if an attached client must read them. The outcomes of nested calls and of detached jobs are read on request.
         let is_detached = self.jobs.get(&batch_state.job).is_some_and(|job| job.detached.is_some());
         let must_be_read = !is_detached && batch_state.depth() == 0;
         batch_state.record_outcomes(segment, attempt, range, &accepted, &outcomes, must_be_read);
@@ -77,7 +76,7 @@ impl State {
         self.end_batch_if_over(batch, out);
     }
 
-    /// Ends those tasks of `range` that have no outcome with `failed`.
+    /// Gives every unfinished task in `range` the failure `failed` as its outcome.
     pub(super) fn fail_tasks(
         &mut self,
         batch: BatchId,
@@ -105,7 +104,7 @@ impl State {
         }
     }
 
-    /// Announces that an attempt's report is decided.
+    /// Emits the effect which says that a worker's report on an attempt is committed.
     pub(super) fn confirm_report(
         &mut self,
         batch: BatchId,
@@ -127,8 +126,7 @@ impl State {
         self.end_batch(batch, out);
     }
 
-    /// Ends a command: cancels batches whose caller has ended, and removes finished batches that
-    /// nothing pins.
+    /// Runs at the end of each command: cancels batches whose caller has ended, and removes finished batches that nothing pins.
     pub(super) fn sweep_batches(&mut self, out: &mut Vec<Effect>) {
         loop {
             if let Some(batch) = self.orphaned_batches.pop() {
@@ -180,7 +178,7 @@ impl State {
         }
     }
 
-    /// Cancels a group. A kept batch stays open, because later calls may be added to it one by one.
+    /// Cancels the tasks of a group. A batch of executions stays open, because later calls may be added to it one by one.
     pub(super) fn cancel_group(
         &mut self,
         job: JobId,
@@ -202,7 +200,7 @@ impl State {
         }
     }
 
-    /// Stops a batch that has had too many failures, and ends one that has had all outcomes.
+    /// Ends the batch if all its tasks have outcomes, or stops it if too many tasks have failed.
     fn end_batch_if_over(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         let limit = batch_state.spec.policy.fail_after;
@@ -265,7 +263,7 @@ impl State {
         out.push(Effect::BatchEnded { batch });
     }
 
-    /// Drops the argument segments of which `ended` were the last unfinished tasks.
+    /// Deletes the argument segments that no unfinished task needs now that the tasks in `ended` have outcomes.
     fn release_arguments(&mut self, batch: BatchId, ended: &RangeSet, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         let Some(progress) = batch_state.progress.as_deref() else { return };
@@ -285,9 +283,7 @@ impl State {
 }
 
 impl Batch {
-    /// The prefix of `range` whose outcomes from `attempt` are valid. A chained task used the value
-    /// that its predecessor returned in this attempt. If the predecessor has another outcome, or
-    /// none, that task and all later ones are invalid.
+    /// The prefix of `range` whose outcomes from `attempt` are valid. A chained task takes as input the value that its predecessor returned in the same attempt. Unless that value is the predecessor's accepted outcome, the chained task and all later tasks are invalid.
     pub(super) fn valid_prefix(
         &self,
         id: BatchId,
@@ -355,7 +351,7 @@ impl Batch {
     }
 }
 
-/// Which callees of a task that failed are still wanted.
+/// Which child batches keep running after their parent task has failed with `cause`.
 const fn surviving_children(cause: &Cause) -> SurvivingChildren {
     match cause {
         Cause::Cancelled { .. }

@@ -1,5 +1,4 @@
-//! The result cache as far as the log decides it. The results are not part of the state: each
-//! coordinator writes them to its own disk, as an effect.
+//! The decisions about the result cache that follow from the log. The cached results themselves are not part of the state: each coordinator writes them to its own disk, as an effect.
 
 use alloc::vec::Vec;
 
@@ -12,7 +11,7 @@ use bytes::Bytes;
 use super::State;
 use crate::Effect;
 
-/// The run that produced outcomes, as `Command::Finish` describes it.
+/// The attempt that produced outcomes, and its timing, from `Command::Finish`.
 #[derive(Clone, Copy)]
 pub(super) struct FinishedAttempt {
     pub(super) attempt: AttemptId,
@@ -61,9 +60,7 @@ impl State {
         }
     }
 
-    /// Keeps the results of tasks already submitted out of a cache that is being cleared, since
-    /// they may be stale too. Forgetting a single call affects no batch here: the cache handles
-    /// that by its key.
+    /// When cached results are cleared, prevents already submitted tasks from adding their results, which may be stale too. Clearing a single call affects no batch here, because the cache handles that case by key.
     pub(super) fn exclude_from_cache(&mut self, owner: Option<&str>, selection: &CacheSelection) {
         if matches!(selection, CacheSelection::Call { .. }) {
             return;

@@ -12,8 +12,7 @@ use super::links::SurvivingChildren;
 use super::{Batch, Job, State};
 use crate::Effect;
 
-/// The largest detected cycle of batches whose outcomes pin each other. Larger cycles stay until
-/// their job ends.
+/// Batches whose outcomes pin each other form a cycle. Cycles of up to this many batches are detected, and larger cycles stay until their job ends.
 const CYCLE_BATCHES_MAX: usize = 64;
 
 impl State {
@@ -45,7 +44,7 @@ impl State {
         }
     }
 
-    /// Forgets a batch that is over, has no reader, and is pinned by nothing but a cycle.
+    /// Removes a batch from the state if it is over, has no reader, and has no pins except from an unreachable cycle of batches.
     pub(super) fn forget_if_done(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         if !self.batches.get(&batch).is_some_and(Batch::is_over_without_reader) {
             return;
@@ -65,8 +64,7 @@ impl State {
         self.batches.get(&batch).and_then(Batch::links).map_or(0, |links| links.pins)
     }
 
-    /// The finished, unread batches that only pin each other, if `batch` is among them. For
-    /// example, a task returns its call, and that call returns the task.
+    /// Returns the cycle that contains `batch`, if its batches are all done and are pinned only by each other. Such a cycle arises when a parent task returns a handle on its child, and the child returns a handle on the parent.
     fn unreachable_cycle(&self, batch: BatchId) -> Vec<BatchId> {
         let holds = |id: &BatchId| {
             let links = self.batches.get(id).and_then(Batch::links).into_iter();

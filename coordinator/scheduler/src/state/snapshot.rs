@@ -1,4 +1,4 @@
-//! The state as bytes, alike on all replicas of one release, and its digest.
+//! Encodes the state as a snapshot, and computes its digest. All replicas of one release produce the same bytes.
 
 use alloc::vec::Vec;
 
@@ -8,12 +8,12 @@ use super::State;
 
 const VERSION: u8 = 14;
 
-/// The version without large values. It is written until the log's protocol has them.
+/// The format version that lacks `State::value_table`, the large values stored on workers. Snapshots use this version until the log's protocol supports such values.
 const VERSION_WITHOUT_VALUES: u8 = 13;
 /// The first release's version. It lacks the last fields: leases, the three maps of `Trust`, the
 /// protocol, the clock and the summaries.
 const FIRST_VERSION: u8 = 10;
-/// The missing fields: each encodes as one zero byte when empty.
+/// Appended to a `FIRST_VERSION` snapshot in place of the fields that it lacks. Each empty field encodes as one zero byte.
 const FIRST_VERSION_PADDING: [u8; 7] = [0; 7];
 const DIGEST_BYTES: usize = 32;
 
@@ -52,7 +52,7 @@ impl State {
         bytes
     }
 
-    /// The state that `bytes` hold.
+    /// Decodes a snapshot that `to_snapshot` has written.
     ///
     /// # Errors
     /// Fails if the bytes are damaged, or have an unknown format version.

@@ -22,10 +22,10 @@ use serde::{Deserialize, Serialize};
 use super::{Batch, State};
 use crate::Effect;
 
-/// Functions of a job that are counted separately.
+/// How many functions of a job get counts of their own. Further functions share one entry.
 const COUNTED_FUNCTIONS_MAX: usize = 64;
 
-/// The summaries of the jobs of the state.
+/// A summary for each job that is still in the state.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct Summaries {
     /// The offset from cluster time to milliseconds since 1970.
@@ -35,7 +35,7 @@ pub(super) struct Summaries {
 }
 
 impl State {
-    /// A job's counts. A detached job whose program has left counts as ended with its last task.
+    /// A job's summary. If the job is detached and its program has left, the job's end time is that of its last task.
     pub fn summary(&self, job: JobId) -> Option<Summary> {
         let ((summary, changed_ms), job_state) =
             self.summaries.jobs.get(&job).zip(self.jobs.get(&job))?;
@@ -56,8 +56,7 @@ impl State {
         }
     }
 
-    /// Sets the clock. The first time, existing jobs get summaries that start now and count their
-    /// remaining batches.
+    /// Sets the offset from cluster time to wall-clock time. The first call also creates summaries for existing jobs, with the current time as their start and counts from the batches that are still in the state.
     pub(super) fn set_clock(&mut self, clock_ms: u64) {
         if self.summaries.clock_offset_ms.replace(clock_ms).is_some() {
             return;
@@ -108,7 +107,7 @@ impl State {
         }
     }
 
-    /// Counts the tasks `accepted` of `outcomes`, whose first row is that of task `first`.
+    /// Adds the outcomes of the `accepted` tasks to the job's summary. Row 0 of `outcomes` belongs to task `first`.
     pub(super) fn add_outcomes_to_summary(
         &mut self,
         batch: BatchId,
@@ -142,7 +141,7 @@ impl State {
         }
     }
 
-    /// Counts the tasks of a batch that was stopped before they ended.
+    /// Adds the unfinished tasks of a stopped batch to the job's summary, as cancelled or failed.
     pub(super) fn add_stopped_to_summary(&mut self, batch: BatchId) {
         let Some(batch_state) = self.now_ms().and_then(|_| self.batches.get(&batch)) else {
             return;
@@ -167,8 +166,7 @@ impl State {
         }
     }
 
-    /// Runs `end`, which ends tasks of a batch with cached results, and counts their values as
-    /// hits.
+    /// Calls `end_tasks`, which completes tasks of `batch` from the cache, and adds the successful tasks to the summary's cache hits.
     pub(super) fn record_as_cache_hits(&mut self, batch: BatchId, end_tasks: impl FnOnce(&mut Self)) {
         let done = |state: &mut Self| state.summary_mut(batch).map_or(0, |(of, _)| of.counts.done);
         let before = done(self);
@@ -201,7 +199,7 @@ impl State {
     }
 }
 
-/// Tasks of a batch that will never end, because it was stopped.
+/// How many tasks will never get an outcome because their batch was stopped.
 fn cancelled_count(batch: &Batch) -> u32 {
     batch.stop_reason().map_or(0, |_| batch.task_count - batch.ended_count())
 }
@@ -211,7 +209,7 @@ fn decode_cause(outcomes: &Segment, row: u32) -> Option<Cause> {
     Some(codec::decode::<Failed>(bytes).ok()?.cause)
 }
 
-/// The history's description of a row of `outcomes` that is not a value.
+/// Describes the failed outcome in `row`, for the job history.
 pub(crate) fn describe_error(task: TaskId, function: &str, outcomes: &Segment, row: u32) -> Error {
     let description = outcomes.failure_description(row).unwrap_or(function);
     let (call, returned) = description.split_once('\n').unwrap_or((description, ""));

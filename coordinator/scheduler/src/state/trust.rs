@@ -21,12 +21,11 @@ use crate::Effect;
 /// Tokens, the identities issued for them, and revoked names.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Trust {
-    /// Used and expired tokens stay too, so that their bearers get a precise error. Expired ones go
-    /// when a token is added.
+    /// Join tokens by id. Used and expired tokens are retained, so that their bearers get a precise error. Expired tokens are removed when a token is added.
     pub tokens: BTreeMap<TokenId, Token>,
-    /// Issued identities by name. Expired ones go when another is issued.
+    /// Issued identities by name. Expired identities are removed when a new identity is issued.
     pub identities: BTreeMap<String, IssuedIdentity>,
-    /// Revoked names, each with the one certificate that is valid again, if any.
+    /// Revoked names. If a certificate was issued for a name after its revocation, the value is the serial of that valid certificate.
     pub revoked: BTreeMap<String, Option<Serial>>,
 }
 

@@ -36,18 +36,17 @@ const RANGE_BYTES_MAX: u64 = 1 << 20;
 /// message.
 const FIXED_RANGE_BYTES_MAX: u64 = BUNDLE_BYTES_MAX as u64;
 
-/// Weighted size of an `Order::Run` without its arguments. Its header takes about 120 bytes.
+/// What an `Order::Run` counts towards the message size limit, excluding arguments: four times its header of about 120 bytes.
 const RUN_ORDER_OVERHEAD_BYTES: usize = 4 * 120;
 
-/// Weighted overhead of an outcome that is sent with a range.
+/// What each input outcome of a range counts towards the message size limit, besides its own bytes.
 const INPUT_OVERHEAD_BYTES: usize = 4 * 30;
 
 /// Maximum bytes of the outcomes that are sent with a range as its inputs, unless its first task
 /// alone needs more.
 const INPUT_BYTES_MAX: usize = BUNDLE_BYTES_MAX;
 
-/// Maximum number of earlier failed calls that are listed with a retried range. Further ones keep
-/// their outcome and are not made again.
+/// A retried range lists the failed child calls of its earlier tries, so that they are repeated. Calls beyond this limit keep their failed outcome.
 const FAILED_CALLS_MAX: usize = 4096;
 
 /// How long a task is postponed while it is unknown whether the values of its earlier calls still
@@ -83,7 +82,7 @@ impl AttemptHandler<'_> {
             // All pending tasks have ended in the meantime.
             return self.task_handler().requeue(id);
         };
-        // A task that runs again is told which calls to make anew, so it waits until that is known.
+        // A retried task is told which child calls to repeat. Postpone it until the leader knows which of their values are lost.
         let is_in_doubt = |value| self.values.is_on_last_replica(self.state, value);
         if earlier_calls(batch, range)
             .any(|(_, call)| self.state.resident_values_of(call).any(is_in_doubt))
@@ -155,7 +154,7 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Sends the range of an attempt, preceded by the batch's shared part if the worker lacks it.
+    /// Sends an attempt's range to its worker, preceded by the batch's description (`Order::Batch`) if the worker lacks it.
     fn send_run_order(&mut self, attempt: AttemptId, range: TaskRange) {
         let Some(attempt_state) = self.attempts.get(&attempt) else { return };
         let id = attempt_state.batch;
@@ -185,7 +184,7 @@ impl AttemptHandler<'_> {
             let bytes = 4 * spec_bytes(&batch.spec) + usize::from(context) * SEGMENT_BYTES_MAX;
             self.workers.queue_sized_order(to, Order::Batch(Box::new(shared)), bytes);
         }
-        // Tasks of one segment may differ in length, so whole segments are the upper bound.
+        // The arguments of tasks may differ in size, so count whole segments as an upper bound.
         let arguments = batch.arguments_of(range).map(|segment| segment.size_bytes as usize);
         let mut bytes = arguments.sum::<usize>() + RUN_ORDER_OVERHEAD_BYTES;
         // Values passed within a chain are already on the worker.
@@ -235,8 +234,7 @@ impl AttemptHandler<'_> {
         else {
             return;
         };
-        // The arguments of a task that was cancelled may be gone, also by a later command of the
-        // same entry.
+        // The arguments of a cancelled task may be gone. The cancellation may even be a later command of the same log entry.
         let batch = self.state.batches.get(&origin.batch);
         let whole = !attempt_state.has_cancelled_tasks
             && batch.is_none_or(|batch| batch.unfinished(range).iter().eq([range]));
@@ -249,7 +247,7 @@ impl AttemptHandler<'_> {
     }
 }
 
-/// The calls that earlier tries of the tasks `range` have made, each with its caller.
+/// The child batches that earlier tries of the tasks in `range` have created, each with the index of its parent task.
 fn earlier_calls(batch: &Batch, range: TaskRange) -> impl Iterator<Item = (u32, BatchId)> {
     let callers = batch
         .links()
@@ -284,8 +282,7 @@ fn earlier_tries(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierT
     retried.collect()
 }
 
-/// The outcomes that are sent with the tasks of `range`: their inputs, and the values of executions
-/// whose end they have waited for. A task would otherwise block to read such a value.
+/// The outcomes that are sent along with the tasks of `range`: their inputs, and the values of tasks that they were only ordered after. Prefetching the latter saves a task from blocking to read them.
 fn input_outcomes<'a>(
     state: &'a State,
     batch: &'a Batch,
@@ -348,15 +345,15 @@ pub(super) fn occupied_resources(policy: &Policy, total: &Resources) -> Resource
 /// The tasks of one new attempt.
 struct NextRange {
     range: TaskRange,
-    /// Whether it is a chain (`chains`).
+    /// Whether the tasks depend on each other and run in order on one worker (see `chains`).
     is_chain: bool,
 }
 
-/// The inputs to a range's length that are not part of its batch.
+/// What determines the length of a range, apart from the batch's own state.
 struct SizingInputs {
     /// The run time of the function in other batches.
     learned_cost: Cost,
-    /// Slots of the cluster.
+    /// The total number of slots on all workers.
     cluster_slots: u32,
     threads: u16,
     idle_threads: u32,
@@ -388,11 +385,11 @@ fn cut_next_range(
     let unfinished = || pending.len().saturating_add(active.assigned.len());
     let tasks = match policy.batch_size {
         Some(size) => size.saturating_mul(lanes) - first.start % size,
-        // There is a thread for each task, so none must queue behind others, which may wait for it.
+        // The concurrency limit allows a thread per task, and tasks may wait for each other, so no task may be queued behind another.
         None if idle_threads > 0 && unfinished() <= policy.concurrency_limit(cluster_slots) => idle_threads,
         // A task that blocks gives up its slot, so no tasks should be queued behind it.
         None if !policy.idempotent || active.has_blocked => lanes,
-        // Workers do not split such ranges, and each task may take seconds.
+        // Workers do not split ranges that need special resources, and a task of unknown cost may take seconds.
         None if !policy.resources.is_plain() && active.cost.or(learned_cost).task_ns.is_none() => {
             lanes
         }

@@ -1,9 +1,6 @@
 //! Cancelling single tasks that belong to attempts.
 //!
-//! A cancelled task has ended in the state. It stays in its attempt until the worker has dropped
-//! it, so that no cap is exceeded meanwhile. All unstarted tasks of the attempt are retracted,
-//! cancelled or not. The attempt is stopped once only cancelled tasks remain. Orders may be lost,
-//! so they are repeated on each inventory.
+//! The replicated state counts a cancelled task as ended. But the task stays in its attempt until the worker has dropped it, so that no concurrency limit is exceeded meanwhile. All unstarted tasks of the attempt are retracted, cancelled or not. The attempt is stopped once only cancelled tasks remain. Orders may be lost, so they are repeated whenever the worker sends its inventory.
 
 use alloc::vec::Vec;
 
@@ -74,8 +71,7 @@ impl AttemptHandler<'_> {
                 self.stop_cancelled(attempt);
                 continue;
             }
-            // The attempt's start is still being committed. The rest of its range will not be sent
-            // as it is.
+            // The attempt's start is still being committed. After the commit, this flag makes the leader requeue the remaining tasks instead of sending them.
             attempt_state.has_cancelled_tasks = true;
             if parts.iter().map(|part| part.len()).sum::<u32>() == attempt_state.open.len() {
                 for part in parts {

@@ -1,5 +1,4 @@
-//! Reported outcomes: failures that will be retried are charged, and the rest is proposed to the
-//! log.
+//! Handles the outcomes that workers report. A failure that will be retried counts as one try of its task. All other outcomes are proposed to the log.
 
 use alloc::vec::Vec;
 
@@ -54,7 +53,7 @@ const DATA_UNAVAILABLE_DELAY_MS: u64 = 500;
 const BLOB_LOST_DELAY_MS: u64 = 1_000;
 
 impl AttemptHandler<'_> {
-    /// Charges the tasks that will be retried, and proposes the other outcomes.
+    /// Counts a try for each task that will be retried, and proposes the other outcomes to the log.
     pub(in crate::dispatch) fn handle_outcomes(
         &mut self,
         batch_state: &Batch,
@@ -74,7 +73,7 @@ impl AttemptHandler<'_> {
             self.discard_outcomes(origin, range);
             return self.propose_failure(origin, range, Cause::Program { message }, out);
         };
-        // Results of kept batches are fetched only on demand, so they are not counted.
+        // If the cluster keeps a batch's outcomes, the client fetches them only on demand, so they do not count as unfetched.
         if let Some(active) = self.backlog.get_mut(&batch).filter(|_| !batch_state.keeps_outcomes) {
             active.unfetched_results.add(range, &segment);
         }
@@ -189,7 +188,7 @@ impl AttemptHandler<'_> {
         self.workers.queue_order(worker, Order::Committed { attempt, range });
     }
 
-    /// Handles the commit of an attempt's outcomes. Its worker may drop them.
+    /// Handles the commit of an attempt's outcomes, and tells the worker that it may drop them.
     pub(in crate::dispatch) fn on_outcomes_committed(
         &mut self,
         origin: ReportOrigin,
@@ -211,7 +210,7 @@ impl AttemptHandler<'_> {
     }
 }
 
-/// The runs of tasks in `range` whose outcomes in `segment` are values.
+/// The subranges of `range` whose outcomes in `segment` are values, not errors.
 pub(in crate::dispatch) fn ranges_with_values(
     segment: &Segment,
     range: TaskRange,
@@ -242,8 +241,7 @@ fn with_corrected_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> O
     Segment::parse(builder.finish()).ok()
 }
 
-/// Replaces the `*_FOR_GOOD` tags with the plain ones that the log stores. Also returns the tasks
-/// that had them, which must not be retried.
+/// Replaces the `*_NO_RETRY` tags with the plain tags that the log stores. Also returns the affected tasks, which must not be retried.
 fn strip_non_retryable_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet) {
     let mut non_retryable = RangeSet::new();
     for (tag, rows) in segment.tag_ranges() {

@@ -72,7 +72,7 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Handles an attempt that runs, according to a heartbeat without an inventory.
+    /// Handles a short heartbeat, which has no inventory, that lists attempt `id` as running.
     pub(in crate::dispatch) fn on_heartbeat(&mut self, worker: WorkerId, id: AttemptId) {
         match self.attempts.by_id.get_mut(&id).filter(|attempt| attempt.worker == worker) {
             Some(attempt) => {
@@ -130,16 +130,14 @@ impl AttemptHandler<'_> {
             .get(&batch)
             .is_some_and(|batch_state| !batch_state.spec.policy.idempotent)
         {
-            // It may have been started, and there is no way to tell.
+            // The non-idempotent range may have started, so it must fail instead of running again.
             self.propose_failure(ReportOrigin { batch, attempt, worker }, range, Cause::Abandoned, out);
         } else {
             self.task_handler().return_to_pending(batch, range);
         }
     }
 
-    /// Tells a worker to drop an unwanted attempt. Its unacknowledged outcomes were already
-    /// reported and decided, unless the worker has `just_registered`, in which case the report
-    /// follows.
+    /// Tells a worker to drop an unwanted attempt and its unacknowledged outcomes. A worker that has `just_registered` has yet to report its outcomes, so it keeps those that are still needed.
     fn drop_unwanted_attempt(
         &mut self,
         worker: WorkerId,
@@ -161,8 +159,7 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Adopts the attempts that a worker brings from an earlier leader, or from before it was given
-    /// up.
+    /// Starts tracking the attempts that a worker got from an earlier leader, or before the worker was declared lost.
     pub(in crate::dispatch) fn adopt_reported_attempts(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
         let Some(total) = self.workers.get(&worker).map(|worker_state| worker_state.capacity.clone())
         else {
@@ -254,7 +251,7 @@ impl AttemptHandler<'_> {
                 has_cancelled_tasks: false,
                 assigned_at: self.now,
                 is_short: false,
-                // The worker knows whether it is a chain, and returns a chain only as a whole.
+                // The leader need not know this: the worker knows its chains, and returns a chain only as a whole.
                 is_chain: false,
                 threads: estimate_threads(policy, roster),
                 spread_slots: 1,
@@ -284,8 +281,7 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Fails the non-idempotent tasks that may have started, and that no worker has brought to a
-    /// new leader.
+    /// Fails the non-idempotent tasks that may have started, and that no worker has reported to the new leader.
     pub(in crate::dispatch) fn fail_abandoned(&mut self, out: &mut Vec<Action>) {
         for (id, batch) in &self.state.batches {
             let Some(progress) = batch.progress() else { continue };

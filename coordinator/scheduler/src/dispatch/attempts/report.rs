@@ -1,8 +1,6 @@
-//! What workers report: outcomes, deaths, ranges given back.
+//! Handles what workers report about ranges: outcomes, executor crashes, and tasks that they return unstarted.
 //!
-//! A report may be a duplicate, or come from an attempt that was given up. It is fully handled only
-//! for tasks that the attempt still has. For other tasks, only values are accepted, and only if the
-//! task is unfinished.
+//! A report may be a duplicate, or come from an attempt that the leader has abandoned. It is fully handled only for tasks that still belong to the attempt. For any other task, only a successful outcome is accepted, and only if the task is unfinished.
 
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
@@ -29,8 +27,7 @@ use crate::dispatch::place::retries::PROVEN_WORKER_TIMEOUT;
 use crate::state::{Batch, large_values};
 use crate::{Action, Command, RerunReason};
 
-/// The maximum number of deaths on excluded workers that are not held against a task. The log
-/// stores a task's death count in one byte.
+/// Executor crashes on workers that are excluded for the function do not count against a task, up to this number. The limit exists because the log stores a task's crash count in one byte.
 const UNCOUNTED_CRASHES_MAX: u32 = 100;
 
 /// The attempt that a report or log entry is about.
@@ -41,7 +38,7 @@ pub(in crate::dispatch) struct ReportOrigin {
     pub(in crate::dispatch) worker: WorkerId,
 }
 
-/// Reported outcomes of `range`, some of whose tasks the attempt no longer has.
+/// Outcomes that a worker has reported for `range`, although some of these tasks no longer belong to its attempt.
 #[derive(Clone, Copy)]
 struct LateReport<'a> {
     range: TaskRange,
@@ -100,8 +97,7 @@ impl AttemptHandler<'_> {
             for part in late {
                 self.handle_late_outcomes(origin, report, part, out);
             }
-            // The order is repeated, because a worker keeps only a limited list of the batches that
-            // it was told to forget.
+            // Tell the worker again to forget the removed batch, because it remembers only a limited number of such orders.
             if !self.state.batches.contains_key(&batch) {
                 self.workers.queue_order(worker, Order::Forget { batch });
             }
@@ -112,7 +108,7 @@ impl AttemptHandler<'_> {
         self.stop_cancelled(attempt);
     }
 
-    /// Handles the end of tasks that the attempt still has.
+    /// Handles the end of tasks that still belong to the reporting attempt.
     fn handle_range_end(
         &mut self,
         origin: ReportOrigin,
@@ -121,8 +117,7 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let ReportOrigin { batch, attempt, worker } = origin;
-        // Tasks that come back unasked were held up by an earlier task, or the worker does not know
-        // their batch.
+        // If a worker returns tasks that the leader has not retracted, either an earlier task held them up, or the worker does not know their batch.
         let unasked = |attempt_state: &Attempt| {
             attempt_state.retract_sent_at.is_none() && !attempt_state.is_chain
         };
@@ -141,8 +136,7 @@ impl AttemptHandler<'_> {
         self.remove_from_attempt(attempt, range, ran);
         match how {
             RangeEnd::Ran { segment, run_us, dependencies } => {
-                // Consumers are scheduled only between ranges, so the large values of executions
-                // count toward a range's size too.
+                // Large results that stay on workers count towards the size of future ranges too, because the tasks that consume them can start only between ranges.
                 let kept =
                     batch_state.keeps_outcomes.then(|| Segment::parse(segment.bytes.clone()).ok()).flatten();
                 let large = kept.iter().flat_map(large_values).map(|(_, bytes, _)| bytes as usize);
@@ -156,7 +150,7 @@ impl AttemptHandler<'_> {
                 let info = RunInfo::new(&dependencies, run_us, range);
                 self.handle_outcomes(batch_state, origin, range, segment.bytes, info, out);
             }
-            // `handle_report` has handled these.
+            // `handle_report` has already handled these variants.
             RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => {}
             RangeEnd::Returned => {
                 self.blobs.note_chunks_unassigned(worker, batch, range);
@@ -172,8 +166,7 @@ impl AttemptHandler<'_> {
             {
                 self.propose_failure(origin, range, Cause::Abandoned, out);
             }
-            // Go through the log, so that the task's calls and cancels are committed before its
-            // retry.
+            // Record the retry in the log, so that the task's child calls and cancellations are committed before it runs again.
             RangeEnd::Interrupted if batch_state.has_children(range) => {
                 for index in range.start..range.end {
                     self.propose_retry(origin, index, RerunReason::ReturnedUnstarted, 0, out);
@@ -238,7 +231,7 @@ impl AttemptHandler<'_> {
         self.backlog.deactivate_if_finished(self.state, batch);
     }
 
-    /// Adds the end of tasks to the record.
+    /// Writes how tasks have ended into the job's record, which timelines are drawn from.
     fn record_end(&mut self, id: AttemptId, range: TaskRange, how: &RangeEnd) {
         let (end, run_us) = match how {
             RangeEnd::Ran { run_us, .. } => (EndReason::Ran, *run_us),
@@ -331,7 +324,7 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Handles outcomes of `part`, whose tasks the attempt does not have (any more).
+    /// Handles the outcomes of the tasks in `part`, which do not belong to the reporting attempt, or no longer do.
     fn handle_late_outcomes(
         &mut self,
         origin: ReportOrigin,
@@ -440,8 +433,7 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Proposes to charge a try to a task. Once that is applied, the task is retried `wait_ms` from
-    /// now.
+    /// Proposes a log entry that counts one try of a task. Once the entry is applied, the task runs again, at the earliest `wait_ms` from now.
     pub(in crate::dispatch) fn propose_retry(
         &mut self,
         origin: ReportOrigin,
@@ -476,7 +468,7 @@ impl AttemptHandler<'_> {
         out.push(Action::Propose(command));
     }
 
-    /// Proposes to fail tasks.
+    /// Proposes a log entry that ends the tasks of `range` with the error `cause`.
     pub(in crate::dispatch) fn propose_failure(
         &mut self,
         origin: ReportOrigin,
@@ -497,7 +489,7 @@ impl AttemptHandler<'_> {
         out.push(Action::Propose(Command::Fail { batch, range, failed }));
     }
 
-    /// Makes a task pending or delayed after its charge was applied.
+    /// Makes a task pending, or delays it for its backoff, once the log entry for its retry is applied.
     pub(in crate::dispatch) fn on_retry_applied(&mut self, batch: BatchId, index: u32) {
         let Some(batch_state) = self.state.batches.get(&batch) else { return };
         let not_before = batch_state.try_counts(index).not_before;
@@ -529,7 +521,7 @@ pub(in crate::dispatch) struct RunInfo<'a> {
     dependencies: &'a [Dependency],
     /// Mean run time of a task, in microseconds.
     mean_task_us: u32,
-    /// Whether the leader knows the attempt, on that worker.
+    /// Whether the leader tracks this attempt as assigned to the reporting worker.
     is_known_attempt: bool,
 }
 

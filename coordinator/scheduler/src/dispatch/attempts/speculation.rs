@@ -1,9 +1,6 @@
-//! Speculative execution: a straggler starts again on an idle worker, if its batch speculates or
-//! its worker's disk hangs. Otherwise its program is told about the option `speculate`.
+//! Speculative execution: an unusually slow task (a straggler) starts again on an idle worker, if its batch has the option `speculate` or its worker's disk hangs. Otherwise the leader suggests that option to the program.
 //!
-//! The task leaves its attempt and is pending again, as if its worker were lost. But the original
-//! goes on, and keeps its slot. Its value is accepted like any late one, and whichever of the two
-//! has not ended the task is cancelled.
+//! The task leaves its attempt and is pending again, as if its worker were lost. But the original run continues, and keeps its slot. The first of the two runs to return a value ends the task, and the other run is cancelled.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -23,13 +20,11 @@ use crate::dispatch::place::affinity::affinity;
 use crate::dispatch::view::usage::{STRAGGLER_MS_MIN, Straggler};
 use crate::state::Batch;
 
-/// Each further copy waits this many times as long as the one before. A copy may hang as well, but
-/// more likely the task is just slow.
+/// The wait before each further copy of a task grows by this factor. If a copy is slow as well, the cause is more likely the task than the worker.
 const COPY_BACKOFF_FACTOR: u64 = 8;
 
 impl Dispatcher {
-    /// Acts on the stragglers that a worker has just listed, if their jobs have nothing else for
-    /// idle slots.
+    /// Handles the stragglers that a worker has just reported. Skips jobs that have queued tasks to fill the idle slots.
     pub(in crate::dispatch) fn handle_stragglers(
         &mut self,
         now: Instant,
@@ -50,8 +45,7 @@ impl Dispatcher {
             {
                 continue;
             }
-            // Balancing would miss the tasks that are queued behind the straggler if another range
-            // has taken their slots.
+            // Retract the tasks that are queued behind the straggler. Load balancing would miss them if another range has taken their slots.
             self.retract_movable_tasks(now, state, worker, Some(job));
             let speculates = batch.spec.options.speculates || self.workers.disk_hangs(worker);
             if !speculates || !batch.spec.policy.idempotent {
@@ -65,7 +59,7 @@ impl Dispatcher {
         }
     }
 
-    /// Asks a worker for its unstarted tasks that can move: those of one `job`, or all.
+    /// Asks a worker to return the unstarted tasks that could run elsewhere: those of `job`, or of all jobs if it is `None`.
     pub(in crate::dispatch) fn retract_movable_tasks(
         &mut self,
         now: Instant,
@@ -161,9 +155,7 @@ impl AttemptHandler<'_> {
         true
     }
 
-    /// Forgets the original runs of the copied tasks in `range`, which have ended or are blocked. A
-    /// blocked one gets no responses, and is cancelled like any attempt that the leader does not
-    /// know.
+    /// Stops tracking the original runs of the speculatively copied tasks in `range`, because these runs have ended or blocked. A blocked run never gets the outcomes that it awaits, and is later cancelled as an unknown attempt.
     pub(in crate::dispatch) fn forget_original_runs(&mut self, id: AttemptId, range: TaskRange) {
         let attempt = self.attempts.by_id.get_mut(&id);
         let Some(attempt) = attempt.filter(|it| it.superseded.intersection(range).next().is_some())
@@ -177,8 +169,7 @@ impl AttemptHandler<'_> {
         self.backlog.deactivate_if_finished(self.state, batch);
     }
 
-    /// Forgets the original runs of copied tasks that a worker's inventory does not show as
-    /// running.
+    /// Stops tracking the original run of a speculatively copied task if the worker's inventory does not show it as running.
     pub(super) fn reconcile_original_runs(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
         let attempts = self.workers.get(&worker).into_iter().flat_map(|worker| &worker.attempts);
         let originals =

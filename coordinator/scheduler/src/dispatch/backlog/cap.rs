@@ -1,5 +1,4 @@
-//! The cap `n_jobs`: how many tasks of a call run at once. A call is one batch, or several if its
-//! tasks have different policies.
+//! Enforces the cap `n_jobs`: how many tasks of one `Parallel` call may run at once. Such a call has one batch, or several if its tasks have different policies.
 
 use alloc::vec::Vec;
 
@@ -19,18 +18,18 @@ pub(in crate::dispatch) type CallId = (JobId, u32);
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct CappedCall {
     batches: SortedSet<BatchId>,
-    /// The batches that prefer threads.
+    /// The batches whose tasks run in threads (`Prefer::Threads`).
     threaded_batches: SortedSet<BatchId>,
-    /// Number of assigned ranges of the batches that prefer processes.
+    /// Number of assigned ranges in the batches whose tasks run in processes.
     process_ranges: u32,
 }
 
 /// How much of its cap a call uses.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct CallUsage {
-    /// Ranges that run in processes, one task at a time each.
+    /// Number of ranges that run in processes. Each runs one task at a time.
     pub(in crate::dispatch) process_ranges: u32,
-    /// Threads at each worker.
+    /// How many threads the call uses on each worker.
     pub(in crate::dispatch) threads_by_worker: SortedMap<WorkerId, u32>,
 }
 
@@ -39,7 +38,7 @@ const fn call_of(batch: &Batch) -> CallId {
 }
 
 impl Backlog {
-    /// Registers a batch with its call, if it has a cap.
+    /// Adds a batch to its call's accounting, if the batch has an `n_jobs` cap.
     pub(in crate::dispatch) fn register_cap(&mut self, id: BatchId, batch: &Batch) {
         let policy = &batch.spec.policy;
         if policy.n_jobs != -1 {
@@ -79,7 +78,7 @@ impl Backlog {
         }
         let cap = policy.concurrency_limit(slots);
         let CallUsage { process_ranges, threads_by_worker } = self.call_usage(attempts, batch);
-        // Processes cannot outnumber the slots, so their ranges may queue at workers. Threads can.
+        // A cap of at least the slot count needs no enforcing for processes, which never outnumber the slots. Threads can outnumber them.
         let binds = cap < slots || !threads_by_worker.is_empty();
         let most = cap.saturating_add(u32::from(crate::planted("cap_off_by_one")));
         binds && process_ranges + threads_by_worker.values().sum::<u32>() >= most
@@ -144,7 +143,7 @@ impl TaskHandler<'_> {
             capped.process_ranges =
                 if increment { capped.process_ranges + 1 } else { capped.process_ranges.saturating_sub(1) };
         }
-        // The cap was just reached or left.
+        // Check whether the count has just reached the cap, or just dropped below it.
         let crossed_cap = threaded || (cap.saturating_sub(1)..=cap).contains(&capped.process_ranges);
         if crossed_cap && capped.batches.len() > 1 {
             self.requeue_call(call);

@@ -1,5 +1,4 @@
-//! How many more workers of one kind the waiting tasks can use. Only tasks that wait for free
-//! resources count.
+//! Estimates how many additional workers of a given kind the waiting tasks could use. Only tasks that wait for free resources count.
 
 use alloc::collections::BTreeMap;
 
@@ -23,8 +22,7 @@ struct RunnableTasks {
 }
 
 impl Dispatcher {
-    /// The demand for the workers of a pool, each of which has the resources `offer` and, if known,
-    /// the architecture `arch`. Also records that the pool can provide such workers.
+    /// Estimates how many more workers a pool should start. Each would have the resources `offer` and, if known, the architecture `arch`. Also records that the pool can provide such workers.
     pub fn demand(
         &mut self,
         now: Instant,
@@ -81,7 +79,7 @@ impl Dispatcher {
             u64::from(tasks.div_ceil(batch.spec.policy.batch_size.unwrap_or(1).max(1)))
         };
         let mut all = BTreeMap::<BatchId, RunnableTasks>::new();
-        // More slots raise the cap of a negative `n_jobs`.
+        // Include batches at their concurrency cap: a negative `n_jobs` is relative to the slot count, so more workers would raise the cap.
         let at_cap = self.backlog.iter().map(|(id, _)| *id).filter(|id| {
             let is_at_cap =
                 |batch| self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots());
@@ -114,8 +112,7 @@ impl Dispatcher {
     }
 }
 
-/// How many tasks that each have `need` a worker with `offer` runs at once. `need` must fit into
-/// `offer`.
+/// How many tasks fit on one worker at once, if each task requires `need` and the worker has `offer`. `need` must fit into `offer`.
 fn tasks_per_worker(need: &Resources, offer: &Resources) -> u64 {
     let counted = need
         .custom

@@ -1,6 +1,4 @@
-//! The queue of batches. It is ordered by whose turn it is under fair sharing, then by highest
-//! priority, then by the job with the fewest assigned ranges, and then by the batch with the
-//! fewest.
+//! The queue of batches. The sort order is: the user whose turn it is under fair sharing, then the highest priority, then the job with the fewest assigned ranges, then the batch with the fewest assigned ranges.
 //!
 //! A queued batch costs one entry here and nothing else in the dispatcher. Each *class* (resource
 //! needs and program) has its own queue, so that a class without a free worker is skipped as a
@@ -20,19 +18,19 @@ pub(in crate::dispatch) struct QueuePosition {
     pub(in crate::dispatch) priority: i16,
     pub(in crate::dispatch) class: ClassId,
     pub(in crate::dispatch) job: JobId,
-    /// Within a job, the deepest nested call comes first, because others wait for it. Ties go to a
-    /// batch that `has_consumers` of large values, then to the one with fewer ranges `running`,
-    /// then to the lower `sequence`.
+    /// How deeply the batch is nested in calls by tasks. Within a job, the deepest batch comes first, because its ancestors wait for it. Ties are broken by the following fields, in order.
     pub(in crate::dispatch) depth: Reverse<u32>,
+    /// Whether some tasks consume large values. Such a batch comes first, so that the values can be freed.
     pub(in crate::dispatch) has_consumers: Reverse<bool>,
     pub(in crate::dispatch) running_ranges: u32,
+    /// The batch's number within its session. Older batches come first.
     pub(in crate::dispatch) sequence: u32,
 }
 
 /// Batches of one priority and class, by job.
 type ClassQueue = SortedMap<JobId, BTreeSet<QueueKey>>;
 
-/// The sort key of a batch within its job: depth, consumers, assigned ranges, age.
+/// The sort key of a batch within its job: the last four fields of [`QueuePosition`], then the batch's id.
 type QueueKey = (Reverse<u32>, Reverse<bool>, u32, u32, BatchId);
 
 /// All queued batches.
@@ -81,8 +79,7 @@ impl Queues {
             })
     }
 
-    /// The next batch to place. It ignores the batches in `skipped`, and whatever `full` lists: a
-    /// whole class, or one job of a class. `rank` orders the owners of jobs, if there are several.
+    /// The next batch to assign to a worker. Ignores the batches in `skipped`, and the classes in `full` (for one job only, if a job is given). `rank` orders jobs by their owners' fair share, if there are several owners.
     pub(in crate::dispatch) fn next_batch<R: Ord>(
         &self,
         rank: Option<impl Fn(JobId) -> R>,

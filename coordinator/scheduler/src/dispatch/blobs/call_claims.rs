@@ -1,10 +1,6 @@
-//! Claims on arrays that tasks pass to the tasks they call. The arrays are kept until those calls
-//! are over.
+//! Claims on the arrays that a task passes to its child calls. A claim protects an array from eviction until those calls have ended.
 //!
-//! If the program has put an array, its session is told to hold it, even after dropping its own
-//! handles. An array made by a task is kept by a worker, like one that a session claims. It is
-//! copied only if its only holder leaves. The claims are in the log, so a new leader knows them. It
-//! learns the holders as for [jobs](super::job_claims).
+//! If the program has shared an array, its session is told to hold the array, even after dropping its own handles. An array made by a task is kept by a worker, and is copied only if that worker leaves. The claims are in the log, so a new leader knows them. It learns the holders from the workers, as for the claims of [jobs](super::job_claims).
 
 use alloc::vec::Vec;
 
@@ -77,10 +73,7 @@ impl BlobHandler<'_> {
         self.notify_holder(holder, &held, ToClient::Hold, out);
     }
 
-    /// Makes a worker with the complete blob a replica if too few replicas have it, even if the
-    /// worker has not reported the blob. Replicas that are still fetching do not count: they may
-    /// find no source. For a repeated call no replica counts, because its caller may be running
-    /// again after a replica has died unnoticed.
+    /// Makes a worker that has the complete blob a replica, if the blob has too few. The worker need not have reported the blob yet. Replicas that are still fetching are not counted, because they may find no source. If the call is repeated, no replica is counted, because an unnoticed death of a replica may have caused the repeat.
     fn make_holder_a_replica(
         &mut self,
         worker: WorkerId,
@@ -125,9 +118,7 @@ impl BlobHandler<'_> {
         self.notify_holder(holder, &free, ToClient::Release, out);
     }
 
-    /// Reconciles a session's offer with the claims of calls. `holds` says whether the session
-    /// holds the blob on a leader's order; it is corrected if needed. While the session holds the
-    /// blob, no worker needs to keep it.
+    /// Tells a session that offers a blob to hold or release it, depending on whether calls claim the blob. `holds` says whether a leader has already told the session to hold it. While the session holds the blob, no worker needs to keep it.
     pub(super) fn reconcile_offer(
         &mut self,
         session: SessionId,

@@ -17,17 +17,16 @@ use crate::dispatch::handlers::BlobHandler;
 /// Number of workers that are asked to keep a blob of a cached result.
 const CACHED_REPLICAS: usize = 2;
 
-/// The owner of a claim, in order of priority.
+/// Who needs a blob to be kept. The variants are listed from highest to lowest priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Owner {
     /// A detached job.
     Job(JobId),
     /// A program that has handles on the blob.
     Session(SessionId),
-    /// Calls made by tasks that have handles on the blob. The session, if any, holds the blobs that
-    /// it has put.
+    /// Child calls of tasks whose arguments refer to the blob. The session, if given, keeps the blobs that its program has shared.
     Calls(Option<SessionId>),
-    /// The result cache. Its blobs may be evicted for the others.
+    /// The result cache. Its blobs may be evicted to make room for those of other owners.
     Cache,
 }
 
@@ -49,7 +48,7 @@ impl Claim {
 }
 
 impl ClaimedBlob {
-    /// The owner with the highest priority, as workers are told.
+    /// The claim owner with the highest priority, in the form that is sent to workers.
     pub(super) fn needed_by(&self) -> NeededBy {
         match self.claims.keys().next() {
             Some(Owner::Job(job)) => NeededBy::Job(*job),

@@ -1,4 +1,4 @@
-//! The directory's invariants.
+//! Consistency checks for the leader's index of blobs.
 
 use alloc::format;
 use alloc::string::String;
@@ -157,7 +157,7 @@ impl Blobs {
         }
     }
 
-    /// Checks that the claims of jobs match the state.
+    /// Checks that the blob claims of detached jobs match the replicated state.
     fn check_claims_of_jobs(&self, state: &State) -> Result<(), Violation> {
         let mut needed = 0;
         for (id, job) in &state.jobs {
@@ -180,7 +180,7 @@ impl Blobs {
         }
     }
 
-    /// Checks that the claims of calls match the state.
+    /// Checks that the blob claims of calls made by tasks match the replicated state.
     fn check_claims_of_calls(&self, state: &State) -> Result<(), Violation> {
         let mut needed: SortedMap<_, u32> = SortedMap::new();
         for (holder, blob) in state.arrays_of_calls() {

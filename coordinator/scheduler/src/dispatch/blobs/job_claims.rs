@@ -1,4 +1,4 @@
-//! Blobs that detached jobs need: their claims, and telling the client when workers keep them.
+//! Claims the blobs that detached jobs need, and tells each job's client once workers have stored them.
 //!
 //! The claims are in the log (`state::JobBlobs`), so a new leader knows them at once. It learns the
 //! holders from the workers. Replicas chosen by an earlier leader keep the blobs in the meantime.
@@ -17,7 +17,7 @@ use super::replication::{KeepOrders, ReplicaState};
 use crate::dispatch::handlers::BlobHandler;
 use crate::{Action, State};
 
-/// Clients that wait until workers keep a blob.
+/// The clients that wait for confirmation that workers have stored a blob.
 #[derive(Debug, Default)]
 pub(super) struct PersistenceWaiters {
     /// The last placement that was sent to each client.
@@ -49,7 +49,7 @@ impl BlobHandler<'_> {
         }
     }
 
-    /// Updates a job's claims on `blobs` from the state.
+    /// Brings a job's claims on `blobs` in line with the replicated state.
     pub(in crate::dispatch) fn update_job_claims(
         &mut self,
         state: &State,
@@ -99,7 +99,7 @@ impl BlobHandler<'_> {
         }
     }
 
-    /// Plans an under-replicated blob again after a client has offered it.
+    /// Tries again to find replicas for an under-replicated blob, now that a client offers it.
     pub(super) fn on_source_available(&mut self, blob: BlobId) {
         if self.blobs.under_replicated.contains(&blob) {
             let mut orders = KeepOrders::default();
@@ -129,7 +129,7 @@ impl BlobHandler<'_> {
         }
     }
 
-    /// The current placement of a claimed blob.
+    /// Whether a claimed blob is stored on workers, is on its way, or cannot be stored.
     fn placement(&self, blob: BlobId) -> Option<Placement> {
         let kept = self.blobs.claimed.get(&blob)?;
         let keeping = kept.replicas.iter().filter(|(id, _)| self.workers.is_usable(**id));

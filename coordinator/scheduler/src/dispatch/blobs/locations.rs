@@ -17,7 +17,7 @@ use allhands_common::sorted::SortedMap;
 /// Maximum number of blobs tracked per worker.
 pub(super) const TRACKED_BLOBS_MAX: usize = 256;
 
-/// Maximum number of chunk runs per worker and blob. At both limits a worker takes 2 MiB.
+/// Maximum number of chunk ranges tracked per worker and blob. With this limit and [`TRACKED_BLOBS_MAX`] both reached, tracking one worker takes 2 MiB.
 pub(super) const TRACKED_RANGES_MAX: usize = 1024;
 
 /// Maximum number of entries in `ChunkLocations::last_assigned`: about 5 MiB.
@@ -27,8 +27,7 @@ pub(super) const LAST_ASSIGNED_RANGES_MAX: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct ChunkLocations {
     pub(super) by_worker: SortedMap<WorkerId, SortedMap<BlobId, WorkerChunks>>,
-    /// By blob and first chunk: the exclusive end of the run, and the worker that was last assigned
-    /// it.
+    /// The worker that most recently got tasks which need each range of chunks. Maps (blob, first chunk) to (exclusive end, worker).
     pub(super) last_assigned: SortedMap<(BlobId, u32), (u32, WorkerId)>,
 }
 
@@ -80,7 +79,7 @@ impl ChunkLocations {
         Some(here + others)
     }
 
-    /// The workers that were last assigned these chunks, in chunk order.
+    /// The workers that most recently got tasks which need these chunks, in chunk order.
     pub(super) fn last_assignees(
         &self,
         blob: BlobId,
@@ -92,7 +91,7 @@ impl ChunkLocations {
         before.into_iter().chain(within).map(|(_, (_, worker))| *worker)
     }
 
-    /// Stops tracking a blob for a worker that has all of it or none.
+    /// Stops tracking a worker's chunks of a blob, because the worker now has the whole blob or none of it.
     pub(in crate::dispatch) fn forget(&mut self, worker: WorkerId, blob: BlobId) {
         let Some(blobs) = self.by_worker.get_mut(&worker) else { return };
         if blobs.remove(&blob).is_none() {

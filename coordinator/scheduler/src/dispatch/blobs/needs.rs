@@ -1,5 +1,4 @@
-//! The chunks that tasks map, as announced by their clients (`common::wire::needs`). `place` uses
-//! them to choose workers.
+//! The *needs* of tasks: which blob chunks each will memory-map, as announced by its client (`common::wire::needs`). The module `place` uses them to choose workers.
 //!
 //! Needs arrive before the tasks are committed, and are kept until the tasks end. They are lost
 //! with the leader. A batch that maps nothing has no entry and costs one lookup. Needs of a batch
@@ -21,25 +20,24 @@ use super::Blobs;
 use crate::State;
 use crate::dispatch::Dispatcher;
 
-/// Maximum number of runs per session: those of a thousand segments, about 10 MiB. Further tasks
-/// are placed as if they mapped nothing.
+/// Maximum number of [`TaskGroup`]s per session. That suffices for a thousand segments, and takes about 10 MiB. Further tasks are placed as if they mapped nothing.
 const SESSION_GROUPS_MAX: usize = 1 << 16;
 
 /// The chunks of blobs that the tasks of each batch will map.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct ChunkNeeds {
     batches: SortedMap<BatchId, BatchNeeds>,
-    /// Number of runs per session, if it has any.
+    /// The number of [`TaskGroup`]s of each session that has any.
     group_counts: SortedMap<SessionId, usize>,
 }
 
-/// What the tasks of one batch map.
+/// The chunks that the tasks of one batch will memory-map.
 #[derive(Debug)]
 struct BatchNeeds {
     session: SessionId,
-    /// The runs, keyed by their first task. They do not overlap.
+    /// The task groups, keyed by the index of their first task. They do not overlap.
     groups: SortedMap<u32, TaskGroup>,
-    /// The task at which the next scan starts, if the last one was cut short.
+    /// The task at which the next search for tasks to place starts, if the last search was cut short.
     scan_from: u32,
 }
 
@@ -94,7 +92,7 @@ impl ChunkNeeds {
         let group_count = self.group_counts.get(&session).copied().unwrap_or(0);
         let batch_state = self.batches.get(&batch);
         let next = batch_state.and_then(|needs| needs.groups.iter().next_back());
-        // A client may repeat itself over another connection.
+        // A client may send the same needs again after reconnecting.
         let is_duplicate = next.is_some_and(|(_, run)| run.end > first);
         let foreign = batch_state.is_some_and(|needs| needs.session != session);
         if is_duplicate
@@ -136,7 +134,7 @@ impl ChunkNeeds {
         for start in touched {
             let Some(group) = needs.groups.get_mut(&start) else { continue };
             if range.start > start && range.end < group.end {
-                // Removing the middle would split the run in two, so it stays whole.
+                // Removing the middle would split the group in two, so the group stays whole.
                 continue;
             }
             if range.start > start {
@@ -198,7 +196,7 @@ impl ChunkNeeds {
 }
 
 impl Blobs {
-    /// Stores what a client's tasks from `first` on will map.
+    /// Records which chunks the tasks of a batch will map, starting at task `first`.
     pub(in crate::dispatch) fn set_needs(
         &mut self,
         state: &State,
@@ -277,7 +275,7 @@ impl Blobs {
 }
 
 impl Dispatcher {
-    /// Number of stored runs of needs, for monitoring memory.
+    /// The total number of stored task groups, for monitoring memory use.
     pub fn chunk_needs_count(&self) -> usize {
         self.blobs.chunk_needs.group_counts.values().sum()
     }

@@ -19,12 +19,11 @@ use crate::{Action, Requester};
 /// How long a node's blobs are relayed after it could not reach a holder.
 const RELAY_PERIOD: Duration = Duration::from_secs(60);
 
-/// A loss is detected within this time. Other nodes notice it at most this much earlier or later.
+/// The longest time between the leader and another node noticing the loss of the same peer.
 const LOSS_DETECTION_WINDOW: Duration = Duration::from_secs(5);
 
 impl Blobs {
-    /// Notes the loss of a worker or client, and cancels recent relay periods that it may have
-    /// caused.
+    /// Records the loss of a worker or client. Ends the relay periods that began just now, because their failed transfers may be due to this loss.
     pub(in crate::dispatch) fn note_peer_lost(&mut self, now: Instant) {
         self.last_peer_lost_at = Some(now);
         self.relayed_until.retain(|_, until| *until + LOSS_DETECTION_WINDOW <= now + RELAY_PERIOD);
@@ -69,8 +68,7 @@ impl BlobHandler<'_> {
         {
             return false;
         }
-        // After a recent loss, the unreachable holder may be the lost node. The next blob then
-        // comes from others.
+        // Just after a loss, the unreachable holder may simply be the lost node. Other holders may be reachable, so no relay period starts.
         let is_cut_off = self.blobs.last_peer_lost_at.is_none_or(|lost| lost + LOSS_DETECTION_WINDOW < now);
         if is_requested && is_cut_off {
             self.blobs.relayed_until.retain(|_, until| *until > now);

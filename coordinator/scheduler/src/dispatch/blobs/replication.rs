@@ -7,10 +7,7 @@
 //! None of this is in the log: sessions repeat their claims to a new leader, which tells the
 //! workers again.
 //!
-//! The result cache acts like a session that never ends. Its blobs are kept by two workers if two
-//! have room. A worker that is out of room evicts blobs that only the cache needs. No third worker
-//! is asked then, because it might evict another blob in turn. Claims of detached
-//! [jobs](super::job_claims) and of [calls](super::call_claims) work like those of sessions.
+//! The result cache claims blobs like a session that never ends. Two workers keep each of its blobs, if two have room. A worker that is out of room evicts blobs that only the cache needs. Such an evicted copy is not replaced, because that might evict another blob in turn. Claims of detached [jobs](super::job_claims) and of [calls](super::call_claims) work like those of sessions.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -30,8 +27,7 @@ use crate::dispatch::clients::Clients;
 use crate::dispatch::handlers::BlobHandler;
 use crate::dispatch::workers::Workers;
 
-/// Weighted size of a blob in an order, see
-/// [`Workers::order_sized`](crate::dispatch::Workers::order_sized).
+/// What each blob in an order counts towards the message size limit. See [`Workers::queue_sized_order`](crate::dispatch::Workers::queue_sized_order).
 const ORDER_BYTES_PER_BLOB: usize = 4 * 42;
 
 /// The claims on a blob, and its replicas.
@@ -43,9 +39,9 @@ pub(in crate::dispatch) struct ClaimedBlob {
     pub(super) persistence_waiters: PersistenceWaiters,
     /// Workers that were told to keep the blob.
     pub(super) replicas: SortedMap<WorkerId, ReplicaState>,
-    /// Workers that could not keep it.
+    /// Workers that have reported that they cannot keep the blob.
     pub(super) refused_by: SortedSet<WorkerId>,
-    /// The owner that the replicas were last told of.
+    /// The kind of owner that the last keep order named. Workers use it to decide what they may evict.
     announced_owner: NeededBy,
 }
 
@@ -124,7 +120,7 @@ impl Blobs {
         }
     }
 
-    /// Marks a replica as fetching the blobs that its complete inventory lacks.
+    /// Compares a worker's full list of blobs with those that it must keep, and marks each missing blob as `Fetching`.
     pub(super) fn mark_missing_as_fetching(&mut self, worker: WorkerId) {
         let there = self.stores.get(&worker).map(|store| &store.blobs);
         for blob in self.kept_by_worker.get(&worker).into_iter().flatten() {
@@ -151,7 +147,7 @@ impl Blobs {
         self.to_recompute.insert(blob);
     }
 
-    /// Tells the sessions that can recompute the missed blobs.
+    /// Reports each lost blob that tasks need to a session that can recompute it.
     pub(in crate::dispatch) fn request_recomputation(
         &mut self,
         clients: &mut Clients,
@@ -179,7 +175,7 @@ impl Blobs {
         })
     }
 
-    /// Marks the claims of a session that has attached as unconfirmed. It will repeat them.
+    /// Marks a session's claims as unconfirmed when its client reconnects. The client then sends the claims that it still needs.
     pub(in crate::dispatch) fn unconfirm_claims(&mut self, session: SessionId) {
         let claims = self.session_claims.get_mut(&session).into_iter();
         for is_confirmed in claims.flat_map(SortedMap::values_mut) {
@@ -193,8 +189,7 @@ impl Blobs {
 }
 
 impl BlobHandler<'_> {
-    /// Adds a session's claims. `all` means that it has now repeated every claim since it attached,
-    /// so stale ones end.
+    /// Adds a session's claims. If `all` is set, the session has now resent every claim since it attached, and its unconfirmed claims are released.
     pub(in crate::dispatch) fn add_session_claims(
         &mut self,
         session: SessionId,
@@ -312,7 +307,7 @@ impl BlobHandler<'_> {
         self.send_keep_orders(orders);
     }
 
-    /// Plans a worker's blobs again after it was lost, or began to drain or to leave.
+    /// Chooses replicas again for the blobs of a worker that was lost, or has begun to drain or to leave.
     pub(in crate::dispatch) fn replan_worker_blobs(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         for blob in self.blobs.blobs_kept_by(worker) {
@@ -321,8 +316,7 @@ impl BlobHandler<'_> {
         self.send_keep_orders(orders);
     }
 
-    /// Handles a replica's disconnection. Nothing is copied yet, because it may come back. A worker
-    /// that already has the blob keeps it in the meantime.
+    /// Handles a replica's disconnection. Nothing is copied yet, because the replica may come back. Meanwhile, another worker that happens to have the blob is told to keep it.
     pub(in crate::dispatch) fn on_replica_disconnected(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         for blob in self.blobs.blobs_kept_by(worker) {
@@ -337,7 +331,7 @@ impl BlobHandler<'_> {
         self.send_keep_orders(orders);
     }
 
-    /// Plans all under-replicated blobs, once a new leader knows the holders.
+    /// Chooses replicas for all under-replicated blobs, once a new leader knows the holders.
     pub(in crate::dispatch) fn plan_under_replicated(&mut self) {
         let mut orders = KeepOrders::default();
         let under_replicated: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
@@ -353,8 +347,7 @@ impl BlobHandler<'_> {
         if let Some(replica_state) = claimed.replicas.get_mut(&worker) {
             *replica_state = ReplicaState::Complete;
         } else if claimed.needed_by() != NeededBy::Cache {
-            // The worker failed to fetch the blob earlier, but has it now. For a blob of the cache
-            // the refusal stays, as it would only be evicted again.
+            // The worker failed to fetch the blob earlier, but has it now. If only the cache needs the blob, the refusal stays, because the worker would evict the blob again.
             claimed.refused_by.remove(&worker);
         }
         let mut orders = KeepOrders::default();
@@ -409,8 +402,7 @@ impl BlobHandler<'_> {
         }
         let have: Vec<WorkerId> =
             claimed.holders().filter(|id| self.workers.is_staying(*id)).collect();
-        // The array of a call cannot be recomputed, so every copy stays: any of its replicas may
-        // have died unnoticed.
+        // An array that a task has passed to a child call cannot be recomputed. Keep every copy, because any replica may have died unnoticed.
         let staying = if wanted > 0 && claimed.is_claimed_by_calls() { have.len() } else { wanted };
         let mut spare: Vec<WorkerId> = have.iter().skip(staying).copied().collect();
         // Draining replicas are released once enough others have the blob, or if none ever will.
@@ -456,7 +448,7 @@ impl BlobHandler<'_> {
         let attached = |id: &SessionId| self.clients.is_attached(id);
         let mut whole = entry.into_iter().flat_map(|entry| &entry.complete_holders);
         let mut offered = entry.into_iter().flat_map(|entry| &entry.offered_by);
-        // A worker that a new leader still waits for may have the blob already.
+        // A new leader starts no copies while it waits for workers to register, because one of them may have the blob already.
         let has_source = !self.workers.is_resuming()
             && (claimed.holders().any(|id| present(&id))
                 || whole.any(present)

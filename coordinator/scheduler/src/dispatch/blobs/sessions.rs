@@ -1,6 +1,6 @@
 //! Sessions that ask for blobs, such as results that stayed on workers.
 //!
-//! A session's wants are forgotten when it disconnects. It asks again when it reconnects.
+//! When a session disconnects, the leader forgets which blobs it has asked for. The session asks again when it reconnects.
 
 use alloc::vec::Vec;
 
@@ -40,7 +40,7 @@ impl Blobs {
         }
     }
 
-    /// Handles a client's disconnection. Workers may have tried to reach it for what it offers.
+    /// Handles a client's disconnection. If the client offered blobs, it counts as a lost peer, because transfers from it may now fail.
     pub(in crate::dispatch) fn on_client_disconnected(&mut self, now: Instant, session: SessionId) {
         if self.offers.contains_key(&session) {
             self.note_peer_lost(now);

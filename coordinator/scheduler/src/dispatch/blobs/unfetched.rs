@@ -14,8 +14,7 @@ use allhands_common::segment::{STORED, Segment};
 /// The sizes of a batch's unfetched results, by task.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct UnfetchedResults {
-    /// Whether the client has reported a fetch. A client that leaves results on the workers until
-    /// it needs them would otherwise pause its batch for ever.
+    /// Counting starts only when the client reports its first fetch. Otherwise a client that fetches results lazily would pause its batch for ever.
     is_counting: bool,
     bytes_by_task: BTreeMap<u32, u64>,
     total_bytes: u64,

@@ -1,5 +1,4 @@
-//! Delivery of outcome segments to their client: in commit order, once per cursor, and within the
-//! client's credit of unconsumed bytes.
+//! Sends outcome segments to their client in commit order. A cursor per batch prevents duplicates, and flow control limits the bytes that the client has not consumed yet.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -11,7 +10,7 @@ use allhands_common::wire::client::ToClient;
 use super::Clients;
 use crate::{Action, State};
 
-/// The delivery cursor of a batch.
+/// The cursor of a batch: how far its outcomes have been sent to the client.
 #[derive(Debug, Default)]
 pub(super) struct Delivery {
     reader: Option<SessionId>,
@@ -37,7 +36,7 @@ impl Clients {
         self.deliveries.remove(&id);
     }
 
-    /// Sends as many outcome segments as the client's credit allows.
+    /// Sends as many outcome segments as the limit on unconsumed bytes allows.
     pub(in crate::dispatch) fn deliver(
         &mut self,
         state: &State,
@@ -45,10 +44,10 @@ impl Clients {
         out: &mut Vec<Action>,
     ) {
         let Some(batch) = state.batches.get(&id) else { return };
-        // The outcomes of a batch called by a task are sent only on request.
+        // The outcomes of a child batch, which a task has created, are sent only on request.
         let Some(job) = state.job_of(batch).filter(|_| batch.depth() == 0) else { return };
         let session = job.session;
-        // A client that has attached to a job first says which batches it reads.
+        // A client that has attached to a detached job gets only the batches that it has asked to read.
         let reader = self.deliveries.get(&id).and_then(|delivery| delivery.reader);
         let unread = job.was_attached() && reader != Some(session);
         if unread && !crate::planted("delivered_without_read") {
@@ -59,8 +58,7 @@ impl Clients {
         }
         let over = batch.is_over();
         let total = batch.outcome_segment_count();
-        // A batch that is `done` is kept only for its dependants. Its client has received
-        // everything, perhaps from an earlier leader.
+        // A batch without a reader remains only because other tasks depend on it. Its client has received everything, perhaps from an earlier leader.
         let done = batch.progress().is_some_and(|progress| progress.has_no_reader);
         if done || total == 0 && !over {
             return;
@@ -68,7 +66,7 @@ impl Clients {
         let delivery = self.deliveries.entry(id).or_default();
         delivery.reader = Some(session);
         if let Some(progress) = batch.progress() {
-            // A client that attaches to the job can read the retained segments again.
+            // Skip the segments that were deleted. A client that attaches to the job can reread only the rest.
             delivery.sent_segments = delivery.sent_segments.max(progress.dropped_segments);
             while delivery.in_flight_bytes < UNACKED_OUTCOME_BYTES_MAX {
                 let at = (delivery.sent_segments - progress.dropped_segments) as usize;
@@ -77,7 +75,7 @@ impl Clients {
                 delivery.sent_segments += 1;
                 delivery.in_flight.push_back((sequence, outcome.size_bytes));
                 delivery.in_flight_bytes += outcome.size_bytes as usize;
-                // The end of a batch that was not stopped travels with its last outcomes.
+                // If the batch ended normally, a flag on its last segment replaces a separate `Ended` message.
                 let is_last = over && delivery.sent_segments == total && batch.stop_reason().is_none();
                 delivery.end_sent |= is_last;
                 out.push(Action::DeliverOutcomes { session, batch: id, sequence, outcome, is_last });

@@ -28,7 +28,7 @@ impl Timers {
         }
     }
 
-    /// Sets the expiry timer of a job without a client, if it expires.
+    /// Sets the expiry timer of a detached job, if it has an expiry time and no client is attached.
     pub(in crate::dispatch) fn schedule_job_expiry(&mut self, state: &State, id: JobId) {
         let Some(job) = state.jobs.get(&id).filter(|job| !state.is_attached(job)) else { return };
         if let Some(at) = job.detached.as_ref().and_then(|detached| detached.expires_at()) {
@@ -72,8 +72,7 @@ impl Clients {
             let functions = batch.spec.functions.iter();
             let mut types = functions.map(|function| (&*function.return_type_name, function.return_type_hash));
             let returns = types.next().filter(|first| types.all(|other| other == *first));
-            // A recurring task's outcome is the value inside its return type, so that type is not
-            // named.
+            // The outcome of a recurring task is the value wrapped in its return type, so reporting that type would mislead.
             let returns = returns.filter(|_| batch.spec.policy.repeat_until.is_none());
             let (returns, shape_hash) = returns.unwrap_or_default();
             let return_type = returns[..returns.floor_char_boundary(NAME_BYTES_MAX)].into();

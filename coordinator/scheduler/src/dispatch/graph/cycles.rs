@@ -48,12 +48,9 @@ impl Graph {
 }
 
 impl WaitSearch<'_> {
-    /// For `tasks` and all that they transitively wait for, the number of required waits that can
-    /// never end.
+    /// Finds the stuck tasks among `tasks` and everything that they transitively wait for. Maps each task to the number of its waits that can never end, so 0 means that it is not stuck.
     ///
-    /// Running and finished tasks are free. A dependant is free if all its dependencies are, and a
-    /// blocked task if any awaited task is. A task that was already told of a cycle is free too.
-    /// The remaining tasks wait in a cycle, or for a pending task of a batch that `has_no_room`.
+    /// Running and finished tasks can make progress, as can a task that was already sent a cycle error. An unstarted task can if all its dependencies can, and a blocked task if any task that it awaits can. The remaining tasks wait in a cycle, or for a pending task of a batch for which `has_no_room` holds.
     pub(super) fn count_stuck_waits(
         &self,
         tasks: Vec<TaskId>,
@@ -93,8 +90,7 @@ impl WaitSearch<'_> {
         waits
     }
 
-    /// What a batch's next outcome segment waits for: any one of the remaining tasks, provided that
-    /// all of them are waiting too.
+    /// The tasks that a batch's next outcome segment waits for, and how many must end. Any one unfinished task suffices, so the list is empty unless all of them are waiting too.
     fn tasks_awaited_by_batch(&self, id: BatchId, has_no_room: bool) -> (Vec<TaskId>, usize) {
         let Some(batch) = self.state.batches.get(&id) else { return (Vec::new(), 0) };
         let all = batch.unfinished(TaskRange::new(0, batch.task_count));
@@ -133,7 +129,7 @@ impl WaitSearch<'_> {
             }
             TaskStatus::Unfinished => match self.graph.blocked.get(&task) {
                 Some(BlockedTask { awaited, is_in_cycle }) => {
-                    // An outcome that exists is still on its way to the task.
+                    // If an awaited outcome already exists, it is on its way, and the task will resume.
                     let there =
                         |of: &Awaited| self.graph.pending_target(self.state, None, *of).is_none();
                     // A list of the maximum length may be truncated, so the task may also wait for
@@ -154,7 +150,7 @@ impl WaitSearch<'_> {
                     (on, all)
                 }
                 None => match self.single_flight.computing_task_for(task) {
-                    // Another task with the same key computes its result.
+                    // The task waits for another task that has the same cache key.
                     Some(by) => (alloc::vec![by], 1),
                     None if !has_no_room(task.batch) => (Vec::new(), 0),
                     None => (Vec::new(), usize::from(self.backlog.is_pending(self.state, task))),
@@ -169,8 +165,7 @@ impl WaitSearch<'_> {
 }
 
 impl TaskHandler<'_> {
-    /// Fails a dependant if its new wait closes a cycle. A task without watchers cannot be part of
-    /// one.
+    /// Fails an unstarted task if its new dependency closes a cycle. A task that nobody waits for cannot be in a cycle.
     pub(super) fn fail_if_in_cycle(&mut self, task: TaskId) {
         if self.graph.watchers.contains_key(&task) && self.is_in_unbreakable_cycle(task) {
             let message = format!("execution {task} depends on itself, through its arguments");
@@ -178,8 +173,7 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Responds to blocked tasks whose awaited task has ended or was forwarded. A forward may close
-    /// a cycle.
+    /// Rechecks a worker's wait after the awaited task has ended, or has forwarded its outcome to another task. Forwarding may close a cycle.
     pub(super) fn recheck_worker_wait(&mut self, worker: WorkerId, awaited: Awaited) {
         self.graph.respond_to_worker(self.workers, self.state, worker, awaited);
         let Some((end, _)) = self.graph.pending_target(self.state, None, awaited) else { return };
@@ -197,8 +191,7 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Whether `task` can never continue because its waits lead into a cycle. First tries to break
-    /// the cycle by having waiters of a shared computation compute the result themselves.
+    /// Whether `task` can never continue because its waits lead into a cycle. First tries to break the cycle: a task that waits for another with the same cache key is made to compute the result itself.
     pub(in crate::dispatch) fn is_in_unbreakable_cycle(&mut self, task: TaskId) -> bool {
         loop {
             let left = self.wait_search().count_stuck_waits(alloc::vec![task], &|_| false);

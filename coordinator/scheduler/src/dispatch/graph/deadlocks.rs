@@ -1,9 +1,7 @@
 //! Resource deadlocks: blocked tasks hold memory or custom resources that the tasks they wait for
 //! need.
 //!
-//! A blocked task keeps everything but its slots, so the awaited task may never find room. The
-//! check runs on a timer, not per task, and only while such work is queued and some task is
-//! blocked.
+//! A blocked task releases its slots but keeps its other resources, so the awaited task may never fit on a worker. The check runs on a timer, and only while some task is blocked and tasks that need such resources are queued.
 //!
 //! All blocked ranges are first assumed to be stuck. A range is removed if its tasks can continue
 //! without resources of stuck ranges. Its own resources then count as free, and the search repeats.
@@ -32,14 +30,13 @@ use crate::dispatch::workers::classes::{Class, ClassId};
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
-/// Minimum and maximum delay of a check. Each fruitless check doubles it, so the added wait is at
-/// most the time already waited.
+/// Minimum and maximum delay before a deadlock check. Each check that finds nothing doubles the delay, so detection at most doubles the time that tasks have waited.
 const CHECK_DELAY_BOUNDS: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 
 /// Maximum number of rounds of one search. The next check tries again.
 const SEARCH_ROUNDS_MAX: usize = 16;
 
-/// Maximum number of holders that an error names.
+/// Maximum number of resource-holding tasks that a deadlock error lists.
 const HOLDERS_IN_ERROR_MAX: usize = 4;
 
 /// The schedule of deadlock checks.
@@ -58,11 +55,11 @@ impl Default for DeadlockCheck {
 /// Deadlocked ranges: they transitively wait for work that needs their resources.
 struct Deadlock {
     attempts: Vec<AttemptId>,
-    /// The resources that they hold on each worker.
+    /// The resources that the deadlocked attempts hold on each worker.
     held_resources: SortedMap<WorkerId, Resources>,
-    /// Classes that do not fit beside `held_resources`, even if all other work ends.
+    /// Task classes (a program and its resource needs) that fit on no worker while `held_resources` are held, even if all other work ends.
     starved_classes: SortedSet<ClassId>,
-    /// The result of [`WaitSearch::unmet_waits`] for their tasks.
+    /// The result of [`WaitSearch::count_stuck_waits`] for the blocked tasks of `attempts`.
     stuck_waits: SortedMap<TaskId, usize>,
 }
 
@@ -202,7 +199,7 @@ impl WaitSearch<'_> {
         need.missing(&rest).map(|(name, need, _)| (name, need))
     }
 
-    /// The tasks without room that an attempt transitively waits for, with their classes.
+    /// The pending tasks that an attempt transitively waits for and that fit on no worker, each with its class.
     fn starved_dependencies(&self, id: AttemptId, stuck: &Deadlock) -> Vec<(TaskId, ClassId)> {
         let full = |batch| self.class_if_among(batch, &stuck.starved_classes);
         let mut open: VecDeque<TaskId> = self.attempts.blocked_tasks(id).collect();
@@ -248,7 +245,7 @@ impl WaitSearch<'_> {
 }
 
 impl TaskHandler<'_> {
-    /// Schedules a deadlock check if one could explain why a class found no room.
+    /// Schedules a deadlock check if a deadlock could explain why the tasks of `class` fit on no worker.
     pub(in crate::dispatch) fn schedule_deadlock_check(&mut self, now: Instant, class: ClassId) {
         let class = self.workers.class(class);
         let is_plain = class.is_none_or(|class| class.required_resources.is_plain());

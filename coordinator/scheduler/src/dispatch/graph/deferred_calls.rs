@@ -1,5 +1,4 @@
-//! Deferred calls. Only the leader's soft state knows which had not started when a newer equal call
-//! came. The leader proposes to forward those to the newer call, and the log makes that final.
+//! A deferred call is replaced by a newer, equal call if it has not started yet. Only the leader knows which calls have started, so it proposes to forward each unstarted call to the newer one. The log makes that final.
 
 use alloc::vec::Vec;
 
@@ -13,7 +12,7 @@ use crate::dispatch::handlers::{AttemptHandler, TaskHandler};
 use crate::{Action, Batch, Command, State};
 
 impl TaskHandler<'_> {
-    /// Makes a task pending again because the call that it was to be forwarded to was cancelled.
+    /// Makes a deferred task pending again, because the newer call that should have replaced it was cancelled.
     pub(in crate::dispatch) fn on_forward_failed(&mut self, task: TaskId) {
         let TaskId { batch, index } = task;
         let one = TaskRange::new(index, index + 1);
@@ -27,8 +26,7 @@ impl TaskHandler<'_> {
 }
 
 impl AttemptHandler<'_> {
-    /// Forwards `task` to a newer equal call if it is unassigned. Otherwise asks its worker to
-    /// return it if it has not started.
+    /// Replaces `task` with a newer equal call. If the task is already assigned, asks its worker to return it, which succeeds only if it has not started.
     pub(in crate::dispatch) fn supersede(&mut self, task: TaskId, out: &mut Vec<Action>) {
         let TaskId { batch, index } = task;
         if self.workers.is_resuming() {
@@ -53,7 +51,7 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Supersedes the tasks returned by a worker that have a newer equal call.
+    /// After a worker has returned `range`, supersedes each of its tasks for which a newer equal call exists.
     pub(in crate::dispatch) fn supersede_returned(
         &mut self,
         id: BatchId,

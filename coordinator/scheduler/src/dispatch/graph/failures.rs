@@ -1,5 +1,4 @@
-//! The latest executions that failed, so that users can ask why after their program has ended. Lost
-//! with the leader.
+//! Remembers recently failed tasks, so that users can ask for the reason even after their program has ended. A change of leader loses this list.
 
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -42,7 +41,7 @@ impl RecentFailures {
         }
     }
 
-    /// Why an execution has no value.
+    /// The error message of a recently failed task, if it is still remembered.
     pub(in crate::dispatch) fn reason(&self, task: TaskId) -> Option<&str> {
         let found = self.0.iter().rev().find(|(of, _)| *of == task);
         found.map(|(_, reason)| reason.as_str())

@@ -1,5 +1,4 @@
-//! Waiters for a task that the state does not know. The entry that opens its batch may be on its
-//! way, so each waiter has its own grace period.
+//! Waits for tasks that the replicated state does not contain. The log entry that creates such a task may still be in flight, so each wait gets a grace period before it fails.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;

@@ -14,8 +14,7 @@ use crate::dispatch::workers::Workers;
 pub(in crate::dispatch) struct Affinities(SortedMap<(JobId, u64), WorkerId>);
 
 impl Affinities {
-    /// The worker of the batch's affinity, or else `chosen`. The range waits if that worker has no
-    /// room.
+    /// Returns the worker to which the batch's affinity is pinned, and pins it to `chosen` if there is none. The range waits if the pinned worker has no room.
     pub(super) fn pinned_worker(
         &mut self,
         now: Instant,
@@ -26,8 +25,7 @@ impl Affinities {
     ) -> Result<WorkerId, WaitUntil> {
         let Some(key) = affinity(state, candidate.batch) else { return Ok(chosen) };
         let pinned = self.0.entry(key).or_insert_with(|| chosen);
-        // Only this worker has the state that the earlier calls left behind, so it is reinstated if
-        // it is quarantined.
+        // Only this worker has the state that earlier calls left behind, so use it even if it is quarantined for a faulty disk.
         workers.reinstate(now, *pinned);
         let class = workers.class(candidate.class).ok_or(WaitUntil(None))?;
         if !workers.get(pinned).is_some_and(|worker| is_eligible(class, worker)) {
@@ -43,8 +41,7 @@ impl Affinities {
     }
 }
 
-/// The job and affinity of a batch. Batches that tasks call inherit the option, but are placed
-/// freely.
+/// The job and affinity of a batch. `None` for a child batch of a task, which inherits the option but may run anywhere.
 pub(in crate::dispatch) fn affinity(state: &State, batch: BatchId) -> Option<(JobId, u64)> {
     let batch = state.batches.get(&batch).filter(|batch| batch.depth() == 0)?;
     Some((batch.job, batch.spec.options.affinity?))

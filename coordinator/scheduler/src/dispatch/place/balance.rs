@@ -21,7 +21,7 @@ use crate::dispatch::{Dispatcher, Timer};
 /// How long a worker stays idle before others are asked to return queued tasks.
 const IDLE_BEFORE_BALANCING: Duration = Duration::from_millis(5);
 
-/// Attempts visited per pass: about 20 µs every 5 ms. The next pass continues from there.
+/// Maximum number of attempts that one balancing pass examines. This costs about 20 µs every 5 ms. The next pass continues where this one stopped.
 const ATTEMPTS_PER_PASS_MAX: usize = 256;
 
 /// The result of a balancing pass.
@@ -30,7 +30,7 @@ struct BalancePlan {
     retractions: Vec<(AttemptId, u32)>,
     /// Attempts whose tasks stay for now, because moving their data would take longer than waiting.
     move_deferred: Vec<AttemptId>,
-    /// Where the pass was cut short, if it was.
+    /// The attempt at which the pass reached [`ATTEMPTS_PER_PASS_MAX`], if it did.
     stopped_at: Option<AttemptId>,
 }
 
@@ -39,7 +39,7 @@ struct BalancePlan {
 pub(in crate::dispatch) struct Balancing {
     /// Whether [`Timer::Balance`] is set.
     is_scheduled: bool,
-    /// The attempt below which the next pass continues, if the last one was cut short.
+    /// If the last pass stopped early, the next pass continues with the attempts older than this one.
     resume_cursor: Option<AttemptId>,
 }
 
@@ -109,7 +109,7 @@ impl Placer<'_> {
             && (has_idle_slot() || self.workers.with_lent_slots().next().is_some())
     }
 
-    /// Chooses among the attempts `below` those whose tasks idle workers should get.
+    /// Chooses which tasks to move to idle workers, among the attempts with ids less than `below`.
     fn plan_moves(&self, below: Bound<AttemptId>) -> BalancePlan {
         let idle_workers: SortedMap<ClassId, WorkerId> = self
             .workers
@@ -138,8 +138,7 @@ impl Placer<'_> {
             }
             let mut warm = None;
             if attempt.occupies_slots() && self.workers.is_cold_starting(*id, attempt) {
-                // Each warm worker takes one range. Skip tasks whose data is only on the cold
-                // worker, as they would be placed there again.
+                // This worker is still starting the job's process. Each warm worker, which already runs the job, takes over one range. Skip tasks whose data is only on the starting worker, as they would be placed there again.
                 let all = || self.workers.idle_warm_workers(class, job).peekable();
                 let has_data = |warm: &WorkerId| self.extra_transfer_time(attempt, *warm).is_zero();
                 warm = idle_and_warm.entry((class, job)).or_insert_with(all).next_if(has_data);
@@ -160,8 +159,7 @@ impl Placer<'_> {
                     .batches
                     .get(&attempt.batch)
                     .is_none_or(|b| b.spec.policy.batch_size.is_some());
-            // Ask for all tasks if the range waits for a start or behind a straggler, or may be
-            // queued. Otherwise ask for half.
+            // Retract all tasks if the range waits for a process to start, is behind a straggler, or may be queued on its worker. Otherwise retract half.
             let waits = warm.is_some()
                 || !attempt.superseded.is_empty()
                 || worker.slots_held(Some(job)) > worker.capacity.cpus;

@@ -1,10 +1,7 @@
 //! Limits the number of processes for tasks that keep their own process while they wait
 //! ([`Isolation::Task`]).
 //!
-//! Each such task frees its slot for the next. If all of them wait for the same thing, every queued
-//! task would get a process. So a worker with a *crowd* of waiting tasks, of one function and
-//! depth, gets more of those only after a growing pause. It cannot refuse them for good: the crowd
-//! may wait for one of them.
+//! When such a task blocks, it frees its slot for the next task. If all of them wait for the same thing, every queued task would get a process. So a worker with a *crowd* (many blocked tasks of one function and nesting depth) gets more such tasks only after a growing pause. They cannot be withheld for good, because the crowd may be waiting for one of them.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -25,7 +22,7 @@ const BLOCKED_PER_SLOT_MAX: u32 = 2;
 const BASE_PAUSE: Duration = Duration::from_millis(100);
 
 impl Placer<'_> {
-    /// Refuses a worker that has a crowd, until its pause is over.
+    /// Rejects a worker that has too many blocked tasks of this function, until its pause is over.
     pub(super) fn crowd_filter(&self, candidate: CandidateBatch) -> impl WorkerFilter {
         let batch = self.state.batches.get(&candidate.batch);
         move |worker| match batch.and_then(|batch| self.paused_until(batch, worker)) {
@@ -34,7 +31,7 @@ impl Placer<'_> {
         }
     }
 
-    /// Until when a worker gets no task like those of `batch`, if it has a crowd of them.
+    /// If a worker has too many blocked tasks of the same function and depth as `batch`, returns when it may get the next such task.
     fn paused_until(&self, batch: &Batch, id: WorkerId) -> Option<Instant> {
         let worker = self.workers.get(&id)?;
         if !self.graph.has_blocked_tasks() || batch.spec.options.isolation != Some(Isolation::Task) {

@@ -15,7 +15,7 @@ use crate::state::{ArgumentSegment, Batch};
 use crate::{Action, Command};
 
 impl Timers {
-    /// Checks a batch's queue timeout in this step, before any tasks are assigned.
+    /// Schedules a check of a batch's queue timeout for the current step, before any tasks are assigned.
     pub(in crate::dispatch) fn schedule_queue_timeout_check(&mut self, batch: &Batch, id: BatchId) {
         if batch.spec.policy.queue_timeout_ms.is_some() {
             self.set_immediate(Timer::BatchTimeLimit(id));
@@ -24,7 +24,7 @@ impl Timers {
 }
 
 impl TaskHandler<'_> {
-    /// Makes delayed tasks pending that are due. Returns when the next one is due.
+    /// Moves the tasks whose delay is over to pending. Returns when the next delay ends.
     fn release_due_tasks(&mut self, id: BatchId, time: ClusterTime) -> Option<ClusterTime> {
         let active = self.backlog.get_mut(&id)?;
         let due = active.delayed.extract_if(.., |_, until| *until <= time);
@@ -128,7 +128,7 @@ impl AttemptHandler<'_> {
                 next = next.into_iter().chain([self.timers.instant_of(limit)]).min();
             }
         }
-        // A task that was already tried got a slot in time.
+        // The queue timeout does not apply to retries, because their first try got a slot in time.
         let try_counts = batch.progress().into_iter().flat_map(|progress| &progress.try_counts);
         for (index, _) in try_counts.filter(|(_, counts)| counts.was_tried()) {
             late.remove(TaskRange::new(*index, *index + 1));

@@ -6,8 +6,7 @@ use allhands_common::resources::Resources;
 use super::{CandidateBatch, WorkerFilter};
 use crate::dispatch::workers::{Worker, Workers};
 
-/// Number of workers examined before a class counts as full. They are sorted by load, so later ones
-/// seldom have room.
+/// How many workers are examined before concluding that none has room. Workers are sorted by load, so later ones seldom have room.
 const WORKERS_EXAMINED_MAX: usize = 8;
 
 impl Workers {
@@ -20,9 +19,7 @@ impl Workers {
         })
     }
 
-    /// The least loaded worker that passes `filter` and has room for the range: to run it at once
-    /// or, with `may_queue`, next. While the job is slow to start somewhere, idle warm workers come
-    /// first.
+    /// The least loaded worker that passes `filter` and can run the range at once or, with `may_queue`, can queue it. While the job's processes are slow to start on some worker, idle workers that already run the job come first.
     pub(super) fn least_loaded_with_room(
         &self,
         candidate: CandidateBatch,
@@ -47,7 +44,7 @@ impl Workers {
             .filter(passes)
             .take(examined_max)
             .find(has_room);
-        // The loads by which workers are sorted include lent slots.
+        // A worker may lend slots to other jobs while one job's process starts. Its load still counts those slots, so such lenders are checked separately.
         let is_idle =
             |id: &WorkerId| self.get(id).is_some_and(|it| it.is_idle_for(&class.required_resources, Some(job)));
         let able = self.with_lent_slots().filter(|(_, worker)| worker.can_run(&class.required_resources, &class.program));

@@ -1,5 +1,4 @@
-//! Ranks by data: tasks that map blobs or use large values go to a worker that has the bytes,
-//! unless waiting for it costs more than moving them.
+//! Ranks workers by data locality. A task that maps blobs or uses large values goes to a worker that has the bytes, unless waiting for that worker takes longer than moving the bytes.
 //!
 //! The least loaded worker with room (`fallback`) gets a task unless another worker, the *holder*,
 //! has more of its data. In that case the task goes to:
@@ -10,13 +9,9 @@
 //! | finishes before the bytes could be moved | the holder, or waits | the holder, or waits |
 //! | finishes later, or at an unknown time | `fallback` | the holder, or waits |
 //!
-//! A task waits if the holder has no room. Estimates may be wrong, so it waits beside an idle
-//! worker no longer than the transfer would take. Links are not measured: all are assumed to carry
-//! [`TRANSFER_BYTES_PER_S`].
+//! A task waits if the holder has no room. Estimates may be wrong, so while another worker is idle, the task waits no longer than the transfer would take. Network speed is not measured, but assumed to be [`TRANSFER_BYTES_PER_S`].
 //!
-//! A worker has all chunks of a blob if it reports so, and otherwise those that were seen to go
-//! there (`blobs::locations`). A partial holder without observations, as after a change of leader,
-//! is assumed to have half.
+//! Workers report which blobs they have completely. For a partial blob, the leader infers the chunks from the tasks that it assigned (`blobs::locations`). Without that history, as after a change of leader, the worker is assumed to have half of the chunks.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -41,14 +36,13 @@ use crate::state::LargeValue;
 /// Assumed transfer rate to a worker: that of a 2.5 GBit/s network, or a tenth of a 25 GBit/s one.
 const TRANSFER_BYTES_PER_S: u64 = 256 << 20;
 
-/// Maximum number of pending pieces examined for one range. Each takes some microseconds.
+/// Maximum number of pieces (consecutive tasks that need the same data) that are examined to place one range. Each takes some microseconds.
 const PIECES_EXAMINED_MAX: usize = 64;
 
 /// Maximum number of pieces in one range. A piece is a run of tasks that need the same data.
 const PIECES_PER_RANGE_MAX: usize = 64;
 
-/// Number of least loaded workers that are examined for a holder. As many known holders are
-/// examined too.
+/// The search for the best holder examines this many of the least loaded workers, and as many known holders.
 const HOLDERS_EXAMINED_MAX: usize = 8;
 
 /// Maximum number of attempts from which a worker's remaining run time is estimated.
@@ -57,7 +51,7 @@ const ATTEMPTS_EXAMINED_MAX: usize = 64;
 /// Maximum number of large values that are considered for one task.
 const VALUES_EXAMINED_MAX: usize = 32;
 
-/// What the tasks of one piece need.
+/// The blob chunks and large values that a group of tasks reads.
 struct InputData<'a> {
     chunks: &'a [MappedChunks],
     values: Vec<(TaskId, &'a LargeValue)>,
@@ -80,7 +74,7 @@ impl Dispatcher {
         let Some(policy) = state.batches.get(&id).map(|batch| &batch.spec.policy) else {
             return Ok((fallback, FULL_RANGE));
         };
-        // Such a call's threads are divided among the workers, which overrides locality.
+        // A threaded call with an `n_jobs` limit divides its threads among the workers, which overrides locality.
         if policy.prefer == Prefer::Threads && policy.n_jobs != -1 {
             return Ok((fallback, FULL_RANGE));
         }
@@ -118,8 +112,7 @@ impl Placer<'_> {
         })
     }
 
-    /// Scans the pending tasks, consumers first. Returns the choice, and the task at which the scan
-    /// was cut short, if it was.
+    /// Searches the pending tasks for some to place, starting with those that consume large values. Returns the choice, and the task at which the search hit its limit, if it did.
     fn scan_pending(
         &self,
         candidate: CandidateBatch,
@@ -140,7 +133,7 @@ impl Placer<'_> {
         let mut moved = None;
         let mut late_at = None;
         let mut scanned_to = None;
-        // A range of fixed length cannot be cut around its consumers.
+        // If the user has fixed the range length, the consumers of large values cannot be picked out to go first.
         let consumers = active.large_value_consumers.iter().take_while(|_| fixed.is_none());
         let consumers = consumers.flat_map(|range| active.pending.intersection(range));
         let ranges = consumers.chain(self.blobs.chunk_needs.scan_order(id, &active.pending));
@@ -201,7 +194,7 @@ impl Placer<'_> {
         let holders =
             holders.chain(data.chunks.iter().flat_map(|it| self.blobs.likely_holders(it.blob, it.chunks)));
         for worker in least_loaded.chain(holders.take(HOLDERS_EXAMINED_MAX)) {
-            // A resident value has two holders, and the first may be busy.
+            // A value in workers' memory has two holders, so keep searching in case the second is less busy.
             if lacking == 0 && (best == fallback || data.values.is_empty()) {
                 break;
             }
@@ -224,7 +217,7 @@ impl Placer<'_> {
         best
     }
 
-    /// Extends `piece` within `all` by the following pieces that suit `worker` in the same way.
+    /// Extends `piece` with the following tasks of `all`, for as long as `worker` is an equally good location for their data.
     fn extend_piece(
         &self,
         class: &Class,
@@ -276,8 +269,7 @@ impl Placer<'_> {
         Some(Duration::from_nanos(sum_ns / u64::from(worker.capacity.cpus.max(1))))
     }
 
-    /// How much longer `other` would fetch the data of an attempt's last task than the attempt's
-    /// own worker.
+    /// How much more time `other` would need than the attempt's own worker to fetch the data of the attempt's last task.
     pub(super) fn extra_transfer_time(&self, attempt: &Attempt, other: WorkerId) -> Duration {
         let last = attempt.open.iter().next_back();
         let last = last.map(|last| TaskRange::new(last.end - 1, last.end));
@@ -310,13 +302,13 @@ impl Placer<'_> {
     }
 }
 
-/// How many unstarted tasks may be asked back.
+/// How many unstarted tasks are worth moving to another worker, given the cost of moving their data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RetractionLimit {
-    /// The data sets no limit.
+    /// The cost of moving the data does not limit the number of tasks.
     Unlimited,
     AtMost(u32),
-    /// None, for now.
+    /// No task is worth moving at the moment.
     Nothing,
 }
 

@@ -17,14 +17,13 @@ use crate::dispatch::handlers::{AttemptHandler, Placer};
 use crate::dispatch::workers::RANGES_PER_SLOT;
 use crate::dispatch::workers::classes::ClassId;
 
-/// How long a measured need stays valid. Workers repeat it with each heartbeat, unless it has
-/// become small.
+/// How long a memory measurement stays valid. Workers resend it with each heartbeat, unless the tasks now use little memory.
 const MEASUREMENT_TTL: Duration = Duration::from_secs(10);
 
 /// The memory that the tasks of a batch need.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct MemoryNeed {
-    /// The latest need that a worker has reported, in bytes, and when.
+    /// The latest memory use of a task that a worker has reported, in bytes, and the time of the report.
     last_measurement: Option<(u64, Instant)>,
     /// Tasks that were too large for a worker, each with the memory of that worker.
     exceeded_limits: BTreeMap<u32, u64>,
@@ -107,7 +106,7 @@ impl Placer<'_> {
         largest
     }
 
-    /// Whether a worker has memory for another range of `batch`, to run or to queue.
+    /// Whether a worker has enough memory to run or queue another range of `batch`.
     pub(super) fn has_memory(&self, id: WorkerId, batch: BatchId, need: u64) -> bool {
         let Some(worker) = self.workers.get(&id) else { return false };
         let Some(at_once) = worker.capacity.memory_bytes.checked_div(need) else { return true };

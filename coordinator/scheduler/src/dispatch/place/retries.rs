@@ -1,8 +1,6 @@
-//! A task that runs again goes to a worker on which it has not failed, and waits for one if the
-//! cluster has one.
+//! Places a retried task on a worker on which it has not failed yet. If all such workers are busy, the task waits.
 //!
-//! Several workers may be faulty without being known as such. So at first the task accepts only a
-//! *proven* worker, one on which its function has succeeded, if there is one or may soon be.
+//! Other workers may be faulty too, without that being known yet. So at first the task accepts only a *proven* worker, on which its function has succeeded. This applies only if a proven worker exists or is likely to exist soon.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
@@ -22,7 +20,7 @@ use crate::dispatch::workers::Worker;
 /// is longer than a process takes to start.
 pub(in crate::dispatch) const PROVEN_WORKER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs of pending tasks that are examined for one range.
+/// Maximum number of pending task ranges that are examined for one placement.
 const RANGES_EXAMINED_MAX: usize = 16;
 
 /// Maximum length of a range of retried tasks. It is limited because each task is examined.
@@ -36,8 +34,7 @@ pub(in crate::dispatch) struct TriedTasks(BTreeMap<u32, TryHistory>);
 /// where.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TryHistory {
-    /// The workers, most recent last, each with the number of the streak that its failure was part
-    /// of.
+    /// The workers on which the task failed, most recent last. Each has the number of the worker's failure streak at that time.
     failed_on: SmallVec<[(WorkerId, Option<u64>); 1]>,
     /// Until when the task waits for a proven worker. If `None`, the wait counts from this leader's
     /// start.
@@ -91,11 +88,11 @@ impl TryHistory {
 /// How well a worker suits a task that runs again, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Suitability {
-    /// The function's last report from this worker had a value.
+    /// The function succeeded in this worker's last report of it.
     Proven,
-    /// The function has neither succeeded nor failed there lately.
+    /// The function has neither succeeded nor failed on this worker lately.
     Unproven,
-    /// The function has a streak of failures there.
+    /// The function's latest calls on this worker have all failed.
     Failing,
     TriedEarlier,
     TriedLast,
@@ -116,8 +113,7 @@ impl Suitability {
 }
 
 impl Placer<'_> {
-    /// Splits the first pending tasks in `within` into parts that were tried on the same workers,
-    /// or never. Retried tasks come first, but do not hold up the others.
+    /// Groups the first pending tasks in `within` by the workers on which they have been tried. Groups of retried tasks come first. A group of untried tasks follows, so that retries do not hold those up.
     pub(super) fn split_by_tries(
         &self,
         candidate: CandidateBatch,

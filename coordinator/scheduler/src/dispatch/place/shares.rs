@@ -1,5 +1,4 @@
-//! Slots are shared between identities first: the next free one goes to the identity that holds the
-//! fewest ranges.
+//! Fair sharing between identities (users): the next free slot goes to the identity that has the fewest assigned ranges.
 //!
 //! A worker usually has a range queued behind each running one, and that range would take the free
 //! slot. So while identities compete, ranges go only to idle slots, and unstarted tasks are
@@ -19,11 +18,10 @@ use crate::dispatch::backlog::queue::Queues;
 use crate::dispatch::workers::Workers;
 use crate::dispatch::{Dispatcher, Timer};
 
-/// How often all attempts are searched for tasks to take back. Younger attempts are left alone:
-/// most end by themselves.
+/// The interval between searches for tasks to retract. Attempts younger than this are left alone, because most finish soon anyway.
 const RETRACT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The most that an identity's past use counts, so that a newcomer does not win all ties for hours.
+/// Caps how much past slot time counts against an identity, so that a newcomer does not win all ties for hours.
 const EXCESS_USE_MAX: Duration = Duration::from_secs(60);
 
 /// The fair-share state that persists between placements.
@@ -35,7 +33,7 @@ pub(in crate::dispatch) struct FairShare {
     next_retract_at: Option<Instant>,
 }
 
-/// What the identities hold and want at one moment.
+/// A snapshot of how many ranges each identity holds, and which identities wait for slots.
 pub(super) struct Shares<'a> {
     state: &'a State,
     ranges_by_owner: BTreeMap<&'a str, u32>,
@@ -80,7 +78,7 @@ impl<'a> Shares<'a> {
         Self { state, ranges_by_owner, waiting_owners: jobs.map(|(_, job)| owner(state, job)).collect() }
     }
 
-    /// The ranges of the identity that `job` belongs to.
+    /// The number of ranges that are assigned for all jobs of `job`'s owner.
     fn ranges_held(&self, job: JobId) -> u32 {
         self.ranges_by_owner.get(owner(self.state, job)).copied().unwrap_or(0)
     }
@@ -91,8 +89,7 @@ impl<'a> Shares<'a> {
         (self.ranges_held(job), lead.copied().unwrap_or_default())
     }
 
-    /// Whether a range of `job` must not queue at a worker: others want the slot too, or it would
-    /// wait behind theirs.
+    /// Whether a range of `job` may only go to an idle slot. Queued at a worker, it would either take a slot that other identities wait for, or wait behind their ranges.
     pub(super) fn needs_idle_slot(&self, job: JobId) -> bool {
         let own = owner(self.state, job);
         self.ranges_held(job) == 0 || self.waiting_owners.iter().any(|other| *other != own)

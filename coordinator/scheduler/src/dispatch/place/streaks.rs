@@ -1,6 +1,4 @@
-//! A worker on which a function has a [streak](crate::dispatch::health) of failures gets only
-//! probes, as long as another worker can do the work. If the function fails everywhere, nobody is
-//! held back.
+//! Throttles a worker on which a function has a [streak](crate::dispatch::health) of failures. The worker gets only single test calls (probes), as long as another worker can do the work. If the function fails everywhere, no worker is throttled.
 
 use allhands_common::id::WorkerId;
 use allhands_common::range::TaskRange;
@@ -11,7 +9,7 @@ use crate::dispatch::handlers::Placer;
 use crate::dispatch::health::{FunctionHealth, Probe};
 use crate::dispatch::workers::Worker;
 
-/// What a worker may get of a batch's calls that have not run yet.
+/// How many of a batch's untried calls a worker may be assigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CallAllowance {
     Unlimited,
@@ -20,7 +18,7 @@ enum CallAllowance {
 }
 
 impl Placer<'_> {
-    /// Refuses a worker whose next probe is not due. Its pause has a timer of its own.
+    /// Rejects a failing worker until its next probe is due. No retry time is returned, because a timer is already set for that probe.
     pub(super) fn streak_filter(&self, candidate: CandidateBatch) -> impl WorkerFilter {
         let function = self.function_health(candidate);
         move |worker| match function.map(|function| self.allowance(candidate, function, worker)) {
@@ -29,7 +27,7 @@ impl Placer<'_> {
         }
     }
 
-    /// Narrows `within` to a probe, if that is what the worker gets.
+    /// If the worker may get only a probe, picks the task from `within` to use for it.
     pub(super) fn choose_probe(
         &self,
         candidate: CandidateBatch,
@@ -47,7 +45,7 @@ impl Placer<'_> {
         let run = self.backlog.get(&candidate.batch)?.pending.intersection(within).next()?;
         let further = match probe {
             Probe::Next | Probe::Control => 0,
-            // Multiples of the golden ratio spread evenly.
+            // Pick a pseudo-random offset. Multiples of the golden ratio are spread evenly over the range.
             Probe::SkipAhead => {
                 let share = self.attempts.next_number().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
                 ((share * u64::from(run.len())) >> 32) as u32
@@ -56,8 +54,7 @@ impl Placer<'_> {
         Some((probe, TaskRange::new(run.start + further, run.start + further + 1)))
     }
 
-    /// The record of the batch's function, if the function has failed and the batch has no
-    /// affinity.
+    /// The success and failure history of the batch's function. `None` if the function has never failed, or if an affinity pins the batch to a worker.
     pub(super) fn function_health(
         &self,
         CandidateBatch { batch, .. }: CandidateBatch,

@@ -1,5 +1,4 @@
-//! The worker and thread count of a range. A call that prefers threads has one executor per worker.
-//! Its `n_jobs` is divided among the workers and never exceeded.
+//! Chooses the worker and thread count of a range. A `Parallel` call that prefers threads has one executor per worker. Its `n_jobs` threads are divided among the workers, and never exceeded.
 
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::policy::Prefer;
@@ -17,14 +16,12 @@ pub(in crate::dispatch) struct Assignment {
     pub(in crate::dispatch) worker: WorkerId,
     /// Number of threads that share the range.
     pub(in crate::dispatch) threads: u16,
-    /// How many of those have no task. 0 for processes.
+    /// How many of the `threads` have no task. Always 0 if the tasks run in processes.
     pub(in crate::dispatch) idle_threads: u32,
 }
 
 impl Placer<'_> {
-    /// Assigns the next range of a batch to `worker`, which has room for its class. If the call has
-    /// no threads left for it, chooses a worker that already runs the call. `None` if those have no
-    /// room.
+    /// Assigns the next range of a batch to `worker`, which is known to have room. If `n_jobs` leaves no threads for that worker, chooses a worker that already runs the call instead. Returns `None` if no such worker has room.
     pub(in crate::dispatch) fn assignment(
         &self,
         class: ClassId,
@@ -53,13 +50,12 @@ impl Placer<'_> {
         if share > 0 && !threads_by_worker.contains_key(&worker) {
             return Some(assign(worker, share));
         }
-        // A worker that runs the call may take another range with as many threads. It gets fewer if
-        // a new leader has overestimated them, so that the total returns to the cap.
+        // A worker that already runs the call may take another range with the same thread count. The count is lowered if a new leader has overestimated the threads in use, so that the total returns to the cap.
         let choices = threads_by_worker.iter().filter_map(|(worker, threads)| {
             let threads = (*threads).min(cap.saturating_sub(out - threads));
             let worker_state =
                 self.workers.get(worker).filter(|worker_state| worker_state.is_usable())?;
-            // Its threads may belong to another batch of the call that needs less.
+            // Check the resources again: the worker may be running another batch of the call, which needs fewer.
             let able = worker_state.can_run(&class.required_resources, &class.program);
             let room =
                 able && threads > 0 && worker_state.has_room(&class.required_resources, Some(batch.job), false);
@@ -68,9 +64,7 @@ impl Placer<'_> {
         choices.min_by_key(|choice| choice.idle_threads == 0)
     }
 
-    /// Assigns the next range of a batch to idle threads of its call, even on a worker that holds
-    /// its share of ranges: tasks that arrive one by one make a range each. If `others_wait` for
-    /// room, only a batch with a thread for each task may do that.
+    /// Assigns the next range of a batch to idle threads of its call, even if their worker is at its usual limit of ranges. Tasks that arrive one by one each form a range, and would otherwise leave threads idle. If `others_wait` for room, this is allowed only if `n_jobs` covers all tasks of the batch.
     pub(in crate::dispatch) fn assign_to_idle_threads(
         &self,
         class: ClassId,

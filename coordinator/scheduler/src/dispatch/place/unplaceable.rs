@@ -1,6 +1,4 @@
-//! Tasks that no worker can ever run fail soon, with an error that says what is missing. Their user
-//! would otherwise wait for ever. In a cluster without any worker, tasks wait for one. So do those
-//! that the workers of a pool could run.
+//! Fails the tasks that no worker can run, with an error that says what is missing. Their user would otherwise wait for ever. Tasks do keep waiting if the cluster has no worker at all, or if a worker pool could start a suitable one.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -19,16 +17,16 @@ use crate::dispatch::handlers::TaskHandler;
 use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::workers::{Worker, Workers};
 
-/// Maximum number of workers that an error names. They are usually alike.
+/// Maximum number of workers that an error lists. Their reasons are usually the same.
 const WORKERS_LISTED_MAX: usize = 8;
 
 impl Workers {
-    /// Whether there are workers, and none of them can run a class.
+    /// Whether the cluster has workers, but none of them can run the tasks of this class.
     fn is_unplaceable(&self, id: ClassId) -> bool {
         self.slots() > 0 && self.class(id).is_some_and(|class| class.eligible_workers.is_empty())
     }
 
-    /// Each worker's name, with the reason why it cannot run such a task.
+    /// Each worker's name, with the reason why it cannot run a task of `program` that requires `need`.
     pub(in crate::dispatch) fn rejection_reasons<'a>(
         &'a self,
         program: &'a Program,
@@ -52,8 +50,7 @@ impl Workers {
 }
 
 impl TaskHandler<'_> {
-    /// Handles a queued class that found no room. If no worker suits it, starts the grace period
-    /// for one that may be joining.
+    /// Handles a class of queued tasks for which no worker has room. If no worker could ever run them, starts a grace period in which a suitable worker may still join.
     pub(super) fn on_no_worker_free(&mut self, now: Instant, id: ClassId) {
         self.schedule_deadlock_check(now, id);
         let is_unplaceable =
@@ -94,7 +91,7 @@ impl TaskHandler<'_> {
     }
 }
 
-/// Why a worker is not given such a task.
+/// Why a worker does not get a task of `program` that requires `need`.
 fn rejection_reason(worker: &Worker, program: &Program, need: &Resources) -> String {
     if let Some(obstacle) = program.platform.incompatibility(&worker.platform) {
         return obstacle;

@@ -1,7 +1,6 @@
-//! Cached calls that their callers compute ([`CacheStep`]). The first caller that misses reserves
-//! the key, and the others wait until it stores its result, releases the key, or ends.
+//! Cached calls whose result the caller computes in its own process ([`CacheStep`]). The first caller that misses the cache reserves the key. The other callers wait until the first stores its result, releases the key, or ends.
 //!
-//! A new leader knows no reservation. At worst a result is then computed twice.
+//! Reservations are lost when the leader changes. At worst a result is then computed twice.
 
 use alloc::collections::BTreeMap;
 use alloc::collections::btree_map::Entry;
@@ -37,7 +36,7 @@ struct Reservation {
     waiting_steps: Vec<TaskId>,
 }
 
-/// A job's program, or one of its tasks.
+/// Who makes a cached call: a task of the job, or the job's program if `task` is `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Caller {
     job: JobId,
@@ -83,7 +82,7 @@ impl SingleFlight {
 }
 
 impl TaskHandler<'_> {
-    /// Carries out a step whose key the cache does not have.
+    /// Performs a [`CacheStep`] after the lookup of its key has missed.
     pub(super) fn run_cache_step(
         &mut self,
         now: Instant,
@@ -118,8 +117,7 @@ impl TaskHandler<'_> {
                 }
             }
             CacheStep::Store { .. } | CacheStep::Upload { .. } => {
-                // The waiters join its computation when they are looked up again, or find its
-                // result.
+                // Register this step as the key's computation. When the waiters are looked up again, they either wait for it or find its result in the cache.
                 let waiting = reserved.remove(&key).map(|one| one.waiting_steps).unwrap_or_default();
                 if let Entry::Vacant(vacant) = flights.in_progress.entry(key) {
                     vacant.insert(Computation { computing_task: task, waiting: Vec::new() });

@@ -26,17 +26,17 @@ const LISTED_WORKERS_MAX: usize = 8;
 pub enum Explanation {
     /// The cluster has no such batch (any more).
     UnknownBatch,
-    /// The batch has only `tasks` tasks.
+    /// The task's index is beyond the end of its batch, which has only `tasks` tasks so far.
     NotSubmitted { tasks: u32 },
-    /// It has an outcome.
+    /// The task has an outcome.
     Ended {
         ending: TaskEnd,
-        /// How often it was begun, as far as that is recorded.
+        /// How many times the task was started, as far as that is recorded.
         attempts: u32,
-        /// The name of its last worker, if that is recorded.
+        /// The worker that ran the task last, if that is recorded.
         worker_name: Option<String>,
     },
-    /// Its batch was stopped before it ran.
+    /// The task's batch was stopped before the task ran.
     Stopped { reason: String },
     /// The task is queued or running on a worker.
     Assigned {
@@ -44,63 +44,63 @@ pub enum Explanation {
         /// The worker's name, see [`State::worker_name`].
         worker_name: String,
         attempt: AttemptId,
-        /// Whether the worker said that the attempt runs.
+        /// Whether the worker has reported the attempt as running.
         running: bool,
-        /// Milliseconds since it was assigned.
+        /// Milliseconds since the task was assigned.
         elapsed_ms: u64,
     },
-    /// It has begun, and waits for the outcomes of others: it occupies no slot.
+    /// The task has started, and has given up its slot to wait for the outcomes of other tasks.
     Blocked {
-        /// The name of its worker.
+        /// The worker on which the task is blocked.
         worker_name: String,
         awaited: Vec<TaskId>,
     },
-    /// It starts once others have ended.
+    /// The task starts once its dependencies have ended.
     AwaitsDependencies {
         /// The dependencies that have not ended.
         unfinished: Vec<TaskId>,
     },
-    /// It was merged with an equal call.
+    /// The task was merged into the equal call `target`, and shares its outcome.
     Merged { target: TaskId },
-    /// It waits until its delay is over, or to be tried again.
+    /// The task waits for its initial delay, or for the backoff before a retry.
     Delayed {
         until: ClusterTime,
         /// Number of tries so far.
         tries: u32,
     },
-    /// A log entry about it is being committed.
+    /// A log entry about the task is being committed.
     AwaitsCommit,
-    /// The cache is asked for its result.
+    /// The task's result is being looked up in the cache.
     AwaitsCache,
     /// Another task with the same cache key computes its result.
     SharesComputation { computing_task: TaskId },
-    /// A new leader waits for workers to say what they hold.
+    /// A new leader is waiting for the workers to report which tasks they are running.
     Resuming {
         /// The number of workers that have not registered yet.
         workers: usize,
     },
-    /// Its client does not read its results.
+    /// The batch is paused because its client has too many unread results.
     ResultsUnread {
         /// Bytes that wait to be read.
         bytes: u64,
     },
-    /// Its call runs as many tasks at once as it may.
+    /// The task's call has reached its concurrency limit, `n_jobs`.
     AtConcurrencyLimit { cap: u32 },
-    /// No worker can run it.
+    /// No worker is able to run the task.
     Unplaceable {
         /// Each worker's name, and what it lacks.
         workers: Vec<(String, String)>,
     },
-    /// It waits for a slot, but not on these workers.
+    /// The task waits for a slot, and will not be sent to the listed workers.
     AvoidsWorkers {
-        /// Each worker's name, and why.
+        /// Each avoided worker's name, and the reason for avoiding it.
         workers: Vec<(String, String)>,
     },
-    /// It waits for a slot.
+    /// The task waits for a free slot.
     Queued {
-        /// Tasks before it in its batch.
+        /// The number of pending tasks ahead of this one in its batch.
         tasks_ahead: u32,
-        /// The other jobs that hold the most slots, each with its identity.
+        /// The other jobs that hold the most slots, each with its owner's name.
         slot_holders: Vec<(JobId, String)>,
     },
 }
@@ -108,13 +108,13 @@ pub enum Explanation {
 /// What became of a task that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TaskEnd {
-    /// It has a value.
+    /// The task succeeded.
     Value,
-    /// Its function returned an error.
+    /// The task's function returned an error that has no text.
     ReturnedError,
-    /// It failed.
+    /// The task failed for the given reason.
     Failed { reason: String },
-    /// It returned another execution.
+    /// The task returned a handle to task `to`, whose outcome becomes its own.
     Forwarded { to: TaskId },
     /// Only its client knows the outcome: the state has no details for this task.
     DeliveredToClient,
@@ -297,7 +297,7 @@ impl Dispatcher {
         )
     }
 
-    /// The jobs beside `own` that hold the most slots.
+    /// The jobs that hold the most slots, excluding the job `own`, each with its owner's name.
     fn top_slot_holders(&self, state: &State, own: JobId) -> Vec<(JobId, String)> {
         let others = self.backlog.queues().running_ranges().iter().filter(|(job, _)| **job != own);
         let mut others: Vec<_> = others.collect();

@@ -1,5 +1,4 @@
-//! Events that the leader collects for the history, and the methods through which the shell takes
-//! them.
+//! Collects events for the job history. The server's event loop takes them from here and stores them.
 
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
@@ -30,22 +29,21 @@ const SAMPLED_BATCHES_MAX: usize = 256;
 /// response can hold.
 const LIVE_BATCHES_MAX: usize = 2048;
 
-/// Number of consecutive failures that are decoded one by one. The rest count as copies of the next
-/// one.
+/// In a run of failed tasks, only this many errors are decoded individually. All remaining failures are counted as having the same error as the first of them.
 const DECODED_ERRORS_MAX: usize = 256;
 
 impl Dispatcher {
-    /// Starts collecting for [`Self::take_details`].
+    /// Starts buffering the history events that [`Self::take_details`] returns.
     pub fn enable_history(&mut self) {
         self.records.history_buffer.get_or_insert_default();
     }
 
-    /// Whether [`Self::take_details`] has something.
+    /// Whether any buffered events wait for [`Self::take_details`].
     pub fn has_details(&self) -> bool {
         self.records.history_buffer.as_ref().is_some_and(|buffer| !buffer.is_empty())
     }
 
-    /// Takes everything that was observed since the last call.
+    /// Returns the history events that were buffered since the last call, and empties the buffer.
     pub fn take_details(&mut self, state: &State, clock_ms: u64) -> Vec<Details> {
         let unread = self.backlog.iter().take(SAMPLED_BATCHES_MAX).filter_map(|(id, active)| {
             let batch = state.batches.get(id)?;
@@ -111,7 +109,7 @@ impl Dispatcher {
 }
 
 impl Records {
-    /// Records a worker's observation of one of its own attempts. Ignores other attempts.
+    /// Records what a worker has observed about an attempt. Ignores it unless the attempt is assigned to that worker.
     pub(in crate::dispatch) fn note_observation(
         &mut self,
         attempts: &Attempts,
@@ -131,8 +129,7 @@ impl Records {
         self.push_event(attempt_state.job, || Event::Observed { attempt, observation });
     }
 
-    /// Notes the errors among outcomes that begin with task `first`, and the executions that were
-    /// returned.
+    /// Adds the errors and the returned task handles in `outcomes` to the history. `first` is the task of the first row.
     pub(in crate::dispatch) fn note_outcomes(
         &mut self,
         batch: &Batch,
@@ -226,8 +223,7 @@ impl Records {
     }
 }
 
-/// The limit that tasks of a policy reach first, on a worker with `total` in a cluster with
-/// `slots`.
+/// Why tasks with this policy would have to queue: the limit that they reach first, on a worker with the resources `total` in a cluster of `slots` slots.
 pub(in crate::dispatch) fn queue_reason(
     policy: &Policy,
     total: &Resources,

@@ -1,4 +1,4 @@
-//! A bounded buffer of observations that the history has not taken yet. Excess items are dropped.
+//! A bounded buffer of task spans and events that wait to be written to the job history. Excess items are dropped.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -9,14 +9,13 @@ use allhands_common::wire::record::{Moment, Stretch};
 
 use allhands_common::sorted::SortedMap;
 
-/// Approximate size limit of one [`Details`]. A message holds four.
+/// Approximate size limit of one [`Details`], chosen so that four fit in a message.
 const DETAILS_BYTES_MAX: usize = 256 << 10;
 
 /// Approximate size limit of the buffer, for all jobs.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
 
-/// Number of errors per job that are buffered singly. Further ones are counted with the last of
-/// their kind.
+/// How many errors per job are buffered individually. A further error only increments the count of the last buffered error of the same kind.
 const ERRORS_PER_JOB_MAX: usize = 256;
 
 /// Maximum size of a span or event without its lists and texts.
@@ -25,7 +24,7 @@ const ITEM_OVERHEAD_BYTES: usize = 192;
 /// Size of a task id in a span.
 const TASK_ID_BYTES: usize = 32;
 
-/// What a span's tasks queued for, and how many slots they got.
+/// Which limit the tasks of a timeline span had to wait for, and how many slots they got.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::dispatch) struct SpanPlacement {
     pub(in crate::dispatch) queued_for: QueueReason,

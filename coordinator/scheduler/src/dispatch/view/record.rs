@@ -1,13 +1,9 @@
 //! The record: what happened to tasks, and when. It is only for display and never affects
 //! scheduling.
 //!
-//! The newest [`STRETCHES_MAX`] stretches of each job are kept. A *stretch* starts as the range of
-//! an attempt, and is split where its tasks fare differently. Outcomes that arrive in order are
-//! merged, so a large range stays one stretch. Tasks of kept batches are not merged, because users
-//! tell them apart. The cost is therefore per range or report, never per task.
+//! The newest [`STRETCHES_MAX`] stretches of each job are stored. A *stretch* is consecutive tasks with the same times and the same end. It starts as the range of an attempt, and is split where its tasks fare differently. Outcomes that arrive in order are merged, so a large range stays one stretch. Tasks that users hold handles on are not merged, because users tell them apart. The cost is therefore per range or report, never per task.
 //!
-//! A record outlives its job, because users often look after the program has ended. The history, if
-//! there is one, gets an attempt's stretches when the attempt is over.
+//! A record outlives its job, because users often inspect it after the program has ended. If the job history is enabled, it gets an attempt's stretches when the attempt ends.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -32,7 +28,7 @@ use crate::state::Batch;
 /// Maximum stretches per job. At about 250 bytes each, that is a megabyte.
 const STRETCHES_MAX: usize = 4096;
 
-/// Maximum dependencies per job, at 28 bytes each.
+/// Maximum number of dependency edges that are recorded per job. Each takes 28 bytes.
 const EDGES_MAX: usize = 16_384;
 
 /// Maximum stretches of all jobs. Beyond it the oldest jobs are forgotten.
@@ -47,32 +43,32 @@ const READY_TIMES_MAX: usize = 16_384;
 /// The invariant check recounts only records with at most this many stretches.
 const CHECKED_STRETCHES_MAX: usize = 200;
 
-/// What is recorded of all jobs.
+/// The timelines of recent jobs.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Records {
     /// The time of the current step.
     pub(in crate::dispatch) now: Moment,
-    /// The buffer for the history, if there is one.
+    /// Spans and events that wait to be written to the job history. `None` if the history is disabled.
     pub(in crate::dispatch) history_buffer: Option<HistoryBuffer>,
     jobs: BTreeMap<JobId, Record>,
     /// The stretches of open attempts.
     open_attempts: BTreeMap<AttemptId, OpenAttempt>,
-    /// Ranges that became ready after submission, by first task: the range's end, and the time.
+    /// When tasks became ready, if that was later than their submission. Maps (batch, first task) to (end of the range, time).
     ready_times: SortedMap<(BatchId, u32), (u32, Moment)>,
     /// Number of stretches of all jobs.
     total_stretches: usize,
 }
 
-/// What is recorded of a job.
+/// The timeline of one job.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Record {
-    /// Number of the first retained stretch.
+    /// The sequence number of `stretches[0]`. Earlier stretches have been dropped.
     first_stretch_number: u64,
-    /// In order of assignment. An empty stretch was merged into another.
+    /// The job's stretches in order of assignment. One with an empty range is a tombstone, left behind by a merge.
     stretches: VecDeque<Stretch>,
-    /// Evicted stretches of open attempts, by number. The history still needs them.
+    /// Stretches that the size limit pushed out of `stretches` while their attempts were still running, by number. They stay here until the history has received them.
     evicted: SortedMap<u64, Stretch>,
-    /// Batches of these stretches.
+    /// The batches that the recorded stretches belong to.
     batches: HashMap<BatchId, RecordedBatch>,
     edge_count: usize,
 }
@@ -82,7 +78,7 @@ pub(in crate::dispatch) struct Record {
 pub(in crate::dispatch) struct RecordedBatch {
     pub(in crate::dispatch) spec: Arc<BatchSpec>,
     pub(in crate::dispatch) parent: Option<TaskId>,
-    /// Number of its stretches.
+    /// How many recorded stretches belong to this batch.
     stretch_count: usize,
 }
 
@@ -260,7 +256,7 @@ impl Records {
             return;
         }
         if frees_lane && lanes <= 1 {
-            // The rest of the range has inherited the start time of its first task.
+            // The remaining tasks still carry the start time of the original range. With a single thread, they really start now.
             self.update_unfinished(attempt, TaskRange::new(range.end, u32::MAX), |rest| {
                 if rest.range.start == range.end && rest.pauses.is_empty() {
                     rest.started_at = rest.started_at.and(Some(now));
@@ -296,7 +292,7 @@ impl Records {
         self.update_finished(attempt, range, |stretch| stretch.committed_at = Some(now));
     }
 
-    /// Closes an attempt. Its unfinished tasks count as given up.
+    /// Ends the recording of an attempt, and passes its stretches to the history. Its unfinished tasks are marked as abandoned.
     pub(in crate::dispatch) fn close_attempt(&mut self, attempt: AttemptId) {
         self.note_abandoned(attempt, TaskRange::new(0, u32::MAX));
         let Some((open_attempt, buffer)) =
@@ -337,7 +333,7 @@ impl Records {
         all == self.total_stretches && self.jobs.values().all(Record::is_consistent)
     }
 
-    /// What is recorded of a job.
+    /// The timeline of a job, if it is still recorded.
     pub(in crate::dispatch) fn get(&self, job: JobId) -> Option<&Record> {
         self.jobs.get(&job)
     }
@@ -525,13 +521,13 @@ impl Record {
         numbered.filter(|(_, stretch)| !stretch.range.is_empty())
     }
 
-    /// A batch of these stretches.
+    /// The description of a batch that has stretches in this record.
     pub(in crate::dispatch) fn batch(&self, id: BatchId) -> Option<&RecordedBatch> {
         self.batches.get(&id)
     }
 
     fn is_consistent(&self) -> bool {
-        // This runs after each step, so long records are skipped. They were checked while short.
+        // This check runs after every step, so it skips large records. They were checked while they were small.
         if self.stretches.len() > CHECKED_STRETCHES_MAX {
             return true;
         }
@@ -547,7 +543,7 @@ impl Record {
         }
     }
 
-    /// Copies the stretches of an attempt.
+    /// Copies the stretches of an attempt into the history buffer.
     fn copy_spans(&self, open_attempt: &OpenAttempt, into: &mut HistoryBuffer) {
         let stretches = open_attempt.stretch_numbers.iter().filter_map(|number| {
             match number.checked_sub(self.first_stretch_number) {
@@ -562,7 +558,7 @@ impl Record {
         }
     }
 
-    /// Adds a stretch of a batch that is known.
+    /// Appends a stretch and returns its number. Its batch must already be in `batches`.
     fn push(&mut self, stretch: Stretch) -> u64 {
         if let Some(entry) = self.batches.get_mut(&stretch.batch) {
             entry.stretch_count += 1;
@@ -588,7 +584,7 @@ impl Record {
         }
     }
 
-    /// Drops a stretch that was merged into another. It had no edges.
+    /// Drops a stretch that was merged into another. Only stretches without edges are merged, so `edge_count` does not change.
     fn drop_merged(&mut self, number: u64) {
         self.drop_evicted(number);
         if let Some(stretch) = self.get_mut(number) {

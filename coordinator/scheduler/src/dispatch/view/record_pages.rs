@@ -1,4 +1,4 @@
-//! Pages of the record, for operators.
+//! Splits a job's recorded timeline into pages, for operators' requests. Its entries are *stretches*: consecutive tasks with the same times and the same end.
 
 use alloc::vec::Vec;
 
@@ -62,8 +62,7 @@ impl Dispatcher {
         Some(page)
     }
 
-    /// A job's unassigned tasks, from at most `batches_max` batches, and the number of stretches
-    /// that are left out.
+    /// Describes a job's unassigned tasks as stretches, from at most `batches_max` batches. Also returns how many stretches did not fit.
     pub(super) fn waiting_stretches(
         &self,
         state: &State,

@@ -21,7 +21,7 @@ use crate::dispatch::Dispatcher;
 /// How long a worker's report stays valid. A worker that runs tasks sends a new one every second.
 const REPORT_TTL: Duration = Duration::from_secs(3);
 
-/// A straggler has run this many times as long as its peers did, and at least [`STRAGGLER_MS_MIN`].
+/// A task is a straggler once it has run this many times as long as similar tasks did on average, and for at least [`STRAGGLER_MS_MIN`].
 const STRAGGLER_FACTOR: u64 = 5;
 pub(in crate::dispatch) const STRAGGLER_MS_MIN: u64 = 3000;
 
@@ -120,7 +120,7 @@ impl OpenTask<'_> {
 }
 
 impl Dispatcher {
-    /// What workers use now, and what the functions of unfinished jobs have used.
+    /// The current load of each worker, and the resources that each function of the unfinished jobs has consumed.
     pub fn usage(&self, now: Instant, state: &State) -> Usage {
         let workers =
             self.usages.fresh_reports(now).map(|(id, report)| (id, state.worker_name(id), report.load));
@@ -133,7 +133,7 @@ impl Dispatcher {
         }
     }
 
-    /// What the functions of a job have used.
+    /// The resources that each function of a job has consumed so far.
     pub fn function_usage(&self, job: JobId) -> Vec<(String, FunctionUsage)> {
         self.usages.functions.get(&job).cloned().into_iter().flatten().collect()
     }
@@ -232,9 +232,7 @@ impl Dispatcher {
             })?;
             let batch = state.batches.get(&attempt.batch)?;
             let measured = self.backlog.estimated_cost(state, attempt.batch, batch).task_ns;
-            // The peers may have ended under an earlier leader. Then a needless copy is better than
-            // a job that hangs. A call that a task submits is a batch of its own, which does not
-            // show its peers.
+            // There is no measurement if similar tasks ended under an earlier leader. Assume that they were fast, because a needless copy is better than a job that hangs. A single child call is its own batch, so the batch does not reveal whether similar tasks have ended.
             let is_inherited_single_call = batch.task_count == 1 && sample.attempt.term < self.term();
             let may_have_peers = batch.ended_count() > 0 || is_inherited_single_call;
             let unmeasured = (batch.spec.options.speculates && may_have_peers).then_some(0);

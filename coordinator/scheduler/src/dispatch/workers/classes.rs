@@ -14,11 +14,11 @@ use allhands_common::time::Instant;
 use super::{Worker, Workers};
 use crate::state::Job;
 
-/// What a batch needs of a worker, interned.
+/// Identifies a [`Class`]: a program and the resources that its tasks need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::dispatch) struct ClassId(u32);
 
-/// What the tasks of a class need, and which workers can ever hold one.
+/// The requirements of a class's tasks, and the workers that meet them.
 #[derive(Debug)]
 pub(in crate::dispatch) struct Class {
     pub(in crate::dispatch) required_resources: Resources,
@@ -29,7 +29,7 @@ pub(in crate::dispatch) struct Class {
 }
 
 impl Class {
-    /// Workers that can hold a task and have less than this load, least loaded first.
+    /// The eligible workers whose load is below `load`, least loaded first.
     pub(in crate::dispatch) fn workers_below_load(
         &self,
         load: u32,
@@ -47,7 +47,7 @@ pub(super) struct Classes {
 }
 
 impl Classes {
-    /// Adds a worker to the classes that it suits.
+    /// Adds a worker to every class whose tasks it can run.
     pub(super) fn add_worker(&mut self, id: WorkerId, worker: &Worker) {
         for class in self.by_id.values_mut() {
             if worker.can_run(&class.required_resources, &class.program) {
@@ -77,7 +77,7 @@ impl Classes {
 }
 
 impl Workers {
-    /// The class of a batch's tasks. A new one gets every suitable worker.
+    /// Returns the class of a batch's tasks. If it does not exist yet, creates it and lists all suitable workers in it.
     pub(in crate::dispatch) fn intern_class(&mut self, job: &Job, policy: &Policy) -> ClassId {
         let program = &job.program;
         let need = &policy.resources;
@@ -110,7 +110,7 @@ impl Workers {
         self.classes.by_id.iter()
     }
 
-    /// Since when tasks of a class have been queued that no present worker can run.
+    /// When the leader first found that no worker can run the queued tasks of a class.
     pub(in crate::dispatch) fn unplaceable_since_mut(
         &mut self,
         id: ClassId,

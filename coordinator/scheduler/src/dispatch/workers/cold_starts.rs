@@ -1,10 +1,6 @@
-//! Ranges that wait for their program to start. They count against their own job on that worker,
-//! and against no other.
+//! Cold starts: ranges that wait for their program to start on a worker. Their slots count as occupied only for their own job, and are *lent* to other jobs meanwhile.
 //!
-//! A worker is *warm* for a job once it has run one of its tasks. Ranges that wait on a cold worker
-//! move to idle warm ones, so that a job does not wait for its slowest download or installation.
-//! They never leave a warm worker for that reason: a task that is slow to start everywhere would
-//! visit every worker.
+//! A worker is *warm* for a job once it has run one of the job's tasks. Ranges that wait on a cold worker move to idle warm workers, so that a job does not wait for its slowest download or installation. Ranges that wait on a warm worker stay, because a task that is slow to start everywhere would otherwise visit every worker.
 
 use allhands_common::id::{AttemptId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
@@ -14,7 +10,7 @@ use super::{FULL_LOAD, Worker, Workers};
 use crate::dispatch::attempts::{Attempt, Attempts};
 
 impl Worker {
-    /// The occupied slots, without those that other jobs lend to `job`.
+    /// The slots that count as occupied for `job`. This omits the slots in which other jobs only wait for their programs to start.
     pub(in crate::dispatch) fn slots_held(&self, job: Option<JobId>) -> u32 {
         let others = self.lent_slots.iter().filter(|(by, _)| job.is_some_and(|job| job != **by));
         self.occupied.cpus.saturating_sub(others.map(|(_, slots)| *slots).sum())
@@ -54,7 +50,7 @@ impl Workers {
         self.warm_by_job.remove(&job);
     }
 
-    /// Whether an attempt waits for a start on a cold worker, while others are warm.
+    /// Whether an attempt waits for its program to start on a worker that has never run its job, although other workers have.
     pub(in crate::dispatch) fn is_cold_starting(&self, id: AttemptId, attempt: &Attempt) -> bool {
         self.get(&attempt.worker).is_some_and(|worker| worker.starting_attempts.contains(&id))
             && self
@@ -78,14 +74,14 @@ impl Workers {
         )
     }
 
-    /// The workers on which some job lends slots.
+    /// The usable workers with slots that only wait for a program to start, and that other jobs may use meanwhile.
     pub(in crate::dispatch) fn with_lent_slots(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
         self.slot_lenders
             .iter()
             .filter_map(|id| Some((*id, self.get(id).filter(|one| one.is_usable())?)))
     }
 
-    /// Whether ranges of `job` wait for a start on some worker.
+    /// Whether ranges of `job` wait for its program to start on some worker.
     pub(in crate::dispatch) fn is_job_starting(&self, job: JobId) -> bool {
         self.with_lent_slots().any(|(_, worker)| worker.lent_slots.contains_key(&job))
     }

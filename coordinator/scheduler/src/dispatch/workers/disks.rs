@@ -1,8 +1,7 @@
 //! A worker whose disk is faulty is *quarantined*: it gets no tasks and keeps no new blobs, like
 //! one that drains.
 //!
-//! Such a worker can still run many tasks, and an overloaded disk cannot be told from one that
-//! hangs. So it is reinstated for tasks that no other worker can run, which would otherwise fail.
+//! A quarantined worker can still run many tasks, and its disk may only be overloaded. So it is *reinstated* for tasks that no other worker can run, which would otherwise fail.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -26,13 +25,13 @@ const REINSTATEMENT_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct BadDisk {
     fault: DiskFault,
-    /// The heartbeat with which it was last reported.
+    /// The number of the last heartbeat that reported the fault.
     reported_in_heartbeat: u64,
     reinstated_until: Instant,
 }
 
 impl Worker {
-    /// What is wrong with its disk.
+    /// The fault that the worker reports for its disk, if any.
     pub(in crate::dispatch) fn disk_fault(&self) -> Option<&DiskFault> {
         self.bad_disk.as_ref().map(|disk| &disk.fault)
     }
@@ -58,7 +57,7 @@ impl Workers {
         !all.is_empty()
     }
 
-    /// Puts a worker to use for a while, if it is quarantined.
+    /// Suspends a worker's quarantine for [`REINSTATEMENT_PERIOD`]. Does nothing if the worker is not quarantined.
     pub(in crate::dispatch) fn reinstate(&mut self, now: Instant, id: WorkerId) {
         if self.get(&id).is_some_and(|worker| worker.is_quarantined) {
             self.update(id, |worker| {

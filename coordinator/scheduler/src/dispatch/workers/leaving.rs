@@ -1,7 +1,6 @@
-//! Idle workers that want to leave. Unlike draining ones they still take tasks, and keep a blob
-//! until another worker has it.
+//! Idle workers that want to shut down. Unlike draining workers, they still accept tasks, and keep each blob until another worker has it.
 //!
-//! If all want to leave, one counts as staying. The blobs gather there, and the others can go.
+//! If all workers want to leave, one is treated as staying. The blobs are moved to that worker, so that the others can go.
 
 use allhands_common::id::WorkerId;
 

@@ -30,7 +30,7 @@ pub(in crate::dispatch) struct LostWorker {
     pub(in crate::dispatch) name: String,
     pub(in crate::dispatch) resources: Resources,
     pub(in crate::dispatch) lost_at: Instant,
-    /// Whether it was still connected.
+    /// Whether the worker timed out while its connection was still open.
     pub(in crate::dispatch) was_connected: bool,
 }
 
@@ -57,7 +57,7 @@ impl Workers {
 }
 
 impl Dispatcher {
-    /// How a worker was lost, if it was and has not come back.
+    /// When and how a worker was lost. `None` if it was not lost, or has come back.
     pub fn loss_of(&self, now: Instant, id: WorkerId) -> Option<WorkerLoss> {
         Some(self.workers.lost().get(&id)?.view(now))
     }
@@ -118,7 +118,7 @@ impl Dispatcher {
         self.blob_handler().on_replica_disconnected(id);
     }
 
-    /// Restores a worker that was given up and has reappeared on its old connection.
+    /// Restores a worker that was declared lost and has reappeared on its old connection.
     pub(super) fn restore_lost_worker(
         &mut self,
         now: Instant,
@@ -186,15 +186,14 @@ impl AttemptHandler<'_> {
         if crate::planted("lost_worker_not_requeued") {
             return;
         }
-        // Blocked tasks were not running, so they are not charged.
+        // Blocked tasks were not running, so the loss does not count as one of their tries.
         let (blocked, open): (Vec<TaskRange>, Vec<TaskRange>) =
             open.iter().partition(|range| blocked.covers(**range));
         for range in &blocked {
             self.task_handler().return_to_pending(origin.batch, *range);
         }
         let mut rest = open.iter();
-        // Only a running task can have caused the loss. The range's progress is unknown, so its
-        // first task is charged.
+        // Only a running task can have caused the loss. It is unknown how far the range had got, so the loss counts against its first task.
         if let Some(first) = rest.next() {
             self.count_loss_against_task(origin, first.start, out);
             self.task_handler()

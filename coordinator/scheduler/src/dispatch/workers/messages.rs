@@ -1,4 +1,4 @@
-//! Routes each message of a worker to the part that it concerns.
+//! Routes each message from a worker to the part of the dispatcher that handles it.
 
 use alloc::vec::Vec;
 
@@ -30,7 +30,7 @@ impl Dispatcher {
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
         worker.last_seen = now;
         match message {
-            // The shell joins the parts of inventories, serves programs, and arranges direct links.
+            // The server's event loop handles these messages: it reassembles inventories, serves programs, and arranges direct links.
             FromWorker::Register(_)
             | FromWorker::InventoryPart(_)
             | FromWorker::WantProgram { .. }
@@ -132,8 +132,7 @@ impl Dispatcher {
                     let batch = child.batch;
                     let refusal = refusal_reason(&child.spec);
                     out.push(Action::Propose(Command::Call { worker: id, child }));
-                    // The caller learns of a refusal as an outcome, so the batch is opened and then
-                    // stopped.
+                    // A refusal can reach the calling task only as an outcome, so the batch is opened and then stopped.
                     if let Some(message) = refusal {
                         let cause = Cause::Unplaceable { message };
                         let remaining_failure =
@@ -151,8 +150,7 @@ impl Dispatcher {
             }
             FromWorker::Draining => {
                 self.workers.update(id, |worker| worker.draining = true);
-                // Any worker may be needed for its blobs. The next heartbeats decide anew who can
-                // leave.
+                // Idle workers that wanted to leave may now be needed to take over the draining worker's blobs. Their next heartbeats decide again which can leave.
                 self.workers.leaving.clear();
                 self.blob_handler().replan_worker_blobs(id);
             }
@@ -176,12 +174,11 @@ impl Dispatcher {
         if processed
             < core::mem::replace(&mut worker.sent_number_at_heartbeat, worker.last_sent_number)
         {
-            // The last message may have been lost. An empty one reveals the gap.
+            // The last message to the worker may have been lost. Sending an empty message lets the worker notice the gap in the numbers.
             self.workers.mark_for_flush(id);
         }
         self.workers.forget_starting(id);
-        // This precedes the inventory, so that tasks that still wait for a sent outcome are
-        // answered again.
+        // Do this before handling the inventory, so that an outcome is sent again if a task still waits for it.
         self.workers.forget_processed_outcomes(id, processed);
         self.workers.expire_refusals(now, id);
         self.expire_disk_fault(id);

@@ -1,5 +1,4 @@
-//! Orders to workers. Those of one step travel together, and what a worker was sent is not sent
-//! again.
+//! Queues and sends orders to workers. The orders of one dispatcher step are combined into as few messages as possible.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -14,17 +13,16 @@ use super::{Worker, Workers};
 use crate::Action;
 use crate::dispatch::timers::{Timer, Timers};
 
-/// How long non-urgent orders wait for another order to travel with.
+/// How long non-urgent orders are held back in the hope of sharing a message with an urgent order.
 const ORDER_DELAY: Duration = Duration::from_millis(5);
 
-/// Number of non-urgent orders that are sent without further waiting.
+/// Non-urgent orders are sent at once when this many are queued.
 const DELAYED_ORDERS_MAX: usize = 64;
 
-/// Weighted size of a short order, whose header takes about 60 bytes. See [`Workers::order_sized`].
+/// What a small order counts towards the message size limit: four times its header of about 60 bytes. See [`Workers::queue_sized_order`].
 const SMALL_ORDER_BYTES: usize = 4 * 60;
 
-/// Whether an order stays queued while its worker is absent. Orders that release data are never
-/// repeated, and must not overtake an order to keep it.
+/// Whether an order stays queued while its worker is absent. Orders that release data must stay, because they are never repeated. `Keep` orders stay too, so that a release cannot overtake them.
 const fn is_kept_for_absent_worker(order: &Order) -> bool {
     matches!(
         order,
@@ -38,8 +36,7 @@ impl Workers {
         self.queue_sized_order(id, order, SMALL_ORDER_BYTES);
     }
 
-    /// Like [`Self::order`], for an order with a *weighted size* of at most `bytes`. Bytes of the
-    /// head count four times, because a message's head may be only a quarter of its bulk.
+    /// Like [`Self::queue_order`], for an order that counts `bytes` towards the message size limit. Callers count header bytes four times, because a message's header may be only a quarter as large as its payload.
     pub(in crate::dispatch) fn queue_sized_order(&mut self, id: WorkerId, order: Order, bytes: usize) {
         let worker = self.by_id.get_mut(&id);
         let Some(worker) =
@@ -120,8 +117,7 @@ impl Workers {
         self.get(&worker).is_some_and(|worker| worker.outcomes_in_flight.contains_key(&awaited))
     }
 
-    /// Forgets the outcomes sent in messages up to `processed`. A task that still waits for one has
-    /// missed it, and gets it again.
+    /// Stops treating outcomes as in flight once the worker has `processed` their messages. A task that still waits for such an outcome has missed it, and gets it again.
     pub(super) fn forget_processed_outcomes(&mut self, id: WorkerId, processed: u64) {
         if let Some(worker) = self.by_id.get_mut(&id) {
             worker.outcomes_in_flight.retain(|_, number| *number > processed);
@@ -136,8 +132,7 @@ impl Workers {
         }
     }
 
-    /// Marks a worker for flushing if it still has delayed orders. Otherwise it would get an empty
-    /// message.
+    /// Marks a worker for flushing, but only if it has unsent orders, so that no empty message is sent.
     pub(in crate::dispatch) fn flush_delayed_orders(&mut self, id: WorkerId) {
         if self.get(&id).is_some_and(|worker| !worker.unsent_orders.is_empty()) {
             self.mark_for_flush(id);
@@ -146,10 +141,10 @@ impl Workers {
 }
 
 impl Worker {
-    /// Drops the unsent orders of a worker that is given up, except those that wait for its return.
+    /// Drops the unsent orders of a worker that is declared lost, except those that it must get if it returns.
     pub(super) fn drop_orders(&mut self) {
         self.unsent_orders.retain(is_kept_for_absent_worker);
-        // Their sizes are not known any more, so each ends a message.
+        // The sizes of the remaining orders are not known, so each gets its own message.
         self.message_boundaries = (1..=self.unsent_orders.len()).collect();
         self.current_message_bytes = 0;
     }

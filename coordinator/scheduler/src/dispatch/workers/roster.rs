@@ -1,5 +1,4 @@
-//! Keeps the replicated roster in step with the workers: their registration, their silence, and a
-//! new leader's wait for them.
+//! Keeps the roster, the replicated list of workers, up to date. Handles registrations, timeouts, and a new leader's wait for the workers to register.
 
 use alloc::vec::Vec;
 
@@ -13,8 +12,7 @@ use crate::dispatch::timers::{SilenceCheck, Timer};
 use crate::{Action, Command, State};
 
 impl Dispatcher {
-    /// Whether a later start of a worker's daemon has registered. Messages of `boot` must then be
-    /// ignored: they are late, or two daemons share an identity.
+    /// Whether the worker has since registered with a newer boot id than `boot`. Messages from `boot` must then be ignored: they are late, or two daemons share an identity.
     pub fn is_stale_boot(&self, worker: WorkerId, boot: BootId) -> bool {
         self.workers
             .get(&worker)
@@ -65,7 +63,7 @@ impl Dispatcher {
         self.clients.announce_slots(self.workers.slots(), out);
     }
 
-    /// Gives up a worker that has been silent too long. `at` is when this check was due.
+    /// Declares a worker lost if it has been silent too long. `at` is when this check was due.
     pub(in crate::dispatch) fn check_worker_timeout(
         &mut self,
         at: Instant,
@@ -96,7 +94,7 @@ impl Dispatcher {
         }
     }
 
-    /// Ends a new leader's wait for the roster. Tasks that no worker brought are assigned again.
+    /// Ends a new leader's wait for the workers to register. Tasks that no worker has reported are assigned again.
     pub(in crate::dispatch) fn finish_resume(
         &mut self,
         now: Instant,
@@ -124,7 +122,7 @@ impl Dispatcher {
             None if present => {
                 self.timers.set(now + self.config.worker_timeout, Timer::WorkerTimeout(worker));
             }
-            // It came back while its `LeaveWorker` entry was being committed.
+            // The worker came back while its `LeaveWorker` entry was being committed.
             Some(worker_state) if !present && !worker_state.is_declared_lost => {
                 out.push(Action::Propose(Command::JoinWorker {
                     worker,

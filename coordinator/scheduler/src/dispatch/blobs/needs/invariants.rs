@@ -9,7 +9,7 @@ use super::{ChunkNeeds, SESSION_GROUPS_MAX};
 use crate::dispatch::clients::Clients;
 
 impl ChunkNeeds {
-    /// Checks that runs do not overlap, are counted correctly, and belong to known sessions.
+    /// Checks that task groups do not overlap, are counted correctly, and belong to known sessions.
     pub(in crate::dispatch) fn check_invariants(&self, clients: &Clients) -> Result<(), Violation> {
         let wrong = |what| violated("what tasks map is of one piece", what);
         let mut counts = SortedMap::new();
