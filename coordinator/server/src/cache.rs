@@ -67,7 +67,7 @@ pub(crate) use table::{Page, Table};
 pub(crate) struct CopiedPage {
     /// The page starts after this key.
     pub(crate) start_after: Bound<CacheKey>,
-    /// The last entry that the sender had applied.
+    /// The last log entry that the sender had applied.
     pub(crate) applied_index: LogIndex,
     pub(crate) page: Page,
 }
@@ -94,7 +94,7 @@ pub struct LocalStore {
 }
 
 impl LocalStore {
-    /// Uses `open` to get the store.
+    /// Creates a handle that calls `open` whenever the store is needed.
     pub fn new(open: impl Fn() -> Option<Store> + Send + Sync + 'static) -> Self {
         Self { open: Arc::new(open), unwritten: Arc::default() }
     }
@@ -181,14 +181,14 @@ pub(crate) enum Request {
         caching: Caching,
         now_ms: u64,
         client: answers::UnboundedSender<ToClient>,
-        /// Whether all tasks of the previous peek were hits. Updated by this one.
+        /// Whether all tasks of the client's previous peek were hits. The service updates the flag after this peek.
         all_hits: Arc<AtomicBool>,
     },
     /// Store the outcomes of tasks.
     Publish {
         arguments: Rows,
         outcomes: Rows,
-        /// Where the log has the segment of the outcomes.
+        /// The position of the outcome segment in the log's files.
         extent: Option<Extent>,
         /// Blobs that the outcomes need, held in the embedded worker's store.
         held_blobs: Vec<Blob>,
@@ -196,7 +196,7 @@ pub(crate) enum Request {
         pending_refresh: Option<Arc<PendingRefresh>>,
         owner: String,
         caching: Caching,
-        /// The segment of the arguments, which orders calls in time.
+        /// The id of the argument segment. Segment ids increase, so they show which of two calls is newer.
         argument_segment: SegmentId,
         at_ms: u64,
         task_us: u32,
@@ -208,8 +208,7 @@ pub(crate) enum Request {
         argument_segment: SegmentId,
         pending_refresh: Option<Arc<PendingRefresh>>,
     },
-    /// Remove results until the rest fits `limits`, and report how many were removed. Calls made
-    /// after this request have their arguments in segment `since` or later.
+    /// Remove results until the rest fits `limits`, and report how many were removed. Calls made after this request have their arguments in segment `next_segment` or later.
     Reduce {
         owner: Option<String>,
         selection: CacheSelection,
@@ -229,8 +228,7 @@ pub(crate) enum Request {
     Statistics { owner: Option<String>, now_ms: u64, responder: Responder },
     /// Report which keys have results.
     Find { owner: String, keys: Vec<CacheKey>, now_ms: u64, responder: Responder },
-    /// Report what remains to be copied from other coordinators. If entries were `missed`, clear
-    /// the table first.
+    /// Report what remains to be copied from other coordinators. If this coordinator has `missed` log entries, clear the table first.
     CatchUp { missed: bool },
     /// Store a page from another coordinator.
     ImportPage(CopiedPage),
@@ -316,12 +314,11 @@ pub(crate) struct Cache {
     held_blobs: BTreeMap<BatchId, Vec<Blob>>,
     /// Batches that have a spool.
     spooled_batches: BTreeSet<BatchId>,
-    /// Callers waiting for the result of a `ReduceCache` entry, by its number.
+    /// Callers waiting for the result of a `ReduceCache` log entry, keyed by the number of the reduction.
     pub(crate) pending_reductions: BTreeMap<u64, Responder>,
     /// Number of `ReduceCache` entries that this coordinator has proposed.
     pub(crate) reductions_proposed: u64,
-    /// Calls of the current step whose clients will probably get cache hits before the commit, by
-    /// batch and first task.
+    /// The calls received in this iteration of the loop that will probably be served from the cache before they are committed. Each is identified by its batch and first task.
     pub(crate) expected_hits: BTreeSet<(BatchId, u32)>,
 }
 
@@ -344,8 +341,7 @@ impl Cache {
         }
     }
 
-    /// Queues a range for lookup. `first` puts it at the front, which is for the rest of a partly
-    /// answered lookup.
+    /// Queues a range for lookup. `at_front` is set for the remainder of a partly completed lookup.
     pub(crate) fn queue_lookup(&mut self, batch: BatchId, range: TaskRange, at_front: bool) {
         match at_front {
             true => self.queued_lookups.push_front((batch, range)),
@@ -392,8 +388,7 @@ impl Cache {
         store.map(hold).unwrap_or_default()
     }
 
-    /// Marks the keys of these calls as being refreshed, if older results may exist. The embedded
-    /// program does not read those until the new ones are written.
+    /// Marks the keys of these calls as being refreshed, if older results may exist. An embedded cluster's program does not read these keys until the new results are written.
     pub(crate) fn mark_pending_refresh(
         &self,
         arguments: &Rows,
@@ -420,8 +415,7 @@ impl Cache {
         self.end_spool(*batch);
     }
 
-    /// Gives a batch its spool, if it needs one. Call it before each lookup, which precedes the
-    /// start of the tasks.
+    /// Starts a spool (files from which results are recovered after a crash) if the batch needs one. Call this before each lookup, so that the spool exists before any task starts.
     fn begin_spool(&mut self, batch: BatchId, owner: &str, caching: &Caching) {
         let is_embedded = self.config.local_store.is_some();
         if is_embedded && caching.namespace.starts_with(RUN_PREFIX) && self.spooled_batches.insert(batch) {

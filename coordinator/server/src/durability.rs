@@ -5,7 +5,7 @@
 pub enum Durability {
     /// After `fdatasync`: survives a power loss.
     Disk,
-    /// When the kernel has it: survives the process only. For the embedded cluster and tests.
+    /// Once the kernel has the data. The write survives a crash of the process, but not a power loss. For the embedded cluster and tests.
     Process,
 }
 

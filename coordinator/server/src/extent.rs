@@ -1,8 +1,6 @@
-//! Bytes that stay where the log has written them.
+//! References to bytes inside the Raft log's files.
 //!
-//! A large segment or cached result, of at least `PART_BYTES_MIN` bytes, is not written a second
-//! time. Its store keeps a hard link to the log's file, which outlasts the purge of the log
-//! (decision 37).
+//! A segment or cached result of at least `EXTENT_BYTES_MIN` bytes is not written a second time. Its store keeps a hard link to the log's file, which outlasts the purge of the log (decision 37).
 
 use std::fs::File;
 use std::io;
@@ -10,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Shorter parts of an entry are copied, because a file holds them in whole pages.
+/// Smaller slices of a log entry are copied instead of referenced, because each reference keeps whole pages of the file allocated.
 const EXTENT_BYTES_MIN: usize = 8 << 10;
 
 /// A hard link to a file of the log. It stays as long as an [`Extent`] refers to it.
@@ -29,8 +27,7 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// The extent of `part`, if that is a large enough slice of `whole`, which holds the bytes of
-    /// this extent.
+    /// Returns the extent of `part`, given that `whole` is this extent's bytes in memory. Returns `None` if `part` is too small, or is not a slice of `whole`.
     pub fn part(&self, whole: &[u8], part: &[u8]) -> Option<Self> {
         let start = part.as_ptr().addr().checked_sub(whole.as_ptr().addr())?;
         let is_eligible = part.len() >= EXTENT_BYTES_MIN && start + part.len() <= whole.len();
@@ -50,7 +47,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Writes `bytes` into a new file of a log in `dir`, after some others.
+    /// Creates a log file in `dir` that holds a few filler bytes followed by `bytes`.
     pub(crate) fn write_log_file(dir: &Path, number: u64, bytes: &[u8]) -> Extent {
         let path = dir.join(format!("log-{number}"));
         std::fs::write(&path, [b"other", bytes].concat()).unwrap();

@@ -1,5 +1,4 @@
-//! Connects links to the loop. Each link has its own reader and writer, so the loop never waits for
-//! a peer.
+//! Connects the links of clients and workers to the server's core loop. Each link has its own reader and writer, so the loop never waits for a peer.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -99,8 +98,7 @@ impl ServerHandle {
         // `None` means that the loop has dropped the link.
         let down = down.unwrap_or(LinkDown::Ended);
         match &down {
-            // A `Lost` link that cannot be retried was closed on this side. Its messages were
-            // readable.
+            // `LinkError::Lost` is no decoding error: if a retry cannot help, this side has closed the link.
             LinkDown::Lost(error)
                 if !error.retry_can_help() && !matches!(error, LinkError::Lost { .. }) =>
             {
@@ -111,7 +109,7 @@ impl ServerHandle {
             }
             _ => tracing::debug!(target: LOG_TARGET, cause = chain(&down), "a link ended"),
         }
-        // This fails only if the loop is gone, and its record of the link with it.
+        // This fails only if the loop has ended, and then nothing needs to be cleaned up.
         forward(Event::Down(down)).await;
     }
 
@@ -130,22 +128,20 @@ impl ServerHandle {
         reply.await.ok()
     }
 
-    /// Trades a token for a certificate, or refuses it; `None` if the loop has ended.
+    /// Exchanges a join token for a certificate, unless the token is refused. Returns `None` if the loop has ended.
     pub async fn join(&self, request: JoinRequest) -> Option<JoinReply> {
         let (sender, reply) = oneshot::channel();
         self.link_events.send(LinkEvent::Join { request, response: sender }).await.ok()?;
         reply.await.ok()
     }
 
-    /// Reports that all coordinators speak `protocol`. If this one leads, it raises the log's
-    /// protocol to that.
+    /// Reports that all coordinators support version `protocol`. If this coordinator leads, it raises the log's protocol to that version.
     pub async fn raise_protocol(&self, protocol: u16) {
         // The loop may have ended.
         _ = self.link_events.send(LinkEvent::RaiseProtocol { protocol }).await;
     }
 
-    /// An encoded page of cached results after `from`, with the last entry applied before it;
-    /// `None` if it cannot be read.
+    /// Returns the index of the last applied log entry, and an encoded page of the cached results after `from`. Returns `None` if the page cannot be read.
     pub async fn read_cache_page(&self, from: Bound<CacheKey>) -> Option<(LogIndex, Bytes)> {
         let (to, table) = oneshot::channel();
         self.link_events.send(LinkEvent::ExportCache { to }).await.ok()?;

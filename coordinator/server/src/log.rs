@@ -34,7 +34,7 @@ impl fmt::Display for Leader {
 /// The current leader, as far as this coordinator knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leadership {
-    /// The fence for proposals. `None` during an election.
+    /// The current leader, which every proposal must name as its fencing token. `None` during an election.
     pub leader: Option<Leader>,
     /// This coordinator leads, and has heard from a quorum within an election timeout. Turns
     /// `false` while the quorum is silent, and `true` again if it returns within the term.
@@ -46,7 +46,7 @@ impl Leadership {
     pub const NONE: Self = Self { leader: None, am_leader: false };
 }
 
-/// Why a proposal was not accepted, for the log file.
+/// Why a proposal was not accepted. The error is only used for diagnostics.
 pub type ProposalError = Box<dyn Error + Send + Sync>;
 
 /// Resolves when a proposal is committed and applied, or never will be. Dropping it does not
@@ -58,7 +58,7 @@ pub trait ReplicatedLog: Debug + Send + Sync {
     /// The current leader. Changes as soon as this coordinator learns of a new one.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// Proposes an encoded entry, after all earlier proposals, if `fence` still leads.
+    /// Proposes an encoded entry, after all earlier proposals. The proposal is refused unless `fence` is still the leader.
     fn propose(
         &self,
         entry: Bytes,
@@ -77,8 +77,7 @@ pub trait ReplicatedLog: Debug + Send + Sync {
 pub struct AppliedEntry {
     /// Its index in the log.
     pub index: u64,
-    /// The leader that wrote it. Once a leader's first entry is applied, all entries of earlier
-    /// leaders are too.
+    /// The leader that wrote this entry. Once a leader's first entry is applied, all entries of earlier leaders are too.
     pub leader: Leader,
     /// The proposed bytes; `None` for a leader's first entry and for membership changes.
     pub proposal: Option<Bytes>,
@@ -89,7 +88,7 @@ pub struct AppliedEntry {
 /// The state at one index: what a snapshot holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotImage {
-    /// The encoded state: descriptors, never segment bytes.
+    /// The encoded state. It refers to segments by id, and does not contain their bytes.
     pub state: Bytes,
     /// The segments that the state refers to.
     pub segments: Vec<SegmentId>,
@@ -100,22 +99,21 @@ pub struct SnapshotImage {
 pub enum CoreRequest {
     /// Apply committed entries, in order, without a gap.
     Apply {
-        /// At most [`APPLY_BYTES_MAX`] or one entry.
+        /// The entries take at most [`APPLY_BYTES_MAX`] bytes, unless there is only one.
         entries: Vec<AppliedEntry>,
         /// Signalled when the state and the segments contain the entries.
         done: oneshot::Sender<()>,
     },
     /// Encode the state as it is now.
     Snapshot {
-        /// Takes the image.
+        /// Receives the encoded state.
         reply: oneshot::Sender<SnapshotImage>,
     },
-    /// Replace the state: at start by the last snapshot, later by a leader's. All segments are in
-    /// the store.
+    /// Replace the state with a snapshot: the latest local snapshot at startup, or one that a leader has sent. The snapshot's segments are already in the store.
     Install {
         /// The new state.
         image: SnapshotImage,
-        /// The leader that wrote its last applied entry.
+        /// The leader that wrote the last entry that the snapshot includes.
         leader: Option<Leader>,
         /// Whether a leader sent the snapshot. If so, some entries before it were never applied
         /// here.

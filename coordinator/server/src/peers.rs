@@ -11,7 +11,7 @@ use allhands_common::program::{Piece, ProgramId};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-/// The future answer of another coordinator; `None` if it does not have the item.
+/// A future for another coordinator's response. It yields `None` if that coordinator does not have the requested item.
 pub type PeerResponse<'a, T> = BoxFuture<'a, Result<Option<T>, Box<dyn Error + Send + Sync>>>;
 
 /// The links to the other coordinators.
@@ -24,8 +24,7 @@ pub trait Peers: Debug + Send + Sync {
         piece: Piece,
     ) -> PeerResponse<'_, Bytes>;
 
-    /// Fetches the cached results after a key, from the peer's
-    /// [`ServerHandle::cache_page`](crate::ServerHandle::cache_page).
+    /// Fetches the cached results after a key, from the peer's [`ServerHandle::read_cache_page`](crate::ServerHandle::read_cache_page).
     fn fetch_cache_page(
         &self,
         coordinator: CoordinatorId,
@@ -36,7 +35,7 @@ pub trait Peers: Debug + Send + Sync {
 /// The other coordinators of a cluster.
 #[derive(Debug, Clone)]
 pub struct OtherCoordinators {
-    /// The links to them.
+    /// The links to the other coordinators.
     pub peers: Arc<dyn Peers>,
     pub ids: Vec<CoordinatorId>,
 }

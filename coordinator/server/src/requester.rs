@@ -10,7 +10,7 @@ pub enum Requester {
 }
 
 impl Requester {
-    /// Whether it may see and cancel a job of `owner`.
+    /// Whether the requester may see and cancel a job of `owner`.
     pub fn may_access(&self, owner: &str) -> bool {
         match self {
             Self::Operator(_) => true,

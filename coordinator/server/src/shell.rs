@@ -57,10 +57,10 @@ use proposals::Proposals;
 use relay::Relay;
 use trust::{Credentials, TrustWaiter};
 
-/// Capacity of the channel from the links. A full channel slows their readers.
+/// Capacity of the channel that carries link events to the loop. When it is full, the links' reader tasks wait.
 pub(crate) const LINK_EVENTS_MAX: usize = 1024;
 
-/// Messages handled in one step. They share a log entry, and one message to each worker.
+/// The most link events that one step handles. The events of a step share one log entry, and one outgoing message to each worker.
 const LINK_EVENTS_PER_STEP_MAX: usize = 256;
 
 /// After working this long, the loop yields to Raft. Links on another thread could otherwise keep
@@ -75,11 +75,11 @@ const ACTIONS_CAPACITY: usize = 1024;
 pub(crate) enum LinkEvent {
     /// A client has connected.
     ClientUp { link: LinkId, owner: String, out: mpsc::UnboundedSender<ToClient> },
-    /// A message of a client.
+    /// A client has sent a message.
     Client { link: LinkId, message: FromClient },
     /// A worker has connected.
     WorkerUp { link: LinkId, node: String, out: mpsc::UnboundedSender<ToWorker> },
-    /// A message of a worker.
+    /// A worker has sent a message.
     Worker { link: LinkId, message: FromWorker },
     /// A link is gone.
     Down { link: LinkId },
@@ -87,18 +87,18 @@ pub(crate) enum LinkEvent {
     Admin { requester: Requester, request: AdminRequest, response: oneshot::Sender<AdminResponse> },
     /// A request to trade a token for a certificate.
     Join { request: JoinRequest, response: oneshot::Sender<JoinReply> },
-    /// All coordinators speak this protocol.
+    /// All coordinators support this protocol version.
     RaiseProtocol { protocol: u16 },
-    /// Another coordinator wants to copy results.
+    /// Another coordinator wants to copy the cached results.
     ExportCache { to: oneshot::Sender<(LogIndex, Arc<Table>)> },
 }
 
 /// How proposals become applied entries.
 #[derive(Debug)]
 pub(crate) enum Log {
-    /// A majority commits them.
+    /// Proposals are applied once a majority of the coordinators has committed them.
     Replicated(Arc<dyn ReplicatedLog>),
-    /// They are applied at once. For the embedded cluster, which ends with its process.
+    /// Proposals are applied at once. This is for the embedded cluster, which ends with its process.
     Direct,
 }
 
@@ -117,9 +117,9 @@ pub(crate) struct Shell {
     pub(crate) relay: Option<Relay>,
     /// Copies missed cached results from other coordinators. `None` in an embedded cluster.
     pub(crate) catch_up: Option<CatchUp>,
-    /// `None` in an embedded cluster.
+    /// What this coordinator needs to issue and revoke certificates. `None` in an embedded cluster.
     pub(crate) credentials: Option<Credentials>,
-    /// Proposed changes of trust, each with the requester that waits for it.
+    /// Proposed changes to tokens, identities or revocations, each with the requester that waits for its commit.
     pub(crate) trust_waiters: Vec<(TrustChange, TrustWaiter)>,
     pub(crate) links: LinkTable,
     pub(crate) proposals: Proposals,
@@ -140,7 +140,7 @@ pub(crate) struct Shell {
     started_at: Clock,
 }
 
-/// A proposed entry that is not decided yet.
+/// A future that resolves when a proposed entry is committed or rejected.
 struct InFlight(CommitFuture);
 
 impl std::fmt::Debug for InFlight {
@@ -227,8 +227,7 @@ impl Shell {
         let mut busy = Duration::ZERO;
         loop {
             let deadline = self.dispatcher.as_ref().and_then(Dispatcher::next_deadline);
-            // While too many entries are in flight, due proposals wait for a decision, not for the
-            // clock. A deadline in the past would keep this loop from sleeping.
+            // While too many entries are in flight, ignore the proposals' deadline, because nothing can be proposed before a commit. An expired deadline would make this loop spin.
             let due = self.proposals.deadline().filter(|_| self.can_propose());
             let deadline = deadline.into_iter().chain(due).chain(self.recording.next_flush_at).min();
             let wait = deadline.map(|at| at.since(self.now()));
@@ -287,8 +286,7 @@ impl Shell {
         }
     }
 
-    /// Runs the loop of a coordinator. Serves only the log, which restores the state, until the log
-    /// is `up`.
+    /// Runs a coordinator's loop. Until `log_ready` delivers the started log, it serves only the log's requests, which restore the state.
     pub(crate) async fn run_in_cluster(
         mut self,
         mut log_requests: mpsc::Receiver<CoreRequest>,
@@ -325,9 +323,7 @@ impl Shell {
         }
     }
 
-    /// Feeds the collected events to the dispatcher, and runs its actions. Returns early if there
-    /// is no event and no expired deadline. That is half of all turns, because the log wakes the
-    /// loop twice for each entry.
+    /// Feeds the collected events to the dispatcher, and runs its actions. Returns early if there is no event and no expired deadline. This happens in half of all iterations, because the log wakes the loop twice for each entry.
     pub(crate) fn step(&mut self) {
         loop {
             let now = self.now();
@@ -427,8 +423,7 @@ impl Shell {
         }
     }
 
-    /// Tells all peers who the coordinators are. Until the log names any, those given at start
-    /// remain in use.
+    /// Tells all peers who the coordinators are. An empty list is ignored, so the coordinators configured at startup stay in use until the log has a membership.
     fn on_members_changed(&mut self, members: Members) {
         if members.coordinators.is_empty() {
             return;
@@ -469,8 +464,7 @@ impl Shell {
         self.try_start_leading();
     }
 
-    /// Starts to lead once all entries of earlier leaders are applied, which the first entry of
-    /// this leader's term proves.
+    /// Starts the dispatcher if this node is elected and its own first entry is applied. That entry proves that all entries of earlier leaders are applied too.
     fn try_start_leading(&mut self) {
         let Some(leader) = self.leadership.leader.filter(|_| self.leadership.am_leader) else {
             return;
@@ -478,8 +472,7 @@ impl Shell {
         if self.dispatcher.is_some() || self.applied_leader != Some(leader) {
             return;
         }
-        // A node that has lost its quorum briefly leads again in the same term. It first waits for
-        // its entries in flight, which a new dispatcher would not expect.
+        // After a brief loss of its quorum, a node may lead again in the same term. It must first wait for its entries in flight, because a new dispatcher would not expect them.
         if self.next_attempt.0 == dispatcher_term(leader) && !self.entries_in_flight.is_empty() {
             return;
         }
@@ -518,8 +511,7 @@ impl Shell {
         self.links.disconnect_attached();
     }
 
-    /// Serves a request of the log. Returns `Break` if it cannot, since no entry may be skipped.
-    /// The unanswered request then stops the node.
+    /// Serves a request from the replicated log. Returns `Break` on failure, since no entry may be skipped. The log then gets no response, and stops the node.
     async fn handle_log_request(&mut self, request: CoreRequest) -> ControlFlow<()> {
         match request {
             CoreRequest::Apply { entries, done } => {
@@ -648,9 +640,7 @@ impl Shell {
 /// Low bits of a dispatcher's term that hold the leader's id.
 const LEADER_ID_BITS: u32 = 16;
 
-/// The dispatcher's term for a leader. One raft term may have several leaders in succession (votes
-/// are ordered by term, then by coordinator). Attempt numbers, workers and clients need one leader
-/// per term. The order is that of the log.
+/// Combines a Raft term and its leader's id into a dispatcher term. Attempt numbers, workers and clients need one leader per term, but one Raft term may have several leaders in succession. Dispatcher terms sort as Raft's votes do: by term, then by coordinator.
 fn dispatcher_term(leader: Leader) -> Term {
     Term(leader.term << LEADER_ID_BITS | leader.id.0)
 }

@@ -26,10 +26,10 @@ use crate::shell::{Channels, LINK_EVENTS_MAX, Log, Shell};
 /// Why the core loop cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Its segment files cannot be opened.
+    /// The segment files cannot be opened.
     #[error(transparent)]
     Segments(#[from] OpenSegmentsError),
-    /// Its directory of programs cannot be read.
+    /// The directory of stored programs cannot be read.
     #[error("cannot open the folder of stored executables at {dir}")]
     Programs { dir: PathBuf, source: std::io::Error },
     /// A segment of an entry was not stored.
@@ -37,9 +37,7 @@ pub enum StartError {
     Store(#[from] AppendError),
 }
 
-/// Builds the loop of an embedded cluster: one coordinator, nothing durable, and links inside the
-/// process. The returned future is the loop, which ends by itself only on failure. `scratch` holds
-/// what does not fit into memory, and the caller removes it. The `cache` outlives the cluster.
+/// Builds the core loop of an embedded cluster, which has one coordinator, no durable state, and in-process channels. The returned future runs the loop, and ends by itself only on failure. Segments that do not fit into memory go to the directory `scratch`, which the caller removes. The `cache` outlives the cluster.
 ///
 /// # Errors
 /// When `scratch` cannot be written.
@@ -50,8 +48,7 @@ pub fn embedded(
 ) -> Result<(ServerHandle, impl Future<Output = Result<(), StartError>> + Send + use<>), StartError>
 {
     let unusable = |source| StartError::Programs { dir: scratch.to_owned(), source };
-    // Large results may fill the disk except for this reserve, so that segments have space on a
-    // small disk too.
+    // The blob store leaves this much of the disk free. Size the segment files to fit into that reserve, even on a small disk.
     let room = reserved_bytes(scratch).map_err(unusable)?;
     let segments = Segments::temporary(scratch, CACHE_BYTES, SEGMENT_FILE_BYTES.min(room / 4))?;
     let programs = Programs::open(None, None).map_err(unusable)?;
@@ -71,17 +68,17 @@ pub fn embedded(
 #[derive(Debug)]
 pub struct ClusteredConfig {
     pub id: CoordinatorId,
-    /// The bytes that its log refers to.
+    /// The store of the segments that the replicated state refers to.
     pub segments: Segments,
-    /// The directory of its programs.
+    /// The directory of stored programs.
     pub programs_dir: PathBuf,
     /// The other coordinators.
     pub others: OtherCoordinators,
-    /// The identity of all its endpoints.
+    /// The certificate and key that all of this coordinator's endpoints use.
     pub identity: Identity,
     /// Issues certificates to joining nodes, if this coordinator can.
     pub issuer: Option<Arc<IntermediateAuthority>>,
-    /// The address of the relay; port 0 is any.
+    /// The address on which the relay listens. Port 0 means any free port.
     pub data_listen: SocketAddr,
     /// Where others reach this machine.
     pub advertised_ip: watch::Receiver<IpAddr>,

@@ -1,23 +1,21 @@
-//! The bytes of one result in the table.
+//! The encoding of one cached result in the table on disk.
 //!
 //! ```text
 //! at u64 | function u64 | used u32 | task_us u32 | check u32 | names u32 | tag u16 | codec u8 | logged u8 | names... | value...
 //! ```
-//! Integers are little-endian. `names` is the length of the names. `checksum` is the start of a
-//! blake3 over the key and all that follows `checksum`, so a corrupted result counts as a miss.
+//! Integers are little-endian. `blob_refs` is the encoded list of the blobs that the value refers to, and the header holds its length. `check` is a truncated blake3 of the key and of all bytes after `check`, so a corrupted result counts as a miss.
 //!
-//! If `logged` is 1, the value is a [`LogLocation`] in the log's files. `checksum` is still that of
-//! the whole result.
+//! If `logged` is 1, the value is in the Raft log's files, and a [`LogLocation`] is stored in its place. The checksum still covers the real value.
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::CacheKey;
 use allhands_common::result_refs::required_blobs;
 use allhands_common::segment::SegmentBuilder;
 
-/// Bytes before the names and the value.
+/// Size of the fixed header, which precedes the blob references and the value.
 const HEADER_BYTES: usize = 36;
 
-/// Leading bytes that the check does not cover. They include `with_last_use`, which changes.
+/// The number of leading bytes that the checksum does not cover. They include the hour of last use, which changes.
 const UNCHECKED_BYTES: usize = 28;
 const LOGGED_FLAG_OFFSET: usize = HEADER_BYTES - 1;
 
@@ -26,14 +24,13 @@ const HOUR_MS: u64 = 3_600_000;
 /// Metadata of a result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ResultHeader {
-    /// When it was computed, in milliseconds of the cache's clock.
+    /// When the result was computed, in wall-clock milliseconds.
     pub(super) computed_at_ms: u64,
-    /// A hash of the function's names.
+    /// A hash of the function's owner, namespace, name and version.
     pub(super) function_id: u64,
-    /// When it was last used, in hours of the same clock. Coarse, so that a use rarely causes a
-    /// write.
+    /// When the result was last used, in wall-clock hours. The unit is coarse, so that a use rarely causes a write.
     pub(super) last_used_hour: u32,
-    /// How long computing it took, in microseconds.
+    /// How long the task took to compute the result, in microseconds.
     pub(super) task_us: u32,
 }
 
@@ -56,7 +53,7 @@ impl Outcome<'_> {
         segment.push(self.tag, strings[..arity].iter().copied());
     }
 
-    /// Length of value and names, without blobs.
+    /// Size of the value and of its blob references, without the blobs' contents.
     pub(super) const fn inline_bytes(self) -> u64 {
         (self.value.len() + self.blob_refs.len()) as u64
     }
@@ -106,7 +103,7 @@ pub(super) fn encode(key: &CacheKey, head: &ResultHeader, outcome: Outcome<'_>) 
     encode_with_tail(key, head, outcome, outcome.value)
 }
 
-/// Encodes a result whose value stays at `place`.
+/// Encodes a result whose value stays in the log's files, at `location`.
 pub(super) fn encode_with_log_location(
     key: &CacheKey,
     head: &ResultHeader,
@@ -126,7 +123,7 @@ fn encode_with_tail(key: &CacheKey, head: &ResultHeader, outcome: Outcome<'_>, t
     bytes.extend_from_slice(&head.last_used_hour.to_le_bytes());
     bytes.extend_from_slice(&head.task_us.to_le_bytes());
     bytes.extend_from_slice(&[0; 4]);
-    // The length fits: the names come from a segment.
+    // The length fits into 32 bits, because the blob references come from a segment.
     bytes.extend_from_slice(&u32::try_from(blob_refs.len()).unwrap_or(u32::MAX).to_le_bytes());
     bytes.extend_from_slice(&tag.to_le_bytes());
     bytes.extend_from_slice(&[codec, 0]);
@@ -142,8 +139,7 @@ pub(super) fn log_location(bytes: &[u8]) -> Option<LogLocation> {
     LogLocation::from_bytes(decode_outcome(bytes).filter(|_| bytes[LOGGED_FLAG_OFFSET] == 1)?.value)
 }
 
-/// Copies a result that has a [`log_location`] into `whole`. Returns the slice into which its value
-/// must be read.
+/// Prepares `buffer` to hold a result that has a [`log_location`], with its value inline. Returns the slice into which the caller must read the value.
 pub(super) fn prepare_inline_copy<'a>(bytes: &[u8], location: LogLocation, buffer: &'a mut Vec<u8>) -> &'a mut [u8] {
     let start = bytes.len() - location.to_bytes().len();
     buffer.resize(start + location.length as usize, 0);
@@ -161,7 +157,7 @@ pub(super) fn with_last_use(bytes: &[u8], hour: u32) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a result; `None` if the check fails.
+/// Decodes a result. Returns `None` if the checksum does not match.
 pub(super) fn decode<'a>(key: &CacheKey, bytes: &'a [u8]) -> Option<(ResultHeader, Outcome<'a>)> {
     let head = decode_header(bytes)?;
     let outcome = decode_outcome(bytes)?;
@@ -169,7 +165,7 @@ pub(super) fn decode<'a>(key: &CacheKey, bytes: &'a [u8]) -> Option<(ResultHeade
         .then_some((head, outcome))
 }
 
-/// Decodes only the head, without the check.
+/// Decodes only the header, without verifying the checksum.
 pub(super) fn decode_header(bytes: &[u8]) -> Option<ResultHeader> {
     let (head, _) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let [a, b, c, d, e, f, g, h, rest @ ..] = head;
@@ -183,7 +179,7 @@ pub(super) fn decode_header(bytes: &[u8]) -> Option<ResultHeader> {
     })
 }
 
-/// Decodes only the outcome, without the check.
+/// Decodes only the outcome, without verifying the checksum.
 pub(super) fn decode_outcome(bytes: &[u8]) -> Option<Outcome<'_>> {
     let (head, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let [a, b, c, d, e, f, codec, _] = *head.last_chunk::<8>()?;

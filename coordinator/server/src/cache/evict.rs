@@ -1,7 +1,6 @@
 //! Eviction: the most recently used results stay.
 //!
-//! Last use is recorded by the hour. A first pass sums up each hour, and a second pass judges each
-//! result by its hour. No list of all results is needed.
+//! Last use is recorded by the hour. A first pass totals the results of each hour to find a cutoff, and a second pass evicts the results last used before the cutoff. So no list of all results is needed.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +21,7 @@ pub(super) fn result_bytes_max(config: &Config) -> u64 {
     config.bytes_max.min(config.namespace_bytes_max) / 100 * EVICTION_TARGET_PERCENT
 }
 
-/// Evicts the least recently used results from namespaces over their limit, then from the whole
-/// cache. Returns the blobs that are no longer needed. Calls `between` every few milliseconds.
+/// Evicts the least recently used results from namespaces over their limit, then from the whole cache. Returns the blobs that are no longer needed. Calls `between_steps` every few milliseconds.
 pub(super) fn evict_to_limits(
     table: &Table,
     config: &Config,
@@ -78,7 +76,7 @@ impl UsageByHour {
         *hour = (hour.0 + 1, hour.1 + bytes);
     }
 
-    /// Plans which results stay within `room`.
+    /// Plans an eviction after which the remaining results fit `limits`.
     pub(super) fn plan(self, limits: CacheLimits, now_ms: u64) -> EvictionPlan {
         let mut plan = EvictionPlan {
             computed_cutoff_ms: limits.age_ms.map_or(0, |age| now_ms.saturating_sub(age)),
@@ -94,13 +92,13 @@ impl UsageByHour {
             plan.results_left -= results;
             plan.bytes_left -= bytes;
         }
-        // All of them fit.
+        // All results fit the limits on count and size.
         EvictionPlan { cutoff_hour: 0, results_left: u64::MAX, bytes_left: u64::MAX, ..plan }
     }
 }
 
 impl EvictionPlan {
-    /// Whether a result stays.
+    /// Whether a result survives the eviction. A surviving result of the cutoff hour is charged to the remaining budget.
     pub(super) fn keeps(&mut self, head: &ResultHeader, bytes: u64) -> bool {
         if head.computed_at_ms < self.computed_cutoff_ms || head.last_used_hour < self.cutoff_hour {
             return false;

@@ -26,7 +26,7 @@ const PENDING_BYTES_MAX: u64 = 1 << 30;
 pub(super) struct PendingResult {
     /// The encoded result.
     pub(super) encoded: Vec<u8>,
-    /// The blobs that it needs, held in the program's store.
+    /// The blobs that the result needs, pinned in the program's store.
     pub(super) blobs: Vec<Blob>,
     /// Hides an older result in the table until this one is written.
     pub(super) _pending_refresh: Option<Arc<PendingRefresh>>,
@@ -155,7 +155,7 @@ fn write_result(
 fn run_import(table: &Table, config: &Config, pending: &Mutex<PendingByKey>, job: ImportJob) {
     let ImportJob { key, result, function } = job;
     if !write_result(table, &key, &result, function)
-        // The result that it should have replaced is outdated.
+        // The write failed, so remove the key's previous result, which is outdated.
         && let Err(error) = table.remove(&[key])
     {
         tracing::warn!(target: LOG_TARGET, %error, "cannot remove stale results from the cache");

@@ -15,7 +15,7 @@ use super::entry::{ResultHeader, hour_of};
 use super::table::{Changes, Table};
 use super::{LocalStore, Owner, is_young_enough, wall_clock_ms};
 
-/// The results of one owner in a directory.
+/// Reads one owner's cached results directly from a cache directory.
 #[derive(Debug)]
 pub struct Lookup {
     directory: PathBuf,
@@ -23,7 +23,7 @@ pub struct Lookup {
     local_store: LocalStore,
     /// The table, opened on the first lookup, or the reason why that failed.
     table: OnceLock<Result<Arc<Table>, String>>,
-    /// Whether that failure was reported.
+    /// Whether `take_open_error` has already returned the error.
     has_warned: AtomicBool,
     /// Hits that are not written to the table yet.
     unwritten_hits: Mutex<Changes>,
@@ -40,8 +40,7 @@ pub struct CacheHit {
     pub codec: u8,
     /// The value, or a reference to its blob.
     pub value: Bytes,
-    /// The blobs that it needs, held in the embedded worker's store. Includes the value itself, if
-    /// that is large.
+    /// The blobs that the result needs, pinned in the embedded worker's store. A large value is itself one of these blobs.
     pub blobs: Vec<Blob>,
 }
 
@@ -96,7 +95,7 @@ impl Lookup {
         (!self.has_warned.swap(true, Ordering::Relaxed)).then_some(why)
     }
 
-    /// Counts a use.
+    /// Records a hit in memory, until `flush_hits` writes it to the table.
     fn record_hit(&self, key: CacheKey, head: ResultHeader, now_ms: u64) {
         let mut used = self.unwritten_hits.lock().unwrap_or_else(PoisonError::into_inner);
         let count = used.statistics_deltas.entry(head.function_id).or_default();

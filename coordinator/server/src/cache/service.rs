@@ -42,8 +42,7 @@ use crate::extent::Extent;
 const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(5);
 /// Published results are written after this long at the latest.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(100);
-/// Published results are written once there are this many, or `FLUSH_BYTES` of them. That blocks
-/// requests for about 10 ms.
+/// Published results are written once there are this many, or once they take `FLUSH_THRESHOLD_BYTES`. The write blocks requests for about 10 ms.
 const FLUSH_THRESHOLD_RESULTS: usize = 2048;
 const FLUSH_THRESHOLD_BYTES: usize = 4 << 20;
 
@@ -66,7 +65,7 @@ pub(super) struct Service {
     /// Changes that are not written yet.
     buffered: Changes,
     buffered_bytes: usize,
-    /// Guards held until `buffered` is written.
+    /// These guards hide outdated results from an embedded cluster's program until `buffered` is written.
     pending_refresh: Vec<Arc<PendingRefresh>>,
     /// When the oldest result in `buffered` was added.
     oldest_result_at: Option<Instant>,
@@ -74,7 +73,7 @@ pub(super) struct Service {
     oldest_statistics_at: Option<Instant>,
     /// Functions that this process has seen, by id.
     functions: BTreeMap<u64, CachedFunction>,
-    /// Calls whose results are not kept.
+    /// Identifies calls that were made before their key was invalidated. Their results are not cached.
     stale_calls: StaleCalls,
     /// Large results of an embedded cluster.
     large_results: LargeResultWriter,
@@ -202,7 +201,7 @@ impl Service {
             Request::LookUp { batch, range, .. } => Some((*batch, *range)),
             _ => None,
         };
-        // Half-done work is acceptable in a cache.
+        // Continuing after a panic is safe, because a cache may lose results.
         if catch_unwind(AssertUnwindSafe(|| self.handle(request))).is_err() {
             tracing::error!(
                 "the result cache panicked while handling a request (this is a bug in allhands); continuing"
@@ -317,7 +316,7 @@ impl Service {
                 }
             }
             Request::Statistics { owner, now_ms, responder } => {
-                // A resumed run asks this before it makes its first call.
+                // A resumed named run requests statistics before its first call, and they must include the results left in spools.
                 self.recover_spools(None);
                 self.flush_all();
                 let read = |table: Arc<Table>| table.functions().map_err(|error| chain(&error));
@@ -471,7 +470,7 @@ impl Service {
         found: &mut HitsBuilder,
     ) -> bool {
         let Some(local_store) = &self.config.local_store else {
-            // The leader knows which workers have them.
+            // The leader knows which workers have the blobs.
             found.needed_blobs.push((index, needs.into_iter().map(|blob| blob.id).collect()));
             return true;
         };
@@ -584,7 +583,7 @@ impl Service {
     /// Tells the loop which blobs workers must keep, and which they no longer need to keep.
     fn report_blob_changes(&self, blobs: Vec<BlobRef>, released: Vec<BlobId>) {
         if self.config.local_store.is_none() && !(blobs.is_empty() && released.is_empty()) {
-            // Only a leader uses this.
+            // The loop ignores this event unless this coordinator leads.
             _ = self.events.send(ServiceEvent::BlobsChanged { blobs, released });
         }
     }
@@ -619,7 +618,7 @@ impl Service {
         let Some(table) = self.table() else { return self.clear_buffer() };
         let written = table.write(&self.buffered, &self.functions).or_else(|error| {
             tracing::warn!(%error, results = self.buffered.results.len(), "cannot write results to the cache; they will be computed again");
-            // The results that they should have replaced are outdated.
+            // The previous results of these keys are outdated, so try to remove them.
             for bytes in self.buffered.results.values_mut() {
 *bytes = None;
 }
@@ -634,8 +633,7 @@ impl Service {
         }
     }
 
-    /// Handles a disk that refuses all writes. Outdated results stay hidden in `buffered` until a
-    /// later write removes them.
+    /// Handles a disk that refuses all writes. The removals of outdated results stay in `buffered`, where they hide those results from lookups until a later write succeeds.
     fn hide_outdated(&mut self, table: &Table, error: &str) {
         tracing::warn!(error, "cannot remove stale results from the cache");
         let reader = table.read();
@@ -692,8 +690,7 @@ impl Service {
     }
 }
 
-/// Re-encodes a result's names without the worker that made it. Other workers keep its blobs from
-/// now on.
+/// Re-encodes a result's blob references without the id of the worker that produced the result, because other workers may hold the blobs from now on.
 fn strip_worker_id(names: &[u8]) -> Vec<u8> {
     let mut string = Vec::new();
     if let Ok((names, outputs)) = ResultRefs::decode_with_outputs(names) {

@@ -1,5 +1,4 @@
-//! Rejects results that come too late. A call is stale if it was made before its key was forgotten,
-//! or before the call that refreshed the key. Its result may be outdated.
+//! Keeps the results of stale calls out of the cache. A call is stale if its key was cleared or refreshed after the call was made, so its result may be outdated.
 
 use std::collections::{HashMap, VecDeque};
 

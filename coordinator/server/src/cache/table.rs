@@ -1,10 +1,6 @@
 //! The results on disk, and their statistics.
 //!
-//! One directory holds five tables: results by key, functions by the hash of their names, blobs
-//! with their reference counts, the locations of [`logged_values`], and notes about the table
-//! itself. A process has one handle, however many clusters it embeds. Several processes may share a
-//! directory, and one writes at a time. Committed changes survive a crash. An unreadable table is
-//! moved aside and replaced by an empty one, since it is only a cache.
+//! One directory holds five LMDB databases: results by key, function statistics by function id, blobs with their reference counts, the locations of [`logged_values`], and metadata. A process has one handle, however many clusters it embeds. Several processes may share a directory, and one writes at a time. Committed changes survive a crash. An unreadable table is moved aside and replaced by an empty one, since it is only a cache.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -66,7 +62,7 @@ pub(crate) struct Table {
     metadata: Database<Bytes, Bytes>,
     blob_files: BlobFiles,
     logged_values: logged_values::LoggedValues,
-    /// Number of writes that must still fail.
+    /// Fault injection for tests: this many of the next writes fail.
     #[cfg(test)]
     pub(super) writes_to_fail: std::sync::atomic::AtomicU32,
 }
@@ -198,7 +194,7 @@ impl Reader<'_> {
         entry::decode(key, self.table.logged_values.with_inline_value(bytes, buffer)?)
     }
 
-    /// The head of a result that passes its check.
+    /// A result's header, if the result exists and its checksum matches.
     pub(super) fn header(&self, key: &CacheKey) -> Option<ResultHeader> {
         self.get(key, &mut Vec::new()).map(|(head, _)| head)
     }
@@ -313,8 +309,7 @@ impl Table {
         self.env.write_txn()
     }
 
-    /// Writes `changes` atomically. `names` has the functions that may be new. Returns the blobs
-    /// that are no longer needed.
+    /// Writes `changes` atomically. `known_functions` describes the functions that the table may not have yet. Returns the blobs that are no longer needed.
     pub(super) fn write(
         &self,
         changes: &Changes,
@@ -367,8 +362,7 @@ impl Table {
         self.update_ref_counts(txn, ref_counts)
     }
 
-    /// Subtracts the result at `key` from `counts`, `needs` and the places, before it is replaced
-    /// or removed.
+    /// Subtracts the result at `key` from the statistics and the blobs' reference counts, and removes its log location. Call this before the result is replaced or removed.
     fn subtract_result(
         &self,
         txn: &mut RwTxn<'_>,
@@ -446,8 +440,7 @@ impl Table {
         self.functions.put(txn, &id.to_le_bytes(), &bytes)
     }
 
-    /// Removes the selected functions that have no results left. Their statistics move to the
-    /// unnamed function of their namespace.
+    /// Removes the selected functions that have no results left. Their statistics are added to their namespace's catch-all entry, which has an empty function name.
     fn remove_empty_functions(&self, is_selected: impl Fn(u64) -> bool) -> Result<(), heed::Error> {
         let mut txn = self.write_txn()?;
         let mut empty = Vec::new();
@@ -486,8 +479,7 @@ impl Table {
         Ok(all)
     }
 
-    /// Removes results of the selected functions until the rest fits `limits`. This can take long,
-    /// so it calls `between` every few milliseconds.
+    /// Removes results of the selected functions until the rest fits `limits`. This can take long, so it calls `between_steps` every few milliseconds.
     pub(super) fn reduce_to_limits(
         &self,
         is_selected: impl Fn(u64) -> bool,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use allhands_common::id::SegmentId;
 use bytes::Bytes;
 
-/// Shortest segment that is kept: a page.
+/// The minimum size of a cached segment, which is one page.
 const CACHED_BYTES_MIN: usize = 4096;
 
 /// An LRU cache. It owns its buffers, so a small segment never keeps alive the whole message that

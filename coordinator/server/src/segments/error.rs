@@ -1,4 +1,4 @@
-//! One enum per operation on segments; each says whether trying again can help.
+//! The errors of the segment store, with one enum for each operation.
 
 use std::io;
 use std::path::PathBuf;
@@ -13,8 +13,7 @@ pub enum AppendError {
         "task data segment {id} has {bytes} bytes, more than the limit of {max} (this is a bug in allhands)"
     )]
     TooLarge { id: SegmentId, bytes: usize, max: usize },
-    /// The id is taken by other bytes: two entries of the log gave the same id. Trying again cannot
-    /// help.
+    /// A segment with this id but different bytes is already stored, so two log entries used the same id. Trying again cannot help.
     #[error(
         "task data segment {id} is already stored with different content (this is a bug in allhands)"
     )]
@@ -40,12 +39,12 @@ pub enum ReadError {
     /// Not stored here: discarded, or never received.
     #[error("task data segment {id} is not stored on this coordinator")]
     Unknown { id: SegmentId },
-    /// The disk gave back other bytes than were written; another coordinator has them.
+    /// The bytes read from disk differ from those that were written. Other coordinators have intact copies.
     #[error("task data segment {id} is damaged on disk, at byte {offset} of {path}")]
     Mismatch {
         id: SegmentId,
         path: PathBuf,
-        /// Where its bytes begin.
+        /// The segment's offset in the file.
         offset: u64,
     },
     /// An I/O error.

@@ -1,14 +1,11 @@
-//! The bytes of a segment file. Little-endian; golden bytes in the tests below.
+//! The format of a segment file. Integers are little-endian. The tests below pin the exact bytes.
 //!
 //! ```text
 //! file      "AHSEGS01" · number u64 · salt [16] · check [8]                   40 bytes, then segments without gaps
 //! segment   "AHSG" · length u32 · id u64 · blake3 of the bytes [32] · check [16]          64 bytes, then the bytes
 //! ```
 //!
-//! A file's `check` is the start of the blake3 of the 32 bytes before it. A segment's `check` is
-//! the start of the blake3 of salt, offset and the 48 bytes before it: a header is never mistaken
-//! for payload or for a header of another file or place, also when the search starts in the middle
-//! of a damaged file.
+//! A file's `check` is a truncated blake3 of the preceding 32 bytes. A segment's `check` is a truncated blake3 of the file's salt, the header's offset and the preceding 48 bytes. So a header is valid only at its own offset in its own file, and a search through a damaged file cannot mistake payload for a header.
 
 use std::path::{Path, PathBuf};
 
@@ -58,14 +55,13 @@ pub struct SegmentPlace {
 pub(super) const LOG_FILE_BIT: u64 = 1 << 63;
 
 impl SegmentPlace {
-    /// The number that the log has given the file, and its link in a snapshot's `dir`. `None` for a
-    /// segment file.
+    /// If the segment is in a log file, returns that file's number in the log and the path of its hard link in the snapshot directory `dir`.
     pub fn log_file(&self, dir: &Path) -> Option<(u64, PathBuf)> {
         Some((self.file.checked_sub(LOG_FILE_BIT)?, file_path(dir, self.file)))
     }
 }
 
-/// The salt of one file.
+/// Random bytes that are mixed into the header checksums of one file, so that the headers are invalid in any other file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Salt(pub(super) [u8; 16]);
 

@@ -26,7 +26,7 @@ pub(super) struct Location {
     /// Offset of the segment's bytes, just after its header.
     offset: u32,
     length: u32,
-    /// Written or verified by this process. `false` for segments that the scan found.
+    /// Whether this process has written or verified the segment. Initially `false` for segments that the scan at startup found.
     pub(super) is_verified: bool,
 }
 
@@ -61,7 +61,7 @@ impl SegmentReader {
         self.parse_head(dir, id, location, &header)
     }
 
-    /// A segment, checked against its header.
+    /// Reads a segment, and verifies it against the hash in its header.
     pub(super) fn read(
         &self,
         dir: &Path,
@@ -129,7 +129,7 @@ struct SegmentFile {
     length: u64,
     live_bytes: u64,
     needs_sync: bool,
-    /// A segment was moved out: this file stays until the copy is synced, also when it is empty.
+    /// Whether compaction has copied a segment from this file to another. If so, this file must stay until the copy is synced, even if it has no live segments.
     has_moved_segments: bool,
 }
 
@@ -137,7 +137,7 @@ struct SegmentFile {
 pub(super) struct Index {
     segments: PagedMap<Location>,
     files: BTreeMap<u64, SegmentFile>,
-    /// The file being appended to. All others only lose segments.
+    /// The number of the file that is being appended to. All other files are closed for writing.
     active_file: Option<u64>,
     next_file_number: u64,
     is_directory_unsynced: bool,
@@ -178,7 +178,7 @@ impl Index {
             index.files.insert(number, entry);
             index.active_file = Some(number);
             for (head, offset) in found.segments {
-                // The later copy of a moved segment counts.
+                // If compaction has left two copies of a segment, the later copy wins.
                 index.insert(head.id, number, offset, head.length, false);
             }
         }
@@ -193,7 +193,7 @@ impl Index {
         self.segments.iter().map(|(id, _)| SegmentId(id))
     }
 
-    /// The file that a segment is in.
+    /// A reader for the file that contains `location`.
     pub(super) fn reader(&self, location: Location) -> Option<SegmentReader> {
         let number = location.file();
         let SegmentFile { file, salt, .. } = self.files.get(&number)?;
@@ -320,13 +320,12 @@ impl Index {
         self.files.remove(&number);
     }
 
-    /// Closed files without a live segment: left by a move, or by a file that was emptied while it
-    /// was written.
+    /// Closed files without a live segment. They were emptied by compaction, or while they were still the active file.
     pub(super) fn empty_files(&self) -> Vec<u64> {
         self.closed_files().filter(|(_, file)| file.live_bytes == 0).map(|(number, _)| *number).collect()
     }
 
-    /// A closed file that is more than half dead.
+    /// A closed file in which live segments take less than half of the bytes.
     pub(super) fn mostly_dead_file(&self) -> Option<u64> {
         self.closed_files()
             .find(|(_, file)| file.live_bytes > 0 && file.live_bytes * 2 < file.length)

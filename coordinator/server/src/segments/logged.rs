@@ -1,7 +1,6 @@
 //! Large segments that stay in the [log's files](crate::extent), and are in no segment file.
 //!
-//! Nothing here is on disk. After a restart the snapshot says where they are, and the replayed log
-//! appends the later ones again.
+//! This index is not persisted. After a restart, the snapshot provides the locations of its segments, and replaying the log adds the later segments again.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +31,7 @@ pub(super) struct LoggedSegment {
 }
 
 impl LoggedSegment {
-    /// The bytes, checked.
+    /// Reads the segment's bytes, and verifies their hash.
     pub(super) fn read(&self) -> Result<Bytes, ReadError> {
         let id = self.head.id;
         let path = self.extent.file.path.clone();

@@ -1,5 +1,4 @@
-//! What the raft layer does with the segment files, off the core loop: sync, link, compare, move,
-//! retain.
+//! Maintenance of the segment files, which the Raft layer runs outside the core loop: syncing, linking into snapshots, verifying, compacting and pruning.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,16 +13,16 @@ use super::index::{Location, SegmentReader};
 use super::logged::LoggedSegment;
 use super::{Segments, State};
 
-/// How thoroughly [`Segments::missing`] checks a segment.
+/// How thoroughly [`Segments::find_missing`] checks a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckDepth {
-    /// Check only the header. Enough for segments that were synced before a snapshot named them.
+    /// Check only the header. This is enough for segments that were synced before a snapshot included them.
     Header,
     /// Check the bytes too. Reads the segments that this process has not written or verified.
     Bytes,
 }
 
-/// Files that were linked for a snapshot, and the segments in them that it names.
+/// The segment files that were hard-linked into a snapshot, and the locations of the snapshot's segments.
 #[derive(Debug)]
 pub struct LinkedFiles {
     dir: PathBuf,
@@ -56,8 +55,7 @@ impl LinkedFiles {
 }
 
 impl Segments {
-    /// Makes all appended segments durable, then unlinks the files that a move has emptied. Blocks
-    /// on the disk, but does not block appends. After a failure the store refuses all writes.
+    /// Makes all appended segments durable, then unlinks the files that compaction has emptied. Blocks on the disk, but does not block appends. After a failure the store refuses all writes.
     pub fn sync(&self) -> Result<(), MaintainError> {
         let (files, needs_directory_sync, empty) = {
             let mut state = self.lock_for_write()?;
@@ -157,7 +155,7 @@ impl Segments {
         Ok(live.iter().filter(|id| !state.is_in_file(**id)).copied().collect())
     }
 
-    /// Whether a file is mostly dead.
+    /// Whether any file consists mostly of discarded segments.
     pub fn needs_compaction(&self) -> bool {
         self.lock().is_some_and(|state| {
             !state.is_poisoned
@@ -166,9 +164,7 @@ impl Segments {
         })
     }
 
-    /// Moves the live segments out of one mostly dead file, one at a time beside the appends; the
-    /// file is unlinked by the next [`Segments::sync`], when the copies are durable. A segment that
-    /// cannot be read stays, and so does its file.
+    /// Copies the live segments out of one file that consists mostly of discarded segments. The lock is released after each segment, so appends can continue. The next [`Segments::sync`] makes the copies durable and unlinks the file. If a segment cannot be read, the file stays.
     pub fn compact(&self) -> Result<(), MaintainError> {
         self.compact_log_files()?;
         let (number, ids) = {

@@ -38,7 +38,7 @@ pub enum OpenSegmentsError {
         #[source]
         source: io::Error,
     },
-    /// Not a file of ours, or its first bytes are damaged. Trying again cannot help.
+    /// The file is not a segment file, or its header is damaged. Trying again cannot help.
     #[error(
         "{path} is damaged, or is not a task data file: move this coordinator's data directory \
          away, and start the coordinator with --data-lost. It then copies the other coordinators' data"
@@ -138,8 +138,7 @@ fn next_header(
                 return Ok(Some(offset));
             }
         }
-        // The next window begins where the last whole header of this one could have begun, plus
-        // one.
+        // Continue at the first offset that was not tested. The reads overlap, so a header on their boundary is found.
         from += (window - SEGMENT_HEADER_BYTES + 1) as u64;
     }
     Ok(None)

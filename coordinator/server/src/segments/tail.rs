@@ -22,7 +22,7 @@ pub(super) struct BufferedFile {
 /// The bytes that are not in the file yet.
 #[derive(Debug, Default)]
 struct Tail {
-    /// Their offset in the file.
+    /// The file offset at which the buffered bytes belong.
     start: u64,
     bytes: Vec<u8>,
 }

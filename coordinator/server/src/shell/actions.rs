@@ -193,8 +193,7 @@ impl Shell {
                 let batch_state = self.state.batches.get(&batch);
                 let job = batch_state.and_then(|batch_state| self.state.job_of(batch_state));
                 let (Some(batch_state), Some(job)) = (batch_state, job) else {
-                    // The batch is still being opened. Stopping it informs its client, and that
-                    // command is short.
+                    // The batch is still being opened. A `Stop` command informs its client, and is small enough for an entry.
                     let stop = Command::Stop { batch, remaining_failure: cancellation_failure(reason) };
                     _ = self.proposals.push(self.now(), stop, Urgency::Awaited);
                     return;
@@ -331,7 +330,7 @@ impl Shell {
         self.read_segment_slice(segment, TaskRange::new(tasks.start - first_task, tasks.end - first_task))
     }
 
-    /// The rows `rows` of a stored segment, as a segment.
+    /// Reads a stored segment, and returns a new segment with only `rows`.
     fn read_segment_slice(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, String> {
         let bytes = self.segments.read(segment).map_err(|error| chain(&error))?;
         let whole = Segment::parse(bytes).map_err(|error| error.to_string())?;

@@ -17,7 +17,7 @@ impl Shell {
         name: String,
         request: AdminRequest,
     ) -> AdminResponse {
-        // The caller may read the history next.
+        // Flush first, because the requester may read the job's history right after this response.
         if let AdminRequest::LiveJob(_) | AdminRequest::Explain(_) | AdminRequest::Batches(_) =
             request
         {
@@ -127,7 +127,7 @@ impl Shell {
                         cancelled.cause
                     ));
                 }
-                // An attached client may submit more.
+                // A job with an attached client is cancelled even if it has no tasks, because the client may submit more.
                 if !state.is_attached(job)
                     && state.batches_of(*id).all(|(_, batch)| batch.is_over())
                 {
@@ -223,7 +223,7 @@ impl Shell {
             AdminRequest::Jobs => return AdminResponse::Jobs(dispatcher.job_summaries(state, Some(&owner))),
             AdminRequest::RunningJobs => return self.running_jobs(Some(&owner)),
             AdminRequest::Batches(prefix) => {
-                // The caller may search the history next.
+                // Flush first, because the requester may search the history right after this response.
                 self.flush_history();
                 return self.batches_with_prefix(*prefix, Some(&owner));
             }
@@ -286,15 +286,14 @@ impl Shell {
         InspectResponse { workers, demand, is_dismissed: Some(self.links.is_shutdown_announced) }
     }
 
-    /// What waits for the workers of a pool, or `None` once the cluster is dismissed.
+    /// The pending work that workers with the resources `offer` could run, for autoscaling. Returns `None` once the cluster's shutdown was announced.
     fn pool_demand(&mut self, offer: &Resources, arch: Option<&str>) -> Option<Demand> {
         let now = self.now();
         let dispatcher = self.dispatcher.as_mut().filter(|_| !self.links.is_shutdown_announced)?;
         Some(dispatcher.demand(now, &self.state, offer, arch))
     }
 
-    /// Tells a worker to drain, unless it is already draining. Only the worker's own report
-    /// confirms that, so a change of leader loses nothing.
+    /// Tells a worker to drain, unless it is already draining. The request is `Done` only once the worker itself reports that it is draining, so a change of leader cannot lose the request.
     fn drain_worker(&self, operator: &str, worker: WorkerId, immediately: bool) -> AdminResponse {
         let name = self.state.worker_name(worker);
         if self.links.worker_link(worker).is_none() {
@@ -325,7 +324,7 @@ impl Shell {
         AdminResponse::Summaries(all)
     }
 
-    /// The batches of the state whose ids begin with `prefix`; with an `owner`, only theirs.
+    /// Lists the batches whose ids begin with `prefix`. If `owner` is given, lists only that owner's batches.
     fn batches_with_prefix(&self, prefix: BatchPrefix, owner: Option<&str>) -> AdminResponse {
         let like = self.state.batches.iter().filter(|(id, _)| id.0.starts_with(&prefix));
         let seen = like.filter(|(_, batch)| {
@@ -350,7 +349,7 @@ impl Shell {
     }
 }
 
-/// Limit on the executions that a list names.
+/// The maximum number of executions or batches that a response lists.
 const LISTED_IDS_MAX: usize = 8;
 
 /// Formats a list of executions for users.
@@ -403,7 +402,7 @@ fn nothing_to_cancel(task: TaskId) -> AdminResponse {
     AdminResponse::Done(format!("execution {task} has ended: nothing is left to cancel"))
 }
 
-/// An explanation in sentences.
+/// Turns the dispatcher's explanation of a task's state into sentences for the user.
 fn format_explanation(
     task: TaskId,
     group: Option<&str>,

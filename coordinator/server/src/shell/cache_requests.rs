@@ -25,23 +25,22 @@ use crate::shell::Shell;
 /// Log filters use this name, so it does not follow the path of the module.
 const LOG_TARGET: &str = "allhands_server::shell::recall";
 
-/// No further lookups start while this many bytes wait for the log.
+/// No further cache lookups start while this many bytes of commands wait to be proposed.
 const PENDING_HIT_BYTES_MAX: usize = 64 << 20;
 
-/// The most tasks that a message may have for its cache hits to be sent before the commit. With
-/// more tasks, the latency of a single one does not matter.
+/// Cache hits are sent before the commit only for messages with at most this many tasks. In larger messages, the latency of a single task does not matter.
 const PEEK_TASKS_MAX: u32 = 64;
 
-/// Cached tasks that have ended, as an `Effect::PublishToCache` reports them.
+/// Finished tasks whose results are to be cached, from an `Effect::PublishToCache`.
 #[derive(Debug)]
 pub(crate) struct FinishedTasks<'a> {
     pub(crate) batch: BatchId,
     pub(crate) tasks: TaskRange,
-    /// The segment of their arguments, and the task of its first row.
+    /// The argument segment, and the index of the task in its first row.
     pub(crate) arguments: (SegmentId, u32),
-    /// The segment of their outcomes, and the task of its first row.
+    /// The outcome segment, and the index of the task in its first row.
     pub(crate) outcomes: &'a (Bytes, u32),
-    /// Where the log has that segment.
+    /// The position of the outcome segment in the log's files.
     pub(crate) extent: Option<Extent>,
     pub(crate) task_us: u32,
     pub(crate) finished_at_ms: u64,
@@ -68,8 +67,7 @@ impl Shell {
             }
             _ => return,
         };
-        // If the hit were gone at the commit, the key would be reserved for a caller that does not
-        // know of it.
+        // Do not peek for a call that reserves its key on a miss. If the result were evicted before the commit, the caller would hold a reservation without knowing it.
         let spec = spec.filter(|spec| spec.cache_step() != Some(CacheStep::Reserve));
         let caching = spec.and_then(|spec| spec.policy.caching.clone());
         let Some(caching) = caching.filter(|caching| !caching.refresh) else { return };
@@ -101,7 +99,7 @@ impl Shell {
         });
     }
 
-    /// Queues a cache lookup. It starts as soon as there is room for its hits.
+    /// Queues a cache lookup. It starts once the backlog of proposals and lookups is small enough.
     pub(crate) fn queue_cache_lookup(&mut self, batch: BatchId, range: TaskRange) {
         self.cache.queue_lookup(batch, range, false);
         self.start_queued_lookups();
@@ -309,7 +307,7 @@ impl Shell {
             false => Command::CacheHit { batch, range, segment },
             true => Command::Finish {
                 batch,
-                // No worker has these ids.
+                // No worker ran the task, so use placeholder ids that no real attempt or worker has.
                 attempt: AttemptId::default(),
                 worker: WorkerId::default(),
                 range,
@@ -322,12 +320,9 @@ impl Shell {
         });
     }
 
-    /// The outcome of `task`, if tasks with the same key may share it: a value, or a failure caused
-    /// by the function. A timeout comes with its limit.
+    /// The outcome of `task`, if tasks with the same key may share it: a value, or a failure caused by the function. If the task timed out, its time limit is returned too.
     ///
-    /// `Err(true)`: the outcome is specific to this task, for example caused by its caller or its
-    /// worker. `Err(false)`: the result refers to data that only its program has, and so would the
-    /// next task's.
+    /// `Err(true)` means that the outcome is specific to this task, for example a failure caused by its caller or worker. `Err(false)` means that no task with this key can share its result, because the result refers to data that only its program has.
     fn shareable_outcome(&self, task: TaskId) -> Result<(Rows, Option<u64>), bool> {
         let batch = self.state.batches.get(&task.batch);
         if batch
@@ -388,7 +383,7 @@ impl Shell {
                 if let (CacheSelection::Call { key, .. }, Some(owner)) = (&mut selection, &owner) {
                     *key = Owner::from_name(owner).table_key(key);
                 }
-                // The id in the high bits makes the number unique among coordinators.
+                // The coordinator's id in the high bits makes the request id unique in the cluster.
                 let request_id = self.id.0 << 48 | self.cache.reductions_proposed;
                 self.cache.reductions_proposed += 1;
                 self.cache.pending_reductions.insert(request_id, responder);

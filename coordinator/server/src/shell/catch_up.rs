@@ -5,9 +5,7 @@
 //!     ▲                                      │                                         its service writes what is
 //!     └──────────────── page ────────────────┴◄──────────── page ──────────────────── fresh, a thread reads the table
 //! ```
-//! Results that came through the log are newer than a page's, and stay. Results that the log has
-//! removed must not return: a page counts only if its sender had applied the last entry that
-//! removed results here.
+//! A copied result never replaces a local result, which came through the log and is newer. Copying must not bring back removed results either, so a page is accepted only if its sender had applied the last log entry that removed results.
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -32,8 +30,7 @@ pub(crate) struct CatchUp {
     pub(super) others: OtherCoordinators,
     /// The page being fetched.
     pending_page: JoinSet<CopiedPage>,
-    /// The last entry that removed results or was never applied here. A page's sender must have
-    /// applied it.
+    /// A page is accepted only if its sender has applied this log entry. It is the last entry that removed results, or that this coordinator skipped.
     required_index: LogIndex,
 }
 
@@ -94,8 +91,7 @@ impl Shell {
     }
 }
 
-/// Asks the coordinators in turn until one that has applied `since` responds. Prefers one with a
-/// complete table.
+/// Requests a page from each coordinator in turn, until a coordinator that has applied `required_index` responds. Prefers a coordinator whose own table is complete.
 async fn fetch_page(
     others: OtherCoordinators,
     start_after: Bound<CacheKey>,

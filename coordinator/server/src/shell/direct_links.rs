@@ -12,7 +12,7 @@ use super::Shell;
 use super::links::LinkId;
 
 impl Shell {
-    /// Whether the log's protocol has stubs. That of an embedded cluster is never raised.
+    /// Whether the log's protocol version supports direct links. This is never true in an embedded cluster, whose version is not raised.
     const fn allows_direct_links(&self) -> bool {
         self.state.protocol >= DIRECT_VERSION
     }
@@ -53,7 +53,7 @@ impl Shell {
         self.links.worker_link(worker)?.address.as_ref()
     }
 
-    /// Tells the client of `job` to dial `worker`, or the worker that no link will come.
+    /// Tells the client of `job` to dial `worker`. If that is impossible, tells the worker not to expect a link.
     pub(super) fn arrange_direct_link(&self, worker: WorkerId, job: JobId) {
         let client = self
             .state
@@ -68,8 +68,7 @@ impl Shell {
         }
     }
 
-    /// Names a worker for a client's first link. The choice varies with the time, since the last
-    /// one may be unreachable.
+    /// Suggests a worker for a client's first direct link. The choice varies with the time, because the previously suggested worker may be unreachable.
     pub(super) fn suggest_worker(&self, session: SessionId) {
         let all =
             || self.links.registered_workers.keys().filter_map(|worker| self.dialable_address(*worker));
@@ -78,7 +77,7 @@ impl Shell {
         self.links.send_to_session(session, ToClient::Dial(chosen.cloned()));
     }
 
-    /// Tells a client and the worker that it cannot reach to meet at the relay.
+    /// Tells a client and a worker to connect through the relay, because the client cannot reach the worker.
     pub(super) fn arrange_relay(&mut self, session: SessionId, worker: String) {
         let has_name =
             |id: &&WorkerId| self.dialable_address(**id).is_some_and(|it| it.node.name == worker);

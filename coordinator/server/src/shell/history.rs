@@ -1,4 +1,4 @@
-//! What the loop hands to the history, and when.
+//! Decides what the core loop writes to the job history, and when.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::cache::wall_clock_ms;
 use crate::shell::Shell;
 use crate::shell::reports::Reports;
 
-/// How long the leader collects details before it records them. That much is lost with the leader.
+/// How long the leader buffers the details of jobs before it records them. Buffered details are lost if the leader crashes.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Tolerated difference between the machine's clock and the clock in the log.
@@ -32,10 +32,10 @@ pub trait Recorder: Debug + Send + Sync {
     fn record_details(&self, details: Vec<Details>);
 }
 
-/// The loop's side of the history.
+/// The state that the core loop needs to record the job history.
 #[derive(Debug, Default)]
 pub(crate) struct Recording {
-    /// `None` if a program without a cluster keeps no history.
+    /// `None` if the history is turned off, which only an embedded cluster allows.
     pub(crate) recorder: Option<Box<dyn Recorder>>,
     /// The clock offset that this leader has proposed: wall-clock time minus cluster time.
     pub(super) clock_offset_ms: u64,
@@ -55,8 +55,7 @@ impl Shell {
         self.correct_clock_drift();
     }
 
-    /// Proposes a new clock offset if the last one has drifted. The cluster's time stands still
-    /// between two leaders.
+    /// Proposes a new offset from cluster time to wall-clock time, if the current offset has drifted. Drift arises because cluster time stops while there is no leader.
     pub(super) fn correct_clock_drift(&mut self) {
         let dispatcher = self.dispatcher.as_ref().filter(|_| self.recording.recorder.is_some());
         let Some(dispatcher) = dispatcher else { return };

@@ -77,7 +77,7 @@ impl Shell {
             LinkEvent::Join { request, response } => self.handle_join_request(&request, response),
             LinkEvent::RaiseProtocol { protocol } => {
                 if self.dispatcher.is_some() && protocol > self.state.protocol {
-                    // The command is short, and the request is repeated until it takes effect.
+                    // The result can be ignored: the command is small, and the request is repeated until it takes effect.
                     _ = self.proposals.push(
                         self.now(),
                         Command::RaiseProtocol { protocol },
@@ -114,8 +114,7 @@ impl Shell {
         match &message {
             // Followers accept programs too.
             FromClient::ProgramPiece { program, piece, bytes } => {
-                // On a slow link the client's heartbeats queue behind its chunks, so each chunk
-                // counts as one.
+                // On a slow link the client's heartbeats queue behind its chunks, so each chunk counts as a heartbeat.
                 if let (Some(session), Some(_)) = (session, term) {
                     self.events.push(Event::Client {
                         session,
@@ -204,7 +203,7 @@ impl Shell {
         }
     }
 
-    /// Attaches a client if this node leads. Otherwise its `Attach` waits.
+    /// Attaches a client if this node leads. Otherwise the client's `Attach` message stays stored until this node does.
     pub(super) fn attach_client(&mut self, id: LinkId) {
         let Some(term) = self.term() else { return };
         let Some(link) = self.links.clients.get_mut(&id) else { return };

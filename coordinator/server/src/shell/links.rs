@@ -17,37 +17,36 @@ pub(crate) struct LinkId(pub(crate) u64);
 /// A client's link.
 #[derive(Debug)]
 pub(crate) struct ConnectedClient {
-    /// The name in its certificate.
+    /// The name in the client's certificate.
     pub(crate) owner: String,
-    /// The outgoing queue. It needs no bound: deliveries are limited by their batch's credit, and
-    /// answers by the number of requests that the client may have in flight.
+    /// The outgoing queue. It needs no bound: outcomes are limited by each batch's flow control, and responses by the number of requests that the client may have in flight.
     pub(crate) outgoing: UnboundedSender<ToClient>,
-    /// Its last `Attach`: kept for a leader that is not ready yet.
+    /// The client's last `Attach` message, which is processed once this node is ready to lead.
     pub(crate) attach_message: Option<FromClient>,
     /// The client's session, once it has sent `Attach`.
     pub(crate) session: Option<SessionId>,
-    /// The term in which the leader attached it. Its messages count only in that term.
+    /// The term in which the leader attached the client. The client's messages are accepted only in that term.
     pub(crate) attached_term: Option<Term>,
-    /// Whether its last cached calls were all hits.
+    /// Whether the client's most recent cached calls were all cache hits.
     pub(crate) last_calls_all_hit: Arc<AtomicBool>,
 }
 
 /// A worker's link.
 #[derive(Debug)]
 pub(crate) struct ConnectedWorker {
-    /// The name in its certificate.
+    /// The name in the worker's certificate.
     pub(crate) node_name: String,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
     pub(crate) outgoing: UnboundedSender<ToWorker>,
-    /// Where other workers can dial it, once it has registered an address.
+    /// The name and addresses at which other workers can dial this worker, once it has registered them.
     pub(crate) address: Option<Holder>,
     /// The parts received so far of an incomplete inventory.
     pub(crate) partial_inventory: Vec<InventoryEntry>,
-    /// Its last `Register`.
+    /// The worker's last `Register` message, until this node processes it as the leader.
     pub(crate) pending_registration: Option<FromWorker>,
     /// The worker's id, once it has sent `Register`.
     pub(crate) worker: Option<WorkerId>,
-    /// The term in which the leader registered it. Its messages count only in that term.
+    /// The term in which the leader registered the worker. The worker's messages are accepted only in that term.
     pub(crate) registered_term: Option<Term>,
 }
 
@@ -56,8 +55,9 @@ pub(crate) struct ConnectedWorker {
 pub(crate) struct LinkTable {
     pub(crate) clients: BTreeMap<LinkId, ConnectedClient>,
     pub(crate) workers: BTreeMap<LinkId, ConnectedWorker>,
-    /// The link of each session attached in this term. `registered` is the same for workers.
+    /// The link of each session that is attached in this term.
     pub(crate) sessions: BTreeMap<SessionId, LinkId>,
+    /// The link of each worker that is registered in this term.
     pub(crate) registered_workers: BTreeMap<WorkerId, LinkId>,
     /// Whether the end of the cluster was announced.
     pub(crate) is_shutdown_announced: bool,
@@ -72,7 +72,7 @@ impl LinkTable {
         self.workers.retain(|_, link| link.registered_term.is_none());
     }
 
-    /// Sends to an attached client. Drops the message if there is none: the client will ask again.
+    /// Sends a message to a session's client. If the client is not attached, the message is dropped, and the client repeats its request later.
     pub(crate) fn send_to_session(&self, session: SessionId, message: ToClient) {
         if let Some(link) = self.sessions.get(&session).and_then(|link| self.clients.get(link)) {
             // A closed link is noticed by its reader.
@@ -121,8 +121,7 @@ impl LinkTable {
         self.workers.get(self.registered_workers.get(&worker)?)
     }
 
-    /// Sends to a registered worker. Drops the message if there is none: its next inventory shows
-    /// what it missed.
+    /// Sends a message to a worker. If the worker is not registered, the message is dropped, and the worker's next inventory shows what it missed.
     pub(crate) fn send_to_worker(&self, worker: WorkerId, message: ToWorker) {
         if let Some(link) = self.worker_link(worker) {
             let _ = link.outgoing.send(message);

@@ -1,11 +1,6 @@
 //! Moves programs from clients to workers.
 //!
-//! The leader asks the client for a program that it lacks: first the manifest, then the chunks that
-//! no stored program shares, compressed against an earlier build that both have. It keeps the
-//! program in its [`store`], and [hands it out](hand_out) to workers. The client of a detached job
-//! then offers the program to the other coordinators, which [fetch] it from the leader. A new
-//! leader that lacks it asks the client again, or another coordinator. Chunks are read, hashed and
-//! written outside the loop, and requests for the program wait meanwhile.
+//! If the leader lacks a program, it requests the manifest from the client, and then the chunks that no stored program contains. Chunks are compressed against an earlier build that both sides have. The leader keeps the program in its [`store`], and [serves it](hand_out) to workers. The client of a detached job also offers the program to the other coordinators, which [fetch] it from the leader. A new leader that lacks the program asks the client or another coordinator. Chunks are read, hashed and written outside the loop, and requests for the program wait meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -41,8 +36,7 @@ use tree::Tree;
 /// The size limit of a program. It is several times the size of a large debug build.
 const PROGRAM_BYTES_MAX: u64 = 2 << 30;
 
-/// Chunks of one upload that are asked for and not yet written. Four fill the window of a link;
-/// more would only queue in front of the client's other messages.
+/// How many chunks of one upload may be requested but not yet written. Four fill a link's flow-control window, and more would only delay the client's other messages.
 const CHUNKS_REQUESTED_MAX: usize = 4;
 
 /// The programs of this coordinator.
@@ -51,12 +45,12 @@ pub(crate) struct Programs {
     /// `None` in an embedded cluster, whose worker has the program already.
     store: Option<Store>,
     uploads: BTreeMap<ProgramId, Upload>,
-    /// Background work on files. `busy` has the programs that it concerns.
+    /// Background tasks that fetch, verify or write programs. `busy_programs` lists the affected programs.
     background_tasks: JoinSet<WorkDone>,
     busy_programs: BTreeSet<ProgramId>,
     /// Workers waiting for a program, with the piece that each has requested.
     waiting_workers: BTreeMap<ProgramId, BTreeMap<WorkerId, Piece>>,
-    /// Which worker fetches from which, for the programs of jobs.
+    /// For each program in use, the tree that decides which worker fetches it from which other worker.
     distribution_trees: BTreeMap<ProgramId, Tree>,
     /// A permit for each chunk on its way over a worker's link.
     chunk_permits: Arc<Semaphore>,
@@ -70,7 +64,7 @@ pub(crate) struct Programs {
 #[derive(Debug)]
 struct Upload {
     program: Program,
-    /// The link that sends it.
+    /// The link of the uploading client.
     source_link: LinkId,
     /// Whether the client compresses chunks.
     is_compressed: bool,
@@ -109,9 +103,9 @@ pub(crate) enum WorkDone {
     },
     /// A program was stored.
     Stored { id: ProgramId, from: LinkId, result: io::Result<Arc<Manifest>> },
-    /// Other coordinators were asked for a program. The result is its manifest, if one had it.
+    /// Other coordinators were asked for a program. The result is the program's manifest, if any coordinator had the program.
     Fetched { id: ProgramId, result: io::Result<Option<Arc<Manifest>>> },
-    /// A file was hashed. The result is its manifest, if the file is the program.
+    /// A stored file was hashed. The result is its manifest, if the hash matches the program's id.
     Checked { id: ProgramId, result: io::Result<Option<Arc<Manifest>>> },
 }
 
@@ -167,8 +161,7 @@ impl Shell {
         }
     }
 
-    /// Notes that the client of an upload compresses chunks, and chooses the first of its `earlier`
-    /// builds that is here too.
+    /// Turns on compression for an upload. The compression base is the first of the client's `earlier` builds that this coordinator has too.
     pub(crate) fn enable_upload_compression(
         &mut self,
         link: LinkId,
@@ -233,8 +226,7 @@ impl Shell {
         self.notify_program_unknown(id);
     }
 
-    /// Requests a program from a client after another source has failed. Workers keep waiting while
-    /// such a client may still reconnect: they often reach a new leader before it does.
+    /// Requests a program from a client after another source has failed. If a client that has the program may still reconnect, the workers keep waiting, because workers often reach a new leader before clients do.
     fn fall_back_on_client(&mut self, id: ProgramId) {
         self.programs.uploads.remove(&id);
         let may_reconnect = self.jobs_with_source(id).next().is_some();
@@ -323,7 +315,7 @@ impl Shell {
         let from = upload.source_link;
         match (result, piece) {
             (Ok(()), _) => self.continue_upload(id),
-            // One of the two copies of the base is damaged or gone.
+            // The compression base is damaged or missing, here or at the client. Request the chunk again without a base.
             (Err(AssemblyError::Damaged { chunk }), Piece::Compressed { base: Some(_), .. }) => {
                 upload.compression_base = None;
                 upload.unrequested.push_front(chunk);
@@ -400,7 +392,7 @@ impl Shell {
         }
     }
 
-    /// Checks in the background that a file found at start is the program.
+    /// Verifies in the background that a file found at startup matches the program's id.
     fn verify_program(&mut self, id: ProgramId) {
         let Some(store) = &self.programs.store else { return };
         let path = store.path(id);
@@ -433,7 +425,7 @@ impl Shell {
     /// The jobs whose client has the program, and whose session is open.
     fn jobs_with_source(&self, program: ProgramId) -> impl Iterator<Item = &Job> {
         let jobs = self.state.jobs.values().filter(move |job| job.program.id == program);
-        // A client that has attached to another's job does not have its program.
+        // A client that has attached to another client's job does not have that job's program.
         jobs.filter(|job| !job.was_attached() && self.state.is_attached(job))
     }
 

@@ -1,10 +1,7 @@
 //! Groups commands into log entries. Everything that arrives while entries are in flight becomes
 //! the next entry, within the bounds of `common::limit`.
 //!
-//! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a
-//! short delay. So do the outcomes of long-running ranges if the log is busy: every entry costs
-//! each coordinator a sync, and hundreds of workers report all the time. On slow disks a command
-//! also waits for the rest of its batch, which would otherwise wait for a second sync.
+//! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a short delay. If the log is busy, the outcomes of long-running ranges are delayed too, because every entry costs each coordinator a disk sync, and hundreds of workers report all the time. On slow disks a command also waits for the other commands of its batch, so that they share one sync.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,19 +14,19 @@ use allhands_common::time::{ClusterTime, Instant};
 use allhands_scheduler::{Command, Entry};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Upper bound on the size of a command of ids and numbers, without its bulk.
+/// Upper bound on the encoded size of a command that has only ids and numbers, not counting its payload.
 const COMMAND_OVERHEAD_BYTES: usize = 64;
 
-/// Size of a batch in an acknowledgement: its id and a number.
+/// The encoded size of one item in `Command::Acknowledge`: a batch id and a count.
 const ACKNOWLEDGE_ITEM_BYTES: usize = 24;
 
-/// Size of a blob that workers must keep: its id, its length and a number.
+/// The encoded size of one item in `Command::Persist`: a blob's id, its length and a count.
 const PERSIST_REQUEST_BYTES: usize = 48;
 
 /// The size of a dependency: two ids and its kind.
 const DEPENDENCY_BYTES: usize = 32;
 
-/// Size of an opened batch without its strings: ids, policy, counts.
+/// Upper bound on the encoded size of a command that opens a batch, not counting its strings.
 const SPEC_OVERHEAD_BYTES: usize = 256;
 
 /// Size of an entry without its commands.
@@ -38,7 +35,7 @@ const ENTRY_HEAD_BYTES: usize = 64;
 /// Why bytes cannot be decoded as an entry of this version.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EntryError {
-    /// The entry is shorter than it says.
+    /// The entry is shorter than its length prefix declares.
     #[error("the entry is truncated: it has only {0} bytes")]
     Truncated(usize),
     /// The head of the entry was encoded by another version.
@@ -57,30 +54,28 @@ const UNAWAITED_DELAY_MAX: Duration = Duration::from_millis(20);
 /// Outcomes are delayed by at most their tasks' run time divided by this.
 const RUN_TIME_TO_DELAY_RATIO: u32 = 8;
 
-/// Timers are too coarse for a shorter wait.
+/// The shortest delay between entries that is worth waiting for. Timers are too coarse for less.
 const ENTRY_SPACING_MIN: Duration = Duration::from_millis(2);
-/// The time between the entries of a stream.
+/// How long after the previous entry an `Urgency::Streamed` command is proposed.
 const STREAMED_ENTRY_SPACING: Duration = Duration::from_millis(8);
 
-/// A command waits for the rest of its batch only if commits take at least this long. With quicker
-/// commits, a second one costs less than the wait.
+/// A command waits for the rest of its batch only if commits take at least this long. With quicker commits, a second commit costs less than the wait.
 const SLOW_COMMIT_THRESHOLD: Duration = Duration::from_millis(3);
 
 /// How soon a command must be proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Urgency {
-    /// Somebody waits for its commit.
+    /// A client or worker is waiting for the command's commit.
     Awaited,
-    /// Somebody waits for its commit, but more of its batch is about to arrive. The command is
-    /// delayed by at most the time of one commit.
+    /// The commit is awaited, but more commands of the same batch are about to arrive. The command is delayed by at most the time of one commit.
     Partial,
-    /// It is one of a stream of calls or outcomes, and the slots have other work meanwhile.
+    /// The command is part of a steady stream of calls or outcomes. It may be delayed, because the workers have other tasks meanwhile.
     Streamed,
-    /// Nobody waits for its commit.
+    /// Nobody waits for the command's commit.
     Unawaited,
 }
 
-/// Commands that wait for their entry.
+/// The commands that are queued for the next log entries.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
     queue: VecDeque<(Command, usize)>,
@@ -100,7 +95,7 @@ impl Proposals {
     /// Queues a command.
     ///
     /// # Errors
-    /// Returns the command if it is too long for an entry.
+    /// Returns the command if it is too large for an entry.
     pub(crate) fn push(
         &mut self,
         now: Instant,
@@ -126,7 +121,7 @@ impl Proposals {
         Ok(())
     }
 
-    /// Until when an outcome may wait for others to share its entry.
+    /// The time until which a `Finish` command may be delayed, so that other commands can share its entry.
     fn deferred_until(&self, command: &Command) -> Option<Instant> {
         let Command::Finish { task_us, range, .. } = command else { return None };
         let run_us = task_us.saturating_mul(range.len());
@@ -135,7 +130,7 @@ impl Proposals {
         self.last_proposed_at.filter(|_| spacing >= ENTRY_SPACING_MIN).map(|at| at + spacing)
     }
 
-    /// Notes that the last entry is committed.
+    /// Updates the estimate of the commit latency, now that the last entry is committed.
     pub(crate) fn record_commit(&mut self, now: Instant) {
         let elapsed = self.last_proposed_at.map_or(Duration::ZERO, |at| now.since(at));
         // The estimate rises slowly, because a single stall does not mean that the disks are slow.
@@ -159,7 +154,7 @@ impl Proposals {
             || self.deadline.is_some_and(|due| due <= now)
     }
 
-    /// When an entry should be made, if nothing else comes.
+    /// The latest time at which the queued commands should be proposed.
     pub(crate) const fn deadline(&self) -> Option<Instant> {
         self.deadline
     }
@@ -197,12 +192,11 @@ impl Proposals {
 #[derive(Debug)]
 pub(crate) struct OversizedCommand {
     pub(crate) command: Box<Command>,
-    /// Its size in an entry.
+    /// The command's encoded size.
     pub(crate) encoded_bytes: usize,
 }
 
-/// Upper bound on the size of a command without its bulk. Rare commands with arbitrary strings are
-/// encoded to measure them.
+/// Upper bound on a command's encoded size, without its payload. Rare commands with arbitrary strings are encoded to measure them.
 fn size_without_payload(command: &Command) -> usize {
     match command {
         Command::Acknowledge(batches) => COMMAND_OVERHEAD_BYTES + ACKNOWLEDGE_ITEM_BYTES * batches.len(),
@@ -250,7 +244,7 @@ fn spec_bytes(spec: &BatchSpec) -> usize {
     SPEC_OVERHEAD_BYTES + group + spec.name.len() + functions + options + custom.sum::<usize>()
 }
 
-/// Encodes an entry for the log: length of the head, head, bulk.
+/// Encodes an entry for the log: a length prefix, the commands without their payloads, and then the payloads.
 pub(crate) fn encode(mut entry: Entry) -> Result<Bytes, EncodeError> {
     let mut parts = Vec::new();
     entry.each_bulk(&mut |bulk| parts.push(bulk.bytes.clone()));
@@ -266,7 +260,7 @@ pub(crate) fn encode(mut entry: Entry) -> Result<Bytes, EncodeError> {
     Ok(bytes.freeze())
 }
 
-/// Decodes an entry. Its bulk shares the buffer of `bytes`.
+/// Decodes an entry. The commands' payloads are slices of `bytes`, not copies.
 pub(crate) fn decode(mut bytes: Bytes) -> Result<Entry, EntryError> {
     let whole = bytes.len();
     let Some(length) = bytes.get(..4).and_then(|four| four.try_into().ok()) else {

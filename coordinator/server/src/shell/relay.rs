@@ -39,7 +39,7 @@ use crate::shell::Shell;
 #[derive(Debug)]
 pub(crate) struct Relay {
     identity: Identity,
-    /// Where it listens; port 0 is any.
+    /// The address on which the relay listens. Port 0 means any free port.
     listen_address: SocketAddr,
     /// Where others reach this machine.
     advertised_ip: watch::Receiver<IpAddr>,
@@ -51,8 +51,7 @@ pub(crate) struct Relay {
 #[derive(Debug)]
 struct RunningRelay {
     sources: Arc<Sources>,
-    /// The relay's address. Nodes that need a blob dial it, and so do holders that cannot be
-    /// dialled.
+    /// The relay's name and address. Nodes that need a blob dial the relay, and so do holders of blobs that accept no connections.
     address: Holder,
     _threads: RelayRuntime,
 }
@@ -104,8 +103,7 @@ impl Relay {
         let runtime = node::runtime()?;
         let handle = runtime.handle().clone();
         let _threads = RelayRuntime(Some(runtime));
-        // Bind on this thread: Raft shares it, so it must not block until a new thread is
-        // scheduled.
+        // Bind here instead of on the new runtime. Raft runs on this thread too, and waiting for a new thread to be scheduled would stall it.
         let _inside = handle.enter();
         let endpoint = bind(self.identity.clone(), self.listen_address)?;
         let bound = endpoint.local_address()?;
@@ -117,7 +115,7 @@ impl Relay {
     }
 }
 
-/// Falls back to any port if `listen` cannot be bound. A firewall may block that port.
+/// Binds the relay's endpoint. If `listen` is unavailable, falls back to a random port, which a firewall may block.
 fn bind(identity: Identity, listen: SocketAddr) -> Result<Endpoint, BindError> {
     Endpoint::bind_bulk(identity.clone(), listen).or_else(|error| {
         tracing::warn!(

@@ -1,5 +1,4 @@
-//! What programs tell the leader about their jobs: how many tasks they plan, and how they end. A
-//! new leader is told again.
+//! What programs report to the leader about their jobs: the number of planned tasks, and how the program exits. Programs repeat their reports to a new leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +14,7 @@ use crate::shell::Shell;
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     by_session: BTreeMap<SessionId, SessionReport>,
-    /// Jobs whose tasks were seen to call others. Nobody knows how many more they will call.
+    /// Jobs whose tasks have submitted tasks themselves. The total number of tasks of such a job cannot be predicted.
     with_nested_calls: BTreeSet<JobId>,
     /// Jobs whose report is in the history.
     recorded_jobs: BTreeSet<JobId>,
@@ -66,8 +65,7 @@ impl Shell {
         }
     }
 
-    /// Records how a program has ended, when its session is about to be closed. That is early
-    /// enough for the other coordinators to have it if this one dies.
+    /// Records how a program has ended. This runs before the session is closed, so that the other coordinators have the record even if this coordinator then dies.
     pub(super) fn record_exit(&mut self, session: SessionId) {
         let Some(recorder) = &self.recording.recorder else { return };
         let empty = SessionReport::default();
@@ -95,7 +93,7 @@ impl Shell {
         }
     }
 
-    /// A report with only what a job's functions have used.
+    /// A report that contains only the resource usage of the job's functions.
     fn usage_report(&self, job: JobId) -> Report {
         let used = self.dispatcher.iter().flat_map(|dispatcher| dispatcher.function_usage(job));
         Report { function_usage: used.collect(), ..Report::default() }
@@ -111,7 +109,7 @@ impl Shell {
             let Some(job) = self.state.jobs.get(&summary.job) else { continue };
             let total_tasks = match by_session.get(&job.session) {
                 _ if with_nested_calls.contains(&summary.job) => None,
-                // Its program has left, so all its tasks are here.
+                // The job's program has left, so no further tasks will be submitted.
                 _ if !self.state.is_attached(job) => Some(summary.counts.tasks),
                 reported => reported.and_then(|reported| reported.planned_tasks),
             };

@@ -1,5 +1,4 @@
-//! Tells workers and programs where the replicas of resident values are, and passes on the values
-//! that the log has stored.
+//! Serves resident values, the results that stay in the memory of two workers. Tells readers the addresses of those workers, and sends values that were moved to the log.
 
 use allhands_common::chain::chain;
 use allhands_common::id::{JobId, SegmentId, WorkerId};
@@ -33,8 +32,7 @@ impl Shell {
         self.send_to_reader(to, ToReader::Value(value));
     }
 
-    /// The worker that keeps the copies of a job's values for `worker`: the next one by id, on
-    /// another machine if there is one.
+    /// Chooses the partner of `worker`, which holds the second copy of the values that `worker` computes for `job`. The partner is the next worker by id, preferably on another machine.
     ///
     /// Each worker has a single partner, so that few pairs of workers lose values if both fail at
     /// once.

@@ -1,5 +1,4 @@
-//! Passes requests about [trees](allhands_common::wire::tree) between workers and programs, and
-//! keeps no record of them.
+//! Forwards messages about [trees](allhands_common::wire::tree), the sets of files that workers copy from a program. The leader keeps no record of these messages.
 
 use allhands_common::id::{JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;

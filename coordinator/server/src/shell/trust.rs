@@ -1,7 +1,6 @@
-//! Tokens and revocations: operators' changes to them, and nodes that join with a token.
+//! Handles operators' changes to join tokens and revocations, and the requests of nodes that join with a token.
 //!
-//! Every change goes through the log, so a token is used once even across leaders. Waiters are
-//! matched to changes by value, so a repeated request has the effect of one.
+//! Every change goes through the log, so each use of a token is counted once, even across leaders. A committed change completes all requests for an equal change, so repeating a request is harmless.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,18 +29,16 @@ use crate::cache::wall_clock_ms;
 use crate::peers::parse_certificate_name;
 use crate::shell::{Shell, proposals};
 
-/// Tolerated clock skew of a joining node: half of what a certificate allows, because other clocks
-/// are off too.
+/// The tolerated clock skew of a joining node. It is half of the skew that certificates allow, because other nodes' clocks may be off too.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// How many days a certificate issued for the standing token is valid. It is short because pods
-/// come and go, and the cluster remembers each until it expires.
+/// The validity of certificates issued for the standing token, a reusable join token configured in the coordinators' files. The period is short because Kubernetes pods are replaced often, and the cluster remembers each certificate until it expires.
 const STANDING_DAYS: u32 = 7;
 
 /// The identity and issuer with which this coordinator admits and rejects peers.
 #[derive(Debug)]
 pub(crate) struct Credentials {
-    /// The identity of all its endpoints.
+    /// The certificate and key that all of this coordinator's endpoints use.
     pub(crate) identity: Identity,
     /// Issues certificates to joining nodes, if this coordinator can.
     pub(crate) issuer: Option<Arc<IntermediateAuthority>>,
@@ -181,8 +178,7 @@ impl Shell {
         }
     }
 
-    /// The certificate names of all connected clients and workers. Each of them is connected to all
-    /// coordinators.
+    /// The certificate names of all connected clients and workers. The list covers the whole cluster, because every node connects to all coordinators.
     fn connected_identities(&self) -> BTreeMap<&String, Role> {
         let workers = self.links.workers.values().map(|link| (&link.node_name, Role::Worker));
         workers.chain(self.links.clients.values().map(|link| (&link.owner, Role::Client))).collect()
@@ -199,8 +195,7 @@ impl Shell {
         };
         let waiter = TrustWaiter::Joiner(responder, reply);
         let Some(token) = standing else { return self.propose_trust_change(change, waiter) };
-        // The standing token is added to the state only for this one use, so it stops working once
-        // the coordinators' files no longer name it.
+        // The standing token is added to the state only for this one use, so it stops working once it is removed from the coordinators' files.
         _ = self.proposals.push(
             self.now(),
             Command::Trust(TrustChange::AddToken { id, token, created_at }),
@@ -214,7 +209,7 @@ impl Shell {
         );
     }
 
-    /// The terms of the request's token, if that is the standing token.
+    /// If the request presents the standing token from the coordinators' files, returns a temporary `Token` record for it.
     fn standing_token(&self, request: &JoinRequest, at: UnixSeconds) -> Option<Token> {
         let is_standing = self.credentials.as_ref()?.issuer.as_ref()?.is_standing(request.token_id());
         let expires_at = UnixSeconds(at.0 + 1);
@@ -286,7 +281,7 @@ impl Shell {
         }
     }
 
-    /// Applies a decided change, and answers its waiters.
+    /// Carries out a committed change, and responds to the requesters that wait for it.
     pub(crate) fn handle_trust_change(
         &mut self,
         change: &TrustChange,

@@ -11,8 +11,7 @@ const LOG_TARGET: &str = "allhands_server::cache::service::logged";
 
 /// The longest time for which trimming blocks requests.
 const TRIM_TIME_SLICE: Duration = Duration::from_millis(20);
-/// How often files are checked again that cannot be trimmed yet, because others still have a link
-/// to them.
+/// The interval between attempts to trim files to which the log or a snapshot still has a hard link.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of the cache's hard links to the log's files.
@@ -22,7 +21,7 @@ pub(super) struct LogLinks {
     is_supported: Option<bool>,
     /// The file that was linked last, and whether that succeeded.
     last_linked: Option<(u64, bool)>,
-    /// When trimming goes on, and with which file.
+    /// When the next trimming step is due, and the number of the file at which it starts.
     next_trim: Option<(Instant, u64)>,
 }
 

@@ -1,5 +1,4 @@
-//! Creates and removes the [spools](allhands_store::spool) of named runs, and recovers the results
-//! in those of killed programs.
+//! Creates and removes [spools](allhands_store::spool), the files that hold a named run's newest results. Also recovers the results from spools that killed programs have left.
 
 use allhands_common::caching::{CacheSelection, Caching};
 use allhands_common::id::BatchId;
@@ -25,7 +24,7 @@ impl Service {
         self.spools.remove(&batch);
     }
 
-    /// Keeps spooled results of `which` from coming back after they were removed from the table.
+    /// Clears the spools that match `selection`, so that recovery cannot bring back results that were removed from the table.
     pub(super) fn clear_spools(&mut self, selection: &CacheSelection) {
         self.recover_spools(None);
         for (batch, spool) in Spool::open_all(&self.config.directory) {
@@ -38,9 +37,7 @@ impl Service {
         }
     }
 
-    /// Writes the results that killed programs have left in their spools, and removes those. Also
-    /// reads other programs' spools of the `wanted` run: a forked child may hold the lock of a
-    /// program that is dead.
+    /// Moves the results from the spools of killed programs into the table, and removes these spools. Spools of the `wanted` run are read even if they are locked, because a forked child may still hold a dead program's lock.
     pub(super) fn recover_spools(&mut self, wanted: Option<&Caching>) {
         let Some(table) = self.table() else { return };
         for (batch, spool) in Spool::open_all(&self.config.directory) {

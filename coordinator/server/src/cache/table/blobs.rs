@@ -14,9 +14,7 @@ use allhands_store::table::heed::{self, RoTxn};
 use super::{Changes, ImportedBlob, Table, blobs_of};
 
 impl Table {
-    /// Saves the blobs for the result of `key` that the cache lacks. Blobs of an existing result
-    /// for `key` are saved again: that result was recomputed, perhaps because their files are
-    /// corrupt.
+    /// Saves those of `blobs` that the cache lacks. Blobs that the previous result of `key` used are saved again, because corrupt files may be why the result was recomputed.
     ///
     /// # Errors
     /// A blob cannot be read or written.

@@ -17,19 +17,18 @@ use super::{Table, decode_function};
 /// Approximate size of a page. Reading or writing one takes a few milliseconds.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// The note that records the progress: the last copied key, or empty when complete. It is absent
-/// before the first page.
+/// The metadata key that records the progress of the copy. Its value is the last copied key, or empty once the copy is complete. It is absent before the first page.
 const CATCH_UP_CURSOR_KEY: &[u8] = b"copied";
 
 /// A page of encoded results.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Page {
     pub(crate) results: Vec<(CacheKey, Bytes)>,
-    /// Their functions, with all statistics except the number and size of results.
+    /// The functions of these results, with all statistics except the number and size of results.
     pub(crate) functions: BTreeMap<u64, CachedFunction>,
     /// Whether more results follow.
     pub(crate) has_more: bool,
-    /// Whether the source table is complete itself.
+    /// Whether the source table has itself finished catching up.
     pub(crate) is_source_complete: bool,
 }
 
@@ -58,7 +57,7 @@ impl Table {
             if let Entry::Vacant(unknown) = functions.entry(head.function_id) {
                 let function = self.functions.get(&txn, &head.function_id.to_le_bytes())?;
                 let Some(function) = function.and_then(decode_function) else { continue };
-                // The receiver counts these when it writes the results.
+                // The receiver recomputes `results` and `bytes` when it writes the results.
                 let function = CachedFunction { results: 0, bytes: 0, ..function };
                 unknown.insert(function);
             }

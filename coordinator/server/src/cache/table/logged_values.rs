@@ -1,8 +1,6 @@
 //! The values that a coordinator's cache leaves in the [log's files](crate::extent).
 //!
-//! `logged/` has a hard link to each such file, and a table lists the places that results use. Once
-//! nobody else has the file, holes are punched into the rest of it. So the cache takes only the
-//! space of its results, and never moves one.
+//! `logged/` has a hard link to each such file, and a table lists the byte ranges that cached results use. Once the cache has the only link to a file, holes are punched into the unused ranges. So the cache takes only the space of its results, and never moves a result.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -56,8 +54,7 @@ impl LoggedValues {
         self.locations.delete(txn, &[&location.to_bytes(), key].concat()).map(drop)
     }
 
-    /// An encoded result with its value, which may have to be read into `buffer`. It is not
-    /// checked.
+    /// Returns the encoded result with its value inline. If the value is in a log file, the result is assembled in `buffer`. The checksum is not verified.
     pub(super) fn with_inline_value<'a>(
         &self,
         bytes: &'a [u8],
@@ -91,8 +88,7 @@ impl Table {
         file.punch_hole(0..PAGE_BYTES)
     }
 
-    /// Keeps a file of the log through a hard link. The results that use it must be written before
-    /// it is [trimmed](Self::trim).
+    /// Hard-links a log file into the cache. Results that point into the file must be written to the table before the file is [trimmed](Self::trim_log_file).
     pub(in crate::cache) fn link_log_file(&self, file: &LogFile) -> io::Result<()> {
         let path = self.logged_values.path(file.number);
         self.logged_values.lock_untrimmed().insert(file.number);
@@ -105,7 +101,7 @@ impl Table {
         }
     }
 
-    /// The first file from this number on that may have unused space.
+    /// The lowest-numbered file, starting at `from`, that may have unused space.
     pub(in crate::cache) fn next_untrimmed(&self, from: u64) -> Option<u64> {
         self.logged_values.lock_untrimmed().range(from..).next().copied()
     }

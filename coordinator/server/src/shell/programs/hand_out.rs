@@ -1,8 +1,6 @@
 //! Serves stored programs to workers.
 //!
-//! The manifest comes with the holders of the chunks: a worker that has asked earlier
-//! ([`Tree`](super::tree::Tree)), and the relay. Only workers that reach neither ask for chunks
-//! here.
+//! Along with the manifest, a worker learns two sources for the chunks: a worker that requested the program earlier ([`Tree`](super::tree::Tree)), and the relay. Only workers that reach neither source request chunks here.
 
 use std::fs::File;
 use std::io;
@@ -18,9 +16,7 @@ use tokio::task::spawn_blocking;
 
 use crate::shell::Shell;
 
-/// Chunks that are being read or sent, over all links of workers. They share the socket with Raft,
-/// so they go only as fast as workers acknowledge them. Eight keep a network busy even if some go
-/// to slow workers.
+/// The most chunks that are being read or sent to all workers together. The limit protects Raft's traffic, which shares the socket. Eight chunks keep a network busy even if some go to slow workers.
 pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 8;
 
 /// Sending a program of up to this size, such as a script, costs less than opening a connection
@@ -59,7 +55,7 @@ impl Shell {
             // Compressed pieces are requested only from clients.
             Piece::Compressed { .. } => return,
         };
-        // A strong sender would keep a dismissed link open.
+        // Use a weak sender, so that this task does not keep a link open after the loop has dropped it.
         let out = link.outgoing.downgrade();
         let path = store.path(id);
         let permits = Arc::clone(&self.programs.chunk_permits);

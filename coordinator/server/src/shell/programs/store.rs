@@ -30,7 +30,7 @@ pub(super) struct Store {
 #[derive(Debug)]
 struct StoredProgram {
     size_bytes: u64,
-    /// When it was last used, by the store's clock.
+    /// The store's `use_counter` at the program's last use.
     last_used: u64,
     /// Set once this process has written or verified the file.
     manifest: Option<Arc<Manifest>>,
@@ -85,7 +85,7 @@ impl Store {
         self.programs.contains_key(&id)
     }
 
-    /// Whether a program is verified; `None` if it is not here. Counts as a use.
+    /// Whether a program's file is verified, or `None` if the program is not stored. Also marks the program as recently used.
     pub(super) fn is_verified(&mut self, id: ProgramId) -> Option<bool> {
         self.use_counter += 1;
         let program = self.programs.get_mut(&id)?;
@@ -122,8 +122,7 @@ impl Store {
     }
 }
 
-/// Reads a piece of a program in `dir` for another coordinator, which verifies it; `None` if it is
-/// not there. Blocks.
+/// Reads a piece of a program in `dir`, or returns `None` if it is missing. The piece is not verified, because the coordinator that requested it does so. Blocks on the disk.
 pub fn read_piece(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
     // A file has this name only once it is complete and synced.
     let file = File::open(program::path(dir, id)).ok()?;
@@ -137,7 +136,7 @@ pub fn read_piece(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
     piece.ok()
 }
 
-/// The manifest of the file at `path`, if that file is the program `id`. Blocks.
+/// Hashes the file at `path`, and returns its manifest if it matches the program `id`. Blocks on the disk.
 pub(super) fn verify_file(path: &Path, id: ProgramId) -> io::Result<Option<Arc<Manifest>>> {
     let manifest = manifest_of(&File::open(path)?)?;
     Ok((id_of(&manifest) == id).then(|| Arc::new(manifest)))

@@ -1,8 +1,6 @@
-//! Forwards direct links between a client and a worker that it cannot reach. Both have dialled the
-//! relay.
+//! Forwards a direct link between a client and a worker when the client cannot reach the worker. Both have dialled the relay.
 //!
-//! One message each way is held at a time, so the slower side slows the other through QUIC's flow
-//! control.
+//! The relay buffers only one message in each direction, so QUIC's flow control slows the sender to the receiver's pace.
 
 use std::error::Error;
 use std::time::Duration;
@@ -23,7 +21,7 @@ use tokio::time::{sleep, timeout};
 /// How often the relay checks whether the worker has connected.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Release of this coordinator, for the other side's log.
+/// This coordinator's version string, which the peer logs.
 const BUILD_VERSION: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// Forwards every direct link that is opened on the connections of `node`.

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 
 use super::cache::Cache;
 
-/// Limit on blobs with known holders. For a dropped blob, the leader is asked again.
+/// The most blobs whose holders the relay remembers. If a blob's entry is dropped, the node that needs the blob asks the leader again.
 const SOURCES_MAX: usize = 4096;
 
 /// Timeout for one chunk. The requester has given up by then.
