@@ -1,4 +1,4 @@
-//! Shared arrays of bytes, and the buffer protocol in both directions.
+//! Shared byte arrays for Python. The buffer protocol is used both to read Python's buffers and to expose mapped arrays.
 #![expect(unsafe_code, reason = "the buffer protocol passes pointers; see each block")]
 
 use std::ffi::c_int;
@@ -113,9 +113,7 @@ pub(crate) fn address_of(buffer: PyBuffer<u8>) -> usize {
 
 pub(crate) fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     let bytes = buffer.as_slice_ptr().ok_or_else(|| PyBufferError::new_err("not contiguous"))?;
-    // SAFETY: `buffer` keeps these bytes in place. As with a mapped file, other threads may write
-    // them meanwhile. The store then fails, because it compares its copy with what it has hashed. A
-    // plain copy gets a mix of old and new bytes.
+    // SAFETY: `buffer` keeps these bytes in place. As with a mapped file, other threads may write them meanwhile. Storing them as a blob then fails, because the store compares its copy with the bytes that it has hashed. A plain copy gets a mix of old and new bytes.
     Ok(unsafe { bytes.as_ref() })
 }
 
@@ -132,7 +130,7 @@ pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'
     // SAFETY: the pages are mapped, and this advice changes none of their bytes. Kernels before
     // 5.14 refuse it.
     _ = unsafe { madvise(pages, before + bytes.len(), Advice::LinuxPopulateWrite) };
-    // SAFETY: the array has this length, and nobody else has it yet.
+    // SAFETY: the array was resized to `bytes.len()`, and no other code has a reference to it yet.
     unsafe { start.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
     Ok(array.into_any())
 }
@@ -147,7 +145,7 @@ pub(crate) struct Map {
 }
 
 impl Map {
-    /// A map of each of the `parts` of `pages`.
+    /// Creates one `Map` for each byte range in `parts`. The maps share the ownership of `pages`.
     pub(crate) fn from_parts(
         mut pages: SharedMut<[u8]>,
         parts: &[Range<usize>],

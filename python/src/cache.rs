@@ -1,4 +1,4 @@
-//! The cluster's cache for results that their callers compute.
+//! Lets Python code look up and store results in the cluster's cache, when the caller computes them in its own process.
 
 use allhands::interpreter::{self, CacheStep, CallOptions, Settings};
 use allhands::{CacheLimits, CacheSelection, Cluster, Delayed, Memory};
@@ -11,8 +11,7 @@ use crate::function::Function;
 use crate::options::Options;
 use crate::wait::run_interruptibly;
 
-/// The function that a [`CacheStep`] calls. Its arguments are in the same positions as those of
-/// `function::run`, so that both have the same cache key.
+/// The placeholder function that a [`CacheStep`] calls. Its arguments are in the same positions as those of `function::run`, so that calls of both functions get the same cache key.
 fn echo(outcome: Outcome, _awaited: (), _key: String, _text: String) -> Outcome {
     outcome
 }
@@ -21,7 +20,7 @@ pub(crate) fn echo_function() -> interpreter::Function<Outcome> {
     interpreter::Function::of(echo)
 }
 
-/// The results of one version of a function.
+/// A handle on the cached results of one version of a function.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Results(interpreter::Function<Outcome>);
 

@@ -1,4 +1,4 @@
-//! The running task's view of itself.
+//! Lets a running Python task read its ids and deadline, report progress, log, and cancel work.
 
 use std::time::Instant;
 

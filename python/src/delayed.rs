@@ -1,4 +1,4 @@
-//! Implements `delayed` natively, because it runs for each call and takes twice as long in Python.
+//! Implements `delayed` in Rust, because it runs once for every task and takes twice as long in Python.
 
 use std::cell::{Cell, RefCell};
 
@@ -50,13 +50,11 @@ thread_local! {
     /// The number of live [`IterationGuard`]s on this thread.
     static READING: Cell<usize> = const { Cell::new(0) };
 
-    /// The last result of [`delayed`], cached because a generator passes the same function for each
-    /// call. It keeps that function alive, so it is cached only during an iteration. Dropping it
-    /// may run any code, so it must not be borrowed then.
+    /// The last result of [`delayed`], cached because a generator usually passes the same function for each call. The cache keeps that function alive, so it is filled only during an iteration. Dropping the value may run any Python code, so the cell must not be borrowed during the drop.
     static LAST: RefCell<Option<Py<Delayed>>> = const { RefCell::new(None) };
 }
 
-/// Exists while this thread reads calls from an iterator.
+/// Enables the cache of [`delayed`] while this thread reads calls from an iterator.
 pub(crate) struct IterationGuard;
 
 impl IterationGuard {
@@ -103,9 +101,7 @@ impl Delayed {
     }
 }
 
-/// The function and arguments of a call that [`delayed`] has made. It borrows and matches exact
-/// types, because in the stable ABI each reference count update and each subclass check is a
-/// function call.
+/// Splits a tuple from [`delayed`] into function, `args` and `kwargs`. It uses borrowed references and exact type checks, because in Python's stable ABI every reference count update and subclass check costs a function call.
 #[inline]
 pub(crate) fn split_call<'a, 'py>(call: &'a Bound<'py, PyAny>) -> Option<CallParts<'a, 'py>> {
     let call = call.cast_exact::<PyTuple>().ok().filter(|call| call.len() == 3)?;

@@ -1,4 +1,4 @@
-//! Errors of the cluster as Python's exceptions.
+//! Converts the cluster's errors to Python exceptions.
 
 use allhands::interpreter::chain;
 use allhands::{Cause, TaskErrorKind};

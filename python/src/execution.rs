@@ -41,7 +41,7 @@ impl Parcel {
     }
 }
 
-/// What a pickle refers to.
+/// The shared arrays and executions that a pickle refers to.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Handles(Vec<Shared<[u8]>>, Vec<Handle>);
 
@@ -58,7 +58,7 @@ impl Handles {
     }
 }
 
-/// An exception of a task.
+/// An exception that a task has raised.
 #[derive(Deserialize)]
 pub(crate) struct Raised {
     /// The exception as text, for readers that do not unpickle it.
@@ -128,7 +128,7 @@ impl Execution {
         handle.cancel()
     }
 
-    /// Waits at most `seconds` for the execution to end. A calling task keeps its slot meanwhile.
+    /// Waits at most `seconds` for the execution to end. If the caller is itself a task, it does not give up its worker slot while it waits.
     fn linger(&self, py: Python<'_>, seconds: f64) -> PyResult<()> {
         let handle = self.0.get()?;
         let (sender, receiver) = sync_channel(1);

@@ -1,5 +1,4 @@
-//! Runs tasks in an executor. `allhands/_runner.py` does the work, except for plain calls that
-//! follow another of their batch.
+//! Runs Python tasks in an executor, mostly through `allhands/_runner.py`. As a fast path, a call bypasses that runner if its arguments need no pickle and the previous call belonged to the same batch.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -15,25 +14,24 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 use crate::execution::{Handles, Outcome, Parcel, ParcelFromPython, ParcelToPython, Raised};
 use crate::{outcome, plain};
 
-/// The runner, and the namespace of `sys`.
+/// The Python object that runs tasks, and the `__dict__` of the module `sys`.
 static RUNNER: OnceLock<(Py<PyAny>, Py<PyDict>)> = OnceLock::new();
 
 /// Whether the running task has logged or warned. Such output must be sent with its result.
 static HAS_LOGGED: AtomicBool = AtomicBool::new(false);
 
-/// Output is flushed after each of this many first calls of a batch. Later it is flushed only every
-/// few milliseconds, because a flush takes as long as a short call.
+/// For the first this many calls of a batch, stdout and stderr are flushed after every call. After that they are flushed only every few milliseconds, because a flush takes as long as a short call.
 const EAGER_FLUSH_CALLS: u64 = 1000;
 
 thread_local! {
     static READY: RefCell<Option<PreparedBatch>> = const { RefCell::new(None) };
 }
 
-/// The batch for whose next call this process is set up.
+/// The batch that this process is set up for, so that its further calls can take the fast path.
 struct PreparedBatch {
     batch: Option<[u8; 16]>,
     function: Py<PyAny>,
-    /// When the files in its context were last checked for changes.
+    /// When the files that the batch's calls share were last checked for changes.
     files_checked_at: Timespec,
     call_count: u64,
 }
@@ -66,14 +64,14 @@ pub(crate) fn note_output() {
     HAS_LOGGED.store(true, Ordering::Relaxed);
 }
 
-/// The parcels that all calls of the running task's batch share.
+/// The parcels (pickles with their handles) that all calls of the current batch share.
 #[pyfunction]
 pub(crate) fn shared_parcels(py: Python<'_>) -> Vec<ParcelToPython<'_>> {
     let parcels = interpreter::lend_context::<Vec<Parcel>>();
     parcels.iter().map(|parcel| parcel.clone().into_python(py)).collect()
 }
 
-/// Lets the next plain calls of the running task's batch go straight to `function`.
+/// Enables the fast path: further calls of the current batch go straight to `function` if their arguments need no pickle.
 #[pyfunction]
 pub(crate) fn stay_ready(function: Py<PyAny>) {
     HAS_LOGGED.store(false, Ordering::Relaxed);
@@ -120,8 +118,7 @@ pub(crate) fn run_single(parcels: Vec<Parcel>) -> Outcome {
     })
 }
 
-/// Runs one call of a `Run`. `strings` has one string of plain arguments, or the strings that
-/// `Run::append` writes. A cache key may follow.
+/// Runs one call of a `Run`. `strings` holds the call's byte strings: either one with the arguments in the plain encoding, or those that `Run::append` writes for a pickled call. A cache key may follow.
 pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     let batch = interpreter::batch();
     let status = Python::attach(|py| {
@@ -199,7 +196,7 @@ fn run_plain(
     write_outcome(ended, !HAS_LOGGED.load(Ordering::Relaxed), out)
 }
 
-/// Writes the value or exception of a call, after which the runner is still set up for its batch.
+/// Writes a call's return value or exception to `out`. The runner stays set up for the same batch.
 #[inline]
 fn write_outcome<'py>(
     ended: Result<Bound<'py, PyAny>, Bound<'py, PyAny>>,
@@ -218,7 +215,7 @@ fn write_outcome<'py>(
     outcome::write(ended.extract()?, out)
 }
 
-/// Makes the task fail if a file that its batch's context uses in place has changed.
+/// Makes the task fail if a file that the batch's calls share has changed. This applies to files that are mapped in place.
 fn check_shared_files() {
     interpreter::lend_context::<Vec<Parcel>>();
 }

@@ -1,5 +1,4 @@
-//! Guards objects that a forked child inherits from its parent. The child neither uses nor drops
-//! them: that would wait for threads that it lacks, or remove its parent's files.
+//! Guards objects that a forked child inherits from its parent. The child must neither use nor drop them, because it would wait for threads that exist only in the parent, or remove the parent's files.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -7,7 +6,7 @@ use pyo3::prelude::*;
 
 use crate::error::cluster_error;
 
-/// Forks between the process that has loaded this module and this one.
+/// How many forks separate the current process from the process that loaded this module.
 static FORK_DEPTH: AtomicU32 = AtomicU32::new(0);
 
 #[pyfunction]
@@ -25,7 +24,7 @@ pub(crate) fn forget_parent() {
     }
 }
 
-/// A value that belongs to the process that has made it.
+/// A value that only the process that created it may use. In a forked child, access fails and the value is leaked.
 pub(crate) struct ProcessLocal<T> {
     value: Option<T>,
     forks_at_creation: u32,

@@ -19,7 +19,7 @@ const TEXT_ARGUMENT: u8 = 8;
 /// Runs a single call, once the executions in `_awaited` have ended. The cache identifies the call
 /// by `_key` alone, and users see it as `_text`.
 ///
-/// Its path is part of the keys of cached results, so it keeps its name and its module.
+/// This function's path is part of the keys of cached results, so it must not be renamed or moved.
 fn run(parcels: Vec<Parcel>, _awaited: Vec<Handle>, _key: String, _text: String) -> Outcome {
     run_single(parcels)
 }

@@ -48,8 +48,7 @@ impl Detached {
     }
 }
 
-/// A detached job, as a later program sees it. The reader of its results holds a clone of the
-/// second field.
+/// A handle on a detached job that an earlier program has submitted. The reference count of the second field shows whether a thread is reading the job's results.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Job(ProcessLocal<Arc<allhands::Job>>, Arc<()>);
 

@@ -1,8 +1,7 @@
 //! `allhands._native`: the crate `allhands` for the Python package. Pickles pass through it as
 //! bytes.
 //!
-//! `allhands/_native.pyi` has its interface. Whatever may wait does so without the interpreter's
-//! lock.
+//! `allhands/_native.pyi` declares this module's interface. Functions that may block release the GIL.
 
 mod array;
 mod cache;

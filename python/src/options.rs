@@ -1,4 +1,4 @@
-//! How calls are run: Python's keywords as the engine's options.
+//! Converts Python's keyword arguments to the call options of the Rust client.
 
 use std::collections::BTreeMap;
 

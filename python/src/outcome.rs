@@ -1,4 +1,4 @@
-//! The outcome of a call of a run, in bytes. Its first byte tells three kinds apart:
+//! The encoding of the outcome of one call in a `Parallel` run. The first byte distinguishes three kinds:
 //!
 //! * a [plain](crate::plain) value;
 //! * an exception, encoded like that of a single call;
@@ -67,7 +67,7 @@ pub(crate) fn write(ended: PickledOutcome<'_>, out: &mut Vec<u8>) -> PyResult<Ca
     Ok(pickle.py().detach(|| interpreter::store_pieces(&all, out)))
 }
 
-/// Where a piece begins if the one before it ends at `end`.
+/// The offset of piece `index`, if the previous piece ends at `end`. Only the buffers are aligned.
 const fn piece_offset(index: usize, end: usize) -> usize {
     if index < 2 { end } else { end.next_multiple_of(ALIGNMENT) }
 }

@@ -1,5 +1,4 @@
-//! Small values of Python's own types, without a pickle. A call with such arguments and such a
-//! result runs no Python code of ours, on either side.
+//! The *plain* encoding, for small values of Python's built-in types, which needs no pickle. If a call's arguments and result are plain, none of this package's Python code runs for it, in the program or in the executor.
 //!
 //! A value is a tag and its content. Lengths are `u32`, and all numbers are little-endian.
 
@@ -7,7 +6,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 
-/// Tags below this begin outcomes of other kinds.
+/// The lowest tag of a plain value. An outcome whose first byte is lower is a pickle or an exception.
 pub(crate) const FIRST_TAG: u8 = NONE;
 
 const NONE: u8 = 2;
@@ -27,13 +26,12 @@ const BYTES_MAX: usize = 4 << 10;
 /// The limit on the number of lists and dicts in one value, and on its nesting depth.
 const CONTAINERS_MAX: usize = 32;
 
-/// Writes values until one is not plain.
+/// Encodes Python values in the plain encoding, and gives up at the first value that does not fit it.
 pub(crate) struct Writer<'a, 'py> {
     out: &'a mut Vec<u8>,
     /// The ids of objects that must keep their identity, and so cannot be written as plain values.
     shared_objects: Option<&'a Bound<'py, PyDict>>,
-    /// The ids of the lists and dicts written so far. A value that contains one twice must be
-    /// pickled, which preserves identity.
+    /// The ids of the lists and dicts written so far. A value that contains the same container twice must be pickled, because only a pickle preserves identity.
     seen_containers: Vec<usize>,
 }
 
@@ -129,7 +127,7 @@ impl<'a, 'py> Writer<'a, 'py> {
     }
 }
 
-/// Positional arguments, and those with names if there are any.
+/// A call's positional arguments, and its keyword arguments if there are any.
 pub(crate) type Arguments<'py> = (Bound<'py, PyTuple>, Option<Bound<'py, PyDict>>);
 
 /// Reads what [`Writer::write_call`] has written.

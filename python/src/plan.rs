@@ -1,4 +1,4 @@
-//! Adds the calls that still wait in the program to the total of its job.
+//! Lets a job's reported task total include the calls that the program has not submitted yet.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -7,8 +7,7 @@ use pyo3::prelude::*;
 
 use crate::fork::ProcessLocal;
 
-/// A number of planned tasks, which is added to those that the engine knows of until this is
-/// dropped.
+/// A count of tasks that the program plans to submit. It is added to the job's total until this object is dropped.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Plan(ProcessLocal<Mutex<Option<interpreter::Plan>>>);
 

@@ -27,15 +27,15 @@ pub(crate) struct Run(ProcessLocal<Mutex<RunState>>);
 struct RunState {
     /// `None` after `cancel`.
     run: Option<UntypedRun>,
-    /// Calls that wait for room in the window.
+    /// Calls that wait because the run has as many calls in flight as its window allows.
     queue: VecDeque<UntypedCall>,
-    /// Whether the queue has to wait, although the window has room.
+    /// Whether queued calls are held back even if the run has room for more calls.
     is_paused: bool,
     /// Whether no more calls will be appended.
     is_input_complete: bool,
 }
 
-/// A function with what its calls share.
+/// A Python function, and the data that all its calls in one run share.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Part {
     part: ProcessLocal<interpreter::Part>,
@@ -49,7 +49,7 @@ impl RunState {
         self.run.as_mut().ok_or_else(|| cluster_error("the calls were cancelled"))
     }
 
-    /// Sends or queues a call. Returns whether the next would be sent too.
+    /// Sends or queues a call. Returns whether another call could be sent without being queued.
     #[inline]
     fn append(&mut self, call: UntypedCall, may_queue: bool) -> PyResult<bool> {
         let is_first = self.queue.is_empty() && !self.is_paused;
@@ -94,8 +94,7 @@ impl Run {
         py.detach(|| work(&mut state.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 
-    /// Appends a call if its arguments are plain. Only then is `digest` called. Returns whether the
-    /// window has room for the next.
+    /// Appends a call if its arguments are plain values, which need no pickle, and returns whether the run has room for another call. Otherwise returns `None` without calling `digest`.
     #[inline]
     fn try_append_plain(
         &self,
@@ -222,7 +221,7 @@ impl Run {
         let (text, place) = text_and_place;
         let py = pickle.py();
         let call = part.part.get()?.call(&[pickle.as_bytes(), text.as_bytes(), &place]);
-        // A key comes after the handles, so that executors can tell the two apart.
+        // The cache key is encoded after the handles, so that executors can tell the two apart.
         if digest.is_none() && arrays.is_empty() && executions.is_empty() && !is_executor() {
             return self.state(py)?.append(call, may_queue).map(drop);
         }
@@ -304,7 +303,7 @@ impl Run {
         let mut state = self.state(py)?;
         let Some(run) = &mut state.run else { return Ok(Vec::new()) };
         let mut pieces = Vec::new();
-        // The plain values of neighbouring calls, and the index of the next.
+        // The list that collects the plain values of consecutive calls, and the index of the call that would continue the list.
         let mut values: Option<(Bound<'py, PyList>, usize)> = None;
         let mut taken = None;
         while let Some((index, read)) =
@@ -347,7 +346,7 @@ impl Run {
     }
 }
 
-/// A waker that notifies a watch with a fixed number.
+/// A waker that posts a fixed number to a `Watch`, which tells the waiting thread which run has an outcome.
 struct WatchWaker(interpreter::Watch, u64);
 
 impl Wake for WatchWaker {

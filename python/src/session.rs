@@ -69,8 +69,7 @@ pub(crate) fn round_trip() -> PyResult<f64> {
     Ok(interpreter::round_trip(&Cluster::from_env().map_err(from_cluster_error)?).as_secs_f64())
 }
 
-/// The working directory, or "" if it was removed. `os.getcwd` hands the GIL to another thread,
-/// which each call would pay for.
+/// Returns the working directory, or "" if it was removed. Unlike `os.getcwd`, this keeps the GIL, which saves a thread switch on each call.
 #[pyfunction]
 pub(crate) fn directory() -> std::ffi::OsString {
     std::env::current_dir().unwrap_or_default().into_os_string()
@@ -83,7 +82,7 @@ pub(crate) fn wait_all(py: Python<'_>) -> PyResult<()> {
 
 type LogFields = Vec<(String, String)>;
 
-/// What tasks log, until the session ends.
+/// The stream of lines that tasks log. It ends with the session.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Lines(ProcessLocal<Mutex<Receiver<Line>>>);
 
