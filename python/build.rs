@@ -1,7 +1,6 @@
-//! Links the extension with the unwinder that `wheel` names.
+//! Links the extension with the unwinder library that the `wheel` script names in `ALLHANDS_UNWINDER`.
 //!
-//! Python ends daemon threads that outlive it by unwinding them, with the system's `libgcc_s`. zig
-//! would link another unwinder into the extension, and the two crash when they meet.
+//! At exit, Python ends its daemon threads by unwinding them with the system's `libgcc_s`. zig would link a different unwinder into the extension, and mixing the two unwinders crashes the process.
 
 fn main() {
     println!("cargo::rerun-if-env-changed=ALLHANDS_UNWINDER");
