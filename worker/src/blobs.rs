@@ -1,10 +1,6 @@
-//! The data that tasks on this machine map: blobs in a chunk store, and files of in-process clients
-//! that are used in place.
+//! The data that tasks on this machine map into memory: blobs in the chunk store, and *files in place*, which belong to a client in this process and are mapped without a copy.
 //!
-//! Executors ask for data over their blob socket and get file descriptors (`fetch`, then `lend`).
-//! The embedded cluster's client puts its arrays straight into the same store, and registers its
-//! files in place. Its store is opened on first use, because most programs never need it. `results`
-//! holds the blobs that tasks produce, and `kept` those that the leader wants kept.
+//! Executors ask for data over their blob socket and get file descriptors (`fetch`, then `lend`). The embedded cluster's client puts its arrays straight into the same store, and registers its files in place. That cluster opens the store on first use, because most programs never need it. `results` holds the blobs that tasks produce, and `kept` those that the leader has told the worker to keep.
 
 mod kept;
 mod results;
@@ -46,16 +42,15 @@ struct Inner {
     results: Mutex<ResultBlobs>,
     kept: Mutex<KeptBlobs>,
     files: Mutex<InPlaceFiles>,
-    /// Signals that a writer waits for space which executors keep mapped.
+    /// Signals that a writer needs space in the store, so executors should unmap unused blobs.
     store_full: watch::Sender<()>,
 }
 
-/// Files of in-process clients that are used in place. Closed ones are removed when another is
-/// registered.
+/// The client files that executors map directly, without a copy in the store. Closed files are removed when another is registered.
 #[derive(Debug, Default)]
 struct InPlaceFiles {
     open: BTreeMap<FileRef, Weak<FileInPlace>>,
-    /// Files by their own name, and by the id of any blob that they are known to equal.
+    /// Each file by its pseudo blob id, and by the id of any real blob with the same contents.
     by_blob_id: BTreeMap<BlobId, FileRef>,
 }
 
@@ -65,7 +60,7 @@ pub(crate) struct LentRange {
     /// Offset of the first byte within the blob or file.
     pub(crate) start: u64,
     pub(crate) file: FileRange,
-    /// The file in place that the bytes belong to. `None` if they are in the store.
+    /// The client's file that contains the bytes. `None` if they are in the store.
     pub(crate) client_file: Option<FileRef>,
 }
 
@@ -99,13 +94,12 @@ impl StoreConfig {
 }
 
 impl Blobs {
-    /// For the worker of an embedded cluster. The store opens at `place` on first use, and deletes
-    /// unheld blobs at once.
+    /// Creates the blobs of an embedded cluster's worker. The store is opened on first use, and deletes a blob as soon as nothing holds it.
     pub fn embedded(config: StoreConfig) -> Self {
         Self::with_store(LazyStore::Unopened(config, Mutex::default()), None)
     }
 
-    /// For a worker daemon. `fetcher` brings missing blobs into `store`.
+    /// Creates the blobs of a worker daemon. `fetcher` brings missing blobs into `store`.
     pub fn for_daemon(store: Store, fetcher: Fetcher) -> Self {
         Self::with_store(LazyStore::Open(store), Some(fetcher))
     }
@@ -165,8 +159,7 @@ impl Blobs {
         }
     }
 
-    /// Makes `file` available for lending while its owner holds it, also under the id `blob` if
-    /// that is known.
+    /// Lets executors map `file` for as long as its owner keeps it open. If `blob` is given, the file can also be requested by that id.
     pub fn register_file(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
         let identity = file.identity();
         let mut files = self.files();
@@ -180,8 +173,7 @@ impl Blobs {
         files.by_blob_id.extend(names.map(|name| (name, identity)));
     }
 
-    /// Fetches the bytes `range` of a blob from other machines, if needed. Keep the returned hold
-    /// until they are lent.
+    /// Fetches the bytes `range` of a blob from other machines, if needed. Keep the returned guard until the bytes are lent, so that they are not evicted.
     pub(crate) async fn fetch(
         &self,
         content: Content,
@@ -206,9 +198,7 @@ impl Blobs {
         }
     }
 
-    /// Lends the bytes `range` of `content` for an executor to map, widened to their window if that
-    /// is available at once. Blocks on the disk: chunks found at startup are hashed before they are
-    /// first lent.
+    /// Lends the bytes `range` of `content` for an executor to map. The range is widened to aligned boundaries if the extra bytes are available at once. This blocks on the disk, because chunks found at startup are hashed before they are first lent.
     pub(crate) fn lend(&self, content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
         match content {
             Content::Blob { id, .. } => self.lend_blob(id, range),
@@ -247,8 +237,7 @@ impl Blobs {
         let _in_use = blob.protect(range.clone());
         let window = window::size_for_quota(store.quota_bytes());
         let wide = window::widen(&range, blob.manifest().bytes(), window);
-        // The rest of the window may be evicted at any moment. Lend it only if it is verified, so
-        // that no task waits for that.
+        // The chunks around the requested range may be evicted at any moment. Lend them only if their hashes are already verified, so that no task waits for the hashing.
         if blob.has_verified(wide.clone())
             && let Ok(lent) = lend(wide)
         {

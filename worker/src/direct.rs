@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use crate::output_forwarder::ProgramLinks;
 use crate::session::link::BUILD;
 
-/// Events that may wait for the worker's loop. Beyond that the links wait.
+/// The capacity of the event queue to the worker's loop. When it is full, the links wait.
 const EVENTS_MAX: usize = 64;
 
 /// An event, and the link on which it happened.
@@ -43,18 +43,18 @@ enum LinkEvent {
 #[derive(Debug)]
 pub(crate) struct DirectLinks {
     events: mpsc::Receiver<LinkEvent>,
-    /// The number and the send queue of each client's newest link. The agent bounds what is queued.
+    /// The sequence number and send queue of each client's newest link. The queue can be unbounded, because the agent limits what it sends.
     clients: BTreeMap<JobClient, (u64, mpsc::UnboundedSender<WorkerToClient>)>,
     peers: BTreeMap<PeerLink, mpsc::UnboundedSender<WorkerToClient>>,
     /// The send queue of the link to each replica; `None` while it is being dialled.
     replicas: BTreeMap<WorkerId, Option<mpsc::UnboundedSender<ClientToWorker>>>,
     dialler: Dialler,
     runtime: Handle,
-    /// Aborted on drop.
+    /// The tokio tasks that serve the links. They are aborted on drop.
     tasks: JoinSet<()>,
 }
 
-/// What the task of a link to a replica needs.
+/// Opens links to the workers that store resident values.
 #[derive(Debug, Clone)]
 struct Dialler {
     transfer: Transfer,

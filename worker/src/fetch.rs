@@ -63,7 +63,7 @@ const MESSAGES_MAX: usize = 256;
 pub struct TransferConfig {
     /// The endpoint for chunks. It should be bound with [`Endpoint::bind_bulk`].
     pub endpoint: Endpoint,
-    /// Where others may dial it: at most [`ADDRESSES_MAX`] are announced.
+    /// The addresses at which other nodes can reach the endpoint. At most [`ADDRESSES_MAX`] are announced.
     pub addresses: Vec<SocketAddr>,
     /// Where chunks are kept.
     pub store: Store,
@@ -96,7 +96,7 @@ pub struct DataPlane {
     reverse_connections: Arc<Mutex<BTreeMap<String, Option<Connection>>>>,
     addresses: Vec<SocketAddr>,
     messages: mpsc::Receiver<FromWorker>,
-    /// Aborted on drop.
+    /// The fetcher's background tasks, which are aborted on drop.
     _tasks: JoinSet<()>,
 }
 
@@ -148,9 +148,7 @@ pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
 }
 
 impl Fetcher {
-    /// Waits until the bytes `range` of a blob are in the store. They stay while the returned hold
-    /// lives. `length` is the blob's length according to its handle. Dropping the future cancels
-    /// the fetch.
+    /// Waits until the bytes `range` of a blob are in the store. They are not evicted while the returned guard lives. `blob_bytes` is the blob's expected size. Dropping the future cancels the fetch.
     ///
     /// # Errors
     /// No holder has the bytes or delivers them; the length is wrong; the store cannot keep them;
@@ -264,7 +262,7 @@ impl DataPlane {
     pub(crate) fn store_info(&self) -> StoreInfo {
         let addresses = self.addresses.clone();
         let blobs = self.fetcher.reporter.list_for_registration();
-        // The coordinator knows the name, by the certificate.
+        // The node's name is left empty, because the coordinator takes it from the certificate.
         StoreInfo { node_name: String::new(), addresses, blobs, result_batches: Vec::new() }
     }
 

@@ -6,8 +6,7 @@
 //! calls `exec`. The embedded cluster needs no helper: there the program does the same at the start
 //! of `init()`.
 //!
-//! Not done here yet: Landlock, seccomp, memory limits. An executor's only isolation is its Unix
-//! user, if the worker is root and has one configured.
+//! The helper applies no Landlock rules, seccomp filter or memory limit. An executor's only isolation is its Unix user, if the worker is root and has one configured.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -27,7 +26,7 @@ pub const SUBCOMMAND: &str = "__executor";
 /// Exit code of a helper that could not start its program.
 pub(crate) const EXIT_HELPER_FAILED: i32 = 72;
 
-/// The helper's arguments, its name included.
+/// The helper's command-line arguments, starting with the subcommand.
 pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
     [SUBCOMMAND.into(), std::process::id().to_string().into(), program.into(), name.into()]
 }

@@ -1,5 +1,4 @@
-//! Decides when a worker with an idle timeout leaves. It never does so with a blob or a result that
-//! only it has.
+//! Decides when an idle worker leaves the cluster. While it has a leader, it never leaves with the only copy of a blob or a result.
 
 use std::time::Duration;
 
@@ -8,8 +7,7 @@ use tokio::time::Instant;
 /// The longest pause between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a worker stays after its last blob has gone. The worker that took the blob may have
-/// begun to drain meanwhile, and then the leader gives it back.
+/// How long a worker stays after handing over its last blob. If the receiving worker has begun to drain meanwhile, the leader moves the blob back.
 const HANDOVER_GRACE: Duration = Duration::from_secs(1);
 
 /// What currently keeps a worker from leaving its cluster.
@@ -17,7 +15,7 @@ const HANDOVER_GRACE: Duration = Duration::from_secs(1);
 pub(crate) enum StayReason {
     NoLeader,
     Tasks,
-    /// Blobs that it was told to keep, or results that nobody has fetched.
+    /// The worker holds blobs that it was told to keep, or results that nobody has fetched.
     Data,
     Nothing,
 }
@@ -34,7 +32,7 @@ pub(crate) enum IdleDecision {
 #[derive(Debug)]
 pub(crate) struct IdleTracker {
     timeout: Duration,
-    /// How long it waits for a leader.
+    /// How long the worker waits for a leader before it leaves.
     leaderless_timeout: Duration,
     /// When the worker last had a leader.
     had_leader_at: Instant,

@@ -22,8 +22,7 @@ const DIAL_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// then the relay.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a program may be away, unless its job is detached. The job usually ends sooner, with
-/// the program's lease.
+/// How long output waits for a disconnected program; a detached job's output does not wait. The job usually ends sooner, when the program's lease expires.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How many links may fail while they carry one piece of output. After that, the program is assumed
@@ -49,7 +48,7 @@ pub(crate) struct ProgramLinks {
 #[derive(Debug, Default)]
 struct ProgramLink {
     link: Option<mpsc::UnboundedSender<WorkerToClient>>,
-    /// Streams that wait for the acknowledgement of a piece.
+    /// For each stream, the sender to notify when the program acknowledges the piece in flight.
     pending_acks: BTreeMap<u64, oneshot::Sender<()>>,
     dial_requested_at: Option<Instant>,
     /// When the leader last said that the program is not connected.
@@ -63,7 +62,7 @@ impl OutputForwarder {
         Self::Links(ProgramLinks { to_leader, programs: RefCell::default(), changed: Notify::new() })
     }
 
-    /// `None` in an embedded cluster.
+    /// The links to programs, or `None` in an embedded cluster.
     pub(crate) const fn links(&self) -> Option<&ProgramLinks> {
         match self {
             Self::InProcess(_) => None,
@@ -71,7 +70,7 @@ impl OutputForwarder {
         }
     }
 
-    /// Has the program of a job print `piece`. Returns `false` if it cannot be reached.
+    /// Sends `piece` to a job's program, and waits until it is printed. Returns `false` if the program cannot be reached.
     pub(crate) async fn print(
         &self,
         to: &JobClient,
@@ -114,7 +113,7 @@ impl ProgramLinks {
         loop {
             let (asks, is_given_up) = {
                 let mut programs = self.programs.borrow_mut();
-                // Its job has ended meanwhile.
+                // The entry is gone if the program's job has ended meanwhile.
                 let program = programs.get_mut(to)?;
                 if let Some(out) = &program.link {
                     let (tell, ack) = oneshot::channel();
@@ -154,7 +153,7 @@ impl ProgramLinks {
         self.changed.notify_waiters();
     }
 
-    /// Notes that a program has printed the last piece of `stream`.
+    /// Handles a program's acknowledgement that it has printed the piece in flight on `stream`.
     pub(crate) fn handle_ack(&self, by: &JobClient, stream: u64) {
         let waiting = self
             .programs

@@ -5,14 +5,12 @@
 //! a *handle*, the state that pool and supervisor share. Everything runs on the loop's thread, so
 //! there are no locks. [`Pool::flush`] writes queued messages to the sockets.
 //!
-//! * `spawner` is the one thread that starts processes, `command` builds their command, `echo`
-//!   passes what they print to their program, and `output` to the worker's log.
+//! * `spawner` is the one thread that starts processes, and `command` builds their command lines. `echo` forwards their output to their program, and `output` writes it to the worker's log.
 //! * `blob_socket` lends executors the data that they map, and stores their large results.
 //! * `outbox` and `inbox` are the two directions of the socket.
 //! * `escaped` kills processes that a task started and that left its process group.
-//! * `temporary` has the directories for their temporary files.
-//! * `timeouts` reads the cell to find tasks that run too long, `meter` measures what they use, and
-//!   `stacks` finds out where they are.
+//! * `temporary` manages the executors' temporary directories.
+//! * `timeouts` finds tasks that run too long, `meter` measures their resource usage, and `stacks` captures their stack traces.
 //!
 //! Nothing survives a crash of the worker: executors notice it and end themselves.
 
@@ -59,8 +57,7 @@ use spawner::Spawner;
 use template::Templates;
 use temporary::JobDirectories;
 
-/// Events that may wait for the worker's loop. Beyond that the supervisors wait, then the sockets
-/// fill, then the executors block: a slow loop slows only its own executors.
+/// The capacity of the event queue to the worker's loop. When it is full, the supervisors wait, the sockets fill up and the executors block. So a slow loop slows only its own executors.
 pub const EVENTS_MAX: usize = 1024;
 
 const _: () = assert!(
@@ -69,8 +66,7 @@ const _: () = assert!(
     "PIECES_MAX exceeds the number of task ranges that fit in an executor's shared memory"
 );
 
-/// How long an executor that was told to stop may take before it is killed. An interpreter runs its
-/// exit handlers.
+/// How long an executor that was told to stop may take to exit before it is killed. An interpreter needs this time for its exit handlers.
 pub(crate) const STOP_GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -82,9 +78,9 @@ pub struct PoolConfig {
     /// The directory for sockets and scratch directories. Keep it short: a socket's path has at
     /// most 107 bytes.
     pub directory: PathBuf,
-    /// Receives what executors print, unless their program prints it.
+    /// Receives the executors' output, unless that is forwarded to their program.
     pub output: mpsc::Sender<output::OutputLines>,
-    /// What executors may borrow.
+    /// The blobs that executors may map.
     pub blobs: Blobs,
 }
 
@@ -173,8 +169,7 @@ impl Pool {
         self.job_directories.retain(jobs);
     }
 
-    /// Gives an executor a load, with the next [`Pool::flush`]. At most [`PIECES_MAX`] are
-    /// outstanding. A load for a dead executor is dropped: `Died` is on its way.
+    /// Queues a load (a range of tasks) for an executor, to be sent with the next [`Pool::flush`]. At most [`EXECUTOR_RANGES_MAX`] loads are outstanding. A load for a dead executor is dropped, since its `Died` event is on the way.
     pub fn send_load(&mut self, executor: ExecutorId, load: Load) {
         if let Some(handle) = self.handles.get(&executor) {
             handle.send_load(load);
@@ -209,8 +204,7 @@ impl Pool {
         self.config.blobs.forget(batch);
     }
 
-    /// The batches that wait for [`Self::forget`]: those with large results here, then those that
-    /// only executors know.
+    /// The batches that have not been passed to [`Self::forget`] yet. Those with large results on this worker come first.
     pub fn batches(&self) -> Vec<BatchId> {
         let results = self.config.blobs.batches();
         let mut known: BTreeSet<_> = self.handles.values().flat_map(|it| it.batches()).collect();
@@ -227,8 +221,7 @@ impl Pool {
         }
     }
 
-    /// Takes the stacks of an executor's running tasks, unless that is under way. A `Stack` follows
-    /// for each that gives one.
+    /// Captures the stack traces of an executor's running tasks, unless a capture is under way. A `Stack` event follows for each trace.
     pub fn capture_stacks(&self, executor: ExecutorId) {
         let Some(handle) = self.handles.get(&executor).map(Rc::clone) else { return };
         if handle.stack_file.try_lock().is_err() {
@@ -294,7 +287,7 @@ impl Pool {
         self.flush();
     }
 
-    /// The executors that have a process, for a sample.
+    /// The executors whose resource usage can be sampled, because their process is running.
     pub(crate) fn sample_targets(&self) -> Vec<meter::SampleTarget> {
         let subjects = self.handles.values().filter_map(|handle| {
             let executor = handle.executor;

@@ -26,18 +26,17 @@ use reachability::Reachability;
 /// The programs of a worker.
 #[derive(Debug)]
 pub(crate) struct Programs {
-    /// `None` where the only program is this process's own.
+    /// The store's directory. `None` in an embedded cluster, which runs only this process's own program.
     directory: Option<PathBuf>,
     /// What this machine can run.
     platform: Platform,
     fetcher: Option<Fetcher>,
     reachability: Reachability,
-    /// The channel to each download. It stays short, since the leader sends at most two messages
-    /// for a request.
+    /// The channel to each download. It needs no bound, because the leader sends at most two messages per request.
     downloads: BTreeMap<ProgramId, UnboundedSender<LeaderMessage>>,
-    /// The channel from the downloads. Each has one open request at a time.
+    /// The channel from the downloads. It needs no bound, because each download has one open request at a time.
     steps: (UnboundedSender<ProgramStep>, UnboundedReceiver<ProgramStep>),
-    /// Aborted on drop.
+    /// The download tasks, which are aborted on drop.
     tasks: JoinSet<()>,
 }
 

@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use leader::{LeaderChange, LeaderTracker};
 use link::LinkEvent;
 
-/// Link events that may wait for the worker's loop. Beyond that the links wait.
+/// The capacity of the event queue to the worker's loop. When it is full, the links wait.
 const EVENTS_MAX: usize = 256;
 
 /// How long links may take to close gracefully.
@@ -174,7 +174,7 @@ impl Session {
         peer: LinkId,
         event: Event<FromWorker, ToWorker>,
     ) -> Option<SessionEvent> {
-        // A late event of a removed link.
+        // Ignore late events from a link that has been removed.
         if self.remotes.as_ref().is_some_and(|remotes| !remotes.roster.is_active(peer.0)) {
             return None;
         }

@@ -40,13 +40,13 @@ use crate::session::{Coordinators, Session, SessionEvent};
 use crate::status::WorkerStatus;
 use crate::trees::Trees;
 
-/// Events taken in one step: they share a report and a write to each executor.
+/// The most events handled in one step of the loop. Events of one step share a report to the leader and a write to each executor.
 const EVENTS_PER_STEP_MAX: usize = 256;
 
-/// How long shutdown waits for executors to exit. They are killed after their grace.
+/// How long shutdown waits for executors to exit. It exceeds the grace period after which they are killed.
 pub const SHUTDOWN_TIMEOUT: Duration = STOP_GRACE.saturating_add(Duration::from_secs(1));
 
-/// Open files per executor: its cell, two sockets, two output pipes, a file for stacks and a pidfd.
+/// Open files per executor: its shared memory, two sockets, two output pipes, a file for stack traces and a pidfd.
 const OPEN_FILES_PER_EXECUTOR: u64 = 7;
 /// Open files for links, blobs and the surrounding program.
 const OPEN_FILES_BASE: u64 = 400;
@@ -59,8 +59,7 @@ pub struct Config {
     pub launch: Launch,
     /// Where executors' sockets and scratch directories lie; see [`PoolConfig::directory`].
     pub scratch: PathBuf,
-    /// Receives what executors print, unless their program prints it. The program of an embedded
-    /// cluster always does.
+    /// Receives the executors' output, unless that is forwarded to their program. In an embedded cluster it is always forwarded.
     pub output: mpsc::Sender<OutputLines>,
     /// The data that tasks map.
     pub blobs: Blobs,
@@ -233,21 +232,21 @@ struct Shell {
     meter: Meter,
     executor_events: mpsc::Receiver<(ExecutorId, ExecutorEvent)>,
     programs: Programs,
-    /// `None` in an embedded cluster.
+    /// The copies of programs' files. `None` in an embedded cluster.
     trees: Option<Rc<Trees>>,
     /// Whether the files of programs keep their original paths. `None` in an embedded cluster.
     path_mode: Option<PathMode>,
     forwarder: Rc<OutputForwarder>,
     blobs: Blobs,
     data_plane: Option<DataPlane>,
-    /// `None` in an embedded cluster.
+    /// The direct links to programs and other workers. `None` in an embedded cluster.
     direct_links: Option<DirectLinks>,
     /// Changes of the disk's health. `None` in an embedded cluster.
     disk_faults: Option<mpsc::Receiver<Option<DiskFault>>>,
     leaderless_timeout: Duration,
     /// When a draining worker without a leader gives up.
     leaderless_deadline: Option<tokio::time::Instant>,
-    /// `None` without an idle timeout, and once the worker drains.
+    /// Decides when the worker leaves for being idle. `None` if it has no idle timeout, or is already draining.
     idle_tracker: Option<IdleTracker>,
     status_requests: mpsc::Receiver<oneshot::Sender<WorkerStatus>>,
     slot_updates: Option<watch::Receiver<u32>>,
@@ -260,7 +259,7 @@ struct Shell {
     sent_bytes: u64,
     /// Whether a leader has ever accepted this worker.
     joined: bool,
-    /// Whether it has an idle timeout. Then it ends with its cluster.
+    /// Whether the worker has an idle timeout. Such a worker also exits when its cluster shuts down.
     is_on_demand: bool,
     must_exit: bool,
     /// Whether the worker was asked to stop.
@@ -502,7 +501,7 @@ impl Shell {
             AgentAction::CaptureStacks { executor } => self.pool.capture_stacks(executor),
             AgentAction::Warn(text) => {
                 tracing::warn!("{text}");
-                // A program that has asked for more slots learns that memory does not allow them.
+                // If an embedded program has asked for more slots, print the warning once, so that the user learns that memory does not allow them.
                 if self.slot_updates.as_ref().is_some_and(|slots| *slots.borrow() > 0) {
                     static WARNED: Once = Once::new();
                     WARNED.call_once(|| _ = writeln!(io::stderr(), "allhands: {text}"));
@@ -631,7 +630,7 @@ impl Shell {
                             links.mark_disconnected(*job);
                         }
                     }
-                    // Only a leader that knows measurements sends this, once.
+                    // Report the path mode now: this message comes once, and only from leaders that understand measurements.
                     ToWorker::AllowDirect => {
                         let paths = self.path_mode.clone().map(Measurement::Paths);
                         self.session.send(FromWorker::Measured(paths.into_iter().collect()));

@@ -1,4 +1,4 @@
-//! Provides the [trees](allhands_store::tree) that an executor's variables name, before it starts.
+//! Provides the [trees](allhands_store::tree), sets of a program's files, that an executor needs before it starts. A *stamp* identifies the program's own files, and the *shelf* is the worker's cache of trees.
 //!
 //! | if | the tree is |
 //! |---|---|
@@ -7,7 +7,7 @@
 //! | this machine has equal files at the same paths | used in place |
 //! | else | linked from packs, of which the missing ones are fetched ([`download`]) |
 //!
-//! The agent sees only a slow start, and lends the executor's slots to others.
+//! While trees are being fetched, the agent treats the executor as slow to start, and lends its slots to other executors.
 
 mod download;
 
@@ -50,9 +50,7 @@ use download::Download;
 /// The most responses that may wait for the downloads. A dropped one is requested again.
 const RESPONSES_MAX: usize = 64;
 
-/// How long a tree that this worker cannot use is not tried again for the same job. Finding that
-/// out may take longer than the leader remembers a refusal, so a task could otherwise move between
-/// workers for ever.
+/// How long the worker remembers that it cannot use a job's tree. Finding that out may take longer than the leader remembers a refusal, so without this a task could move between workers for ever.
 const UNUSABLE_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// The trees of a worker.
@@ -71,7 +69,7 @@ pub(crate) struct Trees {
     unusable: RefCell<BTreeMap<(JobId, TreeId), (Instant, String)>>,
 }
 
-/// Keeps a tree on the shelf.
+/// A shared handle on a tree's location. It keeps the worker's copy from being evicted.
 type Lease = Rc<Mutex<Option<TreeLocation>>>;
 
 /// The worker's copy of a tree, or `None` if the tree is used in place.
@@ -85,12 +83,12 @@ pub(crate) struct TreeCopy {
     pub(crate) style: PathStyle,
 }
 
-/// What an executor has of its program's files.
+/// The program's files that were made available to an executor.
 #[derive(Debug, Default)]
 pub(crate) struct ProvidedFiles {
-    /// `None` if the program is of an earlier release, and knows no workspaces.
+    /// The program's working directory. `None` if the program was built with an earlier release, which does not support workspaces.
     pub(crate) directory: Option<ProgramDirectory>,
-    /// The trees that are not used in place, each with its variable.
+    /// The trees that were copied to this worker, each with the name of the environment variable that identifies it.
     pub(crate) copies: Vec<(&'static str, TreeCopy)>,
     _leases: Vec<Lease>,
 }
@@ -103,7 +101,7 @@ pub(crate) struct ProgramDirectory {
     pub(crate) is_shared: bool,
 }
 
-/// Why a tree is not here.
+/// Why a tree cannot be provided.
 #[derive(Debug, thiserror::Error)]
 enum TreeError {
     /// Trying again cannot help. A Python program may still run with this machine's own Python.
@@ -129,7 +127,7 @@ impl From<io::Error> for TreeError {
 }
 
 impl Trees {
-    /// Opens the shelf in `directory`. Blocks.
+    /// Opens the cache of trees in `directory`. This blocks on the disk.
     pub(crate) fn open(
         directory: &Path,
         fetcher: Fetcher,
@@ -174,10 +172,10 @@ impl Trees {
         });
     }
 
-    /// Provides the trees of an executor, and adds their places to its variables. May be cancelled.
+    /// Provides the trees that an executor needs, and adds their locations to its environment variables. Cancel-safe.
     ///
     /// # Errors
-    /// Why the executor cannot start.
+    /// Returns the reason why the executor cannot start.
     pub(crate) async fn provide(&self, spawn: &mut SpawnParams) -> Result<ProvidedFiles, Cause> {
         let mut provided =
             ProvidedFiles { directory: self.program_directory(spawn).await, ..ProvidedFiles::default() };
@@ -237,7 +235,7 @@ impl Trees {
         Some(run_blocking(check).await)
     }
 
-    /// The location cached in `lease`. The first executor to get here runs `find` for it.
+    /// Returns the location cached in `lease`. The first caller runs `find` to fill it in.
     async fn locate_once(
         &self,
         lease: &Lease,
@@ -286,7 +284,7 @@ impl Trees {
         // Only `user` may read the tree.
         let key = digest(&(&spawn.owner, user, &*listing));
         let key = if style == PathStyle::Relocated { key } else { digest(&(key, style)) };
-        // Another job may be fetching the same.
+        // Take a lock, because another job may be fetching the same tree.
         let turn = self.lease(key);
         let _turn = turn.lock().await;
         let shelf = Arc::clone(&self.shelf);
@@ -306,7 +304,7 @@ impl Trees {
         Ok(Some(TreeCopy { item, listing, style }))
     }
 
-    /// Whether this machine has files of the same paths, lengths and times, as from the same image.
+    /// Whether this machine already has files with the same paths, sizes and modification times, as it does if both machines use the same image.
     async fn has_identical_files(&self, listing: &Arc<Listing>, user: Option<User>) -> bool {
         let listing = Arc::clone(listing);
         run_blocking(move || {
@@ -352,8 +350,7 @@ impl Trees {
     }
 }
 
-/// The variables that tell an executor where a tree is. `in_place` is the library path if it has no
-/// copy.
+/// The environment variables that tell an executor where a tree is. `in_place` is the library path to use if the tree was not copied.
 fn location_variables(tree: &str, copied: Option<&TreeCopy>, in_place: String) -> [(String, String); 3] {
     let (root, copy, libraries) = match copied {
         None => (String::new(), String::new(), in_place),

@@ -1,9 +1,7 @@
 //! Chooses the Unix user that tasks run as. With a range of ids, each client identity has a user
 //! and a group of its own.
 //!
-//! The search for an identity's id starts at a hash of its name, so workers nearly always agree, as
-//! a shared file system needs. An id is never given to another identity: files in `/tmp` may still
-//! belong to it.
+//! The search for an identity's user id starts at a hash of its name. So workers nearly always choose the same id, which a shared file system requires. An id is never reused for another identity, because files in `/tmp` may still belong to that id.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,7 +25,7 @@ pub enum Users {
     PerIdentity(Arc<UserIds>),
 }
 
-/// The ids that identities have on this worker.
+/// The Unix user ids that this worker has assigned to client identities.
 #[derive(Debug)]
 pub struct UserIds {
     range: RangeInclusive<u32>,
@@ -77,7 +75,7 @@ impl Users {
         }
     }
 
-    /// A user who may read only what all tasks may.
+    /// A user with no more read access than any task has.
     pub(crate) const fn least_privileged(&self) -> Option<User> {
         match self {
             Self::Single(user) => *user,

@@ -1,6 +1,4 @@
-//! An executor's *workspace*: the private directory in which its tasks run if the worker lacks the
-//! program's directory, and the mounts that give the program's files their own paths. It ends with
-//! the executor.
+//! An executor's *workspace*: the private directory in which its tasks run if the worker lacks the program's directory, and the mounts that show the program's files at their original paths. The workspace is removed when the executor ends.
 //!
 //! ```text
 //! DIR/work/NAME/root/        stands for `/`: the directories that the worker lacks, or that must be private
@@ -73,7 +71,7 @@ impl Workspace {
         worker_directories: [PathBuf; 2],
     ) -> io::Result<Self> {
         let Some(directory) = directory else { return Ok(Self::default()) };
-        // Relative paths lead from the directory to the files, so both are copied or neither is.
+        // Tasks reach copied files by paths relative to the working directory, so that directory must be private whenever files are copied.
         let is_private = !directory.is_shared || copies.iter().any(|(tree, _)| *tree == FILES_TREE);
         let mut workspace = Self::default();
         workspace.variables.push((WORKSPACE.into(), String::new()));
@@ -190,14 +188,14 @@ fn write_paths<'a>(file: &Path, paths: impl Iterator<Item = &'a PathBuf>) -> io:
     fs::set_permissions(file, Permissions::from_mode(0o644))
 }
 
-/// Describes a mount namespace that changes no path.
+/// Writes the description of a mount namespace that leaves all paths as they are, for testing whether namespaces work.
 pub(crate) fn write_identity_mounts(directory: &Path) -> io::Result<()> {
     create_parent(directory)?;
     make_directories(directory)?;
     view::write_mount_list(directory, &[Bind { kind: Kind::Writable, from: "/".into(), to: "/".into() }])
 }
 
-/// Makes the directory above a workspace, which others may pass but not list.
+/// Creates the parent directory of a workspace, which other users may traverse but not list.
 fn create_parent(directory: &Path) -> io::Result<()> {
     let all = directory.parent().unwrap_or(directory);
     DirBuilder::new().recursive(true).mode(0o711).create(all)?;
@@ -214,7 +212,7 @@ fn make_directories(path: &Path) -> io::Result<()> {
     })
 }
 
-/// The directories of Python packages that this machine has at the same paths as an environment.
+/// This machine's own Python package directories that the program's Python environment will hide, because they have the same paths.
 fn shadowed_package_directories(copied: &TreeCopy) -> impl Iterator<Item = PathBuf> + '_ {
     let roots = copied.listing.selection.roots.iter().map(|(path, _)| PathBuf::from(path));
     let is_environment = copied.listing.selection.library_path.is_some();
@@ -223,8 +221,7 @@ fn shadowed_package_directories(copied: &TreeCopy) -> impl Iterator<Item = PathB
     })
 }
 
-/// The library path of the commands that tasks start. They keep the system libraries of this
-/// machine, and get those that it lacks by links in the new directory `links`.
+/// Builds the library path for commands that tasks start. Those commands use this machine's system libraries. Libraries that it lacks are linked into the new directory `links`.
 fn command_library_path(copies: &[TreeCopy], links: &Path) -> io::Result<Vec<PathBuf>> {
     let mut directories = Vec::new();
     for TreeCopy { item, listing, .. } in copies {

@@ -1,16 +1,9 @@
 //! Blobs that the leader tells this worker to keep: for sessions' handles, detached jobs, calls of
 //! tasks, or the result cache. In an embedded cluster this includes the client's files.
 //!
-//! Blobs that only the cache needs never displace others. They are fetched only if there is space,
-//! and evicted if there is no other. The leader is then told, and has the result recomputed on
-//! demand.
+//! Blobs that only the cache needs never displace other blobs. They are fetched only if there is space, and evicted if nothing else can free space. The leader is told of the eviction, and has the result recomputed on demand.
 //!
-//! A missing blob is fetched first. That is how replicas are made, and how a leaving worker's blobs
-//! move. A leader sends the list to each worker that registers. The previous leader's list holds
-//! for [`PIN_GRACE_MS`](allhands_common::limit::PIN_GRACE_MS), so that sessions can reconnect and
-//! report their handles. A detached job's blobs are synced to disk, and stay pinned across a
-//! restart until a leader has sent its list. After a restart, the other kept blobs are ordinary
-//! blobs of the store.
+//! A missing blob is fetched first. That is how replicas are made, and how a leaving worker's blobs move. The leader sends the list of blobs to keep to each worker that registers. The previous leader's list stays valid for [`PIN_GRACE_MS`](allhands_common::limit::PIN_GRACE_MS), so that sessions can reconnect and report their handles. A detached job's blobs are synced to disk, and stay pinned across a restart until a leader has sent its list. All other blobs lose their pins at a restart.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -64,14 +57,14 @@ struct KeptBlob {
 enum KeepState {
     /// Stored and pinned.
     Pinned,
-    /// A file in place, held open.
+    /// The data is in a client's own file, which is held open.
     #[expect(dead_code, reason = "it stays open as long as this")]
     File(Arc<FileInPlace>),
     /// Being fetched.
     Fetching(AbortHandle),
 }
 
-/// The store's pin owner for this kind of need.
+/// Maps the reason for keeping a blob to the owner of its pin in the store.
 const fn pin_owner(needed_by: NeededBy) -> Owner {
     match needed_by {
         NeededBy::Session => Owner::Lease(0),
@@ -93,7 +86,7 @@ impl Blobs {
         let requested_in_registration = kept.registration_count;
         for blob in blobs {
             let whole = store.peek(&blob.id).filter(Blob::is_complete);
-            // The hold prevents eviction until the blob is pinned.
+            // The handle `whole` prevents eviction until the blob is pinned.
             let is_pinned = whole.is_some_and(|_| store.pin(&blob.id, owner).is_ok());
             if let Some(entry) = kept.blobs.get_mut(&blob.id)
                 && entry.owner == owner
@@ -152,8 +145,7 @@ impl Blobs {
         task.abort_handle()
     }
 
-    /// Removes a blob's entry after the calling task failed to fetch it. Returns `false` if the
-    /// entry is no longer that task's.
+    /// Removes a blob's entry after the current tokio task has failed to fetch the blob. Returns `false` if the entry has been removed or replaced meanwhile.
     fn remove_failed(&self, blob: &BlobId) -> bool {
         let mut kept = self.kept();
         let state = kept.blobs.get(blob).map(|entry| &entry.state);
@@ -212,13 +204,12 @@ impl Blobs {
         }
     }
 
-    /// Starts a round: a leader has accepted the registration, and will send its list of blobs to
-    /// keep.
+    /// Notes that a leader has accepted the worker's registration, and will send its list of blobs to keep.
     pub(crate) fn begin_registration(&self) {
         self.kept().registration_count += 1;
     }
 
-    /// Releases the blobs that no leader has asked for in the current round.
+    /// Releases the blobs that the leader has not asked for since the last registration.
     pub(crate) fn release_unrequested(&self) {
         let mut kept = self.kept();
         let round = kept.registration_count;

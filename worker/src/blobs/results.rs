@@ -25,14 +25,13 @@ use rustix::process::geteuid;
 
 use super::Blobs;
 
-/// How many forgotten batches are remembered. Cancelled tasks run on for a while, and their late
-/// results must be dropped.
+/// How many ids of dropped batches are remembered. Cancelled tasks run on for a while, and their late results must be recognised and discarded.
 const FORGOTTEN_BATCHES_MAX: usize = 1024;
 
 /// The blobs held on behalf of tasks.
 #[derive(Debug, Default)]
 pub(super) struct ResultBlobs {
-    /// Unclaimed blobs, by attempt and task.
+    /// The blobs that no client has taken over yet, by attempt and task index.
     by_task: BTreeMap<(AttemptId, u32), TaskBlobs>,
     /// The keys of `by_task`, indexed by batch.
     by_batch: BTreeMap<BatchId, BTreeSet<(u32, AttemptId)>>,
@@ -71,8 +70,7 @@ impl ResultBlobs {
         }
     }
 
-    /// Removes a task's blobs, except those that `stay`. Drop the result after unlocking, because
-    /// that closes files.
+    /// Removes and returns a task's blobs, except those for which `stay` is true. Drop the returned blobs only after unlocking, because dropping them closes files.
     fn take(
         &mut self,
         key: (AttemptId, u32),
@@ -93,7 +91,7 @@ impl ResultBlobs {
         gone
     }
 
-    /// The keys of these tasks of a batch that have blobs here.
+    /// The `by_task` keys of those `tasks` of a batch that have blobs here.
     fn keys_of(&self, batch: &BatchId, tasks: TaskRange) -> Vec<(AttemptId, u32)> {
         let first = |index| (index, AttemptId::default());
         let theirs = self.by_batch.get(batch).into_iter();
@@ -127,8 +125,7 @@ impl Blobs {
         Ok(self.register_new_blob(producer, stored.map_err(|error| store_failure(&error))?))
     }
 
-    /// Like [`Self::keep`], for a result that only the program reads. In an embedded cluster it
-    /// never travels, and needs no hash.
+    /// Like [`Self::store_result`], for a result that only the program reads. In an embedded cluster that result stays on this machine, so it is not hashed.
     pub(crate) fn store_result_for_program(
         &self,
         producer: Producer,
@@ -142,8 +139,7 @@ impl Blobs {
         }
     }
 
-    /// Stores an array that a task writes through a pipe, however long that takes. An unfinished
-    /// array is discarded. The array stays as long as a [large result](Self::keep) does.
+    /// Stores an array that a task writes through a pipe, however long that takes. An unfinished array is discarded. The array stays as long as a [large result](Self::store_result) does.
     pub(crate) fn store_from_pipe(&self, producer: Producer, pipe: OwnedFd) -> Result<BlobRef, Cause> {
         let store = self.store().map_err(|error| store_failure(&error))?;
         let streamed = store.put_single_threaded(PiecesReader::new(File::from(pipe)));
@@ -191,9 +187,7 @@ impl Blobs {
         }
     }
 
-    /// Releases these tasks' blobs, except those that their outcomes refer to. Called once the
-    /// outcomes are decided, or there are none, and the leader has said what to keep for the tasks'
-    /// calls.
+    /// Releases these tasks' blobs, except those that their outcomes refer to. Call this after the leader has acknowledged the outcomes, if there are any, and has said which blobs the tasks' calls need.
     pub(crate) fn release_unreferenced(&self, attempt: AttemptId, tasks: TaskRange) {
         let mut results = self.results();
         let theirs = results.by_task.range((attempt, tasks.start)..(attempt, tasks.end));
@@ -256,7 +250,7 @@ impl Blobs {
     }
 }
 
-/// Whether a file of `bytes` bytes has the owner and the mode of the store's own.
+/// Whether `file` could serve as a file of the store: it belongs to this user, is read-only, and has the length `bytes`.
 fn is_usable_as_store_file(file: &OwnedFd, bytes: u64) -> bool {
     fstat(file).is_ok_and(|stat| {
         let is_own = stat.st_uid == geteuid().as_raw();

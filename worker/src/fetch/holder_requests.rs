@@ -1,7 +1,6 @@
 //! Blobs that this worker waits for, and the leader's responses about their holders.
 //!
-//! All waiters for one blob share one request. It is sent for the first waiter, to each new leader,
-//! and again if the named holders fail.
+//! All waiters for one blob share one request. The request is sent for the first waiter, to each new leader, and again if the holders that the leader listed fail to deliver.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use super::error::FetchError;
 use super::reporter::BlobReporter;
 
-/// This worker's open requests about holders.
+/// This worker's pending requests to the leader for the nodes that hold a blob.
 #[derive(Debug, Clone)]
 pub(super) struct HolderRequests {
     by_blob: Arc<Mutex<BTreeMap<BlobId, OpenRequest>>>,

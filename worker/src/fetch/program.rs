@@ -11,7 +11,7 @@ use allhands_transfer::store::AssemblyGuard;
 
 use super::Fetcher;
 
-/// A program that this worker's transfer node keeps and serves while it arrives.
+/// An ongoing download of a program. The chunks that have arrived are already served to other workers.
 #[derive(Debug)]
 pub(crate) struct ProgramFetch {
     transfer: Transfer,
@@ -20,12 +20,10 @@ pub(crate) struct ProgramFetch {
 }
 
 impl Fetcher {
-    /// Returns `None` if the same bytes are being fetched as data: the node fetches a blob to one
-    /// place at a time.
+    /// Prepares the download of a program. Returns `None` if the same bytes are being fetched as an ordinary blob, because a blob can have only one destination at a time.
     pub(crate) fn begin_program_fetch(&self, assembly: &Arc<Assembly>) -> Option<ProgramFetch> {
         let blob = BlobRef { id: assembly.manifest().id(), bytes: assembly.manifest().bytes() };
-        // Register before checking for a data fetch of the same blob. That fetch does the same, so
-        // at least one of the two yields.
+        // Register first, and then check for an ordinary fetch of the same blob. That fetch uses the same order, so at least one of the two sees the other and yields.
         let _assembly_guard = self.programs.register_assembly(Arc::clone(assembly));
         let transfer = self.transfer.clone();
         (!self.requests.has_waiters(blob.id)).then_some(ProgramFetch { transfer, blob, _assembly_guard })

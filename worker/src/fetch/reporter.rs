@@ -27,8 +27,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The blobs reported so far, and in the next registration: pinned ones first, then the most
-    /// recently used.
+    /// The blobs reported so far, each with whether it is complete. The next registration lists them in this order: pinned blobs first, then the most recently used.
     reported: Vec<(BlobRef, bool)>,
     /// The blobs listed in the last registration.
     registered: Vec<(BlobRef, bool)>,
@@ -48,8 +47,7 @@ impl BlobReporter {
         state.reported.clone()
     }
 
-    /// The changes since the accepted registration was built. A coordinator that did not lead yet
-    /// has missed their reports.
+    /// The changes to the store since the last registration was built. The new leader may have missed their reports, because it was not leading yet.
     pub(super) fn changes_since_registration(&self) -> Vec<FromWorker> {
         let state = self.state();
         change_messages(&state.registered, &state.reported, &BTreeSet::new())

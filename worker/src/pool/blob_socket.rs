@@ -35,11 +35,10 @@ use tokio::task::{JoinSet, spawn_blocking};
 use super::handle::{ExecutorHandle, StartedTask};
 use crate::blobs::{Blobs, LentRange, Producer};
 
-/// Requests in progress: one per lane, since each lane waits for its response.
+/// The most requests in progress at once. Each running task has at most one, since it waits for the response.
 const REQUESTS_MAX: usize = LANES_MAX as usize;
 
-/// Arrays that one executor may write at a time, including those being abandoned. Each occupies a
-/// thread until it is written.
+/// The most arrays that one executor may write at once, including abandoned ones that are still closing. Each occupies a thread of the worker.
 const STREAMS_MAX: usize = 2 * WRITERS_MAX;
 
 /// Shorter waits for data are not recorded in the history.
@@ -47,7 +46,7 @@ const RECORDED_FETCH_TIME_MIN: Duration = Duration::from_millis(10);
 
 type EventSender = mpsc::Sender<(ExecutorId, ExecutorEvent)>;
 
-/// The files in place that an executor has borrowed from.
+/// The program's own files that an executor has mapped directly, without a copy in the store.
 #[derive(Debug, Default)]
 pub(super) struct LentFiles(RefCell<BTreeSet<FileRef>>);
 
@@ -185,7 +184,7 @@ async fn lend(
     {
         let wait_us = asked.elapsed().as_micros() as u64;
         let fetch = ExecutorEvent::Observed(load.attempt, Observation::Fetch { wait_us });
-        // The task does not wait for the history.
+        // The event is dropped if the queue is full, so that the task never waits for the history.
         _ = events.try_send((handle.executor, fetch));
     }
     let lent = spawn_blocking(move || (blobs.lend(content, range), held)).await;
@@ -199,7 +198,7 @@ async fn lend(
     }
 }
 
-/// Checks that a deposit has a running task and a file.
+/// Checks that a request to store data comes from a running task and carries a file.
 fn check_deposit(
     by: Option<StartedTask>,
     file: Option<OwnedFd>,
@@ -229,8 +228,7 @@ async fn reply_when_stored<E: Display>(
     stored.map_or_else(BlobReply::Refused, BlobReply::Stored)
 }
 
-/// Runs `job` on its own thread. A task decides how long it takes, so it must not occupy tokio's
-/// limited blocking pool.
+/// Runs `job` on a new thread. A user's task controls how long the job takes, so the job must not occupy tokio's limited blocking pool.
 async fn run_on_new_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (sender, receiver) = oneshot::channel();
     // Sending fails only if the executor is gone.

@@ -22,8 +22,7 @@ use crate::helper;
 use crate::users::{NOBODY, Users};
 use crate::workspace::{self, Workspace};
 
-/// Variables that tell libraries how many threads to start. They are set to the task's cpus;
-/// otherwise every executor would start a thread per core.
+/// Environment variables that tell libraries how many threads to start. They are set to the task's number of CPUs; otherwise every executor would start a thread per core.
 const THREAD_VARIABLES: [&str; 10] = [
     "RAYON_NUM_THREADS",
     "OMP_NUM_THREADS",
@@ -40,8 +39,7 @@ const THREAD_VARIABLES: [&str; 10] = [
 /// How long a program may take from its start to `init()`.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The variable by which a program asks for more seconds: a script may have to install its
-/// dependencies first.
+/// The environment variable with which a program overrides the start timeout, in seconds. A script may have to install its dependencies first.
 const START_TIMEOUT_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 
 /// How long this executor may take to reach `init()`.
@@ -62,7 +60,7 @@ fn socket_variable_value(socket: &Path) -> OsString {
 pub enum Launch {
     /// Embedded cluster: always this command, which runs the client's own program.
     Embedded(ExecutorCommand),
-    /// A worker daemon: from its program store, through its helper.
+    /// A worker daemon starts executables from its program store, through a helper process that prepares their mounts and limits.
     Daemon(DaemonLaunch),
 }
 
@@ -72,7 +70,7 @@ pub struct ExecutorCommand {
     pub exe: PathBuf,
     pub args: Vec<OsString>,
     pub environment: Environment,
-    /// Whether executors describe their calls, for a history.
+    /// Whether the cluster records a job history, for which executors describe their calls.
     pub has_history: bool,
     /// The directory of the result cache, where executors find their [spools](spool).
     pub cache: Option<PathBuf>,
@@ -92,11 +90,10 @@ impl ExecutorCommand {
     }
 }
 
-/// Which variables an executor gets besides its job's and the pool's.
+/// The base environment of an executor, to which the job's and the pool's variables are added.
 #[derive(Debug, Clone)]
 pub enum Environment {
-    /// The variables of this process at the time of the call. Test runners and `LD_LIBRARY_PATH`
-    /// rely on that.
+    /// The executor inherits this process's environment as it was when the task was submitted. Test runners and `LD_LIBRARY_PATH` rely on that.
     Inherited,
     /// Only these variables.
     Cleared(Vec<(OsString, OsString)>),
@@ -120,15 +117,14 @@ pub struct DaemonLaunch {
     pub helper: PathBuf,
     /// The Unix users that tasks run as, if the worker is root.
     pub users: Users,
-    /// Whether the files of programs keep their original paths. See [`DaemonLaunch::probe`].
+    /// Whether the files of programs keep their original paths. See [`DaemonLaunch::probe_path_mode`].
     pub path_mode: PathMode,
-    /// Variables for every executor.
+    /// Environment variables that every executor gets.
     pub variables: Vec<(OsString, OsString)>,
 }
 
 impl PoolConfig {
-    /// The command of an executor that is to connect to `socket` and keeps its temporary files in
-    /// `tmpdir`, or else where this process does.
+    /// Builds the command for an executor that connects to `socket`. Without `tmpdir`, the executor uses this process's temporary directory.
     pub(super) fn command(
         &self,
         spawn: &SpawnParams,
@@ -233,12 +229,12 @@ impl DaemonLaunch {
         let file = allhands_store::program::path(&self.programs_dir, program.id);
         let mut command = Command::new(&self.helper);
         command.args(helper::arguments(&file, &program.name));
-        // What a task writes must not end up beside the worker.
+        // Change the directory, so that a task's files do not end up in the worker's own working directory.
         command.current_dir(tmpdir.unwrap_or_else(|| "/".as_ref()));
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin");
         command.envs(gpus::worker_variables()).envs(self.variables.iter().cloned());
         if let Users::PerIdentity(_) = self.users {
-            // Libraries ask for these first, and fail if the machine does not know the user either.
+            // Without these variables, libraries search the user database, and fail because it has no entry for this user.
             command.envs([("USER", &**owner), ("LOGNAME", owner)]);
             command.env("HOME", tmpdir.unwrap_or_else(|| "/".as_ref()));
         }

@@ -1,7 +1,6 @@
 //! Passes what executors print to their program, through the worker's [`OutputForwarder`].
 //!
-//! A few lines a second also go to the leader as notes, for the history. If the program cannot be
-//! reached otherwise, it prints those.
+//! A limited number of lines per second also go to the leader as log notes, for the job's history. If the worker has no link to the program, the program prints those notes instead.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -29,11 +28,10 @@ use super::handle::{ExecutorHandle, StartedTask};
 use super::output::{Stream, Tail};
 use crate::output_forwarder::OutputForwarder;
 
-/// Lines that become notes, per stream and second.
+/// The most lines per stream and second that are sent to the leader.
 const LINES_PER_SECOND_MAX: u32 = 200;
 
-/// The capacity of a pipe by default, and after it was found full. Each round trip to the program
-/// carries at most that much.
+/// A pipe's default capacity, and its enlarged capacity under heavy output. Each round trip to the program carries at most one pipe's contents.
 const PIPE_CAPACITIES: [usize; 2] = [64 << 10, 1 << 20];
 
 /// Where the output of an executor goes.
@@ -84,7 +82,7 @@ struct LineSampler {
     stream: Stream,
     /// The start of an incomplete line.
     partial_line: Vec<u8>,
-    /// The start of the current second, and the notes in it.
+    /// When the current one-second window began, and how many notes were sent in it.
     rate_window: (Instant, u32),
     /// Dropped lines that have not been reported yet.
     dropped_lines: usize,
@@ -149,8 +147,7 @@ impl Echo {
         }
     }
 
-    /// Waits until the lines that were printed so far have arrived. So they precede their task's
-    /// outcome, and the program's end.
+    /// Waits until the output so far has reached the program, so that it appears before the task's outcome and before the program exits.
     pub(super) async fn flush(&self) {
         if self.has_unprinted.get() || ioctl_fionread(&self.pipe).is_ok_and(|bytes| bytes > 0) {
             let (done, is_done) = oneshot::channel();
@@ -176,7 +173,7 @@ impl Echo {
         (bytes, !matches!(read, Ok(1..) | Err(Errno::AGAIN | Errno::INTR)))
     }
 
-    /// Has `bytes` printed, and returns their notes.
+    /// Forwards `bytes` to the program, and returns the notes to send to the leader.
     async fn forward(
         &self,
         Listener { last_piece, lines, .. }: &mut Listener,
@@ -209,8 +206,7 @@ impl Echo {
 }
 
 impl LineSampler {
-    /// The lines that `bytes` finish, as notes of `task`. `is_copy`: the program has got them
-    /// already.
+    /// Converts the lines that `bytes` complete into notes of `task`. `is_copy` means that the program has already received them.
     fn notes(
         &mut self,
         bytes: &[u8],
@@ -242,8 +238,7 @@ impl LineSampler {
             left_out += usize::from(!is_told || self.partial_line.len() == LINE_BYTES_MAX);
             self.partial_line.clear();
         }
-        // Only what the program has missed is reported, and only along with lines, so that the
-        // reports do not become a flood.
+        // Dropped lines count only if the program did not get them directly. The count is reported with other lines or at a flush, so that the reports do not become a flood.
         self.dropped_lines += if is_copy { 0 } else { left_out };
         let missing = (self.dropped_lines > 0 && (is_flush || is_last || !texts.is_empty())).then(|| {
             let lines = std::mem::take(&mut self.dropped_lines);

@@ -1,8 +1,7 @@
 //! Processes that a task has started and that left the process group of their executor, as `setsid`
 //! and daemons do.
 //!
-//! They are recognised by the variable that names its socket, which is unique to the executor and
-//! inherited by its descendants.
+//! Such processes are recognised by the environment variable with the executor's socket path, which is unique to the executor and inherited by its descendants.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;

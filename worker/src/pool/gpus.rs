@@ -1,13 +1,12 @@
-//! The variables that tell an executor which GPUs it may use. It inherits all such variables of its
-//! worker, because without them it would see every GPU of the machine.
+//! The environment variables that tell an executor which GPUs it may use. The executor inherits its worker's settings, because otherwise it would see every GPU of the machine.
 
 use std::ffi::{OsStr, OsString};
 
-/// The list of GPUs for CUDA. HIP reads it too, unless it has its own.
+/// The environment variable that lists the GPUs for CUDA. AMD's HIP reads it too, unless `HIP_VISIBLE_DEVICES` is set.
 const CUDA_VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
 const HIP_VARIABLE: &str = "HIP_VISIBLE_DEVICES";
 
-/// The list for the driver below HIP. The indices of the two above count within it.
+/// The environment variable that lists the GPUs for AMD's ROCm runtime, below HIP. The indices in the CUDA and HIP lists refer to positions in this list.
 const ROCR_VARIABLE: &str = "ROCR_VISIBLE_DEVICES";
 
 /// The variables that hide GPUs, or decide what an index means.
@@ -46,7 +45,7 @@ fn restricting_variables_with(
     lists.filter_map(|(name, available)| Some((name, select_devices(gpus, &available?)))).collect()
 }
 
-/// The GPUs that a variable names. An invalid entry hides all from there on.
+/// Parses a list of GPUs. As in CUDA, an invalid entry ends the list.
 fn parse_device_list(value: &str) -> Vec<String> {
     let names = value.split(',').map(str::trim);
     names.take_while(|name| !name.is_empty() && !name.starts_with('-')).map(Into::into).collect()

@@ -1,5 +1,4 @@
-//! An executor's state as the pool and its supervisor share it: its cell, its loads, and its
-//! outgoing messages.
+//! The state of an executor that the pool and the executor's supervisor share: its *cell* (shared memory), its *loads* (assigned ranges of tasks), and its outgoing messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -32,22 +31,21 @@ pub(super) struct ExecutorHandle {
     pub(super) outbox: Outbox,
     /// The process id while the executor lives. It is also the id of its process group.
     pub(super) pid: Cell<Option<Pid>>,
-    /// When it is killed if it has not exited.
+    /// When the executor is killed if it has not exited by then.
     pub(super) exit_deadline: Cell<Option<Instant>>,
     /// Wakes the supervisor to recompute its deadlines.
     pub(super) changed: Notify,
     pub(super) kill_reason: RefCell<Option<KillReason>>,
     pub(super) loads: RefCell<Vec<OutstandingLoad>>,
-    /// Unfinished tasks that have blocked at least once. They are in no load.
+    /// Unfinished tasks that have blocked at least once. They are tracked here because their load may already have finished.
     pub(super) once_blocked: RefCell<BTreeMap<StartedTaskRef, StartedTask>>,
     pub(super) lent_files: LentFiles,
-    /// Where it writes stacks, one at a time.
+    /// The file to which the executor writes stack traces. The lock allows one capture at a time.
     pub(super) stack_file: Mutex<Option<File>>,
-    /// Whether its cluster has a history.
+    /// Whether the cluster records a history of jobs.
     has_history: bool,
     last_sequence: Cell<u32>,
-    /// Batches whose common part was sent to the executor, and whether only the program reads their
-    /// results.
+    /// The batches whose shared data was sent to the executor, each with whether only the program reads its results.
     known_batches: RefCell<BTreeMap<BatchId, bool>>,
 }
 
@@ -78,9 +76,9 @@ pub(super) struct StartedTask {
 pub(super) enum KillReason {
     /// The worker's loop asked for it.
     Requested,
-    /// Tasks (sequence and index in the load) ran longer than this limit.
+    /// Some tasks have run longer than `limit_ms`. Each is given as its load's sequence number and its index in that load.
     TimedOut { culprits: Vec<(u32, u32)>, limit_ms: u64 },
-    /// It failed to start, or broke the protocol.
+    /// The executor failed to start, or violated the protocol.
     Broken(String),
     /// This worker cannot provide something that the executor needs.
     Refused(Cause),
@@ -194,8 +192,7 @@ impl ExecutorHandle {
         next
     }
 
-    /// Takes back unstarted tasks of `attempt`. With several loads of that attempt, the latest goes
-    /// first: it would start last.
+    /// Takes back unstarted tasks of `attempt`. If the attempt has several loads, the newest is tried first, because it would start last.
     pub(super) fn take_back(&self, attempt: AttemptId, share: TakeBackAmount) -> Option<TaskRange> {
         let loads = self.loads.borrow();
         let theirs = loads.iter().rev().filter(|load| load.attempt == attempt);
@@ -204,7 +201,7 @@ impl ExecutorHandle {
                 TakeBackAmount::All => next,
                 TakeBackAmount::Half => next + limit.saturating_sub(next) / 2,
             });
-            // If the executor closed the load itself, it reports the returned tasks itself.
+            // If the executor has already given up the rest of the load, the limit stays, so that its own report returns those tasks.
             if from < to {
                 load.task_limit.set(from);
             }

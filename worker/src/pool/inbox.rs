@@ -61,8 +61,7 @@ impl Inbox {
         }
     }
 
-    /// Grows the buffer only when it is nearly full, so that small frames share one. A buffer for
-    /// each frame would cost an allocation, and live as long as its outcomes.
+    /// Grows the buffer only when it is nearly full, so that small frames share one allocation. A buffer per frame would stay allocated for as long as that frame's outcomes are kept.
     fn make_room(&mut self) {
         if self.buffer.capacity() - self.buffer.len() < READ_BYTES / 2 {
             self.buffer.reserve(READ_BYTES);

@@ -28,7 +28,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// While the same executors hold the same memory, the pause may grow to this.
 const STEADY_PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// A smaller change of the executors' memory counts as none.
+/// The executors' memory use counts as steady if it changes by less than this.
 const STEADY_CHANGE_BYTES_MAX: u64 = 1 << 20;
 
 /// The pause before the first sample. A program that ends sooner is never sampled.
@@ -37,20 +37,18 @@ const FIRST_PAUSE: Duration = Duration::from_millis(25);
 /// Roughly how much memory one process can allocate in a millisecond.
 const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 
-/// The pause after a sample is at least this many times its processor time, however many processes
-/// there are.
+/// The pause after a sample is at least this many times the processor time that sampling took. This bounds the overhead with many processes.
 const PAUSE_TO_COST_RATIO: u32 = 20;
 
-/// An executor whose figures are to be filled in, and its process.
+/// An executor's sample with its usage still to be measured, and the executor's process id.
 pub(crate) type SampleTarget = (ExecutorSample, Pid);
 
 /// Decides when samples are taken.
 #[derive(Debug)]
 pub(crate) struct Meter {
-    /// Whether executors that compute get a lower [`priority`]. Those of an embedded cluster keep
-    /// their program's, as joblib's do.
+    /// Whether this is a worker daemon, which lowers the [`priority`] of CPU-bound executors. In an embedded cluster they keep the program's priority, as in joblib.
     is_daemon: bool,
-    /// `None` before the first sample, and during one.
+    /// The sampler's state. It is `None` before the first sample, and while a blocking thread has it.
     sampler: Option<Sampler>,
     pending_sample: Option<JoinHandle<(Sampler, Sample)>>,
     next_sample_at: Option<Instant>,
@@ -125,10 +123,11 @@ struct Sampler {
     descendants: Descendants,
     cpu_bound: CpuBoundDetector,
     pause: Duration,
-    /// What the executors held at the last sample, and for how many samples that has not changed.
+    /// The executors' total memory use at the last sample.
     held_bytes: u64,
+    /// For how many samples in a row the memory use has been steady.
     steady_samples: u32,
-    /// Whether new processes could fill the memory before the next regular search.
+    /// Whether new child processes could fill the memory before the next regular search for them.
     is_memory_tight: bool,
 }
 

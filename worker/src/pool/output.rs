@@ -1,4 +1,4 @@
-//! What executors print, if their program does not want it.
+//! Logs the output of executors whose program has not asked to receive it.
 //!
 //! Their pipes are read on the worker's loop, in whole lines, and passed to a *sink*: a bounded
 //! channel to a writer thread. A full sink blocks only the printing executor, as a stalled terminal
@@ -31,7 +31,7 @@ const LINE_BYTES_MAX: usize = 8 << 10;
 /// and counted.
 const LOG_BYTES_PER_SECOND_MAX: usize = 1 << 20;
 
-/// Which of the two streams.
+/// Standard output or standard error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stream {
     /// Standard output.
@@ -53,7 +53,7 @@ impl Stream {
 #[derive(Debug, Clone)]
 pub struct OutputLines {
     pub executor: ExecutorId,
-    /// The batch whose load it was running.
+    /// The batch whose tasks the executor was running.
     pub batch: Option<BatchId>,
     pub stream: Stream,
     /// Whole lines, except for an overlong line and the end of the stream.
@@ -75,7 +75,7 @@ impl Tail {
     pub(super) fn text(&self) -> String {
         let (front, back) = self.0.as_slices();
         let text = String::from_utf8_lossy(&[front, back].concat()).into_owned();
-        // It may begin inside of a character.
+        // The tail may begin in the middle of a character.
         text.trim_start_matches(char::REPLACEMENT_CHARACTER).trim().to_owned()
     }
 }

@@ -44,7 +44,7 @@ pub(super) fn running_tasks(handle: &ExecutorHandle) -> Vec<StartedTaskRef> {
     running.map(|task| StartedTaskRef { load_sequence: task.sequence, position: task.index }).collect()
 }
 
-/// The stack of a running task, as an event. If `last` is set, the task's thread halts afterwards.
+/// Captures the stack trace of a running task, as an event. If `is_final` is set, the task's thread halts afterwards.
 pub(super) async fn capture(
     handle: &ExecutorHandle,
     task: StartedTaskRef,

@@ -56,14 +56,13 @@ const EXIT_GRACE: Duration = Duration::from_secs(1);
 /// open.
 const STDERR_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// How long a killed executor's last output may take to arrive before its end is reported. It still
-/// arrives afterwards.
+/// How long the report of an executor's death waits for its last output to be forwarded. Output that takes longer is still forwarded afterwards.
 const OUTPUT_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The task that owns an executor.
+/// The tokio task that owns an executor's process and socket.
 pub(super) struct Supervisor {
     pub(super) handle: Rc<ExecutorHandle>,
-    /// Forwarders of its output, if its program asks for that.
+    /// The forwarders of the executor's stdout and stderr. Empty unless the program wants that output.
     pub(super) echoes: RefCell<Vec<Rc<Echo>>>,
     pub(super) spawner: Spawner,
     pub(super) template: Option<TemplateRef>,
@@ -75,16 +74,16 @@ pub(super) struct Supervisor {
 
 /// A started process.
 struct Process {
-    /// `None` if a template has forked it.
+    /// The child handle. It is `None` if the process was forked from a template (a preloaded interpreter), which is then its parent.
     child: Option<Child>,
-    /// Becomes readable when it exits.
+    /// A pidfd that becomes readable when the process exits.
     exit_fd: AsyncFd<OwnedFd>,
     stderr_tail: Rc<RefCell<Tail>>,
     stderr_task: Option<JoinHandle<()>>,
     _workspace: Workspace,
 }
 
-/// The fields of a [`Process`] by which it is watched.
+/// The `exit_fd`, `stderr_tail` and `stderr_task` of a [`Process`].
 type ProcessWatch = (AsyncFd<OwnedFd>, Rc<RefCell<Tail>>, Option<JoinHandle<()>>);
 
 /// What woke the supervisor.
@@ -150,7 +149,7 @@ impl Supervisor {
         });
     }
 
-    /// Returns `None` if the executor has ended before it could start.
+    /// Fetches the program's files that the executor needs. Returns `None` if that fails, or if the executor is stopped meanwhile.
     async fn provide_trees(&self, spawn: &mut SpawnParams) -> Option<ProvidedFiles> {
         let Some(trees) = &self.trees else { return Some(ProvidedFiles::default()) };
         let ended = async {
@@ -250,7 +249,7 @@ impl Supervisor {
         }
     }
 
-    /// Makes a workspace, whose name begins with `letter`.
+    /// Creates the private directory for an executor or a template. Its name begins with `letter`.
     async fn create_workspace(
         &self,
         spawn: &SpawnParams,
@@ -264,8 +263,7 @@ impl Supervisor {
         Workspace::make(directory, spawn, provided, user, &stored.path_mode, own).await
     }
 
-    /// Forks the process from the template of its kind. Returns `None` if a template is not
-    /// worthwhile or has failed.
+    /// Forks the executor from a template, a preloaded interpreter process. Returns `None` if a template is not worthwhile or has failed.
     async fn fork(
         &self,
         spawn: &SpawnParams,
@@ -356,7 +354,7 @@ impl Supervisor {
         }
     }
 
-    /// Waits for the program to connect, and sends it the cell. Returns `None` if that fails.
+    /// Waits for the executor to connect, and sends it the descriptor of the shared memory. Returns `None` if that fails.
     async fn handshake(
         &self,
         listener: &UnixListener,
@@ -409,8 +407,7 @@ impl Supervisor {
         peer.is_some() && peer == self.handle.pid.get()
     }
 
-    /// Sends the first frame, with the descriptors of the cell and the blob socket, and starts
-    /// serving the blob socket. A fresh socket accepts the whole frame.
+    /// Sends the first frame, with the descriptors of the shared memory and the blob socket, and starts serving the blob socket. One write suffices, because the new socket's buffer is empty.
     fn send_welcome(&self, stream: &UnixStream) -> io::Result<()> {
         let mut head = Vec::new();
         let mut bulk = Vec::new();

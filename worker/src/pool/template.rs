@@ -1,5 +1,4 @@
-//! Executors that are forked from a *template*: a process of an interpreter that has loaded only
-//! the runner. A fork takes a tenth of the time of a start.
+//! Forks executors from a *template*: an interpreter process that has loaded only allhands' task runner. Forking is ten times as fast as starting a new interpreter.
 //!
 //! The template gets a socket as its standard input, and sends 0 when it is ready. Then it answers
 //! each request with an `i32`:
@@ -34,9 +33,7 @@ use super::escaped;
 use super::spawner::Spawner;
 use crate::workspace::Workspace;
 
-/// A program that can be a template sets this variable to a list, with commas, of the variables
-/// that are read only after the fork. Executors that differ only in those share a template. The
-/// worker sets it to `serve` for the template.
+/// The environment variable by which a program says that it can act as a template. Its value is a comma-separated list of the variables that the program reads only after the fork. Executors that differ only in those variables share a template. In the template itself, the worker sets the value to `serve`.
 const TEMPLATE_VARIABLE: &str = "ALLHANDS_TEMPLATE";
 
 /// How long a template that is ready may take to respond.
@@ -46,7 +43,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Templates(Vec<(SpawnParams, Weak<Template>)>);
 
-/// An executor's reference to the template of its kind, which keeps that alive.
+/// An executor's reference to its template. The reference keeps the template process alive.
 #[derive(Debug)]
 pub(super) struct TemplateRef {
     pub(super) template: Rc<Template>,
@@ -73,11 +70,9 @@ struct TemplateProcess {
     child: Option<Child>,
     socket: AsyncFd<OwnedFd>,
     is_ready: bool,
-    /// The socket path in the template's environment. It identifies descendants that have not
-    /// called `exec`.
+    /// The socket path in the template's environment. Descendants that have not called `exec` still show this path, so they can be found and killed.
     marker_socket: PathBuf,
-    /// The template's workspace, in which it has found the program's environment. Each fork gets
-    /// its own.
+    /// The private directory through which the template sees the program's Python environment. Each fork gets a directory of its own.
     _workspace: Workspace,
 }
 
@@ -85,7 +80,7 @@ struct TemplateProcess {
 pub(super) type ForkedProcess = (Pid, [OwnedFd; 2]);
 
 impl Templates {
-    /// `None` if the program cannot be a template.
+    /// Returns the template for this kind of executor, or `None` if the program cannot act as a template.
     pub(super) fn get_or_create(&mut self, spawn: &SpawnParams) -> Option<TemplateRef> {
         spawn.options.env_value(TEMPLATE_VARIABLE)?;
         self.0.retain(|(_, template)| template.strong_count() > 0);
@@ -100,13 +95,13 @@ impl Templates {
     }
 }
 
-/// The variables that an executor gets after the fork, and those that its template has.
+/// Splits an executor's environment variables into those that are set after the fork, and those that the template starts with.
 fn split_variables(spawn: &SpawnParams) -> (Variables, Variables) {
     let list = spawn.options.env_value(TEMPLATE_VARIABLE).unwrap_or_default();
     spawn.options.env.iter().cloned().partition(|(name, _)| list.split(',').any(|own| own == name))
 }
 
-/// What an executor has in common with its template.
+/// Returns the start parameters that an executor shares with its template.
 pub(super) fn template_params(spawn: &SpawnParams) -> SpawnParams {
     let options = BatchOptions { env: split_variables(spawn).1, ..spawn.options.clone() };
     SpawnParams { executor: ExecutorId(0), options, ..spawn.clone() }
@@ -216,7 +211,7 @@ impl Drop for TemplateProcess {
             return;
         };
         _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
-        // The runtime may be shutting down.
+        // Use a plain thread, because the tokio runtime may be shutting down.
         _ = std::thread::Builder::new().name("allhands-template".into()).spawn(move || {
             _ = child.wait();
             escaped::kill_descendants(&mark);

@@ -1,8 +1,6 @@
 //! Where tasks keep their temporary files (`TMPDIR`).
 //!
-//! Without a cluster that is the program's own. Otherwise an executor has a directory for itself,
-//! unless it serves only one job: then its files outlive it, in a directory that stays until the
-//! job and all its executors have ended.
+//! In an embedded cluster, tasks use the program's own temporary directory. Otherwise each executor has its own directory. Executors that are dedicated to one job share that job's directory instead, which stays until the job and all its executors have ended.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -23,8 +21,7 @@ use super::{Launch, PoolConfig};
 pub(super) struct JobDirectories(BTreeMap<JobId, Arc<Directory>>);
 
 impl JobDirectories {
-    /// The directory of `job`, which is made and named after the executor if need be. `None`
-    /// without a cluster.
+    /// Returns the directory of `job`, and creates it if needed. Returns `None` in an embedded cluster.
     pub(super) fn get_or_create(
         &mut self,
         job: JobId,
@@ -34,7 +31,7 @@ impl JobDirectories {
         if matches!(config.launch, Launch::Embedded(_)) {
             return Ok(None);
         }
-        // A cleaner of old files may have removed it.
+        // A cleaner such as systemd-tmpfiles may have removed the directory.
         if let Some(existing) = self.0.get(&job).filter(|existing| existing.path().exists()) {
             return Ok(Some(Arc::clone(existing)));
         }
@@ -65,7 +62,7 @@ fn recreate_pool_directory(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a directory in the pool's own, for the user who runs the tasks of `owner`.
+/// Creates a subdirectory of the pool's directory. It belongs to the Unix user that runs the tasks of `owner`.
 pub(super) fn make(name: String, owner: &str, config: &PoolConfig) -> io::Result<Directory> {
     if matches!(config.launch, Launch::Embedded(_)) {
         recreate_pool_directory(&config.directory)?;

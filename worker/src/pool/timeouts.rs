@@ -1,5 +1,4 @@
-//! Finds tasks that exceed their timeout. The cell records when each task started, so no messages
-//! are needed.
+//! Finds tasks that exceed their timeout. The executor records each task's start time in the *cell*, its shared memory, so no messages are needed.
 
 use std::time::Duration;
 
@@ -23,8 +22,7 @@ pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
     let mut next = None;
     let loads = handle.loads.borrow();
     let loads = loads.iter().filter_map(|load| Some((load.sequence, load.timeout_ms?)));
-    // A resumed task is in no load, and its load may be over. A blocked task is in no lane; its
-    // `Resumed` triggers a check.
+    // Resumed tasks are checked separately, because the load that they came with may have finished. Blocked tasks need no check until they resume.
     let begun = handle.once_blocked.borrow();
     let begun = handle.cell.running_tasks(handle.lanes).filter_map(|task| {
         let running =
@@ -33,7 +31,7 @@ pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
     });
     for (sequence, limit_ms) in loads.chain(begun) {
         let limit = Duration::from_millis(limit_ms);
-        // A task that starts after this check is overdue one whole limit later at the earliest.
+        // A task that starts after this check cannot be overdue sooner than `limit` from now.
         let mut soonest = limit;
         let mut culprits = Vec::new();
         let lanes = handle.cell.running_tasks(handle.lanes);

@@ -1,9 +1,6 @@
 //! Brings one program onto this worker.
 //!
-//! The manifest comes from the leader. Chunks that an earlier program here has are copied. The
-//! others come from a holder that the leader names, and are passed on to further workers as they
-//! arrive. What no holder delivers comes from the leader, piece by piece: a firewall may admit
-//! nothing but the link to it.
+//! The manifest comes from the leader. Chunks that another stored program already has are copied locally. The rest is fetched from a *holder*, a node that the leader suggests, and is passed on to further workers as it arrives. Chunks that no holder delivers come from the leader, because a firewall may block every other connection.
 
 use std::io;
 use std::path::PathBuf;
@@ -35,7 +32,7 @@ pub(crate) enum LeaderMessage {
     NewLeader,
 }
 
-/// Why a program is not here.
+/// Why the download of a program has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DownloadError {
     #[error("no coordinator has the program's executable any more: submit the call again")]
@@ -139,7 +136,7 @@ impl Download {
         }
     }
 
-    /// Asks the leader for a piece. Also returns the holders that it names with a manifest.
+    /// Asks the leader for a piece. For the manifest, this also returns the holders that the leader suggests.
     async fn request_piece(&mut self, piece: Piece) -> Result<(Bytes, Holders), DownloadError> {
         // Discard the responses to earlier requests.
         while self.from_leader.try_recv().is_ok() {}

@@ -1,4 +1,4 @@
-//! Chooses the holder of a program, and remembers which kinds of holder this worker cannot reach.
+//! Chooses whether a program is downloaded from another worker or through the relay, and remembers which of the two was unreachable.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,18 +7,17 @@ use std::time::{Duration, Instant};
 use allhands_common::role::Role;
 use allhands_common::wire::data::Holder;
 
-/// How long a kind of holder is avoided. Behind a firewall each try costs three seconds, which not
-/// every build should pay.
+/// How long an unreachable kind of source is avoided. Behind a firewall each try takes three seconds, which would otherwise delay every new program.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_mins(10);
 
-/// The holders that the leader has named.
+/// The nodes from which the leader suggests downloading a program.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Holders {
     pub(crate) worker: Option<Holder>,
     pub(crate) relay: Option<Holder>,
 }
 
-/// When a holder of each role was last unreachable. Clones share it.
+/// When a node of each role was last found unreachable. Clones share the same map.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Reachability(Arc<Mutex<BTreeMap<Role, Instant>>>);
 

@@ -14,7 +14,7 @@ pub(super) struct LeaderTracker {
     connected: BTreeMap<LinkId, Option<CoordinatorId>>,
     /// The leader of the highest term seen.
     leader: Option<(Term, CoordinatorId)>,
-    /// The link and term of the worker's registration.
+    /// The link and the term with which the worker has registered.
     leader_link: Option<(LinkId, Term)>,
 }
 
@@ -39,7 +39,7 @@ impl LeaderTracker {
         coordinator: Option<CoordinatorId>,
     ) -> Option<LeaderChange> {
         self.connected.insert(peer, coordinator);
-        // A link that came up again is another link: the registration went with the old one.
+        // A registration does not survive a reconnect, so the worker must register again.
         self.leader_link = self.leader_link.filter(|(current, _)| *current != peer);
         self.update_leader_link()
     }

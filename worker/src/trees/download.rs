@@ -1,4 +1,4 @@
-//! Asks a program for the blobs of a tree, fetches them like arrays, and unpacks them.
+//! Downloads a tree of a program's files. It asks the program which blobs hold the tree's packs (archives), fetches those blobs, and unpacks them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -27,7 +27,7 @@ const REQUEST_PAUSE_BOUNDS: (Duration, Duration) = (Duration::from_millis(10), D
 /// The limit on packs in flight. Packs are usually small, and each takes several round trips.
 const PACKS_IN_FLIGHT_MAX: usize = 32;
 
-/// The limit on packs in one request, which every worker sends repeatedly.
+/// The most packs in one request. Requests must stay small, because every worker sends them repeatedly.
 const PACKS_PER_REQUEST_MAX: usize = 256;
 
 pub(super) struct Download<'a> {
@@ -53,7 +53,7 @@ impl<'a> Download<'a> {
         Self { trees, owner, job, tree, responses, blobs, next_request_at, pause }
     }
 
-    /// The tree's listing. `kept` is its blob, if the cluster keeps the tree for a detached job.
+    /// Fetches the tree's listing. `kept` is the listing's blob if that is already known, because the cluster stores the tree for a detached job.
     pub(super) async fn fetch_listing(&mut self, kept: Option<BlobRef>) -> Result<Listing, TreeError> {
         self.blobs.extend(kept.map(|blob| (LISTING_PACK_ID, blob)));
         while !self.blobs.contains_key(&LISTING_PACK_ID) {
@@ -150,7 +150,7 @@ impl<'a> Download<'a> {
             Some((_, FromProgram::Failed { tree, cause })) if tree == self.tree => {
                 return Err(TreeError::SendFailed(cause));
             }
-            // Another job with equal files has the same tree, and may have ended.
+            // Check the job too, because another job with the same tree may have ended while this job's program is still reachable.
             Some((job, FromProgram::Unreachable { tree, cause }))
                 if (job, tree) == (self.job, self.tree) =>
             {

@@ -34,9 +34,9 @@ pub(super) struct Layout<'a> {
     requirements: &'a Requirements,
     user: Option<User>,
     relocates: bool,
-    /// The mounts of the view, from the top down.
+    /// The bind mounts of the executor's namespace, parents before children.
     pub(super) binds: Vec<Bind>,
-    /// The opened directories that stand for directories of the program.
+    /// The recreated directories that take the place of the program's directories.
     pub(super) private_directories: Vec<PathBuf>,
     /// The worker's own entries in the private directories.
     pub(super) worker_entries: Vec<PathBuf>,
@@ -46,7 +46,7 @@ pub(super) struct Layout<'a> {
 struct Source {
     path: PathBuf,
     stat: Metadata,
-    /// Whether it is the worker's own. Otherwise it is in a tree.
+    /// Whether the entry belongs to the worker's machine, rather than to a copy of the program's files.
     is_from_worker: bool,
 }
 
@@ -123,7 +123,7 @@ impl<'a> Layout<'a> {
         })
     }
 
-    /// Whether what is wanted at `path` can be mounted on `there`, or is there already.
+    /// Whether the entry required at `path` can be mounted on `mount_point`, or is already there.
     fn can_mount_on(&self, mount_point: &Path, path: &Path) -> bool {
         mount_point.symlink_metadata().is_ok_and(|stat| match self.requirements.get(path) {
             Some(Requirement::Link(target)) => mount_point.read_link().is_ok_and(|its| its == *target),
@@ -200,7 +200,7 @@ impl<'a> Layout<'a> {
         )
     }
 
-    /// Copies a file with its time, and with `more` bits in its mode.
+    /// Copies a file with its modification time, and adds the bits `extra_mode` to its permissions.
     fn copy(&self, Source { path, stat, .. }: &Source, place: &Path, extra_mode: u32) -> io::Result<()> {
         let mut copy = File::create_new(place)?;
         io::copy(&mut File::open(path)?, &mut copy)?;

@@ -1,4 +1,4 @@
-//! What a workspace must have at which path.
+//! Lists which file, link or directory an executor's workspace must have at each path.
 //!
 //! A program chooses the paths, and the worker may be root. So each path is validated, and no
 //! source may pass through a symbolic link.
@@ -21,7 +21,7 @@ type Links = BTreeMap<PathBuf, PathBuf>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Requirement {
-    /// This file or directory of a tree, in place of whatever the worker has.
+    /// This copy of one of the program's files or directories, which hides whatever the worker has at the path.
     Copy(PathBuf),
     /// A symbolic link with this target.
     Link(PathBuf),
@@ -29,14 +29,14 @@ pub(super) enum Requirement {
     Directory,
     /// The worker's own directory.
     WorkerDirectory,
-    /// An output, at which nothing of the worker's may be visible.
+    /// An output path of the program. None of the worker's files may be visible there.
     Output,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Requirements {
     by_path: BTreeMap<PathBuf, Requirement>,
-    /// The directories in which tasks make files for themselves.
+    /// The directories that must be private to the executor, because tasks create files in them.
     private_directories: BTreeSet<PathBuf>,
     outputs: BTreeSet<PathBuf>,
 }
@@ -53,7 +53,7 @@ impl Requirements {
         below.filter_map(|rest| rest.iter().next()).collect()
     }
 
-    /// The paths of the files and directories of trees.
+    /// The paths at which copies of the program's files and directories are required.
     pub(super) fn copies(&self) -> impl Iterator<Item = &PathBuf> {
         self.by_path.iter().filter_map(|(path, requirement)| {
             matches!(requirement, Requirement::Copy(_)).then_some(path)
@@ -69,7 +69,7 @@ impl Requirements {
         path.ancestors().any(|directory| self.outputs.contains(directory))
     }
 
-    /// Adds a requirement. The first for a path wins, unless it only requires some directory.
+    /// Adds a requirement. An existing requirement for the path is kept, unless it is [`Requirement::Directory`].
     pub(super) fn add(&mut self, path: &Path, requirement: Requirement) -> io::Result<()> {
         let mut components = path.components();
         if components.next() != Some(Component::RootDir)
@@ -91,7 +91,7 @@ impl Requirements {
 
     pub(super) fn add_output(&mut self, path: &Path) -> io::Result<()> {
         self.outputs.insert(path.to_owned());
-        // A task may remove its output, and make it again.
+        // The parent must be private too, because a task may remove its output and create it again.
         self.add_private(path.parent().ok_or(io::ErrorKind::InvalidFilename)?)?;
         if self.by_path.contains_key(path) { Ok(()) } else { self.add(path, Requirement::Output) }
     }

@@ -15,10 +15,10 @@ use rustix::thread::gettid;
 /// The interval between searches, unless memory is short.
 pub(super) const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// With more new ids than this, a listing is cheaper.
+/// If more process ids than this are new, listing `/proc` is cheaper than probing each id.
 const PROBES_MAX: i32 = 4096;
 
-/// After a longer pause the ids may have wrapped around unnoticed.
+/// If the last search is older than this, process ids may have wrapped around unnoticed, so `/proc` is listed.
 const SEARCH_AGE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -30,8 +30,7 @@ pub(super) struct Descendants {
     /// The descendants of each executor that has any.
     by_executor: BTreeMap<i32, Vec<i32>>,
     searched_at: Option<Instant>,
-    /// The newest ids at the last two searches. An id is probed twice, because it is taken before
-    /// its process appears.
+    /// The newest process id at each of the last two searches. Each id is probed in two searches, because the kernel allocates it before the process becomes visible.
     newest_pids: Option<[i32; 2]>,
 }
 
@@ -61,8 +60,7 @@ impl Descendants {
         let before = std::mem::take(&mut self.ancestors);
         for process in processes {
             let ancestor = before.get(&process).copied().unwrap_or_else(|| {
-                // An orphan keeps its group, and a process with a group of its own keeps its
-                // parent.
+                // Check both the group and the parent: an orphan still has the executor's group, and a process that has left the group still has its parent.
                 let Stat { parent_pid, process_group, .. } = Stat::read(process)?;
                 let of_parent = || self.ancestors.get(&parent_pid).or_else(|| before.get(&parent_pid));
                 let direct = [process_group, parent_pid].into_iter().find(|id| executors.contains(id));
@@ -75,8 +73,7 @@ impl Descendants {
         }
     }
 
-    /// The known descendants that still exist, then the new processes. `None` if only a listing can
-    /// tell.
+    /// Returns the known descendants that still exist, and then the new processes. Returns `None` if `/proc` must be listed instead.
     fn probe(&mut self, executors: &[i32]) -> Option<Vec<i32>> {
         let newest = self.has_pid_counter.then(last_pid)??;
         let [from, last] = match self.newest_pids {
@@ -96,8 +93,7 @@ impl Descendants {
     }
 }
 
-/// Whether `id` is a process, and not one of its other threads, which `/proc` describes alike.
-/// `None` if the system cannot tell.
+/// Whether `id` is a process rather than a secondary thread; `/proc` shows both alike. Returns `None` if the system cannot tell.
 fn is_process(id: i32) -> Option<bool> {
     match pidfd_open(Pid::from_raw(id)?, PidfdFlags::empty()) {
         Ok(_) => Some(true),

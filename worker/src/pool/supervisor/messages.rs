@@ -66,7 +66,7 @@ impl Supervisor {
             FromExecutor::Resumed { task } => {
                 let StartedTask { attempt, task, .. } = self.find_once_blocked(task)?;
                 self.emit(ExecutorEvent::Resumed { attempt, index: task.index }).await;
-                // The resumed task may have a timeout.
+                // Make the supervisor recompute its deadlines, because the resumed task may have a timeout.
                 self.handle.changed.notify_one();
             }
             FromExecutor::LateOutcome { task, part } => {
@@ -182,7 +182,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Moves a blocked task out of its load. No more tasks of that load start.
+    /// Detaches a blocked task from its load, the range of tasks that it came with. The load's unstarted tasks are given back.
     fn handle_blocked(
         &self,
         task: StartedTaskRef,
