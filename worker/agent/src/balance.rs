@@ -9,11 +9,10 @@ use allhands_common::time::Instant;
 use super::executors::LoadedPiece;
 use super::{Agent, AgentAction, TakeBackAmount};
 
-/// Remaining run time below which a running piece is not worth splitting.
+/// A running piece (an executor's part of a range) is not split if it has less run time left than this.
 const STEAL_NS_MIN: u64 = 1_000_000;
 
-/// How long an executor may be silent before its piece is split. Also the pause after a steal that
-/// got nothing.
+/// How long an executor may report no progress before its tasks are stolen. It is also the pause after a steal that found no tasks.
 pub(crate) const STEAL_DELAY: Duration = Duration::from_millis(5);
 
 impl Agent {
@@ -81,7 +80,7 @@ impl Agent {
             }
         }
         if let Some((_, executor, attempt, amount)) = best {
-            // One steal at a time: the response comes at once and triggers the next.
+            // Only one steal is requested at a time. The executor responds at once, which triggers the next steal.
             out.push(AgentAction::TakeBack { executor, attempt, amount });
             if let Some(executor_state) = self.executors.get_mut(&executor) {
                 executor_state.work_changed_at = now;

@@ -24,14 +24,13 @@ use super::{Agent, AgentAction};
 /// A call is resent after this many heartbeats without a response.
 const RESEND_HEARTBEATS: u64 = 4;
 
-/// A leader is assumed to have committed a cancel after this many heartbeats. Until then, a new
-/// leader gets it again.
+/// A leader is assumed to have committed a cancel request after this many heartbeats. If the leader changes earlier, the request is resent.
 const CANCEL_HEARTBEATS: u64 = 8;
 
-/// The most calls in one message. Each takes some 200 bytes of the head, besides its specification.
+/// The most calls in one message. Each call adds about 200 bytes to the message's head, plus its batch specification.
 const CALLS_PER_MESSAGE_MAX: usize = 256;
 
-/// Bytes that a call's head counts towards the size of a message.
+/// The estimated size of a call's metadata, which counts towards the size limit of a message.
 const CALL_OVERHEAD_BYTES: usize = 1024;
 
 /// Calls that are not known to be committed.
@@ -48,7 +47,7 @@ pub(crate) struct UncommittedCalls {
 
 type CallId = (BatchId, AttemptId);
 
-/// A cancel by a task here, kept for a new leader.
+/// A cancel request from one of this worker's tasks, kept so that it can be resent to a new leader.
 #[derive(Debug)]
 pub(crate) struct PendingCancel {
     /// The number of calls made before the cancel.
@@ -64,10 +63,9 @@ struct Call {
     sequence_number: u64,
     child: ChildCall,
     executor: ExecutorId,
-    /// The heartbeat count when it was sent in this registration.
+    /// The heartbeat count when the call was sent to the current leader. `None` if it is unsent.
     sent_at_heartbeat: Option<u64>,
-    /// The owner of a task that has cancelled this call. The cancel is sent once the call is
-    /// committed.
+    /// If a task has cancelled this call, the user who owns that task. The cancel request is sent once the call is committed.
     cancelled_by: Option<String>,
     /// Whether a response about the call's outcome was dropped while the call was uncommitted.
     has_dropped_response: bool,
@@ -120,7 +118,7 @@ impl UncommittedCalls {
         self.by_id.is_empty()
     }
 
-    /// Whether the counts in `by_task` add up to the number of calls.
+    /// Whether the counts in `count_by_task` add up to the number of calls.
     pub(crate) fn is_consistent(&self) -> bool {
         self.count_by_task.values().sum::<u32>() as usize == self.by_id.len()
     }
@@ -139,7 +137,7 @@ impl Agent {
         self.flush_calls_before(u64::MAX, out);
     }
 
-    /// Sends the unsent calls whose number is below `made`.
+    /// Sends the unsent calls whose sequence number is below `limit`.
     fn flush_calls_before(&mut self, limit: u64, out: &mut Vec<AgentAction>) {
         if !self.registration.is_accepted() {
             return;
@@ -203,8 +201,7 @@ impl Agent {
         }
     }
 
-    /// Sends a task's cancel, and keeps it for the next leader. A group cancel is kept only until
-    /// it has been sent.
+    /// Sends a task's cancel request, and keeps it in case the leader changes. A request to cancel a group is never sent twice.
     pub(crate) fn send_cancel(&mut self, cancel: FromWorker, out: &mut Vec<AgentAction>) {
         if self.registration.is_accepted() {
             // Earlier calls go first, so that the cancel covers them.
@@ -289,7 +286,7 @@ impl Agent {
                 outcomes.run_us,
                 outcomes.dependencies,
             );
-            // Also release the later outcomes of a chain that waited only for this one.
+            // In a chain, where each task depends on the previous one, later outcomes may have waited only for this outcome. Release them too.
             let behind = !self.deferred_outcomes.contains_key(&key) && self.is_chained(attempt);
             let rest = self.deferred_outcomes.range(key..=(attempt, u32::MAX)).next();
             next = rest.filter(|_| behind).map(|(key, _)| *key);
@@ -300,8 +297,7 @@ impl Agent {
         self.attempts.get(&attempt).is_some_and(|attempt| attempt.chained)
     }
 
-    /// Whether the outcomes of `range` must wait: for the tasks' uncommitted calls or, in a chain,
-    /// for earlier outcomes, without which the leader rejects them.
+    /// Whether the outcomes of `range` cannot be reported yet. They wait until their tasks' calls are committed. In a chain they also wait for earlier outcomes, since the leader accepts those only in order.
     pub(crate) fn is_held_back(&self, id: AttemptId, range: TaskRange) -> bool {
         let mut before = self.deferred_outcomes.range((id, 0)..(id, range.start));
         self.uncommitted_calls.has_calls_from(id, range) || self.is_chained(id) && before.next().is_some()
@@ -393,8 +389,7 @@ impl Agent {
         self.reports.push(RangeReport { attempt, batch, range, end: RangeEnd::Resumed });
     }
 
-    /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`,
-    /// only to that owner's executors.
+    /// Passes an outcome to the executors whose tasks wait for, watch or poll it. If `owner` is set, only that user's executors get the outcome.
     pub(crate) fn deliver_outcome(
         &mut self,
         owner: Option<&str>,
@@ -402,8 +397,7 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         if let Some(call) = self.uncommitted_calls.find(given.awaited.task.batch) {
-            // This response says "unknown task", and is about an earlier try of the same call. The
-            // next inventory makes the leader respond again.
+            // The call is not committed yet, so this response can only say "unknown task" about an earlier try. The leader responds again when a heartbeat next lists the waiting tasks.
             call.has_dropped_response = true;
             return;
         }

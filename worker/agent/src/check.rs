@@ -63,8 +63,7 @@ impl Agent {
         self.check_pieces()
     }
 
-    /// Checks that deferred outcomes are really held back, and that tasks with an unacknowledged
-    /// outcome are not open.
+    /// Checks that each deferred outcome still has a reason to wait, and that no task with an unacknowledged outcome counts as unfinished.
     fn check_calls(&self) -> Result<(), Violation> {
         if !self.uncommitted_calls.is_consistent() {
             return violation("calls are counted by who made them", format!("{:?}", self.uncommitted_calls));
@@ -86,7 +85,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Each open task of an attempt is in exactly one piece.
+    /// Checks that each unfinished task of an attempt is tracked in exactly one place.
     fn check_pieces(&self) -> Result<(), Violation> {
         for (id, attempt) in &self.attempts {
             let waiting = self.waiting_pieces.iter().filter(|piece| piece.attempt == *id);

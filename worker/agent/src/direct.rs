@@ -1,11 +1,8 @@
 //! Direct links: the agent fetches arguments from clients, and delivers large outcomes to them.
 //!
-//! Outcomes are delivered first and reported afterwards, as a stub. So the client has the bytes of
-//! every committed stub, and a worker that is lost in between costs what any lost worker costs: its
-//! tasks run again.
+//! The worker first delivers outcomes to the client, and then reports a stub (a placeholder for them) to the leader. So the client has the bytes of every committed stub. If the worker is lost between the two steps, its tasks run again as usual.
 //!
-//! No task depends on a link. Without one, outcomes go through the log, and the leader passes the
-//! arguments on.
+//! Direct links are optional. Without one, outcomes go through the log, and the leader forwards the arguments.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -27,8 +24,7 @@ use super::{Agent, AgentAction};
 /// How often a client that has not dialled is asked again.
 const DIAL_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The delay before a request for arguments through the leader is first resent. It then doubles,
-/// since that route may be slow.
+/// How long the agent waits before it resends a request for arguments through the leader. The delay doubles with each resend, since that route may be slow.
 const RESEND_DELAY: Duration = Duration::from_secs(2);
 const RESEND_DELAY_MAX: Duration = Duration::from_secs(16);
 
@@ -40,7 +36,7 @@ const DELIVERING_BYTES_MAX: usize = 8 << 20;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JobClient {
     pub job: JobId,
-    /// The name in its certificate.
+    /// The user name in the client's certificate.
     pub owner: String,
 }
 
@@ -61,13 +57,13 @@ pub(crate) struct DirectLinks {
     links: SortedMap<JobClient, Link>,
 }
 
-/// A link, whether it is up or not, and the work that needs it.
+/// The state of the link to one client, and the transfers that wait for that link. The link may be down.
 #[derive(Debug, Default)]
 struct Link {
     is_up: bool,
     /// When the client was last asked to dial.
     dial_requested_at: Option<Instant>,
-    /// Until when work waits for the client to dial. Only the first request is waited for.
+    /// When pending transfers stop waiting for the client to dial, and go through the leader. Only the first dial request sets this deadline.
     dial_deadline: Option<Instant>,
     /// Attempts that wait for arguments.
     argument_requests: SortedMap<AttemptId, ArgumentRequest>,
@@ -79,7 +75,7 @@ struct Link {
 enum ArgumentRequest {
     Unsent,
     SentOnLink,
-    /// Through the leader, which drops the request while the client is away.
+    /// The request was sent through the leader, which drops it if the client is disconnected.
     SentViaLeader {
         sent_at: Instant,
         resend_delay: Duration,
@@ -152,11 +148,11 @@ impl Agent {
         Some(self.direct_links.links.entry(client).or_default())
     }
 
-    /// Makes a new attempt wait for its arguments, if they are with the client.
+    /// Makes a new attempt request its arguments, if the client holds them.
     pub(crate) fn fetch_arguments(&mut self, id: AttemptId) {
         let Some(attempt) = self.attempts.get(&id) else { return };
         let stubs: Vec<_> = attempt.stub_ranges().collect();
-        // A stub shows that the log accepts them, even if no leader has said so here.
+        // Receiving a stub proves that the log accepts stubs, even if no leader has told this worker so.
         self.direct_links.is_allowed |= !stubs.is_empty();
         if !stubs.is_empty()
             && let Some(link) = self.link_of(attempt.batch)
@@ -168,8 +164,7 @@ impl Agent {
         }
     }
 
-    /// Puts arguments in place of their stub. An empty answer leaves the stub, whose tasks have
-    /// ended elsewhere. The other stubs of the attempt are still waited for.
+    /// Replaces a stub with the arguments that it stands for. An empty response means that the tasks have ended elsewhere, and leaves the stub in place. The attempt still waits for its other stubs.
     pub(crate) fn receive_arguments(&mut self, Arguments { request, segment }: Arguments) {
         let attempt = self.attempts.get_mut(&request.attempt);
         let Some(attempt) = attempt.filter(|attempt_state| attempt_state.batch == request.batch)
@@ -202,10 +197,9 @@ impl Agent {
         )
     }
 
-    /// Queues each run of values of at least [`DIRECT_BYTES_MIN`] for delivery to the client. The
-    /// rest is reported to the leader, which must read the errors.
+    /// Queues consecutive successful outcomes for delivery to the client, if together they have at least [`DIRECT_BYTES_MIN`]. The rest is reported to the leader, which must read the errors.
     pub(crate) fn deliver_or_report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
-        // The client is not the only reader of a kept batch's outcomes.
+        // If the cluster keeps a batch's outcomes, tasks may read them too, so they cannot go only to the client.
         let is_for_client =
             || self.batches.get(&outcomes.batch).is_some_and(|it| !it.data.keeps_outcomes);
         let is_large = outcomes.segment.len() >= DIRECT_BYTES_MIN && is_for_client();

@@ -1,8 +1,6 @@
 //! Draining: a worker that was told to stop returns unstarted tasks and finishes running ones.
 //!
-//! If all remaining tasks are blocked, they may wait for ever for tasks that only this worker could
-//! run. After a while they are returned too, and run again elsewhere. Tasks that must not run twice
-//! stay.
+//! If all remaining tasks are blocked, they may wait for ever for tasks that only this worker could run. After a grace period the blocked tasks are returned too, and run again elsewhere. Tasks that must not run twice stay.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -16,7 +14,7 @@ use super::{Agent, AgentAction};
 /// How long a draining worker waits while all its tasks are blocked: the run time of a few tasks.
 const BLOCKED_GRACE: Duration = Duration::from_secs(10);
 
-/// How far the worker is on its way out of the cluster.
+/// The progress of the worker's graceful shutdown.
 #[derive(Debug, Default)]
 pub(crate) struct DrainState {
     is_active: bool,

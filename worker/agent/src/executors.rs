@@ -28,12 +28,10 @@ use super::{Agent, AgentAction, ExecutorEvent};
 /// How long an executor may be idle before it is stopped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The idle timeout while there are too many executors, as after tasks have blocked in processes of
-/// their own, or after slow starts.
+/// The shorter idle timeout that applies while the worker has too many executors. Blocked tasks and slow starts can both cause extra executors.
 const SURPLUS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most executors that blocked tasks may reserve because their threads make calls. Each takes
-/// some MiB and six file descriptors.
+/// The most executors that blocked tasks may reserve for themselves. A task needs a process of its own if its threads make calls. Each executor takes a few MiB and six file descriptors.
 const RESERVED_EXECUTORS_MAX: usize = 256;
 
 /// A process that runs a program.
@@ -41,12 +39,11 @@ const RESERVED_EXECUTORS_MAX: usize = 256;
 pub(crate) struct Executor {
     pub(crate) kind: ExecutorKind,
     pub(crate) phase: Phase,
-    /// Whether its tasks are notified of cancellation: always with several threads, otherwise once
-    /// a task has blocked or asked.
+    /// Whether the executor is sent a message when a task is cancelled. This is always so if it has several threads, and otherwise once a task has blocked or subscribed.
     pub(crate) gets_cancel_notices: bool,
-    /// Indices of the GPUs that it sees.
+    /// The indices of the GPUs that are visible to the executor.
     pub(crate) gpus: Vec<u32>,
-    /// The current piece, then the queued ones.
+    /// The ranges of tasks given to the executor: first the running piece, then the queued ones.
     pieces: VecDeque<LoadedPiece>,
     /// Expected run time of all its pieces.
     expected_run_ns: u64,
@@ -58,27 +55,25 @@ pub(crate) struct Executor {
     pub(crate) watches: SuspendedTasks,
     /// The last watched outcome that was requested again from the leader.
     pub(crate) last_resent_watch: Option<Awaited>,
-    /// Tasks that were blocked and run again.
+    /// Tasks that were blocked and have resumed.
     pub(crate) resumed: SortedSet<TaskKey>,
-    /// Resources that it needs while it has work.
+    /// The resources that the executor needs while it has work.
     pub(crate) required: Resources,
-    /// Resources subtracted from `Agent::free` for it. Less than `required` if a task resumed while
-    /// too little was free, or while it lends its slots. Custom resources stay allocated while a
-    /// task is blocked.
+    /// The resources subtracted from `Agent::free` for this executor. They are less than `required` if a task resumed while too little was free, or if a slow start has freed the slots. Custom resources stay allocated while a task is blocked.
     pub(crate) allocated: Resources,
     pub(crate) footprint: Footprint,
-    /// What samples have shown of its running tasks.
+    /// What periodic sampling has recorded about the executor's running tasks.
     pub(crate) task_samples: SampledTasks,
     /// When its work last changed, or it became idle.
     pub(crate) work_changed_at: Instant,
-    /// Nothing is stolen from it before this time, because the last steal got nothing.
+    /// No tasks are stolen from the executor before this time, because the last steal found none.
     pub(crate) no_steal_until: Instant,
     /// Whether it was told to stop.
     pub(crate) is_stopping: bool,
     /// The job that the executor was started for. That job's program sends the files that the
     /// executor needs to start.
     first_job: JobId,
-    /// Whether the only job that it serves has ended.
+    /// Whether the executor is dedicated to one job, and that job has ended.
     has_job_ended: bool,
 }
 
@@ -88,7 +83,7 @@ pub(crate) struct LoadedPiece {
     pub(crate) piece: Piece,
     /// The piece's tasks that have no outcome yet.
     pub(crate) unfinished: RangeSet,
-    /// Expected run time when it was loaded. At most [`EXPECTED_NS_MAX`], so that sums are exact.
+    /// The piece's expected run time when the executor got it. It is capped at [`EXPECTED_NS_MAX`], so that sums cannot overflow.
     expected_run_ns: u64,
 }
 
@@ -99,7 +94,7 @@ pub(crate) type TaskKey = (AttemptId, u32);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Blame {
     Task(TaskKey),
-    /// One of its tasks, but it is not known which.
+    /// One of the executor's tasks is at fault, but it is not known which.
     Unknown,
     /// The executor was evicted to free memory.
     Nobody,
@@ -114,7 +109,7 @@ struct Death<'a> {
     task_samples: &'a SampledTasks,
 }
 
-/// Stands for a long or unknown run time.
+/// The cap on a piece's expected run time. It is also used if the run time is unknown.
 const EXPECTED_NS_MAX: u64 = 1 << 40;
 
 /// Executors of equal kind are interchangeable.
@@ -127,7 +122,7 @@ pub(crate) struct ExecutorKind {
     pub(crate) options: BatchOptions,
     /// How many GPUs each of its tasks asks for.
     pub(crate) gpus: u32,
-    /// The only job that it serves, if its tasks are isolated.
+    /// The job that the executor is dedicated to, if that job's tasks are isolated.
     pub(crate) job: Option<JobId>,
 }
 
@@ -137,7 +132,7 @@ impl ExecutorKind {
         self.options.isolation == Some(Isolation::Task)
     }
 
-    /// How many pieces such an executor holds.
+    /// The most pieces that an executor of this kind may hold at once.
     pub(crate) fn pieces_max(&self) -> usize {
         self.options.executor_ranges_max(self.threads.into())
     }
@@ -192,8 +187,7 @@ impl Executor {
         self.has_piece_of(attempt) || self.has_blocked_or_resumed(attempt)
     }
 
-    /// Whether it has started an attempt. It runs its loads in order, so only the first counts as
-    /// started.
+    /// Whether the executor has started an attempt. It runs its pieces in order, so only the first piece counts as started.
     pub(crate) fn has_started_attempt(&self, attempt: AttemptId) -> bool {
         self.pieces.front().is_some_and(|loaded| loaded.piece.attempt == attempt)
             || self.has_blocked_or_resumed(attempt)
@@ -204,13 +198,12 @@ impl Executor {
             || self.resumed.range((attempt, 0)..=(attempt, u32::MAX)).next().is_some()
     }
 
-    /// Whether it has a load or a resumed task.
+    /// Whether the executor has a piece or a resumed task.
     pub(crate) fn is_busy(&self) -> bool {
         !self.pieces.is_empty() || !self.resumed.is_empty()
     }
 
-    /// Whether it is free for new work. While it holds custom resources, it is reserved for the
-    /// blocked task that has them.
+    /// Whether the executor is free for new work. It is not free while a blocked task in it holds custom resources.
     pub(crate) fn is_idle(&self) -> bool {
         !self.is_busy()
             && !self.is_stopping
@@ -228,7 +221,7 @@ impl Executor {
         self.kind.job.is_some() && !self.has_job_ended && self.kind.options.affinity.is_some()
     }
 
-    /// Whether a task that has blocked keeps other tasks out of it.
+    /// Whether a blocked task has exclusive use of the executor.
     pub(crate) fn is_reserved(&self) -> bool {
         self.kind.is_exclusive() && !self.suspended.is_empty() || self.reserved_by.is_some()
     }
@@ -250,7 +243,7 @@ impl Executor {
         self.pieces.push_back(LoadedPiece { piece, unfinished: RangeSet::from_range(piece.range), expected_run_ns });
     }
 
-    /// Removes `range` from its piece of an attempt.
+    /// Removes the tasks in `range` from the executor's piece of `attempt`.
     pub(crate) fn remove_range(&mut self, attempt: AttemptId, range: TaskRange) {
         for LoadedPiece { piece, unfinished, .. } in &mut self.pieces {
             if piece.attempt == attempt {
@@ -265,14 +258,14 @@ impl Executor {
         }
     }
 
-    /// Removes its piece of an attempt.
+    /// Removes and returns the executor's piece of `attempt`.
     fn remove_piece(&mut self, attempt: AttemptId) -> Option<Piece> {
         let gone = self.pieces.remove(self.piece_index(attempt)?)?;
         self.expected_run_ns -= gone.expected_run_ns;
         Some(gone.piece)
     }
 
-    /// Recomputes `expected_ns`, for the invariant check.
+    /// Recomputes `expected_run_ns`, for the invariant check.
     pub(crate) fn recompute_expected_run_ns(&self) -> u64 {
         self.pieces.iter().map(|loaded| loaded.expected_run_ns).sum()
     }
@@ -378,7 +371,7 @@ impl Agent {
         }
     }
 
-    /// Removes a finished load from its executor.
+    /// Removes a finished piece from its executor.
     fn handle_piece_finished(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         if executor.remove_piece(attempt).is_none() {
@@ -388,9 +381,7 @@ impl Agent {
         self.release_if_idle(id);
     }
 
-    /// Frees the resources of an executor without work, except the custom resources of its blocked
-    /// tasks. The leader accounts for blocked tasks' memory: it hands out only the rest, except to
-    /// the tasks that they wait for.
+    /// Frees the resources of an executor without work, except the custom resources of its blocked tasks. Memory can be freed here because the leader accounts for it: a blocked task's memory goes only to the tasks that it waits for.
     pub(crate) fn release_if_idle(&mut self, id: ExecutorId) {
         let Some(executor) =
             self.executors.get_mut(&id).filter(|executor_state| !executor_state.is_busy())
@@ -413,7 +404,7 @@ impl Agent {
         range: TaskRange,
     ) {
         if range.is_empty() {
-            // The executor has started all of them, and its report is on the way.
+            // The executor had already started all the tasks, and its report is on the way.
             if let Some(executor) = self.executors.get_mut(&id) {
                 executor.no_steal_until = now + STEAL_DELAY;
             }
@@ -460,7 +451,7 @@ impl Agent {
         let mut batches = executor.pieces.iter().filter_map(|one| self.batch_of(one.piece.attempt));
         let has_first_job = batches.any(|batch| batch.data.job == executor.first_job);
         if !executor.phase.has_started() && !executor.is_stopping && has_first_job {
-            // The files of these calls are missing. Other calls of the program may have others.
+            // Only the files of these calls are missing. The program's other calls may need different files, so the program has not failed.
             if matches!(cause, Cause::Unlent { .. }) {
                 for LoadedPiece { piece, .. } in &executor.pieces {
                     self.end_without_outcome(
@@ -501,7 +492,7 @@ impl Agent {
         for LoadedPiece { piece, unfinished, .. } in &executor.pieces {
             self.recover_unfinished_tasks(piece.attempt, unfinished, death, false);
         }
-        // Resumed and blocked tasks are in no load.
+        // Resumed and blocked tasks belong to no piece, so they are recovered separately.
         let begun = executor.resumed.iter().chain(executor.suspended.tasks());
         for (attempt, index) in begun {
             let open = RangeSet::from_range(TaskRange::new(*index, *index + 1));
@@ -594,7 +585,7 @@ impl Agent {
         }
     }
 
-    /// Marks for stopping the executors that serve only a job that is not in `jobs`.
+    /// Marks an executor for stopping if it is dedicated to a job that is not in `jobs`.
     pub(crate) fn mark_ended_jobs(&mut self, jobs: &[JobId]) {
         for executor in self.executors.values_mut() {
             executor.has_job_ended |= executor.kind.job.is_some_and(|job| !jobs.contains(&job));

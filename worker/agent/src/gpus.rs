@@ -18,8 +18,7 @@ pub(crate) fn count(resources: &Resources) -> u32 {
 }
 
 impl Agent {
-    /// Picks `wanted` unassigned GPUs. If there are too few, returns `None` and stops the
-    /// longest-idle executor that has GPUs. Those are free once it has exited.
+    /// Picks `wanted` unassigned GPUs. If there are too few, returns `None` and stops the longest-idle executor that has GPUs, so that its GPUs become free when it exits.
     pub(crate) fn pick_free_gpus(
         &mut self,
         wanted: u32,

@@ -1,7 +1,6 @@
 //! When a heartbeat is due, and what it says.
 //!
-//! The inventory lets the leader repair whatever a lost order has caused. With thousands of blocked
-//! tasks it would keep both sides busy, so such a worker sends it only while there is a reason.
+//! A heartbeat normally carries the inventory, a list of all that the worker holds, which lets the leader recover from lost messages. Listing thousands of blocked tasks is costly for both sides, so a worker with many of them sends the inventory only when the leader may be out of date.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -15,8 +14,7 @@ use crate::{Agent, AgentAction};
 /// With no more blocked tasks than this, every heartbeat has the inventory.
 const BLOCKED_LISTED_MAX: usize = 8;
 
-/// How many heartbeats have the inventory once it is required. The first may be overtaken, or come
-/// before the leader can use it.
+/// How many heartbeats in a row carry the inventory once it is required. One is not enough: other messages may overtake it, or it may arrive before the leader can use it.
 const INVENTORY_HEARTBEATS: u64 = 8;
 
 /// The heartbeats of the current registration. Their count is the clock for resending messages.
@@ -55,7 +53,7 @@ impl Heartbeats {
         self.deadline = now + Duration::from_millis(HEARTBEAT_MS);
     }
 
-    /// Notes that the leader may be wrong about what this worker holds, or has received.
+    /// Makes the next heartbeats carry the inventory, because the leader's view of this worker may be out of date.
     pub(crate) const fn require_inventory(&mut self) {
         self.inventory_until = self.count + INVENTORY_HEARTBEATS;
     }

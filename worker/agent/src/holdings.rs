@@ -18,7 +18,7 @@ use bytes::Bytes;
 use super::memory::MemoryGrants;
 use super::{Agent, AgentAction};
 
-/// Bytes of inventory in one message, so that a heartbeat does not delay later messages for long.
+/// The most bytes of the inventory (the list of what the worker holds) in one message, so that a heartbeat does not hold up later messages.
 const INVENTORY_BYTES_MAX: usize = 1 << 20;
 
 /// A batch of which the worker has or expects ranges.
@@ -26,7 +26,7 @@ const INVENTORY_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct Batch {
     /// The data common to all its tasks.
     pub(crate) data: Arc<WorkerBatch>,
-    /// How many attempts of it are here.
+    /// The number of this batch's attempts that the worker holds.
     pub(crate) attempt_count: usize,
     /// Whether no more ranges will come. The batch is then dropped with its last attempt.
     pub(crate) is_closed: bool,
@@ -41,7 +41,7 @@ impl Batch {
     }
 }
 
-/// A range from the leader.
+/// A range of tasks that the leader has assigned to this worker.
 #[derive(Debug)]
 pub(crate) struct Attempt {
     pub(crate) batch: BatchId,
@@ -50,20 +50,19 @@ pub(crate) struct Attempt {
     pub(crate) unfinished: RangeSet,
     /// Argument segments, each with the index of its first task.
     pub(crate) arguments: Vec<(u32, Segment)>,
-    /// The tasks of each stub whose arguments it still waits for.
+    /// The ranges of tasks whose arguments are still being fetched from the client.
     pub(crate) awaiting_arguments: Vec<TaskRange>,
     pub(crate) threads: u16,
-    /// Number of slots that it is meant for.
+    /// The number of slots that the attempt is spread over.
     pub(crate) slots: u32,
     pub(crate) runs_alone: bool,
-    /// Whether each of its tasks but the first takes the value of the one before it.
+    /// Whether each task after the first takes the previous task's result as an argument.
     pub(crate) chained: bool,
     /// Whether the leader has cancelled it.
     pub(crate) cancelled: bool,
-    /// Whether it was granted the grace period for tasks that are notified of cancellation.
+    /// Whether the attempt has had the grace period that lets its tasks react to a cancellation.
     pub(crate) had_cancel_grace: bool,
-    /// Whether it was already considered for the longer grace period that protects other tasks in
-    /// its process.
+    /// Whether the attempt was already considered for the longer grace period, which applies if a kill would also end other tasks.
     pub(crate) had_shared_process_grace: bool,
     /// How many tasks the leader still wants back.
     pub(crate) tasks_to_return: u32,
@@ -71,7 +70,7 @@ pub(crate) struct Attempt {
     pub(crate) estimated_ns_per_task: Option<u64>,
     /// Outcomes of other tasks that the arguments refer to.
     pub(crate) inputs: Vec<OutcomeReply>,
-    /// What tasks must know of their earlier tries.
+    /// Information about the earlier tries of tasks that are being retried.
     pub(crate) earlier_tries: Vec<EarlierTries>,
     /// Deadlines: the first task that each applies to, and the milliseconds after `arrived_at`.
     pub(crate) deadlines: Vec<(u32, u64)>,
@@ -118,8 +117,7 @@ impl UnacknowledgedOutcomes {
 }
 
 impl Agent {
-    /// Sends the inventory in parts, and returns the last part for the caller's message. Usually
-    /// there is only one part.
+    /// Sends all but the last part of the inventory, and returns the last part for the caller to put in its own message. Usually there is only one part.
     pub(crate) fn send_inventory(
         &self,
         now: Instant,
@@ -176,8 +174,7 @@ impl Agent {
         held
     }
 
-    /// All uncommitted outcomes with their attempts, whether they were reported, or are being
-    /// gathered, delivered or copied.
+    /// All uncommitted outcomes with their attempts. This includes outcomes that are not reported yet, because they wait to be joined, delivered to a client or copied to another worker.
     pub(crate) fn all_unacknowledged(
         &self,
     ) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
@@ -187,8 +184,7 @@ impl Agent {
             .chain(self.residents.copies.pending_outcomes())
     }
 
-    /// Closes tasks of an attempt that have ended without an outcome or are returned, and queues
-    /// their report.
+    /// Removes tasks from an attempt because they have ended without an outcome or go back to the leader, and queues a report of that.
     pub(crate) fn end_without_outcome(&mut self, id: AttemptId, range: TaskRange, end: RangeEnd) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let batch = attempt.batch;
@@ -201,7 +197,7 @@ impl Agent {
         self.forget_if_finished(id);
     }
 
-    /// Closes tasks that have an outcome, and keeps it until it is committed.
+    /// Marks tasks as finished, and keeps their outcomes until those are committed.
     pub(crate) fn complete_range(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         attempt.unfinished.remove(outcomes.range);
@@ -217,7 +213,7 @@ impl Agent {
         self.reports.acknowledge(id, range);
     }
 
-    /// Forgets an attempt that has no open task.
+    /// Removes an attempt if it has no unfinished task.
     pub(crate) fn forget_if_finished(&mut self, id: AttemptId) {
         if !self.attempts.get(&id).is_some_and(|attempt| attempt.unfinished.is_empty()) {
             return;
@@ -258,15 +254,14 @@ impl Agent {
 }
 
 impl Attempt {
-    /// The tasks of each argument segment that is a stub.
+    /// The task ranges whose argument segment is only a stub, a placeholder for arguments that the client holds.
     pub(crate) fn stub_ranges(&self) -> impl Iterator<Item = TaskRange> + '_ {
         let stubs =
             self.arguments.iter().filter(|(_, segment)| Stub::from_segment(segment).is_some());
         stubs.map(|(first, segment)| TaskRange::new(*first, first + segment.task_count()))
     }
 
-    /// Whether `range` starts in the middle of a chain. Its first task lacks its input, and only
-    /// the leader knows when that exists.
+    /// Whether `range` starts in the middle of a chain. Its first task then needs the previous task's result, and only the leader knows when that result exists.
     pub(crate) const fn starts_mid_chain(&self, range: TaskRange) -> bool {
         self.chained && range.start > self.range.start
     }
@@ -284,7 +279,7 @@ impl Attempt {
         })
     }
 
-    /// What the tasks in `range` must know of their earlier tries.
+    /// Returns the information about earlier tries for the tasks in `range`.
     pub(crate) fn earlier_tries_of(&self, range: TaskRange) -> Vec<EarlierTries> {
         self.earlier_tries.iter().filter(|earlier| range.contains(earlier.index)).cloned().collect()
     }

@@ -1,9 +1,7 @@
 //! The worker's half of the protocol: the tasks that it holds and runs, and their unacknowledged
 //! outcomes.
 //!
-//! The agent takes ranges from the leader and cuts them into *pieces*, one for each executor that
-//! works on the range. It starts executors as needed, and reports. It keeps every outcome until the
-//! leader acknowledges the commit, across any number of leaders and connections.
+//! The agent takes ranges from the leader and cuts them into *pieces*, one for each executor that works on the range. It starts executors as needed, and reports outcomes to the leader. It keeps every outcome until the leader acknowledges the commit, across any number of leaders and connections.
 //!
 //! An executor has a current piece and a next one, so that it never waits; very short pieces queue
 //! up to [`EXECUTOR_RANGES_MAX`](allhands_common::limit::EXECUTOR_RANGES_MAX). Idle executors steal from busy ones:
@@ -113,16 +111,15 @@ pub enum AgentEvent {
     Executor(ExecutorId, ExecutorEvent),
     Client(JobClient, ClientEvent),
     Replica(WorkerId, ReplicaEvent),
-    /// A request of another worker.
+    /// A request from another worker to store or send values.
     Peer(PeerLink, ToReplica),
     /// The daemon was told to stop: finish running tasks, return the rest, accept nothing new.
     Drain,
-    /// Whether the daemon wants to leave, so that other workers should keep its blobs. It still
-    /// takes tasks.
+    /// Whether the daemon plans to leave, in which case other workers should take over its blobs. The worker still accepts tasks.
     Leaving(bool),
     /// The current fault of the disk, if it has one. The leader decides how to react.
     Disk(Option<DiskFault>),
-    /// What the executors use now; see [`Agent::wants_samples`].
+    /// A sample of the executors' current resource usage; see [`Agent::wants_samples`].
     Sampled(Sample),
     /// Sets the number of slots. An increase applies at once, and a decrease when the worker is
     /// idle.
@@ -132,12 +129,12 @@ pub enum AgentEvent {
 /// An event from an executor.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ExecutorEvent {
-    /// The executor has completed its handshake and accepts loads.
+    /// The executor has completed its handshake and accepts tasks.
     Ready,
     /// A task has asked to be notified of cancellation. From now on all tasks of this executor are
     /// notified.
     SubscribedToCancel,
-    /// Tasks of a load have ended.
+    /// Some tasks of a [`Load`] have ended.
     Outcomes {
         attempt: AttemptId,
         range: TaskRange,
@@ -148,13 +145,12 @@ pub enum ExecutorEvent {
         /// The tasks that their results refer to.
         dependencies: Vec<Dependency>,
     },
-    /// A load is done. All its outcomes were reported earlier.
+    /// A [`Load`] is done. All its outcomes were reported earlier.
     Finished { attempt: AttemptId },
     /// The response to [`AgentAction::TakeBack`]: these tasks were taken back unstarted. The range
     /// may be empty.
     TakenBack { attempt: AttemptId, range: TaskRange },
-    /// A started task waits for the outcomes of others. Outcomes of its load's finished tasks were
-    /// reported earlier.
+    /// A started task waits for the outcomes of other tasks. The tasks that finished before it in the same [`Load`] were already reported.
     Blocked {
         attempt: AttemptId,
         index: u32,
@@ -174,13 +170,13 @@ pub enum ExecutorEvent {
         /// processes applies.
         has_calling_threads: bool,
     },
-    /// A blocked task goes on. Its outcome comes as `Outcomes`.
+    /// A blocked task has resumed. Its outcome comes later as `Outcomes`.
     Resumed { attempt: AttemptId, index: u32 },
-    /// A task has called others.
+    /// A task has submitted further tasks.
     Called(ChildCall),
     /// Log lines and progress from running tasks.
     Notes(Vec<Note>),
-    /// An observation for the history.
+    /// A detail about a running attempt, for the job's history.
     Observed(AttemptId, Observation),
     /// A task wants these outcomes delivered when they exist, without blocking.
     Watches { attempt: AttemptId, index: u32, awaited: Vec<Awaited> },
@@ -197,8 +193,7 @@ pub enum ExecutorEvent {
         /// Shown to the user.
         reason: String,
     },
-    /// The stack of a running task: after [`AgentAction::TakeStacks`], or before its timeout kills
-    /// it.
+    /// The stack trace of a running task, captured after [`AgentAction::CaptureStacks`] or just before a timeout kills the task.
     Stack { attempt: AttemptId, index: u32, text: String },
     /// The kernel has killed the executor for lack of memory. `Died` follows.
     OutOfMemory,
@@ -219,7 +214,7 @@ pub enum AgentAction {
     SendToLeader(FromWorker),
     /// Send a request over a direct link.
     SendToClient { client: JobClient, message: WorkerToClient },
-    /// Open a link to a replica of values, unless there is one. Respond with `Up` or `Down`.
+    /// Open a link to a worker that stores values, unless a link exists. Respond with `Up` or `Down`.
     DialReplica { worker: WorkerId, address: Holder },
     /// Send a request over the link to a replica.
     SendToReplica { worker: WorkerId, message: ToReplica },
@@ -247,7 +242,7 @@ pub enum AgentAction {
     DeliverOutcome { executor: ExecutorId, reply: OutcomeReply },
     /// Tell an executor that an outcome which its tasks polled for does not exist yet.
     OutcomeNotReady { executor: ExecutorId, awaited: Awaited },
-    /// Tell an executor that this many more of the batches called by its tasks are committed.
+    /// Tell an executor how many more of the batches that its tasks submitted are now committed.
     CallsCommitted { executor: ExecutorId, batches: u32 },
     /// Notify the started tasks of an attempt that they were cancelled.
     Cancel { executor: ExecutorId, attempt: AttemptId },
@@ -276,9 +271,9 @@ pub enum TakeBackAmount {
 pub struct SpawnParams {
     pub executor: ExecutorId,
     pub program: Program,
-    /// The job that it is started for. That job's program has the trees that `options` name.
+    /// The job that the executor is started for. That job's program supplies the file trees that `options` refers to.
     pub first_job: JobId,
-    /// The identity whose tasks it runs.
+    /// The user whose tasks the executor runs.
     pub owner: String,
     /// Threads that take tasks.
     pub threads: u16,
@@ -288,7 +283,7 @@ pub struct SpawnParams {
     pub options: BatchOptions,
     /// Indices of the GPUs that it sees. Empty if its tasks ask for none.
     pub gpus: Vec<u32>,
-    /// The only job that it serves, if its tasks are isolated.
+    /// The job that the executor is dedicated to, if that job's tasks are isolated.
     pub job: Option<JobId>,
 }
 
@@ -301,11 +296,11 @@ pub struct Load {
     pub batch_data: Arc<WorkerBatch>,
     /// Argument segments that together hold just these tasks, in order.
     pub segments: Vec<Bytes>,
-    /// Whether each of its tasks but the first takes the value of the one before it.
+    /// Whether each task after the first takes the previous task's result as an argument.
     pub chained: bool,
     /// Outcomes of other tasks that the arguments refer to.
     pub inputs: Vec<OutcomeReply>,
-    /// What tasks must know of their earlier tries, in task order.
+    /// Information about the earlier tries of tasks that are being retried, in task order.
     pub earlier_tries: Vec<EarlierTries>,
     /// Deadlines, in task order: the first task that each applies to, and the milliseconds left.
     pub deadlines: Vec<(u32, u64)>,
@@ -343,7 +338,7 @@ pub struct Agent {
     /// For each polled outcome: the executors that poll, and the heartbeat count when the leader
     /// was asked.
     polls: SortedMap<Awaited, SortedMap<ExecutorId, u64>>,
-    /// Recent cancels by tasks here, kept in case the leader fails before it commits them.
+    /// Recent cancel requests from this worker's tasks, kept in case the leader fails before it commits them.
     pending_cancels: VecDeque<PendingCancel>,
     /// Outcomes held back until their tasks' calls are committed.
     deferred_outcomes: SortedMap<(AttemptId, u32), UnacknowledgedOutcomes>,

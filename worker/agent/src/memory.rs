@@ -1,9 +1,7 @@
 //! Manages undeclared memory use: estimates what tasks need, decides which may start, and evicts
 //! some when memory runs out.
 //!
-//! A function's need is learned from samples. A task that is *evicted* runs again without a failed
-//! try, and is given twice what it had. So it soon has the worker to itself, and only then can it
-//! fail.
+//! How much memory a function needs is learned from samples. An *evicted* task is killed and runs again, which does not count as a failed try, with twice the memory set aside for it. So a large task soon has the worker to itself, and only then can it fail for lack of memory.
 
 use alloc::format;
 use alloc::string::String;
@@ -21,25 +19,24 @@ use super::holdings::{Batch, Piece};
 use super::samples::Sample;
 use super::{Agent, AgentAction};
 
-/// The total memory divided by this is kept free, for what tasks allocate between two samples.
+/// The worker keeps `1 / RESERVE_DIVISOR` of the total memory free, for what tasks allocate between two samples.
 const RESERVE_DIVISOR: u64 = 32;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 
-/// A task is not blamed for running out of memory if earlier tasks have left more than the total
-/// memory divided by this in its process.
+/// A task is not blamed for running out of memory if earlier tasks have leaked more than `1 / LEAK_DIVISOR` of the total memory in its process.
 const LEAK_DIVISOR: u64 = 16;
 
 /// The most functions whose memory need is remembered.
 const TRACKED_FUNCTIONS_MAX: usize = 256;
 
-/// What a worker knows of its memory.
+/// The worker's memory limits, and its estimates of what each function needs.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryTracker {
     /// The limit of the machine or control group; 0 before the first sample.
     total_bytes: u64,
-    /// What all executors together may hold.
+    /// The most memory that all executors together may use.
     budget_bytes: u64,
-    /// What a task adds to its executor: the recent peak, by job and function.
+    /// For each job and function, the recent peak of the memory that one task adds to its executor.
     function_needs: Vec<(JobId, String, u64)>,
     /// Whether the warning that tasks wait for memory was logged since the worker was last idle.
     has_warned: bool,
@@ -48,9 +45,9 @@ pub(crate) struct MemoryTracker {
 /// The memory of one executor.
 #[derive(Debug, Default)]
 pub(crate) struct Footprint {
-    /// What it held at the last sample.
+    /// The executor's memory use at the last sample.
     pub(crate) current_bytes: u64,
-    /// The most that it held since its last outcome.
+    /// The executor's highest memory use since its last outcome.
     pub(crate) peak_bytes: u64,
     /// The least memory that the executor has held since it began `batch`. This is attributed to
     /// earlier batches.
@@ -59,7 +56,7 @@ pub(crate) struct Footprint {
     /// earlier tasks.
     leftover_bytes: u64,
     batch: Option<BatchId>,
-    /// The largest need among its pieces.
+    /// The largest estimated memory need among the executor's pieces.
     need_bytes: u64,
     /// Whether the other executors held significant memory at the last sample.
     pub(crate) others_hold_memory: bool,
@@ -69,7 +66,7 @@ pub(crate) struct Footprint {
 /// Why an executor is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KillReason {
-    /// To make room for others.
+    /// The executor is killed to free memory for other executors.
     Evicted,
     /// Memory ran out: the kernel has killed the executor, or was about to.
     OutOfMemory,
@@ -113,7 +110,7 @@ impl MemoryTracker {
 }
 
 impl Footprint {
-    /// Notes a piece that needs `need_bytes`. `is_first` if the executor has no other work.
+    /// Records that the executor gets a piece that needs `need_bytes`. `is_first` means that the executor has no other work.
     pub(crate) fn add_piece(&mut self, need_bytes: u64, is_first: bool) {
         self.need_bytes = if is_first { need_bytes } else { self.need_bytes.max(need_bytes) };
     }
@@ -124,8 +121,7 @@ impl Footprint {
 }
 
 impl Executor {
-    /// The memory that the executor holds, or will hold soon. A spare executor counts as 0, because
-    /// it can be stopped at any time.
+    /// The memory that the executor holds, or will hold soon. An idle executor counts as 0 if it can be stopped at any time.
     fn projected_bytes(&self) -> u64 {
         let Footprint { current_bytes, base_bytes, need_bytes, .. } = self.footprint;
         match self.is_busy() {
@@ -151,7 +147,7 @@ impl Agent {
         self.batch_of(attempt).is_none_or(|batch| batch.data.spec.policy.idempotent)
     }
 
-    /// The largest grant among the tasks of `piece`.
+    /// The most memory that was promised to any evicted task in `piece`.
     pub(crate) fn memory_grant_of(&self, piece: Piece) -> Option<u64> {
         let grants =
             self.batch_of(piece.attempt)?.memory_grants.range(piece.range.start..piece.range.end);
@@ -208,7 +204,7 @@ impl Agent {
         }
     }
 
-    /// Learns needs from a sample, and ends executors if memory is past its limit.
+    /// Updates the estimates of memory needs from a sample, and kills executors if they exceed the budget.
     pub(crate) fn enforce_memory_limit(
         &mut self,
         now: Instant,
@@ -226,7 +222,7 @@ impl Agent {
                 held - one.memory_bytes >= reserve,
             );
         }
-        // A dying process no longer shows its memory, and the machine does not have it back yet.
+        // Skip this sample if an executor is dying: its memory shows neither as used by it nor as free yet.
         let is_dying =
             |id| self.executors.get(id).is_none_or(|it| it.footprint.kill_reason.is_some());
         if sample.executors.iter().any(|one| is_dying(&one.executor)) {
@@ -245,8 +241,7 @@ impl Agent {
             excess = excess.saturating_sub(self.kill_for_memory(victim, KillReason::Evicted, out));
         }
         self.evict_idle(excess, |it| it.footprint.current_bytes >= reserve, out);
-        // Kill first, because the kernel may kill the whole control group. With swap the task may
-        // still finish, so it is spared.
+        // Kill the executor before the kernel does, because the kernel may kill the whole control group. With swap the task may still finish, so it is spared.
         if sample.free_bytes < reserve / 2 && !sample.may_swap {
             let fills = |(_, it): &(&ExecutorId, &Executor)| {
                 !it.is_stopping
@@ -311,8 +306,7 @@ impl Agent {
         freed
     }
 
-    /// The executor with the youngest tasks that may run again. The last one that runs is spared,
-    /// so that work goes on.
+    /// Picks the executor whose tasks started last, among those whose tasks may run again. The only busy executor is never picked, so that work goes on.
     fn eviction_victim(&self, now: Instant) -> Option<ExecutorId> {
         let staying = || self.executors.iter().filter(|(_, it)| !it.is_stopping && !it.can_be_stopped());
         let busy = || staying().filter(|(_, it)| it.is_busy()).map(|(_, it)| it);
@@ -349,8 +343,7 @@ impl Agent {
         !others_hold_memory && peak_bytes >= self.memory.total_bytes / 4 * 3
     }
 
-    /// Decides whether the tasks that were `running` in an executor that was killed for memory
-    /// fail. Returns the cause of their failure, or `None` if they are only evicted.
+    /// Decides what happens to the `running` tasks of an executor that was killed for memory. Returns the cause of their failure, or `None` if they only count as evicted and run again.
     pub(crate) fn classify_memory_kill(
         &mut self,
         executor: &Executor,
@@ -403,8 +396,7 @@ impl Agent {
     }
 }
 
-/// The failure of a task for which other processes have left too little memory, or which must not
-/// run again.
+/// Builds the failure cause for a task that was killed for memory, when other processes left it too little or it must not run again.
 fn out_of_memory_cause(cause: &Cause, took: MemorySize, total: MemorySize) -> Cause {
     let output = match cause {
         Cause::ExecutorDied { stderr_tail, .. } => stderr_tail,

@@ -17,11 +17,10 @@ use super::executors::{Executor, LoadedPiece};
 use super::holdings::{Attempt, Batch, Piece};
 use super::{Agent, AgentAction, TakeBackAmount};
 
-/// Grace period of a cancelled task that is not notified. Short tasks end within it, which saves
-/// their executor.
+/// The grace period of a cancelled task that is not told of its cancellation. Short tasks end in this time, so their executor need not be killed.
 const UNNOTIFIED_GRACE: Duration = Duration::from_millis(50);
 
-/// Grace period of a cancelled task that is notified. Then its executor is killed.
+/// How long a task may run on after it is told of its cancellation, before its executor is killed.
 const CANCEL_GRACE: Duration = Duration::from_secs(1);
 
 /// Grace period if the kill would also end other started tasks in the same process.
@@ -52,8 +51,7 @@ impl Agent {
                     self.close_batch(batch);
                 }
             }
-            // Overtaken messages count as lost, and duplicates are ignored. The inventory tells the
-            // leader what arrived.
+            // Messages that arrive out of order or twice are ignored. The inventory in the next heartbeat tells the leader which orders arrived.
             ToWorker::Orders { term, number, orders }
                 if self.registration.is_new_message(term, number) =>
             {
@@ -297,8 +295,7 @@ impl Agent {
         }
     }
 
-    /// Ends a retraction after an executor has responded. A retraction of all tasks continues,
-    /// because other executors may still respond.
+    /// Stops returning tasks to the leader, after an executor has responded. If the leader wants all tasks back, returning continues, because other executors may still respond.
     pub(crate) fn end_retraction(&mut self, id: AttemptId) {
         if let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.tasks_to_return != ALL_TASKS)
         {
@@ -314,7 +311,7 @@ impl Agent {
             || batch.is_some_and(|batch_state| batch_state.data.spec.policy.batch_size.is_some())
     }
 
-    /// Cancels an attempt.
+    /// Cancels an attempt: drops its unstarted tasks, and starts the grace period of its running tasks.
     fn cancel(&mut self, now: Instant, id: AttemptId, out: &mut Vec<AgentAction>) {
         let Some(attempt) = self.attempts.get_mut(&id).filter(|attempt| !attempt.cancelled) else {
             return;

@@ -35,17 +35,17 @@ impl RegistrationState {
         self.term
     }
 
-    /// Whether the leader of that term has accepted the registration, and is still connected.
+    /// Whether the current leader has accepted the registration, and is still connected.
     pub(crate) const fn is_accepted(&self) -> bool {
         self.is_accepted
     }
 
-    /// Whether that leader has shown that it understands measurements.
+    /// Whether the current leader has shown that it understands measurement messages.
     pub(crate) const fn may_send_measurements(&self) -> bool {
         self.may_send_measurements
     }
 
-    /// The number of the last message of orders that was processed.
+    /// The sequence number of the last `Orders` message that was processed.
     pub(crate) const fn last_processed(&self) -> u64 {
         self.last_processed
     }
@@ -76,7 +76,7 @@ impl RegistrationState {
         self.leaderless_since.get_or_insert(now);
     }
 
-    /// Whether a message of orders is from the current leader, and newer than all processed ones.
+    /// Whether an `Orders` message is from the current leader, and newer than all processed ones.
     pub(crate) fn is_new_message(&self, term: Term, number: u64) -> bool {
         term == self.term && self.is_accepted && number > self.last_processed
     }

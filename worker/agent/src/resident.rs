@@ -67,7 +67,7 @@ impl ResidentValues {
         self.copies.forget_partners();
     }
 
-    /// Whether a worker that has drained must stay for its values.
+    /// Whether the cluster still needs values that this worker stores. If so, the worker must not exit after draining.
     pub(crate) fn are_needed(&self) -> bool {
         !self.may_leave && self.store.has_replicas()
     }
@@ -130,7 +130,7 @@ impl Agent {
         }
     }
 
-    /// Answers another worker.
+    /// Handles another worker's request to send or store values.
     pub(crate) fn serve_peer(
         &mut self,
         link: PeerLink,
@@ -143,8 +143,7 @@ impl Agent {
                 out.extend(self.requested_values(ids, None).map(FromReplica::Value).map(respond));
             }
             ToReplica::Keep { owner, value } => {
-                // Refuse a value from a newer term: this worker's leader may not know its batch,
-                // and would order it dropped.
+                // Refuse a value from a newer term: this worker's leader may not know the value's batch, and would order the value to be dropped.
                 let may_keep =
                     !self.draining.is_active() && value.id.attempt.term <= self.registration.term();
                 let store = &mut self.residents.store;
@@ -158,7 +157,7 @@ impl Agent {
         }
     }
 
-    /// Answers a program, which gets only the values of its own identity.
+    /// Handles a program's request for values. The program gets only the values that its user owns.
     pub(crate) fn serve_client(
         &self,
         client: &JobClient,

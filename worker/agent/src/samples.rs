@@ -1,4 +1,4 @@
-//! Samples of what executors use, stacks of their tasks, and what the leader is told of both.
+//! Tracks executors' resource usage and their tasks' stack traces, and reports both to the leader.
 
 use alloc::format;
 use alloc::string::String;
@@ -29,7 +29,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a captured stack is kept for its requester.
 const STACK_RETENTION: Duration = Duration::from_secs(10);
 
-/// Descriptions of calls that an executor may collect between two samples.
+/// The most call descriptions that are kept for one executor between two samples.
 const CALL_TEXTS_MAX: usize = 512;
 
 /// A worker's machine and executors at one moment.
@@ -44,7 +44,7 @@ pub struct Sample {
     pub executors: Vec<ExecutorSample>,
 }
 
-/// One executor with its descendants.
+/// The resource usage of one executor, including its child processes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecutorSample {
     pub executor: ExecutorId,
@@ -56,11 +56,11 @@ pub struct ExecutorSample {
     pub running: Vec<(AttemptId, u32)>,
 }
 
-/// What the leader has not been told yet.
+/// Resource usage that has not been reported to the leader yet.
 #[derive(Debug, Default)]
 pub(crate) struct UnreportedUsage {
     by_function: SortedMap<(JobId, String), FunctionUsage>,
-    /// When the running tasks are listed next.
+    /// When the leader is next sent the list of running tasks.
     next_task_list_at: Instant,
 }
 
@@ -71,7 +71,7 @@ pub(crate) struct SampledTasks {
     tasks: SortedMap<TaskKey, Instant>,
     call_texts: SortedMap<TaskKey, String>,
     stacks: SortedMap<TaskKey, (Instant, String)>,
-    /// The time and the processor time at the last sample, if it ran tasks then.
+    /// The time of the last sample and the executor's processor time then. `None` if it was running no task.
     last_sample: Option<(Instant, u64)>,
     /// The time and the processor time at the start of the current interval.
     interval_start: Option<(Instant, u64)>,
@@ -217,7 +217,7 @@ impl Agent {
         [self.memory_needs(), (!used.is_empty()).then_some(Measurement::ResourcesUsed(used)), running]
     }
 
-    /// The memory needs of the batches here that are large enough to report.
+    /// The estimated memory needs of this worker's batches, except for needs that are too small to report.
     fn memory_needs(&self) -> Option<Measurement> {
         let least = REPORTED_MEMORY_BYTES_MIN.min(self.memory.reserve_bytes());
         // Return early, to avoid looking up thousands of blocked attempts at each heartbeat.

@@ -15,11 +15,10 @@ use super::executors::{Executor, ExecutorKind};
 use super::holdings::{Attempt, Piece};
 use super::{Agent, AgentAction, Load, SpawnParams, gpus};
 
-/// Pieces queue at one executor up to this expected run time, which is about the cost of a few
-/// messages.
+/// Pieces may queue at one executor until their total expected run time reaches this, which is about the cost of a few messages.
 const QUEUED_NS_MAX: u64 = 1_000_000;
 
-/// Warm executors allowed beyond one per slot, for programs that take turns.
+/// How many executors may stay alive beyond one per slot, so that alternating programs need not restart theirs.
 pub(crate) const SPARE_EXECUTORS: usize = 4;
 
 /// No piece is given to an executor while more bytes of outcomes than this wait for their commit.
@@ -80,8 +79,7 @@ impl Agent {
             let is_free = |e: &Executor| if custom { e.can_be_stopped() } else { e.is_idle() };
             let idle = self.executors.iter().filter(|(_, e)| is_free(e) && e.kind == kind);
             let idle = idle.min_by_key(|(_, e)| (e.phase.lends_slots(), !e.suspended.is_empty()));
-            // A timeout kills the process with all its blocked tasks. Any task may also crash
-            // beside one that must not run twice.
+            // Avoid an executor with blocked tasks if this piece could kill them by a timeout, or if one of them must not run twice, since any task may crash the process.
             let may_be_killed = self.has_time_limit(piece);
             let spares = |e: &Executor| {
                 let is_at_risk =
@@ -105,7 +103,7 @@ impl Agent {
         if custom || self.attempts.get(&piece.attempt).is_some_and(|attempt| attempt.runs_alone) {
             return false;
         }
-        // An executor that always has a next piece never gives its slots back.
+        // Stop queuing pieces while an executor waits for slots, because an executor with a queued piece never frees its slots.
         let slots_are_wanted = self.executors.values().any(Executor::is_awaiting_slots);
         let busy = self.executors.iter().filter(|(_, e)| {
             !e.is_stopping
@@ -127,7 +125,7 @@ impl Agent {
         match executor.pieces().len() {
             1 => true,
             loads if loads == 0 || loads >= executor.kind.pieces_max() => false,
-            // The leader sends more only for idle threads.
+            // The leader sends further pieces for a threaded executor only if it has idle threads.
             _ if executor.kind.threads > 1 => true,
             _ => self
                 .expected_run_ns(piece)
@@ -155,8 +153,7 @@ impl Agent {
         self.batches.get(&attempt.batch).map(|batch| &batch.data)
     }
 
-    /// Whether only one executor at a time may work on an attempt. This holds if the call limits
-    /// `n_jobs` or needs more than slots, because the leader then accounts per range.
+    /// Whether only one executor at a time may work on an attempt. This holds if the call limits `n_jobs` or needs resources other than slots, because the leader counts those once per range.
     pub(crate) fn needs_single_executor(&self, attempt: AttemptId) -> bool {
         let batch = self
             .attempts
@@ -175,13 +172,12 @@ impl Agent {
         let policy = &shared.spec.policy;
         let threads = if attempt.runs_alone { 1 } else { attempt.threads };
         let cpus = match policy.prefer {
-            // A threaded executor takes all slots, even for a suspect that runs alone, because
-            // `n_jobs` counts threads.
+            // A threaded executor takes all slots, because `n_jobs` counts threads. This also holds for a task that runs alone because it may have caused a crash.
             Prefer::Threads => self.config.resources.cpus,
             Prefer::Processes => policy.resources.cpus,
         };
         let mut options = shared.spec.options.for_executors();
-        // Sort the variables, because a task's own calls list the same ones in another order.
+        // Sort the environment variables so that kinds compare equal: nested calls list the same variables in another order.
         options.env.sort_by(|(one, _), (other, _)| one.cmp(other));
         let kind = ExecutorKind {
             program: shared.program.id,
@@ -219,7 +215,7 @@ impl Agent {
         })
     }
 
-    /// How many executors there may be, beside those that blocked tasks have to themselves.
+    /// The limit on the number of executors. Executors that a blocked task has reserved do not count.
     pub(crate) const fn executors_max(&self) -> usize {
         self.config.resources.cpus as usize + SPARE_EXECUTORS
     }
@@ -241,8 +237,7 @@ impl Agent {
         let program = shared.program.clone();
         let first_job = shared.job;
         if !self.has_room_for_executors() {
-            // Without a spare executor to stop, the limit may be exceeded in two cases: blocked
-            // tasks may be waiting for this piece, or a slow start has lent it the slots.
+            // If no executor can be stopped, the limit may be exceeded in two cases: blocked tasks may be waiting for this piece, or a slowly starting executor has lent its slots.
             let is_in_the_way = |e: &Executor| !e.suspended.is_empty() || e.phase.lends_slots();
             let oldest = self.executors.iter_mut().filter(|(_, e)| e.can_be_stopped());
             if let Some((id, executor)) = oldest.min_by_key(|(_, executor)| executor.work_changed_at) {

@@ -1,8 +1,6 @@
 //! Executors that are slow to start lend their slots to others.
 //!
-//! A start may install dependencies for minutes. The executor keeps its pieces, memory and GPUs
-//! meanwhile. Once it has started, it is first in line for slots, and gets its pieces only when it
-//! has them.
+//! An executor's start may spend minutes installing dependencies. The executor keeps its assigned tasks, memory and GPUs meanwhile. Once it has started, it is first in line for slots, and runs its tasks only when it has slots again.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -17,21 +15,16 @@ use super::holdings::Piece;
 use super::schedule::SPARE_EXECUTORS;
 use super::{Agent, AgentAction};
 
-/// A starting executor holds its slots for this long. An ordinary start is over by then, and has
-/// used their cores.
+/// How long a starting executor holds its slots. An ordinary start finishes within this time, and needs the slots' cores.
 const SLOT_LENDING_DELAY: Duration = Duration::from_millis(500);
 
-/// How long a starting executor holds its slots if the worker also has executors of another
-/// identity. Their calls could keep a lent slot for hours, although this executor has waited its
-/// turn.
+/// How long a starting executor holds its slots if another user also has executors here. The delay is longer, because that user's tasks could keep a lent slot for hours.
 const MULTI_USER_LENDING_DELAY: Duration = Duration::from_secs(3);
 
-/// How long free slots are reserved for an executor that needs several. The time is limited,
-/// because the tasks on the other slots may poll for a task that has yet to begin.
+/// How long free slots are reserved for an executor that needs several. The limit prevents a deadlock: tasks on the other slots may be polling for a task that needs a reserved slot.
 const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many executors per slot may be starting with pieces assigned. Beyond that, only a few kinds
-/// may start one each.
+/// How many executors per slot may be starting with work assigned. A few more are allowed, if no other executor of their kind is starting.
 const STARTS_PER_SLOT: usize = 2;
 
 /// How far an executor's start has come.
@@ -41,10 +34,9 @@ pub(crate) enum Phase {
     Starting(Instant),
     /// The executor is still starting, and has lent its slots.
     StartingSlowly,
-    /// The executor has started, and waits for slots. Free ones are reserved for it until this
-    /// time, if there is one.
+    /// The executor has started, and waits for slots. If a time is given, free slots are reserved for the executor until then.
     AwaitingSlots(Option<Instant>),
-    /// It runs the pieces that it is given.
+    /// The executor runs the tasks that it is given.
     Ready,
 }
 
@@ -132,8 +124,7 @@ impl Agent {
         self.executors.values().any(|executor| matches!(executor.phase, Phase::AwaitingSlots(Some(_))))
     }
 
-    /// Whether another executor of `kind` may start. A kind does not use the slots that it has lent
-    /// itself.
+    /// Whether another executor of `kind` may start. It may not use slots that starting executors of the same kind have lent.
     pub(crate) fn may_start(&self, kind: &ExecutorKind, need: &Resources) -> bool {
         let unready = || self.executors.values().filter(|one| !one.is_ready() && one.is_busy());
         let alike = || unready().filter(|one| one.kind == *kind);
@@ -142,7 +133,7 @@ impl Agent {
             && unready().count() < STARTS_PER_SLOT * self.config.resources.cpus as usize + spare
     }
 
-    /// The attempts that only wait for a program, or for a slow start.
+    /// The attempts that wait only for their program to be fetched, or for a slow executor to start.
     pub(crate) fn starting_attempts(&self) -> Vec<AttemptId> {
         let slow =
             || self.executors.values().filter(|executor| executor.phase == Phase::StartingSlowly);

@@ -9,21 +9,19 @@ use allhands_common::sorted::SortedMap;
 
 use crate::holdings::{Attempt, UnacknowledgedOutcomes};
 
-/// The slots of a spread range leave gaps between their outcomes until it ends. So those wait for
-/// up to this many heartbeats.
+/// How many heartbeats the outcomes of a range may wait if it is spread over several slots. Such outcomes have gaps between them, and cannot be joined until the gaps are filled.
 const SPREAD_DELAY_HEARTBEATS: u64 = 5;
 
 /// The outcomes of one attempt that wait to be joined.
 #[derive(Debug)]
 pub(super) struct GatheredOutcomes {
-    /// By first task.
+    /// The outcomes, keyed by the index of their first task.
     parts: SortedMap<u32, UnacknowledgedOutcomes>,
-    /// From this heartbeat on they go with any message.
+    /// From this heartbeat on, the outcomes are sent along with the next message to the leader.
     due_heartbeat: u64,
-    /// The slots of the attempt.
+    /// The number of slots that the attempt is spread over.
     slots: u32,
-    /// A part that has run for so long is not joined, so that a slow task keeps its own time in the
-    /// history.
+    /// Outcomes whose run time reaches this are not joined, so that the history shows a slow task's own time.
     slow_threshold_us: u64,
 }
 
@@ -52,7 +50,7 @@ impl GatheredOutcomes {
         self.parts.values()
     }
 
-    /// Its outcomes, with neighbours joined.
+    /// Returns the outcomes, with adjacent ranges joined.
     pub(super) fn into_joined(self) -> Vec<UnacknowledgedOutcomes> {
         let parts: Vec<UnacknowledgedOutcomes> =
             self.parts.into_iter().map(|(_, unacknowledged)| unacknowledged).collect();

@@ -19,11 +19,10 @@ use crate::AgentAction;
 use crate::holdings::{Attempt, UnacknowledgedOutcomes};
 use crate::registration::RegistrationState;
 
-/// Entries of one report. Each takes some 100 bytes of a 1 MiB head, or 4 KiB if it carries an
-/// executor's stderr tail.
+/// The most ranges in one report message. Each takes about 100 bytes of the message's 1 MiB head, or 4 KiB if it carries the tail of an executor's stderr.
 const RANGES_PER_REPORT_MAX: usize = 200;
 
-/// What the worker has yet to tell the leader, or may have to tell the next one.
+/// The reports that are not sent yet, and those that may have to be resent to a new leader.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     unsent: Vec<RangeReport>,
@@ -38,7 +37,7 @@ pub(crate) struct Reports {
 }
 
 impl Reports {
-    /// Queues a report that is sent at most once. If it is lost, the inventory makes up for it.
+    /// Queues a report that is sent at most once. If it is lost, the leader learns the same from the inventory in a heartbeat.
     pub(crate) fn push(&mut self, report: RangeReport) {
         self.unsent.push(report);
     }
@@ -52,12 +51,12 @@ impl Reports {
         self.observations.push((id, observation));
     }
 
-    /// Keeps a finding, to repeat it to each new leader.
+    /// Keeps a finding (a warning about a task's environment), so that it can be resent to each new leader.
     pub(super) fn keep_finding(&mut self, job: JobId, note: Note) {
         self.findings.entry(job).or_default().push(note);
     }
 
-    /// Forgets the findings of all other jobs.
+    /// Drops the findings of jobs that are not in `jobs`.
     pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
         self.findings.retain(|job, _| jobs.contains(job));
     }
@@ -80,8 +79,7 @@ impl Reports {
             .insert(outcomes);
     }
 
-    /// Queues the gathered outcomes that are due, or whose attempt has another report. They go
-    /// before the reports of later events. `is_due` gets the heartbeat that they wait for.
+    /// Queues the gathered outcomes that are due, or whose attempt has another report. They go to the front of the queue, because they are older. `is_due` receives an attempt and its due heartbeat.
     pub(super) fn queue_gathered(&mut self, is_due: impl Fn(AttemptId, u64) -> bool) {
         let has_report = |id| self.unsent.iter().any(|report| report.attempt == id);
         let due = self
@@ -97,8 +95,7 @@ impl Reports {
         }
     }
 
-    /// Sends the queued reports, or drops them if there is no leader. Observations go with a
-    /// report, or with `all`.
+    /// Sends the queued reports, or drops them if there is no leader. Observations are sent only if there is a report or `all` is set.
     pub(super) fn flush(
         &mut self,
         all: bool,
@@ -106,7 +103,7 @@ impl Reports {
         out: &mut Vec<AgentAction>,
     ) {
         let reports = core::mem::take(&mut self.unsent);
-        // These go first: the leader forgets an attempt with its last report.
+        // Observations go first, because the leader forgets an attempt after its last report.
         if all || !reports.is_empty() {
             let observations = self.observations.drain(..).filter(|_| registration.is_accepted());
             let send = |(id, what)| AgentAction::SendToLeader(FromWorker::Observed(id, what));
@@ -155,7 +152,7 @@ impl Reports {
         self.unacknowledged_bytes -= replaced.map_or(0, |outcomes| outcomes.segment.len());
     }
 
-    /// Drops the reported outcomes on which the leader has decided.
+    /// Drops the reported outcomes that the leader has acknowledged.
     pub(crate) fn acknowledge(&mut self, id: AttemptId, range: TaskRange) {
         let of_attempt = self.unacknowledged.range((id, 0)..=(id, u32::MAX));
         let overlapping =

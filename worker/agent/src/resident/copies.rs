@@ -1,5 +1,4 @@
-//! Copies the large values of executions to another worker, the *partner*, and then reports where
-//! they are.
+//! Copies large task results to a second worker, the *partner*, and then reports to the leader which two workers hold them.
 //!
 //! A value that gets no second replica, for whatever reason, is reported whole and goes through the
 //! log.
@@ -22,15 +21,14 @@ use bytes::Bytes;
 use crate::holdings::UnacknowledgedOutcomes;
 use crate::{Agent, AgentAction, JobClient};
 
-/// How long values go through the log before the leader is asked for a partner again.
+/// How long the worker waits before it asks the leader for a partner again. Meanwhile values go through the log.
 const PARTNER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The outcomes that wait for copies, by job.
 #[derive(Debug, Default)]
 pub(crate) struct CopyQueues(SortedMap<JobClient, CopyQueue>);
 
-/// Outcomes are reported in order, because the leader rejects those of a chain without the earlier
-/// ones.
+/// One job's outcomes that wait for copies. They are reported in order, because the leader accepts the outcomes of chained tasks only in order.
 #[derive(Debug, Default)]
 struct CopyQueue {
     partner: PartnerState,
@@ -50,7 +48,7 @@ enum PartnerState {
 struct PendingCopy {
     attempt: AttemptId,
     outcomes: UnacknowledgedOutcomes,
-    /// The large values, each with the replica that has its copy, once there is one.
+    /// The large values. Each is paired with the worker that holds its copy, once that worker has confirmed.
     values: SortedMap<ValueId, (Bytes, Option<Replica>)>,
     sent_to: Option<WorkerId>,
     pending_responses: usize,
@@ -253,8 +251,7 @@ const fn value_id(attempt: AttemptId, outcomes: &UnacknowledgedOutcomes, row: u3
     ValueId { task: TaskId { batch: outcomes.batch, index: outcomes.range.start + row }, attempt }
 }
 
-/// The values of at least [`DIRECT_BYTES_MIN`] among the outcomes. Values that refer to arrays or
-/// files stay in the log, where others find those references.
+/// Returns the values of at least [`DIRECT_BYTES_MIN`] among the outcomes. Values that refer to arrays or files are left out, because those references must be visible in the log.
 fn large_values(
     attempt: AttemptId,
     outcomes: &UnacknowledgedOutcomes,

@@ -1,5 +1,4 @@
-//! Puts resident values into the outcomes that tasks here are given. Each is fetched once for all
-//! tasks of the worker.
+//! Fetches resident values (results held in workers' memory), and inserts them into the outcomes that this worker's tasks receive. Each value is fetched once for the whole worker.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -14,7 +13,7 @@ use bytes::Bytes;
 use super::ResidentValues;
 use crate::{Agent, AgentAction};
 
-/// The outcomes that wait for values.
+/// The outcomes that cannot be delivered until their resident values have been fetched.
 #[derive(Debug, Default)]
 pub(crate) struct PendingInputs {
     incomplete: BTreeMap<Recipient, IncompleteOutcomes>,
@@ -43,8 +42,7 @@ impl PendingInputs {
 }
 
 impl Agent {
-    /// Gives a new attempt the outcomes that have come with it. It does not start until it has
-    /// them.
+    /// Gives a new attempt the outcomes that its arguments refer to. The attempt does not start until their values have been fetched.
     pub(crate) fn supply_attempt_inputs(
         &mut self,
         attempt: AttemptId,

@@ -1,5 +1,4 @@
-//! The resident values in a worker's memory: those that it keeps, and those that it has fetched for
-//! its tasks.
+//! The task results in a worker's memory: those that it stores for the cluster as a replica, and cached copies that it has fetched for its own tasks.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -10,19 +9,19 @@ use allhands_common::range::TaskRange;
 use allhands_common::resident::ValueId;
 use bytes::Bytes;
 
-/// Values may use the worker's memory divided by this.
+/// Values may use `1 / MEMORY_DIVISOR` of the worker's memory.
 const MEMORY_DIVISOR: u64 = 16;
 
-/// The minimum capacity. It equals the limit on outcomes that wait for the log.
+/// The minimum capacity. It equals the worker's limit on the bytes of uncommitted outcomes.
 const CAPACITY_BYTES_MIN: u64 = 32 << 20;
 
-/// Most values that a worker keeps. Each costs every coordinator some 300 bytes.
+/// The most values that a worker stores as a replica. Each costs every coordinator about 300 bytes.
 const REPLICAS_MAX: usize = 1 << 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct ValueStore {
     capacity_bytes: usize,
-    /// Each value with its owner. It stays until the leader says otherwise.
+    /// The values that this worker stores for the cluster, each with its owner. A value stays until the leader orders its removal.
     replicas: BTreeMap<ValueId, (Bytes, String)>,
     replica_bytes: usize,
     /// Cached copies of values that other workers keep, each with its key in `fetch_order`. They
@@ -81,7 +80,7 @@ impl ValueStore {
         }
     }
 
-    /// A kept value. With `owner`, only one of that identity.
+    /// Returns a value that this worker stores as a replica. If `owner` is set, the value must belong to that user.
     pub(super) fn get_replica(&self, id: &ValueId, owner: Option<&str>) -> Option<Bytes> {
         let (bytes, its_owner) = self.replicas.get(id)?;
         owner.is_none_or(|owner| owner == its_owner).then(|| bytes.clone())
