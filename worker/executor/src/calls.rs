@@ -1,9 +1,8 @@
 //! Calls that a task makes, and their outcomes, as bytes. The worker forwards the calls and
 //! delivers the outcomes.
 //!
-//! * [`caller`] takes the calls; `children` are those of a `Parallel`.
-//! * `outcomes` delivers an outcome while the task waits for it; `prefetch` requests those that it
-//!   will probably want next.
+//! * [`caller`] accepts the calls; `children` handles the calls of a `Parallel`.
+//! * `outcomes` delivers an outcome to a waiting task; `prefetch` requests the outcomes that the task will probably want next.
 
 mod children;
 mod outcomes;
@@ -28,15 +27,14 @@ use crate::tasks::{self, CallBatch, TaskCallError};
 use children::ChildCalls;
 pub use outcomes::{park, poll_outcome, when_done};
 
-/// How long a polling task yields its slot, and how long a task with too many open calls waits for
-/// one group of them.
+/// How long a task gives up its slot at a time, while it polls for an outcome or has too many unfinished calls.
 const YIELD_TIME: Duration = Duration::from_millis(50);
 
-/// The worker of this executor.
+/// Submits the calls of tasks through this executor's worker.
 #[derive(Debug)]
 struct WorkerCaller;
 
-/// The caller of this executor's tasks. Each call belongs to the task of the thread that makes it.
+/// Returns the `Caller` through which this executor's tasks make calls. Each call belongs to the task that runs on the calling thread.
 pub fn caller() -> Arc<dyn Caller> {
     static WORKER: LazyLock<Arc<dyn Caller>> = LazyLock::new(|| Arc::new(WorkerCaller));
     Arc::clone(&WORKER)
@@ -47,7 +45,7 @@ impl Caller for WorkerCaller {
         Arc::new(ChildCalls::new(inbox))
     }
 
-    /// Each call gets its own batch, by whose id a second run of the task finds it.
+    /// Each call gets its own batch, so that a retried task can find its earlier call by the batch's id.
     fn submit(
         self: Arc<Self>,
         call: Submission<'_>,
@@ -71,8 +69,7 @@ impl Caller for WorkerCaller {
     }
 }
 
-/// Blocks this thread's task while too many of its calls are unfinished. Some may never finish, so
-/// each group is waited for only briefly, and no call is reported as a dependency of the task.
+/// Blocks this thread's task while too many of its calls are unfinished. Some calls may never finish, so the task checks them in groups and waits only briefly for each group. The calls are not reported as its dependencies.
 fn throttle_calls() -> Result<(), TaskCallError> {
     loop {
         let promises =

@@ -1,9 +1,6 @@
 //! Buffers outcomes and sends them to the worker.
 //!
-//! They are sent when no other load is ready, when [`FLUSH_BYTES`] have accumulated, and at the end
-//! of a load if the oldest has waited for [`HOLD_TIME`]. Otherwise a flush thread sends them as
-//! their [`Urgency`] demands, even while a task runs for hours. Only outcomes that wait for other
-//! tasks wake that thread, so a single task neither waits for it nor pays for it.
+//! A *load* is a range of tasks given to this executor. Outcomes are sent when no further load is waiting, when [`FLUSH_BYTES`] have accumulated, and at the end of a load if the oldest outcome has waited for [`HOLD_TIME`]. Otherwise a flush thread sends them as their [`Urgency`] demands, even while a task runs for hours. That thread is woken only when outcomes stay buffered while other tasks run, so a single task never pays for it.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,14 +20,13 @@ use crate::link::Writer;
 use crate::watch;
 use crate::workspace::LookupLists;
 
-/// Buffered bytes that trigger a send: enough to amortize a frame, and a quarter of a control
-/// connection's window.
+/// The number of buffered bytes that triggers a send. It amortizes the cost of a frame, and is a quarter of a control connection's flow-control window.
 const FLUSH_BYTES: usize = 256 << 10;
 
-/// How long the outcomes of a finished load wait for those of the next: twice the cost of a send.
+/// How long a finished load's outcomes may be held to share a message with the next load's. This is twice the time that a send takes.
 const HOLD_TIME: Duration = Duration::from_micros(100);
 
-/// How long an outcome may wait for others.
+/// How long an outcome may stay buffered before it is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
     /// The outcome may wait until its range is expected to end, because each send wakes the worker,
@@ -38,7 +34,7 @@ pub(super) enum Urgency {
     AtRangeEnd,
     /// Other tasks, or a decision of the leader, may depend on the outcome.
     Soon,
-    /// A crash must not lose it.
+    /// The outcome is sent immediately, because a crash must not lose it.
     AtOnce,
 }
 
@@ -52,7 +48,7 @@ impl Urgency {
     }
 }
 
-/// The outcome of one task, as the strings of its segment row.
+/// The outcome of one task, as the byte strings that make up its row in a segment.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Outcome<'a> {
     pub(super) tag: u16,
@@ -77,7 +73,7 @@ impl Outcome<'_> {
     }
 }
 
-/// The outcome buffer that all lanes share.
+/// The outcome buffer that all task threads share.
 pub(super) struct OutcomeCollector {
     shared: Arc<SharedState>,
     flusher: Thread,
@@ -87,12 +83,12 @@ struct SharedState(Mutex<State>);
 
 struct State {
     writer: Writer,
-    /// Running loads, in order; more than one only with several lanes.
+    /// The running loads, in order. There are several only if the executor runs tasks on several threads.
     loads: Vec<LoadOutcomes>,
     /// Outcomes that are ready to be sent.
     ready: Vec<Outcomes>,
     ready_bytes: usize,
-    /// Lookups are sent before the next message, so that a warning precedes the result.
+    /// The files and environment variables that tasks have tried to access. They are sent before the next message, so that a warning about them precedes the result.
     lookups: LookupLists,
     /// When the oldest entry of `ready` was added.
     ready_since: Option<Instant>,
@@ -120,9 +116,9 @@ struct LoadOutcomes {
 
 /// How the run time of a part is measured.
 enum Clock {
-    /// One lane: the time since the previous part ended.
+    /// With one task thread, the run time is the time since the previous part ended.
     Since(Instant),
-    /// Several lanes: the sum of the tasks' run times, in microseconds.
+    /// With several task threads, the run time is the sum of the tasks' run times, in microseconds.
     Sum(u64),
 }
 
@@ -170,7 +166,7 @@ impl OutcomeCollector {
         }
     }
 
-    /// Called when a lane starts on load `sequence`, which may have been queued behind others.
+    /// Restarts the clock of load `sequence` when a thread starts to run it, so that its time in the queue does not count.
     pub(super) fn restart_clock(&self, sequence: u32) {
         let mut state = self.shared.lock();
         for load in state.loads.iter_mut().filter(|load| load.sequence == sequence) {
@@ -201,8 +197,7 @@ impl OutcomeCollector {
         if !executions.is_empty() {
             load.add_dependencies(index, &executions);
         }
-        // No other outcome would join that of a slow task, so waking the flush thread would only
-        // delay it.
+        // If tasks are slow, no further outcome would arrive before the flush is due, so send this outcome at once.
         let is_slow =
             state.pending_flush.is_none() && index + 1 < load.task_count && load.has_run_for(urgency.max_delay());
         if urgency == Urgency::AtOnce || is_slow || load.closed_part_bytes + load.builder.estimated_bytes() >= FLUSH_BYTES
@@ -215,7 +210,7 @@ impl OutcomeCollector {
         }
     }
 
-    /// Adds what a task has looked for. Its outcome must follow.
+    /// Records the files and environment variables that a task has tried to access. The task's outcome must be pushed next.
     pub(super) fn push_lookups(&self, task: StartedTaskRef, lookups: &[Lookup]) {
         self.shared.lock().lookups.add(task, lookups);
     }
@@ -309,7 +304,7 @@ impl State {
         self.write(message);
     }
 
-    /// A failed write means that the worker is gone, and ends this process.
+    /// Writes `message` to the worker. A failed write means that the worker is gone, and ends this process.
     fn write(&mut self, message: FromExecutor) {
         for mut message in std::iter::from_fn(|| self.lookups.take()).chain([message]) {
             if self.writer.write(&mut message).is_err() {
@@ -371,8 +366,7 @@ impl LoadOutcomes {
         }
     }
 
-    /// The run time of the current task so far. Known only with one lane, if the open part is
-    /// empty.
+    /// The run time of the current task so far. It is known only if there is one task thread and `builder` is empty.
     fn current_task_us(&self) -> Option<u64> {
         match self.clock {
             Clock::Since(before) if self.builder_range.is_empty() => {
@@ -382,12 +376,12 @@ impl LoadOutcomes {
         }
     }
 
-    /// Whether a single lane has spent `time` on the open part.
+    /// Whether the tasks in `builder` have run for `time`. Always `false` with several task threads.
     fn has_run_for(&self, time: Duration) -> bool {
         matches!(self.clock, Clock::Since(before) if before.elapsed() >= time)
     }
 
-    /// Ends the open part, if there is one.
+    /// Moves the outcomes in `builder`, if any, into a finished part.
     fn close_part(&mut self) {
         if self.builder_range.is_empty() {
             return;
@@ -416,7 +410,7 @@ impl LoadOutcomes {
     }
 }
 
-/// The dependencies on the executions that the result of task `index` of a batch refers to.
+/// Builds a dependency of task `dependent_index` on each execution that its result refers to.
 fn dependencies(dependent_index: u32, executions: &[TaskId]) -> impl Iterator<Item = Dependency> + '_ {
     executions.iter().map(move |on| Dependency { dependent_index, target: *on, kind: DependencyKind::Handle })
 }

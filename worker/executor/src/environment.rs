@@ -1,8 +1,6 @@
-//! Gives tasks the calling program's working directory, locale, time zone, log level, and the
-//! variables that it has set.
+//! Gives tasks the calling program's working directory, locale, time zone and log level, and the environment variables that it has set.
 //!
-//! These travel as environment variables. Executors of an embedded cluster get the program's whole
-//! [`SnapshotId`] instead.
+//! These settings are passed as environment variables. Executors of an embedded cluster get a snapshot of the program's whole environment instead; see [`SnapshotId`].
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -25,17 +23,16 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::tasks;
 
-/// The most verbose log level that tasks forward to the program.
+/// The environment variable with the most verbose log level that tasks forward to the program.
 const LOG_VARIABLE: &str = "ALLHANDS_LOG";
 
-/// The size of the stack of the program's `main`, in bytes.
+/// The environment variable with the stack size of the program's main thread, in bytes.
 const STACK_VARIABLE: &str = "ALLHANDS_STACK";
 
-/// The stack where `ulimit -s` sets no limit, in bytes. Only the part that is used takes memory.
+/// The stack size in bytes if `ulimit -s` is unlimited. Only the part that is used takes memory.
 const UNLIMITED_STACK_BYTES: usize = 64 << 20;
 
-/// Variables that are always forwarded from the program. Any other may be a secret, and travels
-/// only if the program sets or names it.
+/// Environment variables that are always forwarded from the program. Others may hold secrets, so they are forwarded only if the program sets or lists them.
 const FORWARDED_VARIABLES: [&str; 17] = [
     "LANG",
     "LANGUAGE",
@@ -59,7 +56,7 @@ const FORWARDED_VARIABLES: [&str; 17] = [
 /// The time zone of this machine, such as `Europe/Berlin`.
 static TIME_ZONE: LazyLock<Option<String>> = LazyLock::new(|| time_zone_of(Path::new("/etc/localtime")));
 
-/// The `LD_LIBRARY_PATH` that the loader has read.
+/// `LD_LIBRARY_PATH` as the dynamic loader saw it when the process started, with absolute paths.
 static INITIAL_LIBRARY_PATH: LazyLock<Option<String>> = LazyLock::new(|| {
     let directories = variables::at_start("LD_LIBRARY_PATH")?;
     let directories =
@@ -72,14 +69,13 @@ static MAIN_STACK_BYTES: LazyLock<usize> = LazyLock::new(|| {
     limit.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(UNLIMITED_STACK_BYTES)
 });
 
-/// The time zone that a link into the zone database names.
+/// Returns the name of the time zone that a symbolic link such as `/etc/localtime` points to.
 fn time_zone_of(link: &Path) -> Option<String> {
     let file = std::fs::read_link(link).ok()?;
     Some(file.to_str()?.split_once("zoneinfo/")?.1.to_owned())
 }
 
-/// The stack of a thread that runs tasks, in bytes: a recursion that works in the program's `main`
-/// works in a task.
+/// The stack size of a task thread, in bytes. It is at least that of the program's main thread, so that a recursion that works in `main` works in a task.
 pub(crate) fn stack_bytes() -> usize {
     let setting =
         [STACK_VARIABLE, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
@@ -123,7 +119,7 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
     all.chain(assigned.into_iter().flatten()).collect()
 }
 
-/// The variables that the program has set, as far as a batch can hold them.
+/// The environment variables that the program has set itself. Those that are not UTF-8 are skipped, with a warning.
 fn assigned_variables() -> impl Iterator<Item = (String, String)> {
     static WARNED: Once = Once::new();
     variables::assigned().into_iter().filter_map(|(name, value)| {
@@ -167,8 +163,7 @@ pub(crate) fn program_directory() -> Option<PathBuf> {
     std::env::var_os(WORKING_DIRECTORY).or_else(in_hex).map(PathBuf::from)
 }
 
-/// Takes the program's copies of system libraries out of the library path, which the loader has
-/// read by now. Commands that tasks start have to use the worker's.
+/// Removes the program's copies of system libraries from `LD_LIBRARY_PATH`, so that commands started by tasks use the worker's libraries. This process is unaffected, because its loader has already read the path.
 fn hide_shipped_libraries() {
     let variable = |name: &str| std::env::var(name).ok();
     let ours = variable(&tree_libraries_variable(LIBRARIES_TREE)).filter(|ours| !ours.is_empty());
@@ -187,7 +182,7 @@ pub fn install() {
     if let Some(directory) = program_directory() {
         let mut path = std::env::var_os(tree_root_variable(FILES_TREE)).unwrap_or_default();
         path.push(directory);
-        // Tasks that use no files can run without it.
+        // A failure is ignored, because tasks that use no files can run in any directory.
         _ = std::env::set_current_dir(path);
     }
     let level = std::env::var(LOG_VARIABLE).ok().and_then(|level| level.parse().ok());

@@ -1,14 +1,11 @@
 //! Runs the function that prepares a process for the tasks of a `Parallel`.
 //!
-//! The initializer's call is encoded in an environment variable of the batch. So a worker of any
-//! release keeps tasks with different initializers in different processes, and the calls of tasks
-//! inherit it.
+//! The initializer's call is encoded in an environment variable of the batch. So a worker of any release keeps tasks with different initializers in different processes, and nested calls inherit the initializer.
 //!
 //! ```text
 //! scope | module | offset | arguments | label        with spaces between them
 //! ```
-//! The scope only keeps processes apart. The arguments are a segment of one row in hexadecimal, or
-//! `@` and the blob that holds it.
+//! The scope only serves to give calls with different scopes different processes. The arguments are a one-row segment in hexadecimal, or `@` and a reference to the blob that holds that segment.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,7 +23,7 @@ use bytes::Bytes;
 use crate::program::{self, CallStatus, Codec};
 use crate::{last_error, panics};
 
-/// The variable that holds the function that prepares an executor, with its arguments.
+/// The environment variable that describes the initializer function and its arguments.
 pub(crate) const INITIALIZER_VARIABLE: &str = "ALLHANDS_INITIALIZER";
 
 /// The result of the initializer's last run, and the batch that it ran for. Other tasks wait for
@@ -42,8 +39,7 @@ pub enum Arguments<'a> {
     Stored(BlobRef),
 }
 
-/// The variable that has executors call the function `name`, which is shown as `label`. `scope`
-/// must have no space.
+/// Builds the environment variable that makes executors call the function `name`, which is shown as `label`. `scope` must contain no space.
 pub fn encode_variable(
     scope: &str,
     name: FunctionName,
@@ -57,8 +53,7 @@ pub fn encode_variable(
     (INITIALIZER_VARIABLE.into(), format!("{scope} {} {} {arguments} {label}", name.module, name.offset))
 }
 
-/// Whether a task's calls inherit this variable. Calls made by an initializer do not inherit the
-/// initializer, or they would wait for it.
+/// Whether a task's calls inherit this environment variable. Calls made by an initializer do not inherit the initializer, because they would wait for it to finish.
 pub(crate) fn is_inherited(variable: &str) -> bool {
     variable != INITIALIZER_VARIABLE || !IS_RUNNING.load(Ordering::SeqCst)
 }

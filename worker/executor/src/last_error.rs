@@ -10,7 +10,7 @@ thread_local! {
     static ERROR_TEXT: RefCell<String> = const { RefCell::new(String::new()) };
     /// Whether the task has set the error text itself.
     static IS_SET_BY_TASK: Cell<bool> = const { Cell::new(false) };
-    /// The call that has failed, if the task consists of several.
+    /// The description of the failed call, if the task bundles several calls.
     static FAILED_CALL: Cell<Option<String>> = const { Cell::new(None) };
 }
 
@@ -19,24 +19,22 @@ pub(super) fn set_should_format(wanted: bool) {
     SHOULD_FORMAT.set(wanted);
 }
 
-/// Records the error that a function returned. `text` is called only if the error is wanted.
+/// Records the error that a function returned. `text` is called only if formatting is enabled.
 pub fn record(text: impl FnOnce() -> String) {
     if SHOULD_FORMAT.get() && !IS_SET_BY_TASK.get() {
         ERROR_TEXT.set(text());
     }
 }
 
-/// Sets the text of the error that the running task is about to return, in place of the encoded
-/// error's.
+/// Sets the text for the error that the running task is about to return. It overrides the text from [`record`].
 pub fn record_verbatim(text: String) {
     ERROR_TEXT.set(text);
     IS_SET_BY_TASK.set(true);
 }
 
-/// Names the call that the running task is about to fail in, in place of the task's own function
-/// and arguments.
+/// Records which call has failed in a task that bundles several. `text` is shown instead of the task's own function and arguments.
 pub fn note_failed_call(text: &str) {
-    // A description's first line is its call.
+    // The call must fit on the first line of the failure's description.
     FAILED_CALL.set(Some(text.replace('\n', " ")));
 }
 

@@ -26,8 +26,7 @@ const READ_BYTES: usize = 16 << 10;
 /// buffer.
 const COPIED_BYTES_MAX: usize = 1 << 10;
 
-/// The socket buffer holds a few flushes of large outcomes. The default holds less than one, so
-/// each flush would stop the tasks until the worker reads it.
+/// The size of the socket's send buffer, which holds a few flushes of large outcomes. With the default size, each such flush would stall the tasks until the worker had read it.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
 
 /// A connection to the worker, after the handshake.
@@ -128,7 +127,7 @@ impl Reader {
             .is_ok_and(|(head, bulk)| self.unparsed.len() >= HEADER_BYTES + head + bulk)
     }
 
-    /// Reads until `bytes` bytes are ready; `false` when the end came first.
+    /// Reads until `bytes` bytes are buffered. Returns `false` if the socket closes first.
     fn fill(&mut self, bytes: usize) -> io::Result<bool> {
         if self.unparsed.len() >= bytes {
             return Ok(true);

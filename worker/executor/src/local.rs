@@ -1,11 +1,7 @@
 //! Runs the future of an `async` task to completion on the task's thread. Used for futures not
 //! known to be `Send`.
 //!
-//! A future of `delayed` need not be `Send`: requiring that would make an `async fn` that delays
-//! itself impossible to infer. So each thread has a current-thread runtime with a local set of its
-//! own. A thread that is inside a runtime already (an inline run, `n_jobs(1)`, in somebody's
-//! `async main`) may not enter a second one: there the future is polled by parking, and its timers
-//! and sockets are driven by one background thread.
+//! The future of a `delayed` call need not be `Send`, because the compiler could not infer that bound for a recursive `async fn`. So each thread has its own current-thread runtime with a local set. A thread that is already inside a runtime, as with `n_jobs(1)` in an `async main`, may not enter a second one. Such a thread polls the future and parks in between, while a background thread drives the timers and sockets.
 
 use std::future::Future;
 use std::pin::pin;

@@ -1,8 +1,6 @@
 //! Catches panics of tasks, with their message, location and backtrace.
 //!
-//! Only the panic hook sees the location, so it stores it in a thread-local. Outside of tasks it
-//! defers to the previous hook. A panic that cannot unwind, as under `panic = "abort"`, is printed
-//! as the fatal error of the process, which the task's error quotes.
+//! Only the panic hook sees the location, so the hook stores it in a thread-local. Outside of tasks, the previous hook is called. A panic that cannot unwind, as under `panic = "abort"`, is printed as the fatal error of the process, which the task's error quotes.
 
 use std::any::Any;
 use std::backtrace::Backtrace;
@@ -19,7 +17,7 @@ use allhands_os::abort_message;
 /// repeats add nothing.
 const BACKTRACES_MAX: u32 = 32;
 
-/// Kept length of a backtrace and of a message, in bytes.
+/// Backtraces and panic messages are truncated to this many bytes.
 const TEXT_BYTES_MAX: usize = 4 << 10;
 
 const NON_STRING_PAYLOAD: &str = "the panic payload is not a string";
@@ -42,8 +40,7 @@ pub fn install() {
     INSTALLED.call_once(|| {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            // On another thread of a task, a long backtrace may push the message out of the quoted
-            // output.
+            // Record the message for every thread of an executor, because a backtrace may push it out of the tail of stderr that the task's error quotes.
             if IN_TASK.get() || crate::is_executor() {
                 abort_message::record(&summary(info), STDERR_TAIL_BYTES_MAX);
             }

@@ -58,8 +58,7 @@ pub type CallFuture = Pin<Box<dyn Future<Output = (CallStatus, Vec<u8>)> + Send>
 pub enum CallStatus {
     /// `out` holds the result.
     Done,
-    /// [`store_pieces`](crate::store_pieces) has stored the result with the worker; `out` holds its
-    /// reference.
+    /// [`store_pieces`](crate::store_pieces) has put the result in the worker's blob store; `out` holds a reference to the blob.
     Stored,
     /// The function returned `Err`; `out` holds the whole `Result`.
     Failed,
@@ -82,7 +81,7 @@ pub enum CallStatus {
     },
 }
 
-/// The program of an executor.
+/// The user's program, in which an executor finds the functions that tasks call.
 pub trait Program: fmt::Debug + Sync {
     /// The function of this name.
     ///
@@ -114,8 +113,7 @@ pub trait Callable: fmt::Debug + Sync {
     /// The constructor of the function's future, if that future may move between threads.
     fn future_constructor(&'static self) -> Option<FutureConstructor>;
 
-    /// Formats a call's arguments for display, in parentheses. `stand_ins` has one bit for each
-    /// argument that is a stand-in.
+    /// Formats a call's arguments for display, in parentheses. `stand_ins` has a bit set for each argument that is only a reference to a blob or to other tasks' results.
     fn format_arguments(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String;
 }
 

@@ -1,5 +1,4 @@
-//! Flushes the unfinished line that a Rust task may have left in std's buffer. On a cluster nobody
-//! waits for the executor's end.
+//! Flushes the unfinished line that a Rust task may have left in the buffer of stdout. A flush at exit would come too late, because the program does not wait for executors to exit.
 //!
 //! A dedicated thread flushes, because another thread may hold std's lock for ever.
 

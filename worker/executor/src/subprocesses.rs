@@ -1,9 +1,6 @@
 //! Notices that the kernel may have killed a task's subprocess for lack of memory.
 //!
-//! Such a task often returns a truncated result as if all were well. The kernel does not say whom
-//! it has killed, so every executor that had a subprocess at the time is suspect. It kills itself
-//! before it sends an outcome or a call. Its worker then treats it like one that the kernel has
-//! killed.
+//! Such a task often returns a truncated result as if all were well. The kernel does not say which process it killed, so every executor that had a subprocess at the time is suspect. A suspect executor kills itself before it sends an outcome or a call. Its worker then treats it as if the kernel had killed it.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -19,12 +16,10 @@ const KILL_COUNT_READ_TIME: Duration = Duration::from_micros(100);
 /// run again needlessly.
 const KILL_COUNT_INTERVAL_MS: i64 = 2000;
 
-/// The kernel's counters, as of the last check.
+/// Detects out-of-memory kills of subprocesses, by comparing the kernel's counters between checks.
 pub(crate) struct SubprocessMonitor {
     last_check_ms: AtomicI64,
-    /// Until this time, the kill count is read before searching for children. That search visits
-    /// every thread, and each blocked task has one. A slow search sets this a hundred times its
-    /// duration ahead.
+    /// Until this time, searching for child processes counts as slow, so the kill count is checked first. The search visits every thread, and each blocked task has one. After a slow search, this is set to a hundred times its duration from now.
     search_is_slow_until_ms: AtomicI64,
     counts: Mutex<KernelCounters>,
 }
@@ -37,7 +32,7 @@ struct KernelCounters {
 
 impl KernelCounters {
     fn read() -> Self {
-        // In this order, a child that is killed in between shows in the next page faults too.
+        // Read the page faults first, so that a child that is killed between the two reads changes the next reading of them.
         let page_faults = children::page_faults();
         Self { read_at_ms: coarse_now_ms(), page_faults, oom_kills: machine::out_of_memory_kills() }
     }
@@ -54,16 +49,14 @@ impl SubprocessMonitor {
 
     /// Whether the kernel has killed a process since the last check, while this one had a child.
     ///
-    /// Short tasks pay for no system call: no process starts, fills the memory and dies within one
-    /// tick of the clock.
+    /// The check runs at most once per tick of the coarse clock, so short tasks make no system call. No process can start, fill the memory and die within one tick.
     #[inline]
     pub(crate) fn may_have_lost_child(&self) -> bool {
         let now_ms = coarse_now_ms();
         now_ms != self.last_check_ms.load(Ordering::Relaxed) && self.check(now_ms)
     }
 
-    /// Whether [`Self::may_be_killed`] would check now. Other work that is too costly for every
-    /// short task uses the same schedule.
+    /// Whether [`Self::may_have_lost_child`] would check now. Other work that is too costly for every short task uses the same schedule.
     #[inline]
     pub(crate) fn is_check_due(&self) -> bool {
         coarse_now_ms() != self.last_check_ms.load(Ordering::Relaxed)

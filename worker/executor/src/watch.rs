@@ -22,15 +22,15 @@ use rustix::process::{
 
 use crate::KILL_SIGNAL;
 
-/// The worker, and its file `status` in `/proc`, which is opened on first use.
+/// The worker's process id.
 static WORKER_PID: OnceLock<Pid> = OnceLock::new();
+/// The worker's `status` file in `/proc`, which is opened on first use.
 static WORKER_STATUS_FILE: OnceLock<Option<File>> = OnceLock::new();
 
 /// Whether the worker is known to be in good health. Ends this process if a signal is killing the
 /// worker.
 ///
-/// A large process takes long enough to die that tasks see its children die and its sockets close
-/// before it is gone.
+/// A large worker process dies slowly. Tasks can see its children die and its sockets close while it still exists.
 pub(super) fn is_worker_alive() -> bool {
     let open = || proc::open_status_file(WORKER_PID.get()?.as_raw_pid());
     let mut status = [0; 8 << 10];

@@ -1,13 +1,11 @@
-//! The files of tasks on another machine than their program's. The worker has made them a private
-//! directory, the *workspace*, unless it sees the program's directory.
+//! Manages the files of tasks that run on a different machine from their program. If the worker cannot see the program's directory, the tasks run in a private directory, the *workspace*.
 //!
-//! * `outputs` takes what a task has written into the named outputs, for its outcome.
+//! * `outputs` collects what a task has written to the program's declared output paths, and attaches it to the task's outcome.
 //! * `strays` finds files that tasks have left elsewhere, and `lookups` finds files that they have
 //!   searched for without success. Both become warnings in the program. `budget` limits how many
 //!   lookups are sent, and `lists` joins them.
 //!
-//! Paths are those of the program. A file is at that path below the workspace's root, and where the
-//! worker does not relocate, also at the path itself.
+//! Paths here are as the program sees them. Each file is stored at that path below the workspace's root. If the worker can use a mount namespace, the file also appears at the path itself.
 
 mod budget;
 mod lists;
@@ -58,13 +56,13 @@ const CACHE_DIRECTORIES: [&str; 8] =
 #[derive(Debug)]
 pub(crate) struct Workspace {
     layout: Layout,
-    /// `None` if the program has named no outputs.
+    /// `None` if the program has declared no output paths.
     outputs: Option<Mutex<OutputTracker>>,
     stray_scanner: Mutex<StrayScanner>,
     lookups: LookupRecorder,
 }
 
-/// Where the tasks of this executor run.
+/// How the program's paths map to this worker.
 #[derive(Debug)]
 struct Layout {
     /// The directory that stands for `/`. `None` if the worker sees the program's directory.
@@ -73,7 +71,7 @@ struct Layout {
     program_directory: PathBuf,
     has_shipped_files: bool,
     outputs: Vec<PathBuf>,
-    /// Why the program's files have other paths here, if so.
+    /// Why the worker cannot show the program's files at their original paths. `None` if it can.
     relocation_reason: Option<String>,
 }
 
@@ -85,11 +83,10 @@ pub(crate) struct Warning {
     text: String,
 }
 
-/// Mounts the program's files at their original paths, in a process that was forked from a
-/// template. For other processes the worker's helper does this.
+/// Mounts the program's files at their original paths. Only an executor that was forked from a template process calls this; other executors get their mounts before they are executed.
 ///
 /// # Errors
-/// As [`view::enter`].
+/// The same as those of [`view::enter`].
 pub fn enter_view() -> io::Result<()> {
     std::env::var_os(MOUNT_SETUP_DIRECTORY).map_or(Ok(()), |directory| view::enter(directory.as_ref()))
 }
@@ -97,7 +94,7 @@ pub fn enter_view() -> io::Result<()> {
 /// Opens the workspace of this executor, if it is on a real cluster.
 ///
 /// # Errors
-/// It cannot be read.
+/// The workspace's lists of paths or its outputs cannot be read.
 pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let Some(program_directory) = environment::program_directory().filter(|_| environment::is_remote()) else {
         return Ok(());
@@ -152,26 +149,25 @@ fn observe_call(call: Call<'_>) {
     }
 }
 
-/// For an interpreter: a task has read a variable that is not set.
+/// Called by an interpreter when a task has read an environment variable that is not set.
 pub fn note_unset_variable(name: &[u8]) {
     observe_call(Call::ReadsUnsetVariable(name));
 }
 
-/// For an interpreter: the program's own code depends on whether this file exists.
+/// Called by an interpreter when the program's own code checks whether this file exists.
 pub fn note_file_check(path: &Path) {
     let path = path.as_os_str().as_bytes();
     (!path.contains(&0)).then(|| observe_call(Call::Reads(path)));
 }
 
-/// For an interpreter: a task searches for a pattern of `glob`, which begins in `directory` unless
-/// it is absolute.
+/// Called by an interpreter when a task searches for a glob pattern. A relative pattern starts in `directory`.
 pub fn note_pattern(directory: &Path, pattern: &Path) {
     if let Some(workspace) = current() {
         workspace.lookups.note_pattern(&workspace.layout, directory, pattern);
     }
 }
 
-/// For an interpreter: the program's own code starts a command.
+/// Called by an interpreter when the program's own code starts a command.
 pub fn note_command() {
     if let Some(workspace) = current() {
         workspace.lookups.note_command(&workspace.layout);
@@ -205,8 +201,7 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
         .try_for_each(|directory| fs::create_dir(under_root(root, directory)))?;
     let mut file = File::create_new(under_root(root, path))?;
     file.write_all(text)?;
-    // Bytecode and numba's cache are reused if the modification time is equal. So the time is
-    // derived from the text's hash, between 1980 and 2014.
+    // Cached bytecode and numba's cache are valid only while the source's modification time is unchanged. So derive the time from the text's hash, as a date between 1980 and 2014.
     let [a, b, c, d, ..] = *blake3::hash(text).as_bytes();
     let seconds = 315_705_600 + u64::from(u32::from_le_bytes([a, b, c, d]) >> 2);
     file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))?;
@@ -229,15 +224,14 @@ impl Layout {
         self.outputs.iter().any(|output| path.starts_with(output))
     }
 
-    /// A path as the program would write it.
+    /// Shortens `path` for messages, by making it relative to the program's directory if it is inside.
     fn display_path<'a>(&self, path: &'a Path) -> &'a Path {
         path.strip_prefix(&self.program_directory).ok().filter(|rest| *rest != "").unwrap_or(path)
     }
 }
 
 impl Workspace {
-    /// Whether something is to be done at the end of the running task, even if others follow at
-    /// once.
+    /// Whether [`Self::end_task`] must be called after the running task, even if more tasks follow at once.
     #[inline]
     pub(crate) fn needs_end_task(&self) -> bool {
         self.outputs.is_some() || self.lookups.has_new_records()
@@ -248,22 +242,19 @@ impl Workspace {
         self.lookups.enter_batch(batch);
     }
 
-    /// Records that the running task has made calls. `is_single` means that it need not wait for
-    /// them.
+    /// Records that the running task has submitted a batch. `is_single` marks a single call, which the task might never wait for.
     pub(crate) fn record_calls(&self, batch: BatchId, is_single: bool) {
         for outputs in &self.outputs {
             lock(outputs).record_calls(batch, is_single);
         }
     }
 
-    /// Puts the outputs in place that come with the outcomes of a task's calls. Returns the
-    /// outcomes if that changes them.
+    /// Unpacks the output files that come with the outcomes of a task's calls. Returns the updated outcomes, if there are any.
     pub(crate) fn receive_outputs(&self, given: &OutcomeReply) -> Option<OutcomeReply> {
         unobserved(|| lock(self.outputs.as_ref()?).receive(given))
     }
 
-    /// Ends a task. Returns its outputs if they are to be sent, and adds the findings for the
-    /// program to `lookups` and `lines`.
+    /// Ends a task. Returns its output files if they are to be sent. Adds its file accesses to `lookups`, and warnings for the program to `lines`.
     pub(crate) fn end_task(
         &self,
         end: TaskEnd<'_>,
@@ -299,11 +290,11 @@ impl Workspace {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TaskEnd<'a> {
     pub(crate) task: StartedTaskRef,
-    /// Whether it has a value, so that its outputs count.
+    /// Whether the task has returned a value. Only then are its output files sent.
     pub(crate) has_value: bool,
-    /// Whether it is to run another round.
+    /// Whether the task is recurring and will run another round.
     pub(crate) recurs: bool,
-    /// Whether its result is an execution, which takes its place.
+    /// Whether the task has returned an execution, whose outcome becomes the task's own.
     pub(crate) forwards: bool,
     /// The executions in its result.
     pub(crate) executions: &'a [TaskId],

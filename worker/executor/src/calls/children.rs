@@ -40,7 +40,7 @@ struct State {
     parts: BTreeMap<u32, PartCalls>,
     /// Batches with missing outcomes.
     open_batches: BTreeMap<BatchId, ChildBatch>,
-    /// The number under which the cluster counts these batches together, for `n_jobs`.
+    /// Identifies this `Parallel` within the task, so that the cluster applies `n_jobs` to all its batches together.
     call_number: Option<u32>,
     /// Woken when the next segment arrives.
     waker: Option<Waker>,
@@ -101,8 +101,7 @@ impl ChildCalls {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Submits the calls in `cut`. This may wait for room, and making room may call back into
-    /// `self`, so no lock is held meanwhile.
+    /// Submits the calls in `arguments` as one batch. No lock is held meanwhile, because submitting may wait for earlier calls, whose outcomes call back into `self`.
     ///
     /// # Errors
     /// The calls are too large, or the task cannot submit.
@@ -114,15 +113,14 @@ impl ChildCalls {
         let call_number = state.call_number;
         let spec = calls.spec();
         let context = calls.context.clone();
-        // Dependencies are indexed from the part's first call; a batch indexes from its own.
+        // Dependencies are indexed from the part's first call, so rebase them to the batch's first call.
         for dependency in &mut arguments.dependencies {
             dependency.dependent_index -= calls.submitted;
         }
         let range = TaskRange::new(calls.submitted, calls.submitted + tasks);
         drop(state);
         let arrays = outbox.arrays_of(range);
-        // The worker keeps the arrays until the task has ended, and after that for the task's
-        // calls.
+        // The arrays can be released here, because the worker keeps them for as long as the task or its calls need them.
         outbox.release_keep_alives(range);
         let named_bytes = arguments.dependencies.len() * DEPENDENCY_BYTES + arrays.len() * ARRAY_REF_BYTES;
         let bytes = context.len() + arguments.segment.len() + named_bytes;
@@ -149,7 +147,7 @@ impl ChildCalls {
         Ok(())
     }
 
-    /// The id under which this requests outcomes: its address.
+    /// The id with which `self` subscribes to outcomes, which is its memory address.
     fn waiter_id(&self) -> usize {
         std::ptr::from_ref(self).addr()
     }
@@ -217,8 +215,7 @@ impl ChildCalls {
         }
     }
 
-    /// Blocks the task until `wanted` is available or `timeout` has passed. The task does not
-    /// resume in between, so it cannot be mistaken for the owner of another task's thread.
+    /// Blocks the task until `wanted` holds or `timeout` has passed. The task stays blocked between segments: if it resumed briefly, another task's thread could be attributed to it.
     fn wait_for(self: &Arc<Self>, wanted: WaitCondition, timeout: Option<Duration>) {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         Signal::with_current(|signal, waker| {
@@ -239,9 +236,9 @@ impl ChildCalls {
         });
     }
 
-    /// Registers `waker`. Returns `None` if `wanted` is here, otherwise the segments to wait for.
+    /// Registers `waker`. Returns `None` if the condition `wanted` holds, and otherwise the segments to wait for.
     fn poll_condition(self: &Arc<Self>, wanted: WaitCondition, waker: &Waker) -> Option<Vec<Awaited>> {
-        // Register before checking, so that a later arrival wakes it.
+        // Register the waker before checking, so that no arrival is missed.
         self.state().waker = Some(waker.clone());
         let is_there = self.inbox.lock_state().can_stop_waiting(wanted, self.inbox.rules());
         (!is_there).then(|| self.request_segments())

@@ -1,7 +1,6 @@
 //! Delivers the outcome of a task's call into its [`Promise`].
 //!
-//! An outcome arrives while the task waits for it. As long as a handle exists, other tasks of the
-//! process need not request it again.
+//! An outcome is delivered while a task waits for it. As long as a handle on the promise exists, other tasks of the process need not request that outcome again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -43,7 +42,7 @@ impl OutcomeSource for WorkerCaller {
     }
 
     fn fetch_large_result(&self, promise: &Arc<Promise>, reference: ResultReference) {
-        // The worker puts resident values into the outcomes that it gives.
+        // The worker inlines resident values before it delivers an outcome, so a remaining reference means that the value is lost.
         let reference = match reference {
             ResultReference::Blob(blob) => blob,
             ResultReference::Resident(resident) => {
@@ -77,8 +76,7 @@ fn withdraw_request(promise: &Promise) {
     tasks::unsubscribe(std::ptr::from_ref(promise).addr(), promise.awaited());
 }
 
-/// Blocks this thread's task on the outcomes `on`, until `signal` is given or `deadline` passes.
-/// The task gives up its slot meanwhile.
+/// Blocks this thread's task on the outcomes `on`, until `signal` is notified or `deadline` passes. The task gives up its slot meanwhile.
 ///
 /// # Errors
 /// The task cannot wait, or was cancelled meanwhile.

@@ -21,7 +21,7 @@ const TRACKED_CALLS_MAX: usize = 1 << 12;
 #[derive(Default)]
 struct TrackedCalls {
     task: Option<StartedTaskRef>,
-    /// In call order, starting at the first call that still has a handle and no outcome.
+    /// The promises in call order, from the first one that is neither settled nor dropped.
     unfinished: VecDeque<Weak<Promise>>,
 }
 
@@ -29,7 +29,7 @@ thread_local! {
     static TRACKED_CALLS: RefCell<TrackedCalls> = RefCell::default();
 }
 
-/// Passes `with` the calls of this thread's task that may be unfinished.
+/// Runs `action` on the list of the current task's calls that may be unfinished.
 fn with_unfinished_calls<R>(action: impl FnOnce(&mut VecDeque<Weak<Promise>>) -> R) -> R {
     let is_over = |promise: &mut Weak<Promise>| {
         promise.upgrade().is_none_or(|promise| promise.settled().is_some())
@@ -63,11 +63,11 @@ pub(super) fn before_wait(on: &[Awaited]) {
             promise.upgrade().is_some_and(|promise| promise.awaited() == *on)
         };
         let Some(at) = open.iter().take(PREFETCH_MAX).position(is_it) else { return Vec::new() };
-        // Earlier calls are not being read in order.
+        // The task has skipped the earlier calls, so stop tracking them.
         open.drain(..at);
         let near = open.iter().take(PREFETCH_MAX).filter_map(Weak::upgrade);
         let unasked: Vec<Arc<Promise>> = near.filter(|promise| !promise.is_outcome_expected()).collect();
-        // Request many at once, unless these are the last.
+        // Wait until many outcomes can be requested at once, unless only a few calls remain.
         let due = unasked.len() >= PREFETCH_MAX / 2 || open.len() <= PREFETCH_MAX;
         if due { unasked } else { Vec::new() }
     });

@@ -25,8 +25,7 @@ use crate::program::{self, CallFn, CallStatus, Callable, Codec, FutureConstructo
 use crate::workspace::OutputArchive;
 use crate::{panics, predicates};
 
-/// The largest encoded result, in bytes, that can go through the log: an outcome segment of one
-/// task must fit an entry.
+/// The largest encoded result, in bytes, that can go through the replicated log: one task's outcome must fit in one log entry.
 const RESULT_BYTES_MAX: usize = SEGMENT_BYTES_MAX - 1024;
 
 /// A result larger than this is stored with the worker as a blob, if the worker accepts it.
@@ -108,7 +107,7 @@ impl Functions {
         Some(format!("{label}{}", (bytes <= bytes_max).then(text)??))
     }
 
-    /// Applies `recurs`, if the batch has one, to a task's result.
+    /// Applies the batch's repeat condition, if it has one, to a task's result.
     #[inline]
     pub(super) fn apply_recurrence(
         &self,
@@ -145,8 +144,7 @@ pub(super) struct Completion {
     pub(super) executions: Vec<TaskId>,
 }
 
-/// Runs the `row`-th task of `segment`. Writes the outcome to `out`, and the list of arrays that it
-/// refers to to `names`.
+/// Runs the `row`-th task of `segment`. Writes the outcome to `out`. The arrays that the result refers to are listed in `array_refs`.
 #[inline]
 pub(super) fn run(
     functions: &Functions,
@@ -197,8 +195,7 @@ pub(super) fn fail(
     Completion { tag: write_failure(Err(cause), identity, out), executions: Vec::new() }
 }
 
-/// Calls a function that has stand-ins among its arguments. Not inlined, to keep the common path
-/// short.
+/// Calls a function with arguments that must first be read from blobs or from other tasks' outcomes. It is not inlined, to keep the common path short.
 #[inline(never)]
 fn run_with_stand_ins(
     call: CallFn,
@@ -238,7 +235,7 @@ pub(super) struct AsyncCall<'a> {
     pub(super) codec: Codec,
     pub(super) encoded_args: [&'a [u8]; ARITY_MAX],
     pub(super) arity: usize,
-    /// One bit for each argument that is a stand-in.
+    /// A bit is set for each argument that is only a reference to a blob or to other tasks' results.
     pub(super) stand_ins: u8,
 }
 
@@ -332,7 +329,7 @@ fn write_result_refs(
     codec::encode(&ResultRefs { worker, referenced_data, has_called_tasks }, array_refs)
 }
 
-/// Adds a task's outputs to the `names` of its outcome.
+/// Adds a task's output files to the `array_refs` of its outcome.
 #[cold]
 pub(super) fn add_outputs(identity: AttemptIdentity, collected: &OutputArchive, array_refs: &mut Vec<u8>) {
     let mut contents = ResultRefs::decode(array_refs).map(|array_refs| array_refs.referenced_data).unwrap_or_default();
@@ -379,7 +376,7 @@ pub fn store_pieces(pieces: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     CallStatus::Done
 }
 
-/// The tag of a stored result. Ensures that `names` identifies the worker.
+/// Returns the tag of a stored result, and makes sure that `array_refs` identifies the worker that stores it.
 fn stored_tag(identity: AttemptIdentity, array_refs: &mut Vec<u8>) -> u16 {
     if array_refs.is_empty() {
         // Encoding plain numbers cannot fail.
@@ -388,8 +385,7 @@ fn stored_tag(identity: AttemptIdentity, array_refs: &mut Vec<u8>) -> u16 {
     STORED
 }
 
-/// Hands a result to the worker, and waits a while if it has no room. Meanwhile the caller reads
-/// other results, which frees room, and this lane starts no task that would need more.
+/// Puts a result in the worker's blob store, and waits a while if the store is full. Meanwhile the program reads other results, which frees space, and this thread starts no task that would need more.
 #[expect(clippy::disallowed_methods, reason = "nobody says when there is room")]
 fn store_as_blob(result: &[&[u8]]) -> Result<BlobRef, Cause> {
     tasks::stop_timeout();
@@ -436,7 +432,7 @@ fn write_failure(result: Result<CallStatus, Cause>, identity: AttemptIdentity, o
     free_if_oversized(out);
     out.clear();
     if codec::encode(&failed, out).is_err() {
-        // No field can fail to encode. An empty string decodes as damage, not as a value.
+        // No field can fail to encode. If one did, the empty buffer would be read as corrupt data rather than as a value.
         out.clear();
     }
     ERROR

@@ -1,10 +1,6 @@
-//! Tasks that are futures. While one waits for other tasks, it holds neither a lane nor a thread.
+//! Tasks that are futures. While such a task waits for other tasks, it holds neither a thread nor a lane (a permit to run tasks).
 //!
-//! A lane's thread creates and polls the future. If it is pending on executions, it is suspended:
-//! the worker is told that the task blocks (`tasks`), and the thread moves on. Its waker queues it
-//! in `lanes`, and the next free lane resumes it, on any thread. If it is pending on something
-//! else, such as a timer or a socket, the cluster counts it as running, and the thread waits with
-//! it in its lane.
+//! A thread with a lane creates and polls the future. If the future waits for other tasks, it is suspended: the worker is told that the task blocks, and the thread moves on. When the future is woken, it is queued in `lanes` and resumed by the next thread with a free lane. If the future waits for something else, such as a timer or a socket, the task counts as running and keeps its thread and lane.
 //!
 //! The task's thread-locals (`context()`, its arrays, the panic hook's flag) are set for each poll.
 //! The process's background runtime drives timers and sockets.
@@ -135,7 +131,7 @@ impl FutureTask {
         CurrentTask::restore(&self.task, lane)
     }
 
-    /// Resumes the task. Returns like [`begin`].
+    /// Resumes the task. Returns `None` if it was suspended again.
     pub(super) fn resume(
         self: Box<Self>,
         current: &CurrentTask,

@@ -3,9 +3,7 @@
 //! * A thread runs tasks while it holds a *lane*. When its task blocks, it gives the lane to an
 //!   idle or a new thread.
 //! * A task that can resume gets the next free lane, before any new task starts.
-//! * If long-running tasks hold all lanes for a moment, it gets an extra lane, so that it does not
-//!   wait for unrelated tasks. No new task starts while extra lanes are in use, so the count
-//!   returns to normal as tasks end.
+//! * If long-running tasks hold all lanes, a resuming task gets an extra lane after a short delay, so that it does not wait for unrelated tasks. No new task starts while extra lanes are in use, so the count returns to normal as tasks end.
 //! * A task that is a future waits without a thread (`futures`). Any thread with a lane may resume
 //!   it.
 //! * If there is a *main* thread, other threads start tasks only while its task is blocked.
@@ -26,14 +24,13 @@ use super::load::{Load, LoadExit};
 /// Idle threads that are kept beyond one per lane, because many waits are short.
 const SPARE_THREADS: u32 = 4;
 
-/// How long a resuming task waits for a lane to change hands before it gets an extra one. Most
-/// tasks are shorter.
+/// How long a resuming task waits for a lane to become free before it gets an extra lane. Most tasks finish within this time.
 const EXTRA_LANE_DELAY: Duration = Duration::from_millis(2);
 
-/// If tasks keep resuming, a new task still starts after this long: they may be waiting for it.
+/// The longest that resuming tasks may delay the start of a new task. The limit is needed because they may be waiting for that task.
 const NEW_TASK_DELAY_MAX: Duration = Duration::from_millis(50);
 
-/// Hands out lanes, and work to do in them, to threads.
+/// Hands out lanes and work to threads.
 pub(super) struct Lanes {
     state: Mutex<State>,
     /// Signalled when a task may start or resume.
@@ -46,7 +43,7 @@ pub(super) struct Lanes {
 }
 
 struct State {
-    /// Loads that have room for another lane.
+    /// The loads (ranges of tasks) that further threads may join.
     queued_loads: VecDeque<Arc<ActiveLoad>>,
     /// Woken futures, in order.
     woken_futures: VecDeque<Box<FutureTask>>,
@@ -60,9 +57,9 @@ struct State {
     last_handover: Instant,
     /// Whether one of the resuming threads waits with a timeout.
     has_timed_waiter: bool,
-    /// When a load was last entered.
+    /// When a thread last started to work on a load.
     last_load_entered: Instant,
-    /// Threads that run a task or look for one.
+    /// The number of threads that run a task or wait for work.
     unblocked_threads: u32,
     /// Whether any thread may start a task: there is no main thread, or its task is blocked.
     any_thread_may_start: bool,
@@ -163,7 +160,7 @@ impl Lanes {
         self.main_thread.is_some()
     }
 
-    /// Lets no further task start, and makes [`Self::enter`] return `None`.
+    /// Lets no further task start, and makes [`Self::wait_for_work`] return `None`.
     pub(super) fn stop(&self) {
         self.state().is_stopped = true;
         self.resume_backlog.fetch_add(1, Ordering::Relaxed);
@@ -223,7 +220,7 @@ impl Lanes {
             let active =
                 may_begin.then(|| state.queued_loads.iter().find(|active| active.enter())).flatten();
             if let Some(active) = active.map(Arc::clone) {
-                // `has_room` held, and the lock was not released since.
+                // A regular lane was free, and the lock has been held since.
                 let lane = state.free_lanes.pop().unwrap_or_default();
                 state.last_load_entered = Instant::now();
                 return Some((Work::Begin(active), lane));
@@ -241,7 +238,7 @@ impl Lanes {
         let mut state = self.state();
         let is_it = |other: &Arc<ActiveLoad>| Arc::ptr_eq(other, active);
         match worked {
-            // A finished load must not be entered: its slot in the cell may soon hold another.
+            // No thread may join a finished load, because its slot in the memory shared with the worker may soon hold another load.
             LoadExit::Exhausted => state.queued_loads.retain(|other| !is_it(other)),
             LoadExit::Yielded if !state.queued_loads.iter().any(is_it) => {
                 state.queued_loads.push_front(Arc::clone(active));

@@ -32,17 +32,16 @@ use crate::collect::{OutcomeCollector, Outcome, Urgency};
 use crate::workspace::{self, TaskEnd, Workspace};
 use crate::{initializer, last_error, program, watch};
 
-/// How many errors of a load are formatted if only the history wants them.
+/// The most errors of a load that are formatted as text, if only the job's history would show them.
 const ERROR_TEXTS_MAX: u32 = 256;
 
-/// Arguments larger than this are not decoded a second time for the history, unless their task
-/// fails.
+/// Arguments larger than this are not formatted for the job's history unless their task fails, because formatting decodes them a second time.
 const FORMATTED_ARGUMENT_BYTES_MAX: usize = 16 << 10;
 
 /// A load with at least this many tasks is assumed to consist of short ones.
 const LARGE_LOAD_TASKS_MIN: u32 = 256;
 
-/// The common parts of the batches whose loads may come.
+/// The shared data of each batch for which the worker may send loads.
 pub(super) type Batches = BTreeMap<BatchId, Arc<Batch>>;
 
 /// The data that all loads of a batch share.
@@ -87,16 +86,16 @@ impl Batch {
     }
 }
 
-/// Tasks to run.
+/// A range of tasks that the worker has given to this executor, with their arguments.
 pub(super) struct Load {
     pub(super) sequence: u32,
     range: TaskRange,
     is_timed: bool,
-    /// Whether each of its tasks but the first takes the value of the one before it.
+    /// Whether each task after the first takes the previous task's result as an argument.
     chained: bool,
     identity: AttemptIdentity,
     batch: Arc<Batch>,
-    /// Each segment with its tasks, relative to the load's first.
+    /// The argument segments, each with its range of tasks, counted from the load's first task.
     segments: Vec<(TaskRange, Segment)>,
     inputs: InputOutcomes,
     /// Information about earlier tries of its tasks.
@@ -114,7 +113,7 @@ pub(super) enum LoadExit {
     Exhausted,
     /// Another task needs the lane to resume.
     Yielded,
-    /// The thread's last task blocked, and left the load at that point.
+    /// The thread's task blocked, which detached the thread from the load.
     Blocked,
 }
 
@@ -172,7 +171,7 @@ impl Load {
         })
     }
 
-    /// The task at `place`, counted from the load's first.
+    /// The id of the task at index `place` within the load.
     pub(super) fn task(&self, place: u32) -> TaskId {
         TaskId { batch: self.batch.id, index: self.range.start + place }
     }
@@ -272,8 +271,7 @@ impl Load {
         outcomes.begin_load(self.sequence, self.range, several_lanes);
     }
 
-    /// Takes and runs tasks in `lane`. Returns why it stopped, and the lane that the thread holds
-    /// by then.
+    /// Takes and runs tasks in `lane`. Returns why the thread stopped, and the lane that it holds by then.
     pub(super) fn run_tasks(
         &self,
         active: &Arc<ActiveLoad>,
@@ -283,7 +281,7 @@ impl Load {
     ) -> (LoadExit, u32) {
         context::set(&self.batch.context, self.batch.id);
         last_error::set_should_format(self.should_format_errors());
-        // A kill from before this load must not count against its first task.
+        // Check now, so that a subprocess that was killed earlier is not blamed on this load's first task.
         self.exit_if_subprocess_killed(executor);
         if let Some(workspace) = workspace::current() {
             workspace.enter_batch(self.batch.id);
@@ -463,7 +461,7 @@ impl Load {
         }
     }
 
-    /// Prepares the process, as a part of its first task. Returns the cause if tasks cannot run.
+    /// Runs the process's initializer, if any, as a part of the first task. Returns the cause if it fails.
     #[cold]
     fn run_initializer(&self, current: &CurrentTask, executor: &Arc<Executor>) -> Option<Box<Cause>> {
         let failed =
@@ -486,8 +484,7 @@ impl Load {
         }
     }
 
-    /// Appends a result to the batch's spool, if it has one. Results that refer to other data would
-    /// be of no use there.
+    /// Appends a result to the batch's spool (its crash recovery file), if it has one. Results that refer to arrays or executions are skipped, because they could not be recovered.
     #[inline]
     fn spool_result(
         &self,
@@ -501,8 +498,7 @@ impl Load {
         let Some(spool) = &self.batch.spool else { return };
         let task = current.id();
         let is_plain = ended.tag == DONE && ended.executions.is_empty() && array_refs.is_empty();
-        // A task may return a partial result when it cannot reach its program any more, or when it
-        // is cancelled.
+        // Do not spool after the worker has died or the task was cancelled, because the result may then be partial.
         if watch::is_worker_alive()
             && is_plain
             && !executor.waiters.is_cancelled(task)

@@ -33,7 +33,7 @@ const BUFFERED_PROGRESS_MAX: usize = NOTES_MAX / 2 - 1;
 #[derive(Default)]
 pub(super) struct Notes {
     state: Mutex<State>,
-    /// Held while sending, so that an ending task can wait for its lines and nothing else.
+    /// Held during a send, so that an ending task can wait until its lines are out without holding `state`.
     send_lock: Mutex<()>,
     /// Whether anything is buffered or being sent.
     has_pending: AtomicBool,

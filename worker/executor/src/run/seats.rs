@@ -1,14 +1,9 @@
-//! The state of a running task, which all its threads share, and the list of the tasks that a
-//! thread may belong to.
+//! A *seat* is the state of a running task, which all its threads share. The list of seats tells which task a thread belongs to.
 //!
 //! A task counts as blocked while any of its threads waits for an outcome, because its main thread
 //! may be waiting for that thread.
 //!
-//! Nothing marks which task has started a thread, and a pool's threads serve many tasks. So such a
-//! *helper thread* acts for a task only if no other task could own it. A task that blocks while the
-//! process has no helper threads is ruled out as an owner until it resumes. A task that may have
-//! some asks the worker to start no other task here meanwhile. Once there are helper threads, the
-//! tasks that were ruled out resume one after the other.
+//! A *helper thread* is a thread that a task has started. Nothing records which task that was, and a pool's threads serve many tasks. So a helper thread acts for a task only if no other task could own it. A task that blocks while the process has no helper threads is ruled out as an owner until it resumes. A task that may have helper threads asks the worker to start no other task in this process. Once there are helper threads, the tasks that were ruled out resume one at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -30,35 +25,32 @@ use super::tasks::{TaskCalls, TaskCallError};
 use super::threads::Executor;
 use super::waiters::{WaitId, WakeFn};
 
-/// How long a task or a thread waits for other tasks to leave the process. The wait is limited
-/// because those tasks may be waiting for it.
+/// How long a task or a helper thread waits for the process's other tasks to end. The limit prevents a deadlock if those tasks depend on the waiter.
 const SOLE_TASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Replaces [`SOLE_TASK_TIMEOUT`] until a helper thread has first looked up its task. A new thread
-/// that makes calls usually does so at once.
+/// The shorter form of [`SOLE_TASK_TIMEOUT`], used until some helper thread has asked which task owns it. A new thread that makes calls usually asks at once.
 const INITIAL_SOLE_TASK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The shared state of the task that a thread runs. The tasks of one load reuse it one after the
-/// other, until one blocks and keeps it.
+/// The shared state of the task that a thread runs. Consecutive tasks of a load reuse the same seat, until a task blocks and keeps the seat for itself.
 pub(super) struct Seat {
     pub(super) active_load: Arc<ActiveLoad>,
     /// The running task's index in its load plus one, or 0 if none runs.
     running_task: AtomicU32,
-    /// Whether `state` was used for the running task. If not, its end takes no lock.
+    /// Whether `state` was accessed for the running task. If not, the task can end without taking the lock.
     is_state_used: AtomicBool,
     state: Mutex<State>,
 }
 
 pub(super) struct State {
-    /// The lane that the task has, or had before its `pause`.
+    /// The lane (permit to run) that the task holds, or held before it blocked.
     lane: u32,
     /// The task's own thread.
     pub(super) thread: Pid,
-    /// Whether the task has blocked, and so has left its load.
+    /// Whether the task has ever blocked. Its outcome is then reported separately from its load.
     has_blocked: bool,
     /// Set while the task is blocked.
     pause: Option<PauseTimes>,
-    /// Whether it wants the process to itself.
+    /// Whether the task wants no other task to start in this process.
     reserves_process: bool,
     /// Whether the task is known to own no helper thread, and so is not listed in [`Seats`].
     owns_no_helpers: bool,
@@ -69,7 +61,7 @@ pub(super) struct State {
     /// [stuck](super::stalls).
     pub(super) stuck_on: Option<BlockedOn>,
     pub(super) calls: TaskCalls,
-    /// Outcomes that its futures await, whichever task requested them first.
+    /// The outcomes that the task's futures await, including any that another task requested first.
     pub(super) awaited: BTreeSet<Awaited>,
     /// Outcomes that the worker will deliver without another request.
     pub(super) watched: BTreeSet<Awaited>,
@@ -77,20 +69,20 @@ pub(super) struct State {
     pub(super) polling_since: Option<Instant>,
 }
 
-/// When a blocked task started, and when it blocked, by the cell's clock.
+/// When a blocked task started and when it blocked, on the monotonic clock that the worker also reads.
 #[derive(Debug, Clone, Copy)]
 struct PauseTimes {
     started_us: u64,
     blocked_at_us: u64,
 }
 
-/// The seats of the tasks that may own a thread.
+/// The seats of all tasks that could be the owner of a helper thread.
 #[derive(Default)]
 pub(super) struct Seats {
     list: Mutex<SeatList>,
     /// Signalled when a seat is removed.
     removed: Condvar,
-    /// Whether a helper thread has ever had to look up its task here.
+    /// Whether a helper thread has ever asked which task owns it.
     has_helper_threads: AtomicBool,
     /// How many more loads to return to the worker, because a task wants the process to itself. At
     /// most this many were already in flight. Further loads are run, since the worker has no other
@@ -166,7 +158,7 @@ impl Seats {
         list.add(seat);
     }
 
-    /// Up to `most` running tasks, each as its seat and its place.
+    /// Returns up to `most` running tasks, each as its seat and its index in the load.
     pub(super) fn running_tasks(&self, most: usize) -> Vec<(Arc<Seat>, u32)> {
         self.list().running_tasks(most)
     }
@@ -228,7 +220,7 @@ impl Seat {
         })
     }
 
-    /// The task at `place` of the load begins.
+    /// Marks the task at index `place` of the load as running.
     #[inline]
     pub(super) fn begin(&self, place: u32) {
         self.running_task.store(place + 1, Ordering::Release);
@@ -238,14 +230,12 @@ impl Seat {
     /// thread holds now.
     #[inline]
     pub(super) fn end(self: &Arc<Self>, executor: &Arc<Executor>, place: u32) -> Option<u32> {
-        // This pairs with `if_running`: either that sees that the task has ended, or this sees
-        // `is_used`.
+        // This pairs with `if_running`: either `if_running` sees that the task has ended, or this function sees `is_state_used`.
         self.running_task.store(0, Ordering::SeqCst);
         self.is_state_used.load(Ordering::SeqCst).then(|| self.lock(executor, place).end())?
     }
 
-    /// Locks the state. Only the task's own thread may use this, because only that knows that the
-    /// task still runs.
+    /// Locks the state. Only the task's own thread may call this, because other threads cannot be sure that the task still runs.
     pub(super) fn lock<'a>(
         self: &'a Arc<Self>,
         executor: &'a Arc<Executor>,
@@ -332,7 +322,7 @@ impl TaskGuard<'_> {
         }
     }
 
-    /// Has the worker deliver these outcomes, unless it was asked before.
+    /// Asks the worker to deliver these outcomes, except for those that were already requested.
     pub(super) fn watch(&mut self, mut of: Vec<Awaited>) {
         of.retain(|of| self.state.watched.insert(*of));
         for of in of.chunks(WATCHED_OUTCOMES_MAX) {
@@ -373,8 +363,7 @@ impl TaskGuard<'_> {
         wake: WakeFn,
         keeps_lane: bool,
     ) -> Result<WaitId, TaskCallError> {
-        // The task may have been ruled out, although another thread acts for it through its
-        // context.
+        // The task may have been ruled out as an owner of threads, yet another thread can act for it by entering its context.
         self.register_as_owner();
         self.state.last_wait_id += 1;
         let id = self.state.last_wait_id;
@@ -407,8 +396,7 @@ impl TaskGuard<'_> {
         self.block(false).map_err(|_| TaskCallError::NoThread)
     }
 
-    /// Ends a wait. After the last one the task resumes, which may take a moment. A future brings
-    /// the `lane` of its new thread.
+    /// Ends a wait. After its last wait the task resumes, which may take a moment. A resumed future passes the `lane` of the thread that now polls it.
     ///
     /// # Errors
     /// The task was cancelled.
@@ -458,7 +446,7 @@ impl TaskGuard<'_> {
         let task = self.task;
         let mut awaited: Vec<Awaited> = self.state.waits.values().flatten().copied().collect();
         if awaited.len() > BLOCKED_ON_OUTCOMES_MAX {
-            // A watch is sent only once.
+            // Outcomes beyond the limit are watched instead, because a watch is sent only once.
             self.watch(awaited.split_off(BLOCKED_ON_OUTCOMES_MAX));
         }
         if self.state.pause.is_some() {

@@ -1,10 +1,6 @@
 //! Frees the slot of a task that is stuck behind a blocked one.
 //!
-//! A task may wait for its calls while it fills a lazy static, or holds a lock. Another task of the
-//! process that needs the same lock would keep the slot that those calls need. So while tasks wait,
-//! a watchdog thread scans the running ones. A task is *stuck* if it sleeps on a lock in a static,
-//! or if all threads sleep so that only a blocked task can wake any. It then counts as blocked
-//! until it moves again. A task that waits for time, a file or the network is never stuck.
+//! A task may wait for its calls while it fills a lazy static, or holds a lock. Another task of the process that needs the same lock would keep the slot that those calls need. So while tasks wait, a watchdog thread scans the running ones. A task is *stuck* if it sleeps on a lock in a static, or if all threads are asleep and only a blocked task could wake them. It then counts as blocked until it runs again. A task that waits for a timer, a file or the network is never stuck.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,9 +18,7 @@ use super::threads::Executor;
 /// The time between scans while no task is stuck.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The time until a suspect is checked again; most locks are held more briefly. It is also the time
-/// between scans while tasks are stuck. It then grows whenever freeing a slot only gets the next
-/// task stuck too.
+/// How long the watchdog waits before it checks a seemingly stuck task again; most locks are released sooner. It is also the initial time between scans while tasks are stuck, which grows whenever a freed slot only gets another task stuck.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The pause after a scan is at least this many times the scan's duration, since a scan may cover
@@ -119,7 +113,7 @@ fn run_watchdog(executor: &Arc<Executor>) {
     }
 }
 
-/// Blocks the `suspects` that are still asleep.
+/// Scans the running tasks. Marks as stuck the `suspects` from the previous scan that are still asleep.
 fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>) -> ScanResult {
     let mut seen = ScanResult::default();
     let mut are_all_asleep = None;

@@ -66,8 +66,7 @@ impl InputOutcomes {
         last.is_some()
     }
 
-    /// The outcome of an execution that the load's tasks have waited for before starting. It has a
-    /// value, so there is no forwarding to follow.
+    /// Returns the outcome of an execution that the load's tasks waited for before they started. That outcome is a value, so it never forwards to another task.
     pub(super) fn awaited_outcome(&self, task: TaskId) -> Option<Bytes> {
         self.sent_with_load
             .get(&Awaited { task, follow: false })
@@ -105,7 +104,7 @@ impl InputOutcomes {
 }
 
 impl ResolvedArguments {
-    /// Resolves the strings whose bits are set in `which`.
+    /// Resolves each encoded argument whose bit is set in `which`.
     ///
     /// # Errors
     /// A blob is unavailable, or an outcome cannot be converted to the argument.

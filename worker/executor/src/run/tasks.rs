@@ -1,9 +1,6 @@
 //! A running task's interface to the cluster: submitting calls and waiting for their outcomes.
 //!
-//! A task that waits *blocks*: the finished outcomes of its load are sent, the rest of the load is
-//! closed, the worker is told, and the thread gives up its lane (`lanes`). The task's outcome is
-//! sent later, separately from its load. After the first block, a dedicated thread reads the
-//! worker's messages, because all other threads may be busy.
+//! A task that waits *blocks*. The executor then sends the finished outcomes of the task's load (its range of tasks), gives up the rest of the load, and tells the worker. The thread frees its lane, the permit to run tasks. The task's own outcome is sent later, separately. After the first block, a dedicated thread reads the worker's messages, because all other threads may be busy.
 
 mod calls;
 mod waits;
@@ -41,13 +38,13 @@ const POLL_TIME_MAX: Duration = Duration::from_millis(20);
 /// The executor of this process.
 static EXECUTOR: OnceLock<Arc<Executor>> = OnceLock::new();
 
-/// The task of a thread that has a lane.
+/// The task that this thread is running.
 pub(super) struct CurrentTask {
     seat: Arc<Seat>,
     index_in_load: Cell<u32>,
-    /// The thread's lane between tasks. While a task runs, its seat has the current lane.
+    /// The lane that the thread holds between tasks. While a task runs the lane can change, and `seat` has the current one.
     lane: Cell<u32>,
-    /// Whether its future is being polled by code that suspends the task on the outcomes it awaits.
+    /// Whether the executor itself is polling the task's future, and so can suspend the task if it awaits an outcome.
     is_polled_by_executor: Cell<bool>,
 }
 
@@ -97,20 +94,20 @@ impl CurrentTask {
         }
     }
 
-    /// The task at `place` of the load begins.
+    /// Marks the task at index `place` of the load as running.
     #[inline]
     pub(super) fn begin(&self, place: u32) {
         self.index_in_load.set(place);
         self.seat.begin(place);
     }
 
-    /// The task ends. Returns whether it has blocked, and so has left its load.
+    /// Ends the task. Returns whether it has ever blocked, in which case its outcome is reported separately from its load.
     #[inline]
     pub(super) fn end(&self, executor: &Arc<Executor>) -> bool {
         self.seat.end(executor, self.index_in_load.get()).map(|lane| self.lane.set(lane)).is_some()
     }
 
-    /// Calls `poll`, which polls the future of its task.
+    /// Calls `poll`, which polls the task's future, with `is_polled_by_executor` set.
     pub(super) fn with_polling_flag<R>(&self, poll: impl FnOnce() -> R) -> R {
         /// Restores the flag's previous value, even after a panic.
         struct Restore<'a>(&'a Cell<bool>, bool);
@@ -123,7 +120,7 @@ impl CurrentTask {
         poll()
     }
 
-    /// The lane that its thread has, once the task has ended or was suspended.
+    /// The lane that this thread holds. The value is valid only after the task has ended or was suspended.
     pub(super) fn lane(&self) -> u32 {
         self.lane.get()
     }
@@ -193,8 +190,7 @@ impl TaskHandle {
         current().map(|current| current.handle()).or_else(|| ENTERED_TASK.with_borrow(Clone::clone))
     }
 
-    /// The task for which this thread acts: the one that it runs or has entered, or else the only
-    /// one that can own the thread.
+    /// Finds the task for which this thread acts: the task that it runs, the task whose context it has entered, or the only task that could have started it.
     fn of_thread() -> Result<Self, TaskCallError> {
         if let Some(named) = Self::current_or_entered() {
             return Ok(named);
@@ -215,7 +211,7 @@ impl TaskHandle {
         )
     }
 
-    /// When the task will be ended, by its timeout or its deadline, as of now.
+    /// The earlier of the task's deadline and the current expiry of its timeout.
     fn deadline(&self) -> Option<Instant> {
         let deadline = self.seat.active_load.load.deadline(self.index_in_load);
         self.timeout_at().into_iter().chain(deadline).min()
@@ -247,7 +243,7 @@ fn with_task<R>(act: impl FnOnce(&mut TaskGuard<'_>) -> R) -> Result<R, TaskCall
 /// Why a task cannot submit or wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TaskCallError {
-    /// The caller is not on the task's own thread, in an interpreter.
+    /// The call was not made on the task's own thread, which an interpreter such as Python requires.
     #[error(
         "executions must be submitted and awaited on the task's own thread: do that before or \
          after the work is spread over threads"
@@ -315,7 +311,7 @@ fn was_cancelled(task: StartedTaskRef) -> bool {
     EXECUTOR.get().is_some_and(|executor| executor.waiters.was_cancelled(task))
 }
 
-/// The outcome of `task`, if it has come with the load of this thread's task.
+/// Returns the outcome of `task`, if the worker sent it along with the current task's arguments.
 pub fn outcome_sent_with_load(task: TaskId) -> Option<Bytes> {
     TaskHandle::current_or_entered()?.seat.active_load.load.inputs().awaited_outcome(task)
 }
@@ -425,7 +421,7 @@ pub fn cancel(batch: BatchId, tasks: TaskRange) {
 /// Ends this executor after the task that runs on its main thread. Its other tasks go to another
 /// executor.
 ///
-/// If that thread waits for the worker, it notices once a signal interrupts it.
+/// If the main thread is waiting for a message from the worker, it notices only when a signal interrupts that wait.
 pub fn retire() {
     if let Some(executor) = EXECUTOR.get().filter(|executor| executor.lanes.has_main_thread()) {
         executor.lanes.stop();
@@ -437,7 +433,7 @@ pub(super) fn stop_timeout() {
     _ = with_task(|guard| guard.lane().map(|lane| guard.executor.cell.stop_timeout_clock(lane)));
 }
 
-/// The task that runs on this thread, or whose context it has [entered](Token::enter).
+/// The task that runs on this thread, or whose context the thread has [entered](TaskToken::enter).
 pub fn current_token() -> Option<TaskToken> {
     let handle = TaskHandle::current_or_entered()?;
     let load = &handle.seat.active_load.load;

@@ -1,9 +1,6 @@
-//! The executor's main loop: reads messages, and runs loads on one lane or many.
+//! The executor's main loop. It reads messages and runs *loads*, which are ranges of tasks. The number of *lanes* is how many tasks may run at once.
 //!
-//! With one lane, the first thread both reads and runs tasks. The next load waits in the socket's
-//! buffer, so no other thread is woken between loads. With several lanes, threads take tasks from
-//! the same load, and the first thread only reads. One lane also switches to a dedicated reader
-//! thread once a task has waited for another.
+//! With one lane, the first thread both reads and runs tasks. The next load waits in the socket's buffer, so no other thread is woken between loads. With several lanes, threads take tasks from the same load, and the first thread only reads. An executor with one lane also starts a dedicated reader thread once a task has waited for another.
 //!
 //! A lane that finds a load exhausted moves to the next, while others may still run tasks of the
 //! first. The last lane to leave a load finishes it.
@@ -34,8 +31,7 @@ use crate::link::{Link, Reader};
 use crate::subprocesses::SubprocessMonitor;
 use crate::{environment, exit_with, panics, program, watch};
 
-/// Each blocked task has a thread. From this many threads on, growing the kernel's futex table
-/// saves more time than it costs.
+/// The number of threads at which growing the kernel's futex table pays off. It can be reached because each blocked task keeps a thread.
 const FUTEX_GROWTH_THREADS: u32 = 2048;
 
 /// Spawns a task thread.
@@ -63,9 +59,9 @@ pub(super) struct Executor {
     pub(super) notes: Notes,
     pub(super) rate_limit: RateLimit,
     pub(super) subprocesses: SubprocessMonitor,
-    /// Held by the thread that reads.
+    /// Locked by whichever thread reads the worker's messages.
     input: Mutex<WorkerInput>,
-    /// Whether a dedicated thread reads.
+    /// Whether a dedicated thread reads the worker's messages.
     has_reader_thread: AtomicBool,
     /// Task threads beside the first, blocked or not.
     spawned_threads: AtomicU32,
@@ -82,13 +78,12 @@ struct WorkerInput {
     batches: Batches,
 }
 
-/// Runs loads on a new thread until the worker says stop. The calling thread may be inside the
-/// program's runtime, or have a test's small stack.
+/// Runs loads on a new thread until the worker says stop. The calling thread is unsuitable, because it may be inside the program's async runtime or have a test's small stack.
 ///
 /// # Errors
 /// The worker violates the protocol.
 pub(crate) fn run_on_new_thread(link: Link, worker: Pid) -> io::Result<()> {
-    // Must happen here: the parent-death signal was set for this thread.
+    // This must run on the calling thread, because the parent-death signal was set for that thread.
     watch::watch(worker, link.reader.socket()?)?;
     own_threads::register_initial_thread();
     let ended = spawn(move || run(link, None, true))?.join();
@@ -99,7 +94,7 @@ pub(crate) fn run_on_new_thread(link: Link, worker: Pid) -> io::Result<()> {
     })
 }
 
-/// Like [`run_on_new_thread`], but on this thread, which starts all the tasks that it can.
+/// Like [`run_on_new_thread`], but runs on this thread, and starts tasks on it whenever possible.
 ///
 /// # Errors
 /// The worker violates the protocol.
@@ -140,7 +135,7 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
             executor.spawn_thread()?;
         }
         if is_native {
-            // `stalls` knows the reader by this name.
+            // The stall detector recognises the reader thread by this name.
             _ = rustix::thread::set_name(c"allhands-read");
         }
         return executor.read_messages();
@@ -163,7 +158,7 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
 /// Why the first thread stopped reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SingleThreadExit {
-    /// The worker said stop, or a task has retired the process.
+    /// The worker said stop, or a task has asked for the process to end.
     Stopped,
     /// A dedicated reader thread took over.
     ReaderStarted,
@@ -242,7 +237,7 @@ impl Executor {
         // The last lane to leave an exhausted load removes it, even if that lane was yielding.
         self.lanes.leave(active, lane, if over { LoadExit::Exhausted } else { worked });
         if over {
-            // A thread that also reads sends the outcomes before it blocks.
+            // The outcomes may stay buffered if this thread also reads messages, because it sends them before it waits for the next message.
             let sends = !self.has_reader_thread.load(Ordering::Relaxed);
             self.outcomes.finish_load(active.load.sequence, sends);
         }
@@ -349,8 +344,7 @@ impl Executor {
         Ok(None)
     }
 
-    /// Gives up `lane` because its task blocks, and tells the worker, after all earlier outcomes.
-    /// The task leaves its load, unless it `had_left` before.
+    /// Gives up `lane` because its task blocks, and tells the worker after sending all earlier outcomes. The task is detached from its load; `had_left` means that an earlier block has already done so.
     pub(super) fn suspend(
         self: &Arc<Self>,
         active: &Arc<ActiveLoad>,
@@ -386,8 +380,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Marks `lane` as idle in the cell. Unless the task `had_left` its load, no further task of
-    /// the load starts.
+    /// Marks `lane` as idle in the memory shared with the worker. If this is the task's first block, no further task of its load starts.
     fn mark_lane_idle(&self, active: &ActiveLoad, lane: u32, had_left: bool) {
         self.cell.set_idle(lane);
         if !had_left {

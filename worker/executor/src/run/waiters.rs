@@ -16,7 +16,7 @@ use crate::workspace;
 /// The most uncommitted batches that this process's tasks may have. Further calls block.
 const UNCOMMITTED_CALLS_MAX: usize = 1024;
 
-/// The most bytes in uncommitted batches, as for a client. A single batch may exceed it.
+/// The most bytes in uncommitted batches; programs have the same limit. A single batch may exceed it.
 const UNCOMMITTED_BYTES_MAX: usize = UNCOMMITTED_SUBMIT_BYTES_MAX;
 
 /// Called when an outcome arrives.
@@ -40,8 +40,7 @@ pub(super) struct Waiters {
     state: Mutex<State>,
     /// Signalled when a call is committed.
     committed: Condvar,
-    /// The number of entries in `cancelled`, `wakers` and `at_end`. Lets the common case skip the
-    /// lock.
+    /// The number of entries in `cancelled`, `cancel_wakers` and `end_callbacks`. If it is zero, the lock can be skipped.
     entry_count: AtomicUsize,
 }
 
@@ -147,8 +146,7 @@ impl Waiters {
         let callbacks = state.subscribers.remove(&given.awaited);
         state.polls.remove(&given.awaited);
         drop(state);
-        // If nobody waits, the requesting task may have ended, and its call's files must not be
-        // attributed to the next task.
+        // Unpack output files only if somebody waits. Otherwise the requesting task may have ended, and the files would be attributed to the next task.
         let received = callbacks.as_ref().and_then(|_| workspace::current()?.receive_outputs(given));
         for (_, told) in callbacks.into_iter().flatten() {
             told(received.as_ref().unwrap_or(given));
@@ -169,7 +167,7 @@ impl Waiters {
     }
 }
 
-/// Cancellation.
+/// Methods that track the cancellation of tasks.
 impl Waiters {
     fn update_entry_count(&self, state: &State) {
         let marked = state.cancelled.len() + state.cancel_wakers.len() + state.end_callbacks.len();
@@ -242,7 +240,7 @@ impl Waiters {
         self.update_entry_count(&state);
     }
 
-    /// Forgets a task that has ended, and runs its `at_end` callbacks.
+    /// Forgets a task that has ended, and runs its callbacks from [`Self::on_task_end`].
     #[inline]
     pub(super) fn forget(&self, task: StartedTaskRef) {
         if self.entry_count.load(Ordering::Relaxed) > 0 {
@@ -261,7 +259,7 @@ impl Waiters {
 
 /// The limit on uncommitted calls.
 impl Waiters {
-    /// Releases the room of the oldest `calls` calls, which are now committed.
+    /// Frees the capacity that the oldest calls had reserved. `calls` says how many are now committed.
     pub(super) fn release_committed(&self, calls: u32) {
         let mut state = self.state();
         let gone = state.uncommitted_sizes.len().min(calls as usize);

@@ -1,5 +1,4 @@
-//! Limits the lookups that the tasks of one batch send through the leader. Beyond the limit, a
-//! directory stands for its files.
+//! Limits how many lookups (reports of files that tasks tried to access) one batch sends through the leader. Beyond the limit, only one lookup per directory is sent.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,7 +10,7 @@ use super::Layout;
 /// The most lookups that are sent individually. They take about a megabyte.
 const LOOKUPS_MAX: usize = 10_000;
 
-/// The most directories that are sent. After that, the program's directory stands for all others.
+/// The most directories that get a lookup of their own. Further lookups are counted under the program's working directory.
 const DIRECTORIES_MAX: usize = 1000;
 
 #[derive(Debug, Default)]
@@ -30,8 +29,7 @@ impl LookupBudget {
         }
     }
 
-    /// What is sent for `lookup`, if anything. `probed` makes the lookup that stands for a
-    /// directory's files.
+    /// Returns the lookup to send in place of `lookup`, or `None` to drop it. `probed` builds the single lookup that summarises a directory.
     pub(super) fn admit(
         &mut self,
         layout: &Layout,

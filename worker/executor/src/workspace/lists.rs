@@ -1,5 +1,4 @@
-//! Joins the lookups of many tasks into lists. Those wait for the outcomes, so that the leader gets
-//! no message for each task.
+//! Joins the lookups (file accesses) of many tasks into lists. The lists are sent along with outcomes, so that the leader does not get a message per task.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Instant;
@@ -10,7 +9,7 @@ use allhands_common::wire::note::{
     LINE_BYTES_MAX, LOOKUPS_FIELD, Level, Line, NOTES_MAX, TaskMessage,
 };
 
-/// The size limit of a list. It leaves room in the log line for the field that names the list.
+/// The size limit of a list. A list is sent as a log line, which also needs room for a field with the list's id.
 const LIST_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
 
 #[derive(Debug)]
@@ -18,7 +17,7 @@ pub(crate) struct LookupLists {
     /// An id that distinguishes this executor from all others.
     sender_id: u64,
     sent_count: u64,
-    /// Each list with the first of its tasks.
+    /// The unsent lists, each with the first task that contributed to it.
     unsent: Vec<(StartedTaskRef, String)>,
 }
 

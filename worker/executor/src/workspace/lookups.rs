@@ -1,5 +1,4 @@
-//! Notes the files and variables that tasks look for, and that only their program may have. A task
-//! often handles a missing one without an error, and so returns a wrong result.
+//! Records the files and environment variables that tasks try to access, and that may exist only on the program's machine. A task often handles a missing one without an error, and so returns a wrong result.
 //!
 //! The [observer](allhands_os::observe) adds to a journal while a task runs. When the task has
 //! ended, its records become [lookups](allhands_calls::lookups) for the program.
@@ -39,18 +38,17 @@ const UNOBSERVABLE: u8 = 5;
 /// The tag of a record with the name of a loaded library.
 const LIBRARY_LOADED: u8 = 6;
 const VARIABLE_MISSING: u8 = 7;
-/// A file was missing, but it may only have been about to be replaced. Many libraries and commands
-/// check before they write.
+/// The tag of a record about a missing file that the task may only have been about to create. Many libraries and commands check for a file before they write it.
 const EXISTENCE_CHECKED: u8 = 8;
 
 thread_local! {
     static IGNORE_NEXT_LISTING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whose files tasks find at a path and below it.
+/// Where the files at and below a path come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PathOwner {
-    /// The directory is private, and stands for a directory of the program.
+    /// A private directory that takes the place of one of the program's directories.
     Workspace,
     /// The files are copies of the program's.
     Program,
@@ -60,14 +58,14 @@ pub(super) enum PathOwner {
 #[derive(Debug)]
 pub(super) struct LookupRecorder {
     journal: &'static Journal,
-    /// The records whose lookups are sent only once. Held while records are taken.
+    /// The records that were already reported, for the kinds that are reported only once. The lock is held while the journal is read.
     reported: Mutex<BTreeSet<Vec<u8>>>,
     budget: Mutex<LookupBudget>,
     owners: BTreeMap<PathBuf, PathOwner>,
     /// If the worker relocates files, the workspace's root, both as given and with symbolic links
     /// resolved.
     roots: Vec<PathBuf>,
-    /// The directories of the worker and of the interpreter, which have no file of the user's.
+    /// The worker's and the interpreter's directories, which contain none of the user's files.
     ignored_directories: Vec<PathBuf>,
     is_native: bool,
 }
@@ -113,8 +111,7 @@ impl LookupRecorder {
         })
     }
 
-    /// Notes that tasks of `batch` run now. The program may have made a file since an earlier batch
-    /// has missed it.
+    /// Starts a new journal period for `batch`. Missing files are then reported again, because the program may have created them since the last batch.
     pub(super) fn enter_batch(&self, batch: BatchId) {
         self.journal.set_period(batch.0);
     }
@@ -163,7 +160,7 @@ impl LookupRecorder {
         }
     }
 
-    /// Notes a call. It neither allocates nor locks.
+    /// Records an intercepted call of the C library. This function neither allocates nor locks.
     pub(super) fn observe(&self, layout: &Layout, call: Call<'_>) {
         let add = |tag, place: ResolvedPath<'_>| {
             self.journal.add(tag, &[place.worker_path.as_os_str().as_bytes()]);
@@ -249,16 +246,14 @@ impl LookupRecorder {
         self.note_unobservable(layout, "a task has started a command");
     }
 
-    /// Records that some lookups cannot be observed. A program that names files already knows that
-    /// workers lack its directory, so it gets no warning.
+    /// Records that some lookups cannot be observed. A program that ships files to its workers already knows that they lack its directory, so it gets no warning.
     pub(super) fn note_unobservable(&self, layout: &Layout, why: &str) {
         if layout.root.is_some() && !layout.has_shipped_files {
             self.journal.add(UNOBSERVABLE, &[why.as_bytes()]);
         }
     }
 
-    /// The lookups since the last call. `is_new` says whether the running task has made a file of
-    /// the outputs.
+    /// Returns the lookups since the last call. `is_new` tells whether a path is an output file that the running task has created.
     pub(super) fn take(&self, layout: &Layout, is_new: impl Fn(&Path) -> bool) -> Vec<Lookup> {
         let mut reported = lock(&self.reported);
         let mut all = Vec::new();
@@ -331,19 +326,18 @@ impl LookupRecorder {
 }
 
 impl ResolvedPath<'_> {
-    /// Whether the program may expect a file of its own where the worker's is.
+    /// Whether this path is in the program's directory, but leads to a file of the worker's machine.
     fn shadows_program_file(self) -> bool {
         self.is_in_program_dir && self.owner == PathOwner::Worker
     }
 }
 
-/// For an interpreter: the next listing of this thread is part of an import, or of a search that is
-/// noted as a whole.
+/// Makes this thread's next directory listing go unrecorded. An interpreter calls this if the listing is part of an import, or of a search that is recorded as a whole.
 pub fn skip_listing() {
     IGNORE_NEXT_LISTING.set(true);
 }
 
-/// Splits a pattern of `glob` before its first name with a wildcard.
+/// Splits a glob pattern before the first path component that has a wildcard.
 fn split_pattern(pattern: &[u8]) -> (&[u8], &[u8]) {
     let names = pattern.split_inclusive(|byte| *byte == b'/');
     pattern.split_at(names.take_while(|name| !has_wildcard(name)).map(<[u8]>::len).sum())
@@ -355,11 +349,11 @@ fn possible_file_names<'a>(argument: &'a [u8], separators: &'a [u8]) -> impl Ite
     [argument].into_iter().chain(words).filter(|it| (1..256).contains(&it.len()) && it[0] != b'-')
 }
 
-/// Whether the worker has put a file of the program at another path than this one.
+/// Whether the program's file for this path is on the worker, but was moved to a different path.
 fn is_relocated(layout: &Layout, ResolvedPath { worker_path, program_path, .. }: ResolvedPath<'_>) -> bool {
     let of_python = std::env::var_os(tree_root_variable(PYTHON_TREE)).filter(|root| !root.is_empty());
     let mut roots = layout.root.iter().cloned().chain(of_python.map(PathBuf::from));
-    // The worker's own files are there too, as links.
+    // The roots also contain links to the worker's own files, which do not count as moved.
     let is_other = |root: PathBuf| {
         under_root(&root, program_path)
             .canonicalize()
@@ -379,7 +373,7 @@ fn path_lookup(layout: &Layout, tag: u8, place: ResolvedPath<'_>) -> Option<Look
         EXISTENCE_CHECKED | FILE_MISSING | WORKER_FILE_USED if is_directory => return None,
         EXISTENCE_CHECKED if stat.is_some() && layout.is_output(place.program_path) => return None,
         _ if is_relocated(layout, place) => Kind::Relocated,
-        // A command may have written it.
+        // A command may have written the file, unobserved.
         EXISTENCE_CHECKED | FILE_MISSING | FILE_WRITTEN if is_left => Kind::Written,
         EXISTENCE_CHECKED | FILE_MISSING => Kind::Missing,
         WORKER_FILE_USED | PATTERN_SEARCHED if place.is_in_program_dir => Kind::WorkerLocalFile,
@@ -392,8 +386,7 @@ fn path_lookup(layout: &Layout, tag: u8, place: ResolvedPath<'_>) -> Option<Look
     Some(Lookup { kind, path: place.program_path.into(), found_on_worker, detail })
 }
 
-/// The paths that the program's loader would have tried for a library before the file that the task
-/// has loaded.
+/// The paths on the program's library path that precede the file that the task has loaded. On the program's machine, the loader might have used one of those.
 fn skipped_library_paths(name: &Path) -> Vec<PathBuf> {
     let directories = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
     let loaded = loaded::libraries();

@@ -1,5 +1,4 @@
-//! Collects what a task has written into the outputs, and resets them for the next task. A task
-//! with outputs has its process to itself, so every new file comes from it or from its calls.
+//! Collects the files that a task has written to the program's output paths, and resets those paths for the next task. A task with outputs has its process to itself, so every new file comes from that task or its calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata, Permissions};
@@ -23,8 +22,7 @@ use allhands_store::tree::under_root;
 
 use super::{Layout, TaskEnd, Warning};
 
-/// The most directories made by tasks that stay for later tasks, which may expect those of an
-/// initializer or an import. Each must be listed after every task.
+/// The most task-created directories that are kept for later tasks, which may rely on directories made by an initializer or an import. The limit exists because each is listed after every task.
 const DIRECTORIES_KEPT_MAX: usize = 64;
 
 /// The archive of a task's outputs.
@@ -34,20 +32,19 @@ pub(crate) enum OutputArchive {
     Stored(BlobRef),
 }
 
-/// The outputs of an executor.
+/// Tracks the contents of an executor's output paths.
 #[derive(Debug)]
 pub(super) struct OutputTracker {
-    /// The contents of the outputs at the start of each task: the program's directories, and the
-    /// named files in them.
+    /// What the output paths contain at the start of each task: the program's directories, and the files that it has shipped in them.
     baseline: BTreeMap<PathBuf, FileVersion>,
     directories_kept: usize,
-    /// Takes the outputs of the running task's calls.
+    /// Unpacks the output files that come back from the running task's calls.
     receiver: OutputReceiver,
     /// The running task's single calls whose outcomes have not arrived.
     unawaited_calls: BTreeSet<BatchId>,
 }
 
-/// Changes whenever a file does. `None` for a directory.
+/// A file's inode, size and modification time, for detecting changes. `None` for a directory.
 type FileVersion = Option<(u64, u64, i64, i64)>;
 
 fn file_version(stat: &Metadata) -> FileVersion {
@@ -62,7 +59,7 @@ impl OutputTracker {
         Ok(Self { baseline, directories_kept: 0, receiver, unawaited_calls })
     }
 
-    /// Counts the file or directory at `path` as one that was always there.
+    /// Adds the file or directory at `path` to the baseline, so that it is not taken for a task's output.
     pub(super) fn add_to_baseline(&mut self, root: &Path, path: &Path) {
         let stat = under_root(root, path).symlink_metadata();
         self.baseline.extend(stat.map(|stat| (path.to_owned(), file_version(&stat))));
@@ -120,7 +117,7 @@ impl OutputTracker {
         let first = files.peek().map(|(path, _)| layout.display_path(path).display());
         let open = first.as_ref().map(|_| proc::files_open_for_writing()).unwrap_or_default();
         if let Some(path) = first.as_ref().filter(|_| end.forwards) {
-            // Whoever follows a chain of executions gets only its last outcome.
+            // A caller that follows forwarded executions gets only the last outcome, and so misses this task's files.
             warn(
                 "forwarded",
                 format!(
@@ -231,7 +228,7 @@ fn new_receiver(layout: &Layout) -> OutputReceiver {
     receiver
 }
 
-/// All that is in the outputs of a private workspace.
+/// Lists all files and directories under the output paths. The list is empty if there is no private workspace.
 fn list_outputs(layout: &Layout) -> io::Result<BTreeMap<PathBuf, Metadata>> {
     let Some(root) = &layout.root else { return Ok(BTreeMap::new()) };
     let mut all = BTreeMap::new();

@@ -21,8 +21,7 @@ use super::{CACHE_DIRECTORIES, Layout, TaskEnd, Warning};
 /// task of a load.
 const PAUSE_TO_SCAN_RATIO: u32 = 50;
 
-/// If a scan takes longer than this, none is forced after the last task of a load. That takes
-/// thousands of private directories.
+/// If a scan takes longer than this, no extra scan is made after the last task of a range. Scans are only this slow with thousands of private directories.
 const SCAN_TIME_MAX: Duration = Duration::from_millis(5);
 
 /// The modification time that marks a private directory as unchanged. The kernel replaces it when
@@ -31,9 +30,9 @@ const UNCHANGED_MTIME: Duration = Duration::from_secs(315_705_600);
 
 #[derive(Debug)]
 pub(super) struct StrayScanner {
-    /// The private directories outside the outputs, with what they are known to have.
+    /// The workspace's directories outside the outputs, each with its entries at the last scan.
     directories: BTreeMap<PathBuf, Entries>,
-    /// Whether a task can write to the named files, which then are copies.
+    /// Whether tasks can modify the files that the program has shipped. Those files are then private copies.
     has_writable_copies: bool,
     /// How many shared libraries were checked.
     libraries_checked: usize,
@@ -81,7 +80,7 @@ impl StrayScanner {
         self.directories.contains_key(directory)
     }
 
-    /// Counts the file or directory at `path` as one that was always there.
+    /// Records the file or directory at `path` as known, so that it is not reported as a stray.
     pub(super) fn add_to_baseline(&mut self, root: &Path, path: &Path) {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else { return };
         let Ok(stat) = under_root(root, path).symlink_metadata() else { return };

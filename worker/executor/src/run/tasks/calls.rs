@@ -18,9 +18,7 @@ use super::{TaskCallError, with_task};
 use crate::run::seats::TaskGuard;
 use crate::{initializer, workspace};
 
-/// The most calls that one task may make one by one. Every coordinator keeps each until the task
-/// has ended, so that a retry finds it. That costs about 150 bytes a call, or a kilobyte if it has
-/// no plain value.
+/// The most calls that one task may submit individually. Every coordinator remembers each call until the task has ended, so that a retry finds it. That costs about 150 bytes a call, or a kilobyte if the call's outcome is not a plain value.
 pub(super) const CALLS_MAX: u32 = 1 << 21;
 
 /// Roughly how many calls may be unfinished. Each costs a kilobyte.
@@ -34,8 +32,7 @@ pub(in crate::run) struct TaskCalls {
     total: u32,
     /// Single calls that may be unfinished, oldest first.
     unchecked: VecDeque<BatchId>,
-    /// Single calls that were unfinished when last checked. They are checked again after those in
-    /// `open`.
+    /// Single calls that were unfinished when last checked. They are checked again after those in `unchecked`.
     to_recheck: VecDeque<BatchId>,
 }
 
@@ -44,7 +41,7 @@ impl TaskCalls {
         self.total == 0
     }
 
-    /// Counts a call. Returns its ordinal among equal calls, from 1.
+    /// Records a call. Returns how often the task has now made a call with this hash.
     fn add(&mut self, hash: [u8; 32]) -> Result<u32, TaskCallError> {
         if self.total == CALLS_MAX {
             return Err(TaskCallError::TooManyCalls);
@@ -71,8 +68,7 @@ impl TaskCalls {
 /// A batch of calls that a task submits.
 #[derive(Debug)]
 pub struct CallBatch {
-    /// The number that [`submit`] returned for the first of the batches with which this one shares
-    /// `n_jobs`.
+    /// Groups the batches that share one `n_jobs` limit. It is `None` for the first batch, and afterwards the number that [`submit`] returned for that batch.
     pub call_number: Option<u32>,
     pub spec: BatchSpec,
     /// The context of `map_with`, or empty.
@@ -83,8 +79,7 @@ pub struct CallBatch {
 }
 
 impl CallBatch {
-    /// The hash of functions and arguments. If threads may make calls in any order, it must include
-    /// the environment variables too.
+    /// Hashes the functions and arguments. If threads may make calls in any order, `with_variables` must be set, so that calls that differ only in their environment variables keep their ids.
     fn content_hash(&self, with_variables: bool) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a task");
         for function in &self.spec.functions {
@@ -102,8 +97,7 @@ impl CallBatch {
     }
 }
 
-/// Submits calls from this thread's task. Returns the batch's id, and the number under which other
-/// batches share its `n_jobs`.
+/// Submits calls from this thread's task. Returns the batch's id, and the call number that later batches use to share its `n_jobs` limit.
 ///
 /// # Errors
 /// No task runs on this thread, it was cancelled, or it has made too many calls.
@@ -121,7 +115,7 @@ fn submit_for(
     if executor.waiters.was_cancelled(parent) {
         return Err(TaskCallError::Cancelled);
     }
-    // Calls of different rounds get different ids.
+    // Each round of a recurring task gives its calls different ids.
     let earlier = load.earlier_tries(parent.position);
     let task = load.task(parent.position);
     let own = called.content_hash(executor.is_native);
@@ -178,8 +172,7 @@ pub fn requeue_unfinished(calls: impl Iterator<Item = BatchId>) {
     _ = with_task(|guard| guard.state.calls.to_recheck.extend(calls));
 }
 
-/// The call number of a group of batches that starts with `batch`. The top bit keeps it distinct
-/// from a session's numbers.
+/// Derives the call number for a group of batches from its first batch. The top bit is set, so that the number differs from those that programs assign.
 fn call_number(batch: BatchId) -> u32 {
     let [a, b, c, d, ..] = batch.0;
     u32::from_le_bytes([a, b, c, d]) | 1 << 31

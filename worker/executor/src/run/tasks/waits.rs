@@ -43,7 +43,7 @@ pub fn block_while(
     blocked.resume()
 }
 
-/// A wait of this thread.
+/// A handle on a wait that this thread has begun.
 struct WaitHandle {
     task: TaskHandle,
     wait_id: WaitId,
