@@ -5,7 +5,7 @@
 //! cargo run --release --example files
 //! ```
 //! On a cluster of several machines the files have to lie where all of them find them:
-//! `files DIRECTORY_FLAGS` names such a place.
+//! `files DIRECTORY` names such a place.
 
 use std::fs;
 use std::path::PathBuf;

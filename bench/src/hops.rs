@@ -148,7 +148,8 @@ pub(crate) fn be_hop(words: &[String]) -> ExitCode {
 fn bind(directory: &Path, name: &str) -> anyhow::Result<Endpoint> {
     let authority = Authority::load(&directory.join("authority"))?;
     let now = SystemTime::now();
-    let files = authority.issue(Role::Worker, name, Validity::for_days(now, 1), PathBuf::from(name))?;
+    let files =
+        authority.issue(Role::Worker, name, Validity::for_days(now, 1), PathBuf::from(name))?;
     let identity = Identity::verify(&files, now)?;
     Ok(Endpoint::bind(identity, (IpAddr::V4(Ipv4Addr::LOCALHOST), 0).into())?)
 }

@@ -1,4 +1,5 @@
-//! The definition of the command line. Parsing resolves no host names, and reads no file except the one that `--config` names (see `config_file`).
+//! The definition of the command line. Parsing resolves no host names, and reads no file except the
+//! one that `--config` names (see `config_file`).
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -30,12 +31,13 @@ mod units;
 
 use config_file::ConfigFile;
 pub(crate) use kubernetes::{InitKubernetes, KubernetesCommand, PreparePodArgs, StartPodArgs};
-pub(crate) use launch::{Destination, HostCommand, UpArgs, ClusterDirArgs};
+pub(crate) use launch::{ClusterDirArgs, Destination, HostCommand, UpArgs};
 pub(crate) use member::{DrainArgs, MemberCommand, RecoverArgs, SafeToStopArgs};
-pub(crate) use scale::{WORKER_NAME_VARIABLE, ScaleArgs};
+pub(crate) use scale::{ScaleArgs, WORKER_NAME_VARIABLE};
 pub(crate) use target::{BatchSelector, CancelTarget, TaskSelector};
 pub(crate) use trust::{
-    CreateToken, IdentityCommand, JoinArgs, JoinScriptArgs, RevokeIdentity, RevokeToken, SpotProvider, TokenCommand,
+    CreateToken, IdentityCommand, JoinArgs, JoinScriptArgs, RevokeIdentity, RevokeToken,
+    SpotProvider, TokenCommand,
 };
 pub(crate) use units::Resource;
 
@@ -145,7 +147,8 @@ pub(crate) enum CacheCommand {
     Clear(ClearCacheArgs),
 }
 
-/// Selects the cache to query: a cluster's cache, or the local cache of programs that run without a cluster.
+/// Selects the cache to query: a cluster's cache, or the local cache of programs that run without a
+/// cluster.
 #[derive(Debug, Args)]
 #[command(mut_arg("cluster", make_optional))]
 pub(crate) struct CacheArgs {
@@ -584,12 +587,14 @@ fn parse_address(text: &str) -> Result<String, String> {
     host_port::split_host_port(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
-/// Checks that `text` is a list of addresses or an `exec:` command that prints such a list, and returns `text` unchanged.
+/// Checks that `text` is a list of addresses or an `exec:` command that prints such a list, and
+/// returns `text` unchanged.
 fn parse_addresses(text: &str) -> Result<String, String> {
     host_port::check_list(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
 }
 
-/// Returns the parser for how many days an identity is valid. An identity must not outlive its certificate authority.
+/// Returns the parser for how many days an identity is valid. An identity must not outlive its
+/// certificate authority.
 fn validity_days_parser() -> RangedU64ValueParser<u32> {
     RangedU64ValueParser::new().range(1..=u64::from(AUTHORITY_VALID_DAYS))
 }
@@ -601,7 +606,8 @@ fn parse_cluster(text: OsString) -> Result<OsString, &'static str> {
     if text.to_string_lossy().trim().is_empty() { Err(hint) } else { Ok(text) }
 }
 
-/// Parses a coordinator's number. The range is limited because the number is packed into the low half of the integer by which successive leaders are ordered.
+/// Parses a coordinator's number. The range is limited because the number is packed into the low
+/// half of the integer by which successive leaders are ordered.
 fn parse_coordinator_id(text: &str) -> Result<CoordinatorId, &'static str> {
     let id: u16 = text.parse().map_err(|_| "expected a number from 1 to 65535")?;
     if id == 0 { Err("coordinators are numbered from 1") } else { Ok(CoordinatorId(id.into())) }

@@ -1,6 +1,7 @@
 //! `allhands coordinator`: builds the configuration, and runs a coordinator until it is stopped.
 //!
-//! The coordinator reports its progress on standard output: that it is ready, what it is waiting for, and which coordinator is the leader.
+//! The coordinator reports its progress on standard output: that it is ready, what it is waiting
+//! for, and which coordinator is the leader.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -23,7 +24,8 @@ use crate::args::CoordinatorArgs;
 use crate::directory::{self, PRIVATE_MODE};
 use crate::{http, operator, output, shutdown, systemd};
 
-/// How long a state must last before it is printed. This is longer than it takes to detect a lost leader and elect a new one, so stale state from before a restart is not printed.
+/// How long a state must last before it is printed. This is longer than it takes to detect a lost
+/// leader and elect a new one, so stale state from before a restart is not printed.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// The index of the Raft log entry that lists the cluster's initial members.
@@ -34,7 +36,9 @@ pub(crate) fn run(command: &CoordinatorArgs) -> anyhow::Result<()> {
     let config = build_config(command)?;
     // Lock before opening anything: opening may truncate a file that another process is writing.
     let _lock = directory::lock(&command.dir, "lock", "a coordinator")?;
-    // Raft and the core loop share one thread. A proposal passes through some twenty async tasks of a few microseconds each, so switching threads would cost more than the work. Disk I/O, the dashboard and most connections use other threads.
+    // Raft and the core loop share one thread. A proposal passes through some twenty async tasks of
+    // a few microseconds each, so switching threads would cost more than the work. Disk I/O, the
+    // dashboard and most connections use other threads.
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let shutdown = shutdown::shutdown_signal()?;
         serve(config, command, shutdown).await
@@ -56,7 +60,8 @@ fn build_config(command: &CoordinatorArgs) -> anyhow::Result<Config> {
         command.id
     );
     directory::create(&command.dir, PRIVATE_MODE)?;
-    // The subdirectories are private even if the data directory already existed and is world-readable.
+    // The subdirectories are private even if the data directory already existed and is
+    // world-readable.
     for inner in ["raft", "segments", "programs", "cache", "history"] {
         directory::create(&command.dir.join(inner), PRIVATE_MODE)?;
     }
@@ -149,7 +154,8 @@ async fn serve(
     ended
 }
 
-/// While this coordinator is not yet admitted to the cluster, prints each new reason why it is waiting.
+/// While this coordinator is not yet admitted to the cluster, prints each new reason why it is
+/// waiting.
 async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let own_id = config.id;
     let mut admission = coordinator.admission();
@@ -225,14 +231,16 @@ impl Display for IdList<'_> {
     }
 }
 
-/// Prints which coordinator is the leader, once leadership is stable. If there is no leader yet, first prints that this coordinator is waiting for a majority.
+/// Prints which coordinator is the leader, once leadership is stable. If there is no leader yet,
+/// first prints that this coordinator is waiting for a majority.
 async fn announce_leader(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let own_id = config.id;
     let mut leadership = coordinator.leadership();
     let mut has_announced_wait = false;
     loop {
         let Leadership { leader, am_leader } = *leadership.borrow_and_update();
-        // If this coordinator is the leader, a majority has confirmed that. Any other state may be stale, so wait to see whether it lasts.
+        // If this coordinator is the leader, a majority has confirmed that. Any other state may be
+        // stale, so wait to see whether it lasts.
         if !am_leader && let Ok(changed) = timeout(SETTLE_TIME, leadership.changed()).await {
             changed
                 .ok()
@@ -240,7 +248,9 @@ async fn announce_leader(config: &Config, coordinator: &Running) -> anyhow::Resu
             continue;
         }
         match leader.map(|leader| leader.id) {
-            Some(_) if am_leader => return output::print_line(format_args!("coordinator {own_id} leads")),
+            Some(_) if am_leader => {
+                return output::print_line(format_args!("coordinator {own_id} leads"));
+            }
             Some(leader) if leader != own_id => {
                 return output::print_line(format_args!(
                     "coordinator {own_id} follows coordinator {leader}"

@@ -1,7 +1,8 @@
 //! A coordinator's monitoring endpoints (`--http`): `/healthz` says whether it takes part in the
 //! cluster, and `/metrics` is for Prometheus.
 //!
-//! The metrics are computed from admin requests at each scrape, so only the leader reports cluster-wide metrics.
+//! The metrics are computed from admin requests at each scrape, so only the leader reports
+//! cluster-wide metrics.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -26,7 +27,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 /// The content type that Prometheus expects.
-const OPEN_METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const OPEN_METRICS_CONTENT_TYPE: &str =
+    "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The routes that need no login.
 pub(crate) fn router(observer: Observer) -> Router {
@@ -81,22 +83,34 @@ impl Metrics {
         let raft = observer.raft_status();
         metrics.add_unlabelled_gauge("raft_term", "Raft term of the last known leader", raft.term);
         let leads = u64::from(raft.is_leader);
-        metrics.add_unlabelled_gauge("raft_is_leader", "Whether this coordinator is the leader", leads);
+        metrics.add_unlabelled_gauge(
+            "raft_is_leader",
+            "Whether this coordinator is the leader",
+            leads,
+        );
         let help = "Index of the last log entry applied on this coordinator";
         metrics.add_unlabelled_gauge("raft_last_applied_index", help, raft.applied);
         let help = "Index of the last log entry removed by compaction";
         metrics.add_unlabelled_gauge("raft_last_purged_index", help, raft.purged);
         // Only the leader serves these requests; a follower responds with a redirect to the leader.
-        if let Some(AdminResponse::Status(status)) = observer.request_as_operator(AdminRequest::Status).await {
+        if let Some(AdminResponse::Status(status)) =
+            observer.request_as_operator(AdminRequest::Status).await
+        {
             metrics.add_status(&status);
         }
-        if let Some(AdminResponse::Jobs(jobs)) = observer.request_as_operator(AdminRequest::Jobs).await {
+        if let Some(AdminResponse::Jobs(jobs)) =
+            observer.request_as_operator(AdminRequest::Jobs).await
+        {
             metrics.add_jobs(&jobs);
         }
-        if let Some(AdminResponse::Usage(usage)) = observer.request_as_operator(AdminRequest::Usage).await {
+        if let Some(AdminResponse::Usage(usage)) =
+            observer.request_as_operator(AdminRequest::Usage).await
+        {
             metrics.add_usage(&usage);
         }
-        if let Some(AdminResponse::Blobs(blobs)) = observer.request_as_operator(AdminRequest::Blobs).await {
+        if let Some(AdminResponse::Blobs(blobs)) =
+            observer.request_as_operator(AdminRequest::Blobs).await
+        {
             let all = blobs.blobs.len() as u64 + blobs.omitted;
             metrics.add_unlabelled_gauge(
                 "blobs",
@@ -127,12 +141,20 @@ impl Metrics {
         self.add_unlabelled_gauge("workers_refusing", help, refuse as u64);
         let connected = status.workers.iter().filter(|worker| worker.present);
         let slots = connected.map(|worker| u64::from(worker.resources.cpus)).sum();
-        self.add_unlabelled_gauge("slots", "Tasks that the connected workers can run at once", slots);
+        self.add_unlabelled_gauge(
+            "slots",
+            "Tasks that the connected workers can run at once",
+            slots,
+        );
         let help = "Idle slots of workers that accept tasks";
         self.add_unlabelled_gauge("slots_idle", help, status.idle_slots.into());
         let tasks = [("waiting", status.pending), ("running", status.running)];
         let tasks = tasks.map(|(state, count)| (vec![("state", state.into())], count));
-        self.add_gauge("tasks", "Unfinished tasks; those assigned to a worker count as running", tasks);
+        self.add_gauge(
+            "tasks",
+            "Unfinished tasks; those assigned to a worker count as running",
+            tasks,
+        );
     }
 
     fn add_jobs(&mut self, Jobs { jobs, omitted }: &Jobs) {
@@ -216,7 +238,12 @@ impl Metrics {
     }
 
     /// Registers a gauge with one value for each set of labels.
-    fn add_gauge(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, u64)>) {
+    fn add_gauge(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (Labels, u64)>,
+    ) {
         let family = Family::<Labels, Gauge>::default();
         for (labels, value) in values {
             family.get_or_create(&labels).set(i64::try_from(value).unwrap_or(i64::MAX));
@@ -224,7 +251,12 @@ impl Metrics {
         self.0.register(name, help, family);
     }
 
-    fn add_counter(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, u64)>) {
+    fn add_counter(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (Labels, u64)>,
+    ) {
         let family = Family::<Labels, Counter>::default();
         for (labels, value) in values {
             family.get_or_create(&labels).inc_by(value);

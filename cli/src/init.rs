@@ -20,7 +20,8 @@ use crate::args::InitArgs;
 use crate::{directory, output};
 
 pub(crate) fn run(command: &InitArgs) -> anyhow::Result<()> {
-    let made = if command.add.is_empty() { create_cluster(command)? } else { add_identities(command)? };
+    let made =
+        if command.add.is_empty() { create_cluster(command)? } else { add_identities(command)? };
     output::print(&made, command.json)
 }
 
@@ -31,7 +32,8 @@ struct InitReport {
     dir: PathBuf,
     addresses: Vec<String>,
     identities: Vec<IdentityView>,
-    /// The directory that holds a newly created issuer (an intermediate certificate authority). The user must still copy the issuer's files to the coordinators.
+    /// The directory that holds a newly created issuer (an intermediate certificate authority). The
+    /// user must still copy the issuer's files to the coordinators.
     issuer: Option<PathBuf>,
     /// Whether a new cluster was created, as opposed to identities being added to an existing one.
     #[serde(skip)]
@@ -105,7 +107,8 @@ fn add_identities(command: &InitArgs) -> anyhow::Result<InitReport> {
     })
 }
 
-/// The `--add` value that creates the issuer, the intermediate authority with which coordinators sign certificates for holders of join tokens.
+/// The `--add` value that creates the issuer, the intermediate authority with which coordinators
+/// sign certificates for holders of join tokens.
 const ISSUER_KEYWORD: &str = "issuer";
 
 /// The identities of a new cluster.
@@ -192,7 +195,8 @@ impl<'a> Issuer<'a> {
         directory::write_private(&files.directory.join("cert.pem"), &files.cert_pem)
     }
 
-    /// Creates the intermediate authority that certifies nodes joining with a token, and copies it into each coordinator's identity directory under `self.dir`.
+    /// Creates the intermediate authority that certifies nodes joining with a token, and copies it
+    /// into each coordinator's identity directory under `self.dir`.
     fn create_intermediate(&self) -> anyhow::Result<()> {
         self.authority.create_intermediate()?.save(self.dir)?;
         for entry in std::fs::read_dir(self.dir)? {
@@ -204,9 +208,11 @@ impl<'a> Issuer<'a> {
         Ok(())
     }
 
-    /// Copies the intermediate authority's files, if they exist, into a coordinator's identity directory.
+    /// Copies the intermediate authority's files, if they exist, into a coordinator's identity
+    /// directory.
     fn install_intermediate(&self, coordinator: &Path) -> anyhow::Result<()> {
-        for file in issuing::ISSUER_FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists())
+        for file in
+            issuing::ISSUER_FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists())
         {
             let to = coordinator.join(file.file_name().unwrap_or_default());
             if !to.exists() {
@@ -217,7 +223,8 @@ impl<'a> Issuer<'a> {
         Ok(())
     }
 
-    /// Issues each identity in `names` that does not exist yet. Also creates the intermediate authority if there is none.
+    /// Issues each identity in `names` that does not exist yet. Also creates the intermediate
+    /// authority if there is none.
     pub(crate) fn issue_missing(&self, names: Vec<(Role, String)>) -> anyhow::Result<()> {
         if !issuing::ISSUER_FILES.iter().any(|name| self.dir.join(name).exists()) {
             self.create_intermediate()?;
@@ -283,7 +290,9 @@ impl Display for InitReport {
         let all = addresses.join(",");
         writeln!(f, "cluster {} in {dir}\n", self.cluster)?;
         writeln!(f, "Copy each folder, as a whole, to its machine, and start there:")?;
-        for (number, (identity, at)) in self.identities_with_role(Role::Coordinator).zip(&addresses).enumerate() {
+        for (number, (identity, at)) in
+            self.identities_with_role(Role::Coordinator).zip(&addresses).enumerate()
+        {
             let (host, port) = at.rsplit_once(':').unwrap_or((at, "7100"));
             let any = if host.starts_with('[') { "[::]" } else { "0.0.0.0" };
             writeln!(f, "  {}", identity.path.display())?;

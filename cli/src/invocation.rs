@@ -1,4 +1,5 @@
-//! Builds the command line with which this process starts another `allhands` process from its own executable.
+//! Builds the command line with which this process starts another `allhands` process from its own
+//! executable.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -13,7 +14,8 @@ pub(crate) struct Invocation {
 }
 
 impl Invocation {
-    /// Finds the leading arguments by comparing this process's arguments with `words`, which were passed to [`main_with`](crate::main_with).
+    /// Finds the leading arguments by comparing this process's arguments with `words`, which were
+    /// passed to [`main_with`](crate::main_with).
     pub(crate) fn new(words: &[OsString]) -> Self {
         let all = std::env::args_os();
         let before = (all.len() + 1).saturating_sub(words.len().max(1));

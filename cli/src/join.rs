@@ -22,7 +22,8 @@ use crate::directory;
 use crate::init::{is_missing_or_empty, write_addresses};
 use crate::output;
 
-/// The fixed data port of cloud workers, so that a firewall rule can allow it. The Ansible playbooks use the same port.
+/// The fixed data port of cloud workers, so that a firewall rule can allow it. The Ansible
+/// playbooks use the same port.
 const DATA_PORT: u16 = 7102;
 
 /// The instance metadata service of AWS and Azure.
@@ -249,8 +250,13 @@ mod tests {
     fn generated_worker_setup_script_and_its_config_both_parse() {
         let coordinators = r"exec:cloud-tool 'it\s' | sed 's/$/:7100/'";
         let token: JoinToken = format!("{}.{}", "0a".repeat(16), "0b".repeat(32)).parse().unwrap();
-        let script =
-            cloud_init_script(coordinators, &token, None, Some(SpotProvider::Aws), toml::Table::new());
+        let script = cloud_init_script(
+            coordinators,
+            &token,
+            None,
+            Some(SpotProvider::Aws),
+            toml::Table::new(),
+        );
         let (variables, _) = script.split_once("set -eu").unwrap();
         let read = format!("{variables}\nprintf %s \"$configuration\"");
         let read = Command::new("sh").args(["-c", &read]).output().unwrap().stdout;

@@ -1,6 +1,7 @@
 //! `allhands kubernetes`: the helper commands for the Helm chart in `packaging/chart`.
 //!
-//! The `secrets` module runs on the user's machine and uses `kubectl`. The `volume` and `pool` modules run in pods, which have no `kubectl`, so they call the API server through `api`.
+//! The `secrets` module runs on the user's machine and uses `kubectl`. The `volume` and `pool`
+//! modules run in pods, which have no `kubectl`, so they call the API server through `api`.
 
 mod api;
 mod pool;

@@ -4,7 +4,8 @@
 //! what it runs. Data goes to standard output, everything else to standard error; `exit` lists the
 //! exit codes.
 //!
-//! This crate is a library so that other programs can embed the command. The benchmark binary does so to run the daemons of the cluster that it measures.
+//! This crate is a library so that other programs can embed the command. The benchmark binary does
+//! so to run the daemons of the cluster that it measures.
 
 mod args;
 mod coordinator;
@@ -91,7 +92,8 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
     })
 }
 
-/// Sends an admin request to the cluster in `directory`, which `allhands init` or `allhands dev` created.
+/// Sends an admin request to the cluster in `directory`, which `allhands init` or `allhands dev`
+/// created.
 ///
 /// # Errors
 /// The addresses or the admin identity cannot be read, no leader responds within a few seconds, or

@@ -7,27 +7,30 @@
 //! 2. `admin` in the cluster's directory, if `--cluster` or `ALLHANDS_CLUSTER` names a directory;
 //! 3. `ALLHANDS_IDENTITY`, if it is an admin's;
 //! 4. the directory `admin` next to the directory that `ALLHANDS_IDENTITY` names;
-//! 5. the identity that a program would use: `ALLHANDS_IDENTITY`, or else `client` in the cluster's directory.
+//! 5. the identity that a program would use: `ALLHANDS_IDENTITY`, or else `client` in the cluster's
+//!    directory.
 //!
-//! If no cluster is named, the cache commands use the local cache directory, in which programs that run without a cluster keep results.
+//! If no cluster is named, the cache commands use the local cache directory, in which programs that
+//! run without a cluster keep results.
 
 use std::path::{Path, PathBuf};
 
 use allhands_common::net::access::Role;
 use allhands_common::net::host_port::{
     ADDRESSES_FILE, ADMIN_IDENTITY, IDENTITY_VARIABLE, cache_directory, client_identity_path,
-    parse_exec_command, parse, resolve,
+    parse, parse_exec_command, resolve,
 };
 use allhands_common::net::identity::Identity;
 use allhands_common::net::tunnel::Gateway;
 use allhands_server::cache::has_table;
 use anyhow::{Context, ensure};
 
-use crate::args::{QueryArgs, CacheArgs};
+use crate::args::{CacheArgs, QueryArgs};
 use crate::operator::AdminClient;
 
 impl QueryArgs {
-    /// Builds the admin client from these flags. The identity must have the admin role or `role`. Must be called inside a tokio runtime.
+    /// Builds the admin client from these flags. The identity must have the admin role or `role`.
+    /// Must be called inside a tokio runtime.
     pub(crate) fn admin_client(&self, role: Role) -> anyhow::Result<AdminClient> {
         let cluster = self.cluster.as_deref().unwrap_or_default();
         let directory = Path::new(cluster);
@@ -65,7 +68,8 @@ impl QueryArgs {
              `job`, `stack`, `explain`, `cancel` and `dashboard`",
             identity_dir.display()
         );
-        // With gateways, host names are not resolved here, because a gateway may resolve names that this machine cannot.
+        // With gateways, host names are not resolved here, because a gateway may resolve names that
+        // this machine cannot.
         let gateways = Gateway::load_all(&identity, |warning| tracing::warn!("{warning}"));
         let places = if gateways.is_empty() { resolve } else { parse }(&addresses)?;
         Ok(AdminClient::new(identity, places, self.patience)?)
@@ -92,7 +96,8 @@ impl CacheArgs {
 
 /// The identity to use if `--identity` is not given.
 fn default_identity(directory: Option<&Path>) -> Option<PathBuf> {
-    // Skip an unreadable `admin` directory: users may share a cluster directory in which only root can open it.
+    // Skip an unreadable `admin` directory: users may share a cluster directory in which only root
+    // can open it.
     let admin_in = |directory: &Path| {
         Some(directory.join(ADMIN_IDENTITY)).filter(|admin| admin.read_dir().is_ok())
     };

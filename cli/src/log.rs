@@ -39,7 +39,8 @@ pub(crate) fn start(filter: Option<&str>, daemon: bool) {
         .init();
 }
 
-/// Parses a log filter so that a typo cannot silence the log. `EnvFilter` alone treats any unknown word as a module name, and then drops the messages of all other modules.
+/// Parses a log filter so that a typo cannot silence the log. `EnvFilter` alone treats any unknown
+/// word as a module name, and then drops the messages of all other modules.
 fn parse_filter(text: &str, default_filter: &str, mut warn: impl FnMut(String)) -> EnvFilter {
     let is_level = |word: &str| word.parse::<LevelFilter>().is_ok();
     let mut directives = Vec::new();

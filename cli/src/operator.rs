@@ -63,7 +63,8 @@ pub(crate) enum AdminError {
     Unexpected,
 }
 
-/// The last error from each coordinator that was tried, by address. Adjacent coordinators with the same error are printed on one line.
+/// The last error from each coordinator that was tried, by address. Adjacent coordinators with the
+/// same error are printed on one line.
 #[derive(Debug, Default)]
 pub(crate) struct CoordinatorFailures(BTreeMap<String, String>);
 
@@ -117,7 +118,8 @@ impl fmt::Display for LeaderHint {
 }
 
 impl CoordinatorError {
-    /// Formats the error and its causes as one line. The address is left out, because the caller prints it.
+    /// Formats the error and its causes as one line. The address is left out, because the caller
+    /// prints it.
     fn message(&self) -> String {
         match self {
             Self::ConnectionDown(LinkDown::Connect(ConnectError::Failed { source, .. })) => {
@@ -166,7 +168,8 @@ impl AdminClient {
         self.endpoint.identity().subject().cluster
     }
 
-    /// Sends `request`, and returns the leader's response. The responses `Refused` and `NotFound` become errors.
+    /// Sends `request`, and returns the leader's response. The responses `Refused` and `NotFound`
+    /// become errors.
     pub(crate) async fn request(
         &self,
         request: &AdminRequest,
@@ -183,7 +186,8 @@ impl AdminClient {
         response
     }
 
-    /// Requests the information that `selection` names. A leader of an older release omits the fields that it does not support.
+    /// Requests the information that `selection` names. A leader of an older release omits the
+    /// fields that it does not support.
     pub(crate) async fn inspect(
         &self,
         selection: InspectRequest,
@@ -222,7 +226,9 @@ impl AdminClient {
                 let place = place.clone();
                 let name = place.name().to_owned();
                 let request = request.clone();
-                pending.spawn(async move { (name, send_to_coordinator(endpoint, place, request).await) });
+                pending.spawn(async move {
+                    (name, send_to_coordinator(endpoint, place, request).await)
+                });
             }
             while let Ok(Some(Ok((name, response)))) =
                 timeout_at(deadline, pending.join_next()).await
@@ -259,7 +265,8 @@ impl AdminClient {
 
     /// Asks a follower for the current members, and adds those that `places` lacks.
     async fn discover_members(&self, follower: HostPort, places: &mut Vec<HostPort>) {
-        let asked = send_to_coordinator(self.endpoint.clone(), follower, AdminRequest::Members).await;
+        let asked =
+            send_to_coordinator(self.endpoint.clone(), follower, AdminRequest::Members).await;
         let Ok(AdminResponse::Members(members)) = asked else { return };
         for one in members.coordinators {
             if places.iter().all(|place| place.name() != one.address) {
@@ -268,7 +275,8 @@ impl AdminClient {
         }
     }
 
-    /// Requests each coordinator's own status, from the known coordinators and from `others`. Coordinators that do not respond in time are omitted.
+    /// Requests each coordinator's own status, from the known coordinators and from `others`.
+    /// Coordinators that do not respond in time are omitted.
     pub(crate) async fn node_statuses(
         &self,
         others: impl Iterator<Item = HostPort>,
@@ -283,7 +291,8 @@ impl AdminClient {
         views.collect()
     }
 
-    /// Sends `request` to the known coordinators and to `others`, and returns the responses that arrive in time. This is for requests that followers serve too.
+    /// Sends `request` to the known coordinators and to `others`, and returns the responses that
+    /// arrive in time. This is for requests that followers serve too.
     pub(crate) async fn request_each(
         &self,
         request: &AdminRequest,
@@ -292,8 +301,10 @@ impl AdminClient {
     ) -> Vec<AdminResponse> {
         let mut pending = JoinSet::new();
         for place in self.coordinators.iter().cloned().chain(others) {
-            pending
-                .spawn(timeout(within, send_to_coordinator(self.endpoint.clone(), place, request.clone())));
+            pending.spawn(timeout(
+                within,
+                send_to_coordinator(self.endpoint.clone(), place, request.clone()),
+            ));
         }
         pending.join_all().await.into_iter().flatten().flatten().collect()
     }
@@ -326,7 +337,8 @@ async fn send_to_coordinator(
     address: HostPort,
     request: AdminRequest,
 ) -> Result<AdminResponse, CoordinatorError> {
-    let dialler = Dialler { endpoint, address, purpose: Purpose::Admin, build_version: BUILD_VERSION };
+    let dialler =
+        Dialler { endpoint, address, purpose: Purpose::Admin, build_version: BUILD_VERSION };
     let (link, connection): (Link<AdminRequest, AdminResponse>, _) = dialler.dial().await?;
     let request = request.for_protocol(link.version());
     let (mut sender, mut receiver) = link.split();

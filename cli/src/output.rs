@@ -104,7 +104,8 @@ pub(crate) fn hanging_indent(text: &str) -> String {
     text.trim_end().replace('\n', "\n    ")
 }
 
-/// Returns the shell command that sets `ALLHANDS_CLUSTER` to `dir`, in the syntax of the shell that started this process.
+/// Returns the shell command that sets `ALLHANDS_CLUSTER` to `dir`, in the syntax of the shell that
+/// started this process.
 ///
 /// The shell is detected from the parent process, not from `SHELL`, because csh users also run sh
 /// scripts.

@@ -1,4 +1,6 @@
-//! Finds ports that stay free, so that a restarted coordinator can reuse its port. The ports lie below the ephemeral range. Each port is also reserved with a [`PortClaim`], because another `allhands dev` may search for ports while the coordinator is not listening.
+//! Finds ports that stay free, so that a restarted coordinator can reuse its port. The ports lie
+//! below the ephemeral range. Each port is also reserved with a [`PortClaim`], because another
+//! `allhands dev` may search for ports while the coordinator is not listening.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt as _;
@@ -13,7 +15,8 @@ const LOWEST_PORT: u16 = 20_000;
 /// The start of the ephemeral range, if the system does not report it.
 const DEFAULT_EPHEMERAL_START: u16 = 32_768;
 
-/// A reservation that keeps other `allhands dev` processes on this machine from choosing a port. The kernel releases the reservation when the process ends.
+/// A reservation that keeps other `allhands dev` processes on this machine from choosing a port.
+/// The kernel releases the reservation when the process ends.
 #[derive(Debug)]
 pub(crate) struct PortClaim(#[expect(dead_code, reason = "held, never read")] UnixDatagram);
 
@@ -38,7 +41,11 @@ pub(crate) fn find_free(ip: IpAddr, count: u32) -> anyhow::Result<Vec<(SocketAdd
     let held: Vec<(PortClaim, UdpSocket, TcpListener)> = candidates
         .filter_map(|port| {
             let at = (ip, port);
-            Some((PortClaim::acquire(port)?, UdpSocket::bind(at).ok()?, TcpListener::bind(at).ok()?))
+            Some((
+                PortClaim::acquire(port)?,
+                UdpSocket::bind(at).ok()?,
+                TcpListener::bind(at).ok()?,
+            ))
         })
         .take(count as usize)
         .collect();

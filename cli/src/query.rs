@@ -1,4 +1,5 @@
-//! The commands that query a cluster. Each sends requests to the leader, and prints the response as text or JSON.
+//! The commands that query a cluster. Each sends requests to the leader, and prints the response as
+//! text or JSON.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,8 +13,11 @@ use allhands_common::wire::record::Page;
 use allhands_server::cache::query_directory;
 use tokio::runtime::Builder;
 
-use crate::args::{BatchSelector, CacheCommand, CancelArgs, ClearCacheArgs, QueryArgs, JobArgs, ExplainArgs, CancelTarget, TaskSelector};
-use crate::operator::{AdminError, AdminClient};
+use crate::args::{
+    BatchSelector, CacheCommand, CancelArgs, CancelTarget, ClearCacheArgs, ExplainArgs, JobArgs,
+    QueryArgs, TaskSelector,
+};
+use crate::operator::{AdminClient, AdminError};
 use crate::output;
 
 mod blobs;
@@ -48,7 +52,10 @@ use running::RunningTasksView;
 pub(crate) use running::show_stacks;
 use source::JobSource;
 use timeline::Timeline;
-pub(crate) use trust::{add_token, apply_trust_change, expiry_after, run_identity_command, print_join_script, unix_now, run_token_command};
+pub(crate) use trust::{
+    add_token, apply_trust_change, expiry_after, print_join_script, run_identity_command,
+    run_token_command, unix_now,
+};
 use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 
 /// How long to wait for the other coordinators after the leader has responded.
@@ -59,15 +66,19 @@ pub(crate) fn show_status(query: &QueryArgs) -> anyhow::Result<()> {
         let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? else {
             return Err(AdminError::Unexpected.into());
         };
-        // Query the coordinators both at the addresses that the leader lists and at the configured addresses. The leader's addresses may be unreachable from here, and the configured list may be incomplete.
+        // Query the coordinators both at the addresses that the leader lists and at the configured
+        // addresses. The leader's addresses may be unreachable from here, and the configured list
+        // may be incomplete.
         let addresses = status.coordinators.iter().flat_map(|one| one.address.split(", "));
         let places: Vec<_> = addresses.filter_map(|address| HostPort::new(address).ok()).collect();
         let own = operator.node_statuses(places.into_iter(), FOLLOWER_TIMEOUT).await;
         let selection = InspectRequest { workers: Some(true), ..InspectRequest::default() };
-        // Errors are ignored: the status is worth printing even if the leader fails before this second request.
+        // Errors are ignored: the status is worth printing even if the leader fails before this
+        // second request.
         let details =
             operator.inspect(selection).await.ok().and_then(|inspection| inspection.workers);
-        let view = StatusView::new(operator.cluster_id(), status, &own, details.unwrap_or_default());
+        let view =
+            StatusView::new(operator.cluster_id(), status, &own, details.unwrap_or_default());
         output::print(&view, query.json)
     })
 }
@@ -86,16 +97,22 @@ pub(crate) fn list_jobs(query: &QueryArgs) -> anyhow::Result<()> {
 pub(crate) fn show_job(command: &JobArgs) -> anyhow::Result<()> {
     let JobArgs { job, query, timeline, graph, logs, errors, rows, trace } = command;
     if let Some(file) = trace {
-        return with_job_source(query, async |source| history::write_trace(source, *job, file).await);
+        return with_job_source(query, async |source| {
+            history::write_trace(source, *job, file).await
+        });
     }
     if *errors {
         return with_job_source(query, async |source| {
-            output::print(&ErrorsView::new(&history::fetch_job_run(source, *job).await?), query.json)
+            output::print(
+                &ErrorsView::new(&history::fetch_job_run(source, *job).await?),
+                query.json,
+            )
         });
     }
     if *logs {
         return with_job_source(query, async |source| {
-            let view = fetch_logs_and_progress(source, *job).await.map(|notes| LogsView::new(*job, notes));
+            let view =
+                fetch_logs_and_progress(source, *job).await.map(|notes| LogsView::new(*job, notes));
             output::print(
                 &or_from_history(source, *job, view, LogsView::from_history).await?,
                 query.json,
@@ -109,7 +126,11 @@ pub(crate) fn show_job(command: &JobArgs) -> anyhow::Result<()> {
             let max_rows = *rows;
             match graph {
                 true => output::print_json_or_text(record, &DotGraph(record), query.json),
-                false => output::print_json_or_text(record, &Timeline { record, max_columns, max_rows }, query.json),
+                false => output::print_json_or_text(
+                    record,
+                    &Timeline { record, max_columns, max_rows },
+                    query.json,
+                ),
             }
         });
     }
@@ -138,7 +159,10 @@ pub(crate) fn show_job(command: &JobArgs) -> anyhow::Result<()> {
 }
 
 /// The log lines and progress of a job's tasks.
-async fn fetch_logs_and_progress(source: &JobSource<'_>, job: JobId) -> Result<NotesView, AdminError> {
+async fn fetch_logs_and_progress(
+    source: &JobSource<'_>,
+    job: JobId,
+) -> Result<NotesView, AdminError> {
     match source.request(&AdminRequest::LogsAndProgress(job)).await? {
         AdminResponse::LogsAndProgress(notes) => Ok(notes),
         _ => Err(AdminError::Unexpected),
@@ -185,7 +209,10 @@ pub(crate) fn explain(ExplainArgs { task, query }: &ExplainArgs) -> anyhow::Resu
 }
 
 /// Resolves a batch's id, which may be abbreviated, to the full id.
-async fn resolve_batch(source: &JobSource<'_>, batch: BatchSelector) -> Result<BatchId, AdminError> {
+async fn resolve_batch(
+    source: &JobSource<'_>,
+    batch: BatchSelector,
+) -> Result<BatchId, AdminError> {
     let prefix = match batch {
         BatchSelector::Full(batch) => return Ok(batch),
         BatchSelector::Prefix(prefix) => prefix,
@@ -208,9 +235,11 @@ async fn resolve_batch(source: &JobSource<'_>, batch: BatchSelector) -> Result<B
 }
 
 pub(crate) fn list_blobs(query: &QueryArgs) -> anyhow::Result<()> {
-    with_admin_client(query, async |operator| match operator.request(&AdminRequest::Blobs).await? {
-        AdminResponse::Blobs(blobs) => output::print(&BlobsView::new(blobs), query.json),
-        _ => Err(AdminError::Unexpected.into()),
+    with_admin_client(query, async |operator| {
+        match operator.request(&AdminRequest::Blobs).await? {
+            AdminResponse::Blobs(blobs) => output::print(&BlobsView::new(blobs), query.json),
+            _ => Err(AdminError::Unexpected.into()),
+        }
     })
 }
 
@@ -293,7 +322,10 @@ pub(crate) fn cancel(CancelArgs { target, group, query }: &CancelArgs) -> anyhow
 }
 
 /// Sends one request to the cluster that `directory` describes.
-pub(crate) fn send_request(directory: &Path, request: &AdminRequest) -> anyhow::Result<AdminResponse> {
+pub(crate) fn send_request(
+    directory: &Path,
+    request: &AdminRequest,
+) -> anyhow::Result<AdminResponse> {
     let query = QueryArgs::for_directory(directory);
     with_admin_client(&query, async |operator| Ok(operator.request(request).await?))
 }
@@ -306,7 +338,8 @@ pub(crate) fn with_admin_client<T>(
     with_client_for_role(query, Role::Admin, work)
 }
 
-/// Runs `work` on the source of job data. That is the cluster, where a client identity sees only its own jobs and an admin sees all. If no cluster is named, it is the local job history.
+/// Runs `work` on the source of job data. That is the cluster, where a client identity sees only
+/// its own jobs and an admin sees all. If no cluster is named, it is the local job history.
 fn with_job_source<T>(
     query: &QueryArgs,
     work: impl AsyncFnOnce(&JobSource<'_>) -> anyhow::Result<T>,
@@ -315,7 +348,9 @@ fn with_job_source<T>(
         let source = JobSource::LocalHistory(source::open_local_history()?);
         return Builder::new_current_thread().enable_all().build()?.block_on(work(&source));
     }
-    with_client_for_role(query, Role::Client, async |operator| work(&JobSource::Cluster(operator)).await)
+    with_client_for_role(query, Role::Client, async |operator| {
+        work(&JobSource::Cluster(operator)).await
+    })
 }
 
 fn with_client_for_role<T>(

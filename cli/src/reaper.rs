@@ -1,6 +1,8 @@
-//! Acts as a container's init process, which must reap all orphaned processes, such as a task's `sleep 1 &`.
+//! Acts as a container's init process, which must reap all orphaned processes, such as a task's
+//! `sleep 1 &`.
 //!
-//! The worker cannot reap orphans itself: waiting for any child would steal exit statuses from the threads that wait for executors. So the worker runs as a child of this process.
+//! The worker cannot reap orphans itself: waiting for any child would steal exit statuses from the
+//! threads that wait for executors. So the worker runs as a child of this process.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
@@ -14,7 +16,8 @@ pub(crate) fn is_init_process() -> bool {
     getpid().is_init()
 }
 
-/// Runs this command again as a child process, forwards signals to the child, and returns the child's exit code.
+/// Runs this command again as a child process, forwards signals to the child, and returns the
+/// child's exit code.
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;

@@ -1,4 +1,5 @@
-//! Signal handling. The first SIGTERM or Ctrl-C requests a graceful shutdown, and the second ends the process at once. SIGURG also requests a graceful shutdown, but never forces an exit.
+//! Signal handling. The first SIGTERM or Ctrl-C requests a graceful shutdown, and the second ends
+//! the process at once. SIGURG also requests a graceful shutdown, but never forces an exit.
 
 use std::future::Future;
 use std::io;

@@ -18,7 +18,9 @@ const LOG_TARGET: &str = "allhands_cli::service";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Reports a coordinator's state to systemd until the coordinator stops. It is reported as ready even without a majority, because the other coordinators may be started only after this one is ready.
+/// Reports a coordinator's state to systemd until the coordinator stops. It is reported as ready
+/// even without a majority, because the other coordinators may be started only after this one is
+/// ready.
 pub(crate) async fn report_coordinator(observer: Observer) {
     let poll = || async {
         let health = observer.check_health().await;
@@ -34,7 +36,8 @@ pub(crate) async fn report_coordinator(observer: Observer) {
     report_periodically(poll).await;
 }
 
-/// Reports a worker's state to systemd until the worker stops. The state is queried through `requests`. The worker is ready once it has joined the cluster.
+/// Reports a worker's state to systemd until the worker stops. The state is queried through
+/// `requests`. The worker is ready once it has joined the cluster.
 pub(crate) async fn report_worker(requests: mpsc::Sender<oneshot::Sender<WorkerStatus>>) {
     let poll = || async {
         let status = worker_status(&requests).await?;
@@ -52,7 +55,8 @@ pub(crate) async fn worker_status(
     status.await.ok()
 }
 
-/// Periodically calls `poll` for the daemon's readiness and status text, and reports both to systemd. Stops when `poll` returns `None`.
+/// Periodically calls `poll` for the daemon's readiness and status text, and reports both to
+/// systemd. Stops when `poll` returns `None`.
 async fn report_periodically<L: Future<Output = Option<(bool, String)>>>(poll: impl Fn() -> L) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;

@@ -1,4 +1,5 @@
-//! `allhands tunnel`: the remote end of a [tunnel](allhands_common::net::tunnel). It runs on a gateway host, and carries the traffic over standard input and output.
+//! `allhands tunnel`: the remote end of a [tunnel](allhands_common::net::tunnel). It runs on a
+//! gateway host, and carries the traffic over standard input and output.
 
 use std::fs::File;
 use std::io;
@@ -41,7 +42,8 @@ pub(crate) fn forward_tcp(address: &str) -> anyhow::Result<()> {
     let mut to = from.try_clone()?;
     // Write to the descriptor directly, because `Stdout` is line-buffered.
     let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    // Browsers may drop a connection at any time, so copy errors are ignored. The `dyn` reader keeps `io::copy` from using `splice(2)`, which would hold the pipe's lock.
+    // Browsers may drop a connection at any time, so copy errors are ignored. The `dyn` reader
+    // keeps `io::copy` from using `splice(2)`, which would hold the pipe's lock.
     std::thread::spawn(move || {
         _ = io::copy::<dyn io::Read, _>(&mut io::stdin(), &mut to);
         _ = to.shutdown(Shutdown::Both);

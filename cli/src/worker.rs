@@ -48,7 +48,9 @@ use crate::directory::{self, PRIVATE_MODE, TRAVERSABLE_MODE};
 use crate::launch::slurm;
 use crate::{join, shutdown, systemd};
 
-/// The environment variable that passes this executable's path to executors, which search for Python in the same directory. An executor that runs as another user cannot read the path from `/proc`.
+/// The environment variable that passes this executable's path to executors, which search for
+/// Python in the same directory. An executor that runs as another user cannot read the path from
+/// `/proc`.
 const EXECUTABLE_PATH_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
 
 /// The worker drains for the last tenth of its wall time, but at most for this long.
@@ -133,7 +135,8 @@ pub(crate) fn run(command: &WorkerArgs) -> anyhow::Result<()> {
     })?
 }
 
-/// Returns how long the worker accepts tasks before it starts draining, or `None` if it has no time limit.
+/// Returns how long the worker accepts tasks before it starts draining, or `None` if it has no time
+/// limit.
 fn time_until_drain(command: &WorkerArgs) -> Option<Duration> {
     let all =
         command.wall_time.or_else(|| command.idle_timeout.and_then(|_| slurm::time_left()))?;
@@ -194,7 +197,9 @@ fn build_config(
     })
 }
 
-/// Returns the executable with which an executor process is first started. `/proc/self/exe` is preferred, because it stays valid if a build replaces the file. But a process that has just changed its user is not allowed to follow that link.
+/// Returns the executable with which an executor process is first started. `/proc/self/exe` is
+/// preferred, because it stays valid if a build replaces the file. But a process that has just
+/// changed its user is not allowed to follow that link.
 fn helper_executable(as_other_user: bool) -> anyhow::Result<PathBuf> {
     match as_other_user {
         false => Ok(OWN_EXECUTABLE.into()),
@@ -243,7 +248,8 @@ fn host_name() -> String {
     uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Reads the worker's id from `file`. If the file does not exist, generates an id and saves it there.
+/// Reads the worker's id from `file`. If the file does not exist, generates an id and saves it
+/// there.
 fn load_or_create_worker_id(file: &Path) -> anyhow::Result<WorkerId> {
     match fs::read_to_string(file) {
         Ok(text) => text.trim().parse().with_context(|| format!("{} is damaged", file.display())),

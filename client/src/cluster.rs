@@ -36,7 +36,8 @@ use allhands_session::thread::{
 
 use crate::error::{Error, ErrorKind, Result, job_request_error};
 
-/// The timeout of the first connection. It allows for two attempts, and for the leader election of a cluster that is just starting.
+/// The timeout of the first connection. It allows for two attempts, and for the leader election of
+/// a cluster that is just starting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The process's default cluster.
@@ -172,10 +173,14 @@ impl Cluster {
         } else {
             SessionTimeouts::default()
         };
-        Ok(Self::from_session(start(ClusterLocation::Remote { identity, addresses, job }, timeouts)?))
+        Ok(Self::from_session(start(
+            ClusterLocation::Remote { identity, addresses, job },
+            timeouts,
+        )?))
     }
 
-    /// Returns the session for named runs, which need a job that outlives the program. Returns `self` if its job is already detached, or if the cluster is embedded.
+    /// Returns the session for named runs, which need a job that outlives the program. Returns
+    /// `self` if its job is already detached, or if the cluster is embedded.
     pub(crate) fn for_named_runs(self) -> Result<Self> {
         if self.blobs().data_plane().is_none() || self.session().job_kind() != JobKind::Ordinary {
             return Ok(self);
@@ -186,8 +191,11 @@ impl Cluster {
         }
         let new = self.open_session(None, JobKind::NamedRuns)?;
         let main_session = Arc::clone(self.session());
-        // Wait until the job is open. The program cannot ask workers whether they need its files until it has a job.
-        new.session().wait_for_job_open(self.0.timeouts.leader_timeout).map_err(job_request_error)?;
+        // Wait until the job is open. The program cannot ask workers whether they need its files
+        // until it has a job.
+        new.session()
+            .wait_for_job_open(self.0.timeouts.leader_timeout)
+            .map_err(job_request_error)?;
         new.listen(move |note| main_session.listeners.dispatch(vec![note]))?;
         *runs = Some(Arc::clone(&new.0));
         drop(runs);
@@ -256,7 +264,8 @@ fn identity_from_env() -> Option<PathBuf> {
     std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
-/// Reads the addresses and the identity from the values of `ALLHANDS_CLUSTER` and `ALLHANDS_IDENTITY`. Returns `None` for an embedded cluster.
+/// Reads the addresses and the identity from the values of `ALLHANDS_CLUSTER` and
+/// `ALLHANDS_IDENTITY`. Returns `None` for an embedded cluster.
 fn parse_cluster_variables(
     cluster: Option<OsString>,
     identity: Option<PathBuf>,
@@ -309,7 +318,8 @@ fn parse_cluster_variables(
     Ok(Some((addresses.trim().to_owned(), identity)))
 }
 
-/// Parses a list of addresses, and resolves the host names. With gateways, the names stay unresolved, because a gateway may resolve them.
+/// Parses a list of addresses, and resolves the host names. With gateways, the names stay
+/// unresolved, because a gateway may resolve them.
 fn resolve_addresses(list: &str, has_gateways: bool) -> Result<Vec<HostPort>> {
     let addresses = if has_gateways { host_port::parse(list) } else { host_port::resolve(list) };
     addresses.map_err(|error| {

@@ -43,7 +43,9 @@ pub struct Context {
 impl Context {
     /// Calls `work` as a part of this context's task, on a thread that the task has started.
     ///
-    /// A thread needs `enter` to submit calls or to use [`put`](crate::put) only if it could belong to several tasks of the process, as with [`Prefer::Threads`](crate::Prefer). `enter` also gives the thread the task's [`context`] and logger.
+    /// A thread needs `enter` to submit calls or to use [`put`](crate::put) only if it could belong
+    /// to several tasks of the process, as with [`Prefer::Threads`](crate::Prefer). `enter` also
+    /// gives the thread the task's [`context`] and logger.
     ///
     /// ```no_run
     /// # use allhands::{Failure, delayed};
@@ -55,7 +57,8 @@ impl Context {
     /// }
     /// ```
     ///
-    /// Once the task has ended, calls that are submitted on its behalf fail. With an empty context, this method just calls `work`.
+    /// Once the task has ended, calls that are submitted on its behalf fail. With an empty context,
+    /// this method just calls `work`.
     pub fn enter<R>(&self, work: impl FnOnce() -> R) -> R {
         match &self.token {
             Some(token) => token.enter(work),
@@ -126,7 +129,8 @@ impl Context {
         }
     }
 
-    /// A key that stays the same each time this task runs, and is unique across all clusters. Pass it to services that deduplicate requests.
+    /// A key that stays the same each time this task runs, and is unique across all clusters. Pass
+    /// it to services that deduplicate requests.
     pub fn idempotency_key(&self) -> Option<String> {
         let task = self.task()?;
         Some(format!("{}-{}", task.batch, task.index))

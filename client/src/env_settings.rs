@@ -1,4 +1,5 @@
-//! Reads `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`. These give tasks input files, output paths and environment variables, with no change to the program.
+//! Reads `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`. These give tasks input files,
+//! output paths and environment variables, with no change to the program.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -78,7 +79,8 @@ fn split_env_list(name: &str) -> Vec<PathBuf> {
     items.map(|item| OsStr::from_bytes(item).into()).collect()
 }
 
-/// The settings with which a Rust program started. The settings are empty in a task, whose calls inherit those of the task, and in Python, which reads the environment variables itself.
+/// The settings with which a Rust program started. The settings are empty in a task, whose calls
+/// inherit those of the task, and in Python, which reads the environment variables itself.
 pub(crate) fn at_startup() -> &'static EnvSettings {
     static SETTINGS: LazyLock<EnvSettings> = LazyLock::new(|| {
         let is_interpreter = allhands_session::program::SCRIPT.get().is_some();
@@ -100,7 +102,10 @@ pub(crate) fn add_files_and_outputs(
 ) -> crate::Result<()> {
     if !outputs.is_empty() {
         options.output_paths_hex = Some(hex::encode_paths(&trees::resolved(outputs)?));
-        options.env.push((DIRECTORY_REMOVAL_COUNT.into(), allhands_calls::outputs::poll_removal_count().to_string()));
+        options.env.push((
+            DIRECTORY_REMOVAL_COUNT.into(),
+            allhands_calls::outputs::poll_removal_count().to_string(),
+        ));
     }
     if !files.is_empty() || !outputs.is_empty() {
         options.trees.files.id_and_fingerprints = Some(trees::files(files, outputs)?);

@@ -28,7 +28,8 @@ use allhands_session::thread::LEADER_TIMEOUT;
 /// The result type of most functions in this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// A problem with the cluster or with the connection to it. The `?` operator also converts the error of a failed call into this type.
+/// A problem with the cluster or with the connection to it. The `?` operator also converts the
+/// error of a failed call into this type.
 ///
 /// `Debug` prints the message with all its causes, so a `main` that returns this error shows them.
 pub struct Error(Kind);

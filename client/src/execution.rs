@@ -122,7 +122,8 @@ impl UntypedExecution {
         Self::new(Arc::clone(promise), ClusterKeepAlive::none())
     }
 
-    /// Returns a handle on the final outcome of `promise`. If the task returns another execution, the handle resolves to that execution's outcome.
+    /// Returns a handle on the final outcome of `promise`. If the task returns another execution,
+    /// the handle resolves to that execution's outcome.
     pub(crate) fn for_final_outcome(promise: &Arc<Promise>) -> Self {
         Self::follow_returned(promise, false)
     }
@@ -224,7 +225,9 @@ impl<R> Execution<R> {
     /// Cancels the execution, without waiting. Returns `false` if it is already known to have
     /// ended.
     ///
-    /// The execution ends as [`Cancelled`](crate::Cause::Cancelled), and never runs if it has not started. If the task has submitted another call and returned that execution, the inner call is cancelled, unless other callers share it.
+    /// The execution ends as [`Cancelled`](crate::Cause::Cancelled), and never runs if it has not
+    /// started. If the task has submitted another call and returned that execution, the inner call
+    /// is cancelled, unless other callers share it.
     pub fn cancel(&self) -> bool {
         self.untyped.promise().settled().is_none()
             && self.untyped.promise().source().cancel(self.untyped.promise())
@@ -288,7 +291,8 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
         let bytes = bytes::Bytes::copy_from_slice(value.bytes());
         match self.decode_outcome(Ok((tag, codec, value)))? {
             Ok(ok) => Ok(ok),
-            // The function returned an `Err` that the executor did not detect, because the type has a custom `Serialize`.
+            // The function returned an `Err` that the executor did not detect, because the type has
+            // a custom `Serialize`.
             Err(_) => Err(self.function_error(codec, &bytes)),
         }
     }
@@ -374,7 +378,10 @@ impl<T> Execution<Execution<T>> {
     /// Returns a handle on the execution that this task returns, without waiting.
     pub fn flatten(self) -> Execution<T> {
         let flattened = UntypedExecution::for_final_outcome(self.untyped.dependency_promise());
-        Execution::from_untyped(UntypedExecution { keep_alive: self.untyped.keep_alive, ..flattened })
+        Execution::from_untyped(UntypedExecution {
+            keep_alive: self.untyped.keep_alive,
+            ..flattened
+        })
     }
 }
 
@@ -385,7 +392,10 @@ impl<T, E> Execution<Result<Execution<T>, E>> {
     /// `result` fails.
     pub fn flatten(self) -> Execution<T> {
         let flattened = UntypedExecution::follow_returned(self.untyped.dependency_promise(), true);
-        Execution::from_untyped(UntypedExecution { keep_alive: self.untyped.keep_alive, ..flattened })
+        Execution::from_untyped(UntypedExecution {
+            keep_alive: self.untyped.keep_alive,
+            ..flattened
+        })
     }
 }
 

@@ -16,7 +16,10 @@ use serde::{Deserialize, Serialize};
 /// assert!(lines("/does/not/exist".into()).unwrap_err().to_string().contains("No such file"));
 /// ```
 ///
-/// The conversion above is possible only because `Failure` does not implement `Error` itself. In the other direction, `?` converts a `Failure` into an `anyhow::Error`, a `Box<dyn Error + Send + Sync>` or, with the feature `eyre`, an `eyre::Report`. Each conversion preserves the causes.
+/// The conversion above is possible only because `Failure` does not implement `Error` itself. In
+/// the other direction, `?` converts a `Failure` into an `anyhow::Error`, a
+/// `Box<dyn Error + Send + Sync>` or, with the feature `eyre`, an `eyre::Report`. Each conversion
+/// preserves the causes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     message: String,
@@ -70,7 +73,8 @@ impl<E: AnyError> From<E> for Failure {
 
 /// The errors that `?` converts to a [`Failure`]: every [`std::error::Error`].
 #[doc(hidden)]
-// For a failed `?`, the compiler shows only the `label` of this attribute, so the advice goes there.
+// For a failed `?`, the compiler shows only the `label` of this attribute, so the advice goes
+// there.
 #[diagnostic::on_unimplemented(
     label = "not a `std::error::Error`. To use `?` on an `anyhow::Error`, let the task return `anyhow::Result<T>`"
 )]
@@ -144,7 +148,8 @@ impl From<Failure> for eyre::Report {
 
 /// An error type without serde that a task may return. The caller receives a [`Failure`] instead.
 ///
-/// The common errors of the standard library implement this trait. For your own type, implement it as follows to preserve the causes:
+/// The common errors of the standard library implement this trait. For your own type, implement it
+/// as follows to preserve the causes:
 ///
 /// ```
 /// # #[derive(Debug)] struct DeviceError;

@@ -1,6 +1,9 @@
 //! The functions, arguments and results that `delayed` accepts.
 //!
-//! The bounds are split over several traits, so that a compiler error names the part at fault. [`Function`] requires only `Fn`. [`Args`] and [`Arg`] check each argument, [`Ret`] checks the result, and [`CapturesNothing`] checks a closure's captures. The compiler infers the marker types `A` and `K`.
+//! The bounds are split over several traits, so that a compiler error names the part at fault.
+//! [`Function`] requires only `Fn`. [`Args`] and [`Arg`] check each argument, [`Ret`] checks the
+//! result, and [`CapturesNothing`] checks a closure's captures. The compiler infers the marker
+//! types `A` and `K`.
 
 pub(crate) mod call;
 pub(crate) mod delayed;
@@ -66,7 +69,8 @@ pub trait Function<A> {
          `parallel.with(&value).map(items, |value, item| …)`"
 )]
 pub trait CapturesNothing: Copy + Send + Sync {
-    /// Fails the build if the function holds data. The compiler reports the error at the first call that uses this constant.
+    /// Fails the build if the function holds data. The compiler reports the error at the first call
+    /// that uses this constant.
     #[doc(hidden)]
     const CHECKED: () = assert!(
         size_of::<Self>() == 0,
@@ -180,7 +184,9 @@ pub enum Holding {}
 #[derive(Debug)]
 pub struct Async<K>(std::marker::PhantomData<K>);
 
-/// An alias of `Deserialize` whose name is a message to the user. For a result such as `&'static str`, the compiler reports a lifetime error that no attribute can reword, but the error does print this trait's name.
+/// An alias of `Deserialize` whose name is a message to the user. For a result such as
+/// `&'static str`, the compiler reports a lifetime error that no attribute can reword, but the
+/// error does print this trait's name.
 #[doc(hidden)]
 #[expect(non_camel_case_types, reason = "it is read as a sentence")]
 pub trait a_result_cannot_borrow_so_return_String_in_place_of_str<'de>: Deserialize<'de> {}
@@ -213,7 +219,8 @@ where
     }
 }
 
-// The bound `Into<Box<dyn Error>>` excludes `Box<dyn Error + Send + Sync>`. That type is already an `OpaqueError`, so matching it here too would be ambiguous.
+// The bound `Into<Box<dyn Error>>` excludes `Box<dyn Error + Send + Sync>`. That type is already an
+// `OpaqueError`, so matching it here too would be ambiguous.
 #[diagnostic::do_not_recommend]
 impl<T, E> Ret<Holding> for Result<T, E>
 where
@@ -248,7 +255,8 @@ fn decode_argument<T: Arg>(
     }
 }
 
-/// Whether `args` has fewer than `wanted` elements. An extra element is allowed, because the cache key follows the arguments.
+/// Whether `args` has fewer than `wanted` elements. An extra element is allowed, because the cache
+/// key follows the arguments.
 #[inline]
 const fn are_too_few(args: &[&[u8]], wanted: usize) -> bool {
     args.len() < wanted

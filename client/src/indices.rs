@@ -1,8 +1,11 @@
-//! Maps a task's index in its batch to its index in the whole `Parallel` call. Usually a `Parallel` call has one batch (or "part"), and the indices are equal. Tasks with different policies go into separate parts.
+//! Maps a task's index in its batch to its index in the whole `Parallel` call. Usually a `Parallel`
+//! call has one batch (or "part"), and the indices are equal. Tasks with different policies go into
+//! separate parts.
 
 use std::ops::Range;
 
-/// A span of tasks whose indices are consecutive both in their part and in the whole `Parallel` call.
+/// A span of tasks whose indices are consecutive both in their part and in the whole `Parallel`
+/// call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IndexSpan {
     /// The position of the span's first task, in the part or in a segment of the part's outcomes.
@@ -15,7 +18,8 @@ pub(crate) struct IndexSpan {
 impl IndexSpan {
     /// Yields each task's row together with its index in the whole `Parallel` call.
     pub(crate) fn indexed_rows(self) -> impl Iterator<Item = (u32, usize)> {
-        (0..self.task_count).map(move |offset| (self.first_row + offset, self.first_call_index + offset as usize))
+        (0..self.task_count)
+            .map(move |offset| (self.first_row + offset, self.first_call_index + offset as usize))
     }
 }
 
@@ -36,8 +40,14 @@ impl CallIndices {
     #[inline]
     pub(crate) fn push(&mut self, first_call_index: usize) {
         match self.spans.last_mut() {
-            Some(span) if span.first_call_index + span.task_count as usize == first_call_index => span.task_count += 1,
-            _ => self.spans.push(IndexSpan { first_row: self.task_count, task_count: 1, first_call_index }),
+            Some(span) if span.first_call_index + span.task_count as usize == first_call_index => {
+                span.task_count += 1
+            }
+            _ => self.spans.push(IndexSpan {
+                first_row: self.task_count,
+                task_count: 1,
+                first_call_index,
+            }),
         }
         self.task_count += 1;
     }
@@ -45,12 +55,16 @@ impl CallIndices {
     /// Converts `task`, an index in the part, into the index in the whole `Parallel` call.
     pub(crate) fn call_index(&self, task: u32) -> usize {
         let at = self.spans.partition_point(|span| span.first_row + span.task_count <= task);
-        self.spans.get(at).map_or(0, |span| span.first_call_index + (task - span.first_row) as usize)
+        self.spans
+            .get(at)
+            .map_or(0, |span| span.first_call_index + (task - span.first_row) as usize)
     }
 
-    /// Returns the spans that cover the part's tasks in `range`. Their rows are relative to `range.start`.
+    /// Returns the spans that cover the part's tasks in `range`. Their rows are relative to
+    /// `range.start`.
     pub(crate) fn spans_in(&self, range: Range<u32>) -> Vec<IndexSpan> {
-        let from = self.spans.partition_point(|span| span.first_row + span.task_count <= range.start);
+        let from =
+            self.spans.partition_point(|span| span.first_row + span.task_count <= range.start);
         let inside = self.spans[from..].iter().take_while(|span| span.first_row < range.end);
         inside
             .map(|span| {
@@ -76,7 +90,10 @@ mod tests {
         for index in [0, 1, 2, 7, 8, 20] {
             indices.push(index);
         }
-        assert_eq!((indices.call_index(2), indices.call_index(3), indices.call_index(5)), (2, 7, 20));
+        assert_eq!(
+            (indices.call_index(2), indices.call_index(3), indices.call_index(5)),
+            (2, 7, 20)
+        );
         let rows = indices.spans_in(1..5);
         let flat: Vec<_> = rows.iter().flat_map(|span| span.indexed_rows()).collect();
         assert_eq!(flat, [(0, 1), (1, 2), (2, 7), (3, 8)]);

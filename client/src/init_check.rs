@@ -1,6 +1,9 @@
 //! Tracks whether this program can become an executor, so that workers may start it.
 //!
-//! A worker gets an executor by starting the user's program again. In that process, the call of `init()` at the start of `main` or of a test runs tasks and never returns. Without `init()`, every executor would run the whole program. So the client starts nothing until it knows that the program calls `init()`.
+//! A worker gets an executor by starting the user's program again. In that process, the call of
+//! `init()` at the start of `main` or of a test runs tasks and never returns. Without `init()`,
+//! every executor would run the whole program. So the client starts nothing until it knows that the
+//! program calls `init()`.
 
 use std::ffi::OsString;
 use std::sync::OnceLock;
@@ -18,7 +21,8 @@ pub static TESTS: [&'static str];
 /// The command-line arguments with which a copy of this program reaches `init()`.
 static EXECUTOR_ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 
-/// Records that this process has called `init()`, and the command-line arguments with which a copy of the program gets there.
+/// Records that this process has called `init()`, and the command-line arguments with which a copy
+/// of the program gets there.
 pub(crate) fn mark_initialized(arguments: impl FnOnce() -> Vec<OsString>) {
     EXECUTOR_ARGUMENTS.get_or_init(arguments);
 }
@@ -31,7 +35,8 @@ pub(crate) fn test_arguments(path: &str) -> Vec<OsString> {
     ["--exact", name].into_iter().chain(flags).map(OsString::from).collect()
 }
 
-/// Returns the command-line arguments with which a copy of this program becomes an executor. Also stores the arguments, so that later calls send them to workers.
+/// Returns the command-line arguments with which a copy of this program becomes an executor. Also
+/// stores the arguments, so that later calls send them to workers.
 ///
 /// # Errors
 /// The program has not called `init()`, or this process is itself an executor.

@@ -1,6 +1,8 @@
 //! Hooks for an interpreter's extension module. Not part of the public API.
 //!
-//! An extension has two main Rust functions. The first runs individually submitted calls, and has an [alias](Function::alias) for each function of the interpreted language. The second runs the encoded calls of an [`UntypedRun`].
+//! An extension has two main Rust functions. The first runs individually submitted calls, and has
+//! an [alias](Function::alias) for each function of the interpreted language. The second runs the
+//! encoded calls of an [`UntypedRun`].
 
 use std::marker::PhantomData;
 use std::path::PathBuf;
@@ -113,7 +115,8 @@ impl<R: DeserializeOwned> Function<R> {
         Self(extension::copy_with_task(self.0, task), PhantomData)
     }
 
-    /// Returns a copy of this function with the name, policy and cache keys of `other`. The copy is never freed.
+    /// Returns a copy of this function with the name, policy and cache keys of `other`. The copy is
+    /// never freed.
     pub fn standing_in_for(&self, other: &Self) -> Self {
         Self(extension::copy_named_like(self.0, other.0), PhantomData)
     }
@@ -121,10 +124,14 @@ impl<R: DeserializeOwned> Function<R> {
     /// Builds a call of this function, to be submitted alone with `settings`.
     pub fn call(&self, arguments: &impl Args, settings: &Settings) -> Delayed<R> {
         let call = Delayed::new(self.0, |writer| arguments.put(writer));
-        call.with_overrides(|patch| patch.parallel_options = Some(Arc::clone(&settings.single_call)))
+        call.with_overrides(|patch| {
+            patch.parallel_options = Some(Arc::clone(&settings.single_call))
+        })
     }
 
-    /// Creates a function that runs `call` on encoded arguments, and formats them with `text`. Its errors have the same encoding and retry predicate as those of `self`. The new function is never freed.
+    /// Creates a function that runs `call` on encoded arguments, and formats them with `text`. Its
+    /// errors have the same encoding and retry predicate as those of `self`. The new function is
+    /// never freed.
     pub fn untyped(&self, call: CallFn, text: TextFn) -> UntypedFunction {
         UntypedFunction(extension::copy_with_trampoline::<UntypedFunction>(self.0, call, text))
     }
@@ -135,7 +142,8 @@ impl<R: DeserializeOwned> Function<R> {
 pub struct UntypedFunction(&'static Entry);
 
 impl UntypedFunction {
-    /// Adds a batch of tasks to `run`. The tasks are displayed as `label`, get the additional environment variables `env`, and can read `context` through [`lend_context`].
+    /// Adds a batch of tasks to `run`. The tasks are displayed as `label`, get the additional
+    /// environment variables `env`, and can read `context` through [`lend_context`].
     ///
     /// # Errors
     /// The context cannot be encoded.
@@ -158,7 +166,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Validates the options. All calls with the same number `call` share one `n_jobs` limit. A deadline applies to a whole run, or to each call that is submitted alone.
+    /// Validates the options. All calls with the same number `call` share one `n_jobs` limit. A
+    /// deadline applies to a whole run, or to each call that is submitted alone.
     ///
     /// # Errors
     /// An option is invalid.
@@ -172,14 +181,18 @@ impl Settings {
         let mut options = Options::from_call_options(call_options);
         options.env = env;
         options.call_number = call;
-        options.validate(None).map_err(|reason| RunError::new(reason, PartialOutcomes::default()))?;
+        options
+            .validate(None)
+            .map_err(|reason| RunError::new(reason, PartialOutcomes::default()))?;
         Ok(Self { options, single_call })
     }
 
-    /// Returns a copy of these settings for calls that perform only one `step` of caching, such as the lookup.
+    /// Returns a copy of these settings for calls that perform only one `step` of caching, such as
+    /// the lookup.
     #[must_use]
     pub fn for_step(&self, step: CacheStep) -> Self {
-        let options = BatchOptions { cache_step: Some(step), ..self.single_call.batch_options.clone() };
+        let options =
+            BatchOptions { cache_step: Some(step), ..self.single_call.batch_options.clone() };
         let single_call = ParallelOptions::new(
             self.options.call_options.clone(),
             options,
@@ -209,7 +222,8 @@ impl Settings {
     }
 }
 
-/// Declares the files that tasks read, and the outputs that they write. Returns the environment variables that carry this declaration to workers.
+/// Declares the files that tasks read, and the outputs that they write. Returns the environment
+/// variables that carry this declaration to workers.
 ///
 /// # Errors
 /// A file cannot be read.
@@ -219,7 +233,8 @@ pub fn name_files(files: &[PathBuf], outputs: &[PathBuf]) -> Result<Vec<(String,
     Ok(options.into())
 }
 
-/// Appends `value` to the result of the running task. The cluster retains the arrays and executions that `value` refers to.
+/// Appends `value` to the result of the running task. The cluster retains the arrays and executions
+/// that `value` refers to.
 ///
 /// # Errors
 /// The value cannot be encoded.
@@ -236,7 +251,8 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     payload::decode(Codec::Bincode, bytes).map_err(|error| error.to_string())
 }
 
-/// Like [`Job::results`], but takes a shared reference, so that other threads can use `job` too. Only one thread may read the results at a time.
+/// Like [`Job::results`], but takes a shared reference, so that other threads can use `job` too.
+/// Only one thread may read the results at a time.
 pub fn results<R: DeserializeOwned>(job: &Job) -> Results<'_, R> {
     job.read_results(|_| true)
 }
@@ -270,7 +286,8 @@ pub fn round_trip(cluster: &Cluster) -> Duration {
     cluster.session().round_trip()
 }
 
-/// Returns an identifier of the array's storage. Two handles on the same bytes have equal identifiers if both were stored or opened in the same way.
+/// Returns an identifier of the array's storage. Two handles on the same bytes have equal
+/// identifiers if both were stored or opened in the same way.
 pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
     let mut bytes = Vec::new();
     // Encoding plain numbers cannot fail.
@@ -278,7 +295,9 @@ pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
     bytes
 }
 
-/// Registers the extension's three functions, so that other processes can find them. This includes the aliases and the retry predicate of `function`. The fourth parameter of `function` must be a readable description of the call's arguments.
+/// Registers the extension's three functions, so that other processes can find them. This includes
+/// the aliases and the retry predicate of `function`. The fourth parameter of `function` must be a
+/// readable description of the call's arguments.
 pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunction) {
     let predicate =
         function.0.task().and_then(|task| task.options.retry_when).map(|predicate| predicate.0);
@@ -301,7 +320,8 @@ pub fn name_job(name: Option<String>) {
 
 pub use allhands_executor::leave_stacks_to_interpreter;
 
-/// If a worker started this process as an executor, runs tasks on this thread and then returns `true`. Otherwise returns `false` at once.
+/// If a worker started this process as an executor, runs tasks on this thread and then returns
+/// `true`. Otherwise returns `false` at once.
 pub fn enter(hooks: &'static Hooks) -> bool {
     allhands_executor::enter_on_this_thread(hooks)
 }
@@ -345,7 +365,8 @@ pub fn copy(copies: &Copies, bytes: &[u8]) -> Result<Shared<[u8]>> {
     Shared::new(mapping::Mapping::from_file_in_place(file)?, 0, &[bytes.len() as u64])
 }
 
-/// Creates a [`Plan`], which tells the default cluster how many more tasks the job expects. Returns `None` without a session.
+/// Creates a [`Plan`], which tells the default cluster how many more tasks the job expects. Returns
+/// `None` without a session.
 pub fn plan() -> Option<Plan> {
     cluster::default_cluster().as_ref().map(|cluster| cluster.session().plan())
 }

@@ -71,7 +71,8 @@ impl Detached {
     pub fn leave(mut self) -> Result<JobId> {
         self.left = true;
         while let Some(_coming) = self.wait_for_handover(LEADER_TIMEOUT)? {
-            // Keep waiting only while a leader is reachable, because only a leader can report that a transfer has failed.
+            // Keep waiting only while a leader is reachable, because only a leader can report that
+            // a transfer has failed.
             self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(job_request_error)?;
         }
         Ok(self.job)
@@ -178,7 +179,8 @@ impl Job {
     /// # Errors
     /// No leader has answered within 30 s, or the session has ended.
     pub fn progress(&self) -> Result<Progress> {
-        let summary = self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(job_request_error)?;
+        let summary =
+            self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(job_request_error)?;
         Ok(Progress {
             done: summary.ended,
             failed: summary.failed,
@@ -233,7 +235,12 @@ impl Job {
         self.cluster.session().cancel_job(reason.into());
     }
 
-    fn new_execution<R>(&self, task: TaskId, follow: bool, settled: Option<Settled>) -> Execution<R> {
+    fn new_execution<R>(
+        &self,
+        task: TaskId,
+        follow: bool,
+        settled: Option<Settled>,
+    ) -> Execution<R> {
         let promise = Promise::new(PromiseParams {
             awaited: Awaited { task, follow },
             cluster: self.cluster.blobs().cluster(),
@@ -259,7 +266,8 @@ impl Job {
 #[must_use = "iterators are lazy: no result is read until this iterator is consumed"]
 pub struct Results<'a, R> {
     job: &'a Job,
-    /// Whether a task that returns an execution yields that execution's result instead of the handle.
+    /// Whether a task that returns an execution yields that execution's result instead of the
+    /// handle.
     follows_executions: bool,
     result_type: PhantomData<fn() -> R>,
 }
@@ -284,7 +292,8 @@ impl<R: DeserializeOwned> Iterator for Results<'_, R> {
         };
         Some(match tag {
             Some(FORWARDED) if self.follows_executions => self.job.new_execution(task, true, None),
-            // The task was merged with an equal call, so the outcome must be fetched from that call.
+            // The task was merged with an equal call, so the outcome must be fetched from that
+            // call.
             Some(MERGED) => self.job.new_execution(task, self.follows_executions, None),
             _ => self.job.new_execution(task, false, Some(settled)),
         })

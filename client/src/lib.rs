@@ -93,7 +93,8 @@ pub use function::a_result_cannot_borrow_so_return_String_in_place_of_str;
 #[doc(hidden)]
 pub use payload::to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task;
 
-// These are deprecated names from the first release. They are re-exports, because a `#[deprecated]` type alias would break `use allhands::Said::*`.
+// These are deprecated names from the first release. They are re-exports, because a `#[deprecated]`
+// type alias would break `use allhands::Said::*`.
 #[doc(hidden)]
 pub use allhands_common::caching::{CacheLimits as Room, CacheSelection as Which};
 #[doc(hidden)]

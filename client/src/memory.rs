@@ -11,7 +11,7 @@ use allhands_session::thread::LEADER_TIMEOUT;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result};
-use crate::function::call::{MemoryCacheSettings, CacheValidator, ceil_millis};
+use crate::function::call::{CacheValidator, MemoryCacheSettings, ceil_millis};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, NotATask};
 use crate::function::registry::{CacheSettings, state_of};
@@ -143,7 +143,8 @@ impl Memory {
     /// # Errors
     /// The cluster does not answer, or its disk fails. The result may then still be cached.
     pub fn forget<R>(&self, call: &Delayed<R>) -> Result<bool> {
-        let (Some(key), Some(caching)) = (call.call.arguments.cache_key(), call.call.caching()) else {
+        let (Some(key), Some(caching)) = (call.call.arguments.cache_key(), call.call.caching())
+        else {
             return Ok(false);
         };
         let Caching { function, namespace, .. } = caching.clone();
@@ -153,7 +154,8 @@ impl Memory {
     /// Removes the selected results, and returns their number. This includes results from other
     /// programs with the same identity.
     ///
-    /// Calls that are running during the removal still return their results, but those results are not cached.
+    /// Calls that are running during the removal still return their results, but those results are
+    /// not cached.
     ///
     /// # Errors
     /// The cluster does not answer, or its disk fails. Some results may then still be cached.

@@ -15,9 +15,12 @@
 //!   run's cached results. `cached` handles the calls of cached functions.
 //! * `initializer` prepares the processes of a call.
 //!
-//! The generic methods in this file only encode calls and decode results. All other code works on bytes, so it is not compiled again for each user type.
+//! The generic methods in this file only encode calls and decode results. All other code works on
+//! bytes, so it is not compiled again for each user type.
 //!
-//! The iterator of calls is read on the caller's thread, except by `feed`, so it need be neither `Send` nor `'static`. No method starts an async runtime, so every method can be called from within a runtime.
+//! The iterator of calls is read on the caller's thread, except by `feed`, so it need be neither
+//! `Send` nor `'static`. No method starts an async runtime, so every method can be called from
+//! within a runtime.
 
 mod backend;
 pub(crate) mod batch;
@@ -59,8 +62,8 @@ use self::gather::CollectingRun;
 use self::iter::Results;
 use self::run::{MapContext, RunConfig};
 use self::sink::Collector;
-use crate::error::{PartialOutcomes, RunFailure, RunError, TaskError, TaskErrorKind, TryError};
-use crate::function::delayed::{TypedCallSource, Delayed};
+use crate::error::{PartialOutcomes, RunError, RunFailure, TaskError, TaskErrorKind, TryError};
+use crate::function::delayed::{Delayed, TypedCallSource};
 use crate::parallel::batch::Batch;
 
 /// Runs calls on every slot of a cluster.
@@ -157,7 +160,12 @@ impl<M: OnError> Parallel<M> {
         calls: impl Iterator<Item = Delayed<Result<T, E>>>,
         map_context: MapContext,
     ) -> Result<Vec<T>, TryError<E>> {
-        let plan = RunConfig { failure_limit: Some(1), err_is_failure: true, map_context, ..self.run_config() };
+        let plan = RunConfig {
+            failure_limit: Some(1),
+            err_is_failure: true,
+            map_context,
+            ..self.run_config()
+        };
         let (ran, mut results) = run_and_collect::<_, FailFast>(plan, calls);
         if let Err(run) = ran {
             return Err(match results.pop() {
@@ -173,7 +181,8 @@ impl<M: OnError> Parallel<M> {
         }
         let mut values = Vec::with_capacity(results.len());
         for (index, result) in results.into_iter().enumerate() {
-            // An `Err` here is one that the executor did not detect, because the type has a custom `Serialize`.
+            // An `Err` here is one that the executor did not detect, because the type has a custom
+            // `Serialize`.
             values.push(
                 result.map_err(|error| TryError::Failed { error, run: undetected_err(index) })?,
             );
@@ -197,7 +206,8 @@ impl<M: OnError> Parallel<M> {
     /// Calls are read as results are taken, so `calls` may be endless. Dropping the iterator
     /// cancels the remaining tasks. With [`FailFast`], the iterator ends after the first error.
     ///
-    /// Finished results are returned before the next call is read, but no result is returned while `calls` blocks. If `calls` itself waits for a result, use [`feed`](Self::feed).
+    /// Finished results are returned before the next call is read, but no result is returned while
+    /// `calls` blocks. If `calls` itself waits for a result, use [`feed`](Self::feed).
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -258,7 +268,9 @@ impl<M: OnError> Parallel<M> {
         R: 'a,
         I: IntoIterator<Item = Delayed<R>, IntoIter: Unpin> + 'a,
     {
-        StreamExt::map(Results::new(self.run_config(), calls.into_iter(), true), |(_, result)| result)
+        StreamExt::map(Results::new(self.run_config(), calls.into_iter(), true), |(_, result)| {
+            result
+        })
     }
 
     /// The async form of [`run_unordered`](Self::run_unordered). See
@@ -343,7 +355,8 @@ impl<M: OnError> Parallel<M> {
         calls: impl Iterator<Item = Delayed<R>>,
         map_context: MapContext,
     ) -> Result<M::Out<R>, RunError> {
-        let (ran, out) = run_and_collect::<R, M>(RunConfig { map_context, ..self.run_config() }, calls);
+        let (ran, out) =
+            run_and_collect::<R, M>(RunConfig { map_context, ..self.run_config() }, calls);
         ran.map(|()| out)
     }
 
@@ -372,7 +385,8 @@ fn run_error(reason: RunFailure) -> RunError {
     RunError::new(reason, PartialOutcomes::default())
 }
 
-/// Builds the error for a task that returned an `Err` that the executor did not detect. Only the task's index is known.
+/// Builds the error for a task that returned an `Err` that the executor did not detect. Only the
+/// task's index is known.
 fn undetected_err(index: usize) -> RunError {
     let cause = Cause::BadResult {
         message: "the task returned an `Err`, which was detected only at the end of the call, \

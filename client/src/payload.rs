@@ -1,6 +1,7 @@
 //! Encodes the user's arguments and results, one byte string each.
 //!
-//! * [`described`] is the current, self-describing format. [`released`] has the older formats, for data that earlier releases stored and for the Python extension.
+//! * [`described`] is the current, self-describing format. [`released`] has the older formats, for
+//!   data that earlier releases stored and for the Python extension.
 //! * `arguments` holds the arguments of one call. [`arc_cache`] ensures that a large array behind
 //!   an `Arc` is encoded only once.
 //! * Cached calls are encoded a second time for their key, in a form that is never decoded:
@@ -33,7 +34,7 @@ pub(crate) use described::{Echo, compact_form_is_lossy, echo, register_echo, ski
 pub(crate) use detect_err::call_status_of;
 pub use error::{ArgumentError, DecodeError, EncodeError};
 pub(crate) use text::{
-    arguments_text, array_display_text, error_text, is_decoded_for_display, format_with_stand_ins,
+    arguments_text, array_display_text, error_text, format_with_stand_ins, is_decoded_for_display,
     value_text,
 };
 
@@ -42,7 +43,8 @@ use std::any::type_name;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A closure that appends the encoding of one value, in any codec. A function that takes this closure instead of the value is not generic, and so is compiled only once.
+/// A closure that appends the encoding of one value, in any codec. A function that takes this
+/// closure instead of the value is not generic, and so is compiled only once.
 pub(crate) type EncodeFn<'a> = &'a dyn Fn(Codec, &mut Vec<u8>) -> Result<(), EncodeError>;
 
 /// Wraps `value` in an [`EncodeFn`].
@@ -53,7 +55,8 @@ pub(crate) fn encoder<T: Serialize + ?Sized>(
     move |codec, out| encode(codec, value, out)
 }
 
-/// A closure that decodes one value, and stores it in a place that the closure's creator chose. It is the counterpart of [`EncodeFn`].
+/// A closure that decodes one value, and stores it in a place that the closure's creator chose. It
+/// is the counterpart of [`EncodeFn`].
 pub(crate) type DecodeFn<'a> = &'a mut dyn FnMut(Codec, &[u8]) -> Result<(), DecodeError>;
 
 /// Appends the encoding of `value` to `out`. After an error, `out` may end with a partial encoding.
@@ -98,7 +101,8 @@ pub(crate) fn decode_checked<T: Serialize + DeserializeOwned>(
     if codec == Codec::Described { decode_argument(codec, bytes) } else { decode(codec, bytes) }
 }
 
-/// Like [`decode`], for an argument. Arguments are always encoded by the same build that decodes them.
+/// Like [`decode`], for an argument. Arguments are always encoded by the same build that decodes
+/// them.
 #[inline]
 pub(crate) fn decode_argument<T: Serialize + DeserializeOwned>(
     codec: Codec,
@@ -119,7 +123,10 @@ fn decode_described<T: DeserializeOwned>(
 }
 
 /// Whether a stored value still decodes as a `T`, without dropping or inventing any data.
-pub(crate) fn decodes_losslessly<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
+pub(crate) fn decodes_losslessly<T: Serialize + DeserializeOwned>(
+    codec: Codec,
+    bytes: &[u8],
+) -> bool {
     match codec {
         Codec::Described => {
             echo::<T>(bytes, None).is_some_and(|again| described::is_same_value(bytes, &again))

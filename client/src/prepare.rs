@@ -1,4 +1,5 @@
-//! Prepares a [`Call`] for sending: checks its limits, makes its arrays available to the cluster, and stores its large arguments as blobs.
+//! Prepares a [`Call`] for sending: checks its limits, makes its arrays available to the cluster,
+//! and stores its large arguments as blobs.
 
 mod offload;
 
@@ -22,7 +23,8 @@ use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, RunFailure};
 use crate::function::call::Call;
 
-/// Returns the object that calls are sent through: the session with `cluster` or, given `None`, the worker that runs this thread's task.
+/// Returns the object that calls are sent through: the session with `cluster` or, given `None`, the
+/// worker that runs this thread's task.
 pub(crate) fn caller_of(cluster: Option<&Cluster>) -> Arc<dyn Caller> {
     cluster.map_or_else(calls::caller, |cluster| Arc::clone(cluster.session()) as _)
 }
@@ -33,7 +35,8 @@ pub(crate) struct PreparedCall<'a> {
     offloaded: OffloadedArguments<'a>,
     /// The encoded size of the call's arguments and of its dependencies on other executions.
     pub(crate) encoded_bytes: usize,
-    /// The blob chunks that the task needs on its worker. `None` on an embedded cluster, which has all data already.
+    /// The blob chunks that the task needs on its worker. `None` on an embedded cluster, which has
+    /// all data already.
     pub(crate) chunk_needs: Option<ChunkNeeds>,
     /// The call's arrays and stored arguments, which must live until the task has ended.
     pub(crate) keep_alives: Vec<KeepAlive>,
@@ -42,7 +45,8 @@ pub(crate) struct PreparedCall<'a> {
 impl<'a> PreparedCall<'a> {
     /// Prepares `call` for `cluster` or, with `None`, for the worker of this thread's task.
     ///
-    /// The cluster already has the arrays in `provided`. `index` is the call's position in a `Parallel`.
+    /// The cluster already has the arrays in `provided`. `index` is the call's position in a
+    /// `Parallel`.
     pub(crate) fn new(
         call: &'a Call,
         cluster: Option<&Cluster>,
@@ -52,15 +56,17 @@ impl<'a> PreparedCall<'a> {
     ) -> Result<Self, RunFailure> {
         check_dependencies(call, cluster).map_err(RunFailure::Cluster)?;
         let offloaded = match cluster {
-            Some(cluster) => store_call_data(call, cluster, offloader, provided).map_err(RunFailure::Cluster)?,
+            Some(cluster) => {
+                store_call_data(call, cluster, offloader, provided).map_err(RunFailure::Cluster)?
+            }
             None => OffloadedArguments::unchanged(&call.arguments),
         };
         let mappings = call.arrays().iter().map(|named| &named.mapping);
         let strings: usize = offloaded.row_strings.iter().map(|string| string.len()).sum();
         let encoded_bytes = strings + call.dependencies().len() * DEPENDENCY_BYTES;
         // A call from a task also lists its arrays in the message, which counts towards the limit.
-        let listed =
-            cluster.map_or_else(|| handles::blob_refs(mappings.clone()).len() * ARRAY_REF_BYTES, |_| 0);
+        let listed = cluster
+            .map_or_else(|| handles::blob_refs(mappings.clone()).len() * ARRAY_REF_BYTES, |_| 0);
         if encoded_bytes + listed > CALL_BYTES_MAX {
             let label = call.entry.label();
             let what = match (index, cluster) {
@@ -68,17 +74,23 @@ impl<'a> PreparedCall<'a> {
                 (None, Some(_)) => format!("the arguments of a call of {label}"),
                 (None, None) => format!("the arguments of a call of {label} from a task"),
             };
-            return Err(RunFailure::TooLarge { what, bytes: encoded_bytes + listed, limit: CALL_BYTES_MAX });
+            return Err(RunFailure::TooLarge {
+                what,
+                bytes: encoded_bytes + listed,
+                limit: CALL_BYTES_MAX,
+            });
         }
         // A task cannot know whether its cluster is embedded.
         let is_remote = cluster.is_none_or(|cluster| cluster.blobs().data_plane().is_some());
-        let chunk_needs = is_remote.then(|| ChunkNeeds::from_arguments(call.arrays(), offloaded.blob_refs()));
+        let chunk_needs =
+            is_remote.then(|| ChunkNeeds::from_arguments(call.arrays(), offloaded.blob_refs()));
         let arrays = mappings.map(|mapping| Arc::clone(mapping) as KeepAlive);
         let keep_alives = arrays.chain(offloaded.keep_alives.iter().cloned()).collect();
         Ok(Self { offloaded, encoded_bytes, chunk_needs, keep_alives })
     }
 
-    /// The call's row in a segment: one byte string for each argument, then the cache key if there is one.
+    /// The call's row in a segment: one byte string for each argument, then the cache key if there
+    /// is one.
     pub(crate) fn row_strings(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.offloaded.row_strings.iter().map(|string| &**string)
     }

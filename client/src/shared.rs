@@ -1,6 +1,8 @@
 //! Shared arrays: each machine has one copy, which all its tasks map.
 //!
-//! A [`Shared`] is a handle of about a hundred bytes when serialised. It holds a reference to the underlying data (a blob, or a user's file that is used in place), a byte range in that data, and a shape.
+//! A [`Shared`] is a handle of about a hundred bytes when serialised. It holds a reference to the
+//! underlying data (a blob, or a user's file that is used in place), a byte range in that data, and
+//! a shape.
 //!
 //! * `handle` serialises and validates a handle. `identity` writes it for a cache key.
 //! * `put` and `writer` make arrays, in tasks and in the program.
@@ -143,13 +145,15 @@ impl<T: Pod> Shared<[T]> {
         Self::new(Mapping::from_file_in_place(file)?, offset, &shape)
     }
 
-    /// Creates a handle on the array of `shape` that starts at byte `offset` of the mapping's blob or file.
+    /// Creates a handle on the array of `shape` that starts at byte `offset` of the mapping's blob
+    /// or file.
     pub(crate) fn new(mapping: Arc<Mapping>, offset: u64, shape: &[u64]) -> Result<Self> {
         let bytes = handle::byte_range::<T>(offset, shape, mapping.content(), mapping.path())?;
         Ok(Self::from_parts(mapping, bytes, shape.into()))
     }
 
-    /// The blob or file that this handle refers to, and the start and end of the array's bytes in it.
+    /// The blob or file that this handle refers to, and the start and end of the array's bytes in
+    /// it.
     pub(crate) fn location(&self) -> (Content, u64, u64) {
         (self.mapping.content(), self.byte_range.start, self.byte_range.end)
     }
@@ -301,13 +305,15 @@ impl<T: Pod> Shared<[T]> {
         Shared::new(Arc::clone(&self.mapping), self.byte_range.start, &[elements])
     }
 
-    /// Keeps a copy of the whole array on the given number of workers, for as long as a handle on the array exists. The number is capped at eight, and at the size of the cluster.
+    /// Keeps a copy of the whole array on the given number of workers, for as long as a handle on
+    /// the array exists. The number is capped at eight, and at the size of the cluster.
     ///
     /// This returns at once, and the workers fetch their copies in the background. A lost copy is
     /// replaced. It works for arrays from `put`, which this program also keeps, and for arrays that
     /// tasks return. It does nothing on an embedded cluster.
     ///
-    /// Without replication, workers keep only the parts that their tasks have read, while they have room. See also [`Parallel::replicas`](crate::Parallel::replicas).
+    /// Without replication, workers keep only the parts that their tasks have read, while they have
+    /// room. See also [`Parallel::replicas`](crate::Parallel::replicas).
     ///
     /// # Errors
     /// The array is a file in place, or workers already keep too many arrays for this program.

@@ -1,4 +1,5 @@
-//! Completes the digest of a task's source code with values that are known only when the user's crate is compiled.
+//! Completes the digest of a task's source code with values that are known only when the user's
+//! crate is compiled.
 //!
 //! `#[task]` hashes the function's tokens. The values of `cfg`, `include_str!` and `env!` are known
 //! only after the macro has run, so it emits a constant that mixes them in. The hash is 128-bit

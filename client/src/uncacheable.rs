@@ -1,4 +1,6 @@
-//! Detects result types that cannot be cached because they contain an `Execution`, which is meaningless to other programs. `#[task(cache)]` checks its function's return type at compile time.
+//! Detects result types that cannot be cached because they contain an `Execution`, which is
+//! meaningless to other programs. `#[task(cache)]` checks its function's return type at compile
+//! time.
 
 use std::marker::PhantomData;
 

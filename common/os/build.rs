@@ -1,4 +1,5 @@
-//! Fails the build with one clear message on anything but 64-bit Linux, instead of hundreds of compiler errors.
+//! Fails the build with one clear message on anything but 64-bit Linux, instead of hundreds of
+//! compiler errors.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

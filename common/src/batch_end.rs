@@ -10,7 +10,8 @@ use crate::failure::Failed;
 pub enum BatchEnd {
     /// Every task has ended.
     Complete {
-        /// The error that applies to all tasks without an outcome of their own, for example after a cancellation.
+        /// The error that applies to all tasks without an outcome of their own, for example after a
+        /// cancellation.
         remaining_tasks_error: Option<Failed>,
     },
     /// The cluster has rejected the batch.

@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::id::{BlobId, ChunkId};
 
-/// The chunk size. It is large enough that a chunk's id and request (about 100 bytes) are negligible, and small enough that a worker can forward a blob while still receiving it.
+/// The chunk size. It is large enough that a chunk's id and request (about 100 bytes) are
+/// negligible, and small enough that a worker can forward a blob while still receiving it.
 pub const CHUNK_BYTES: u32 = 1 << 20;
 
 /// The maximum number of chunks of a blob. That is 16 TiB, with a manifest of 512 MiB.
@@ -140,7 +141,8 @@ pub enum Content {
         /// The blob's length, so that a receiver need not trust the length that a sender claims.
         bytes: u64,
     },
-    /// A user's file that is mapped directly instead of being copied. It is hashed only when a blob id is needed.
+    /// A user's file that is mapped directly instead of being copied. It is hashed only when a blob
+    /// id is needed.
     File(FileRef),
 }
 

@@ -1,4 +1,5 @@
-//! The *bulk* of a message is its raw payload, such as segments and chunks. The payload is sent after the encoded message, and the codec sees only its length.
+//! The *bulk* of a message is its raw payload, such as segments and chunks. The payload is sent
+//! after the encoded message, and the codec sees only its length.
 //!
 //! A type lists its [`Bulk`] fields by implementing [`HasBulk`]. [`gather`] collects their bytes
 //! for the frame in that order, and [`attach`] puts them back on the receiving side.
@@ -94,13 +95,15 @@ pub fn attach<T: HasBulk>(message: &mut T, mut bulk: Bytes) -> Result<(), BulkMi
     Ok(())
 }
 
-/// Checks that the payload lengths in a decoded `message` add up to `carried`, the number of bytes received.
+/// Checks that the payload lengths in a decoded `message` add up to `carried`, the number of bytes
+/// received.
 ///
 /// # Errors
 /// The lengths differ.
 pub fn check_length<T: HasBulk>(message: &mut T, carried: usize) -> Result<(), BulkMismatch> {
     let mut announced = 0usize;
-    message.each_bulk(&mut |field| announced = announced.saturating_add(field.declared_len as usize));
+    message
+        .each_bulk(&mut |field| announced = announced.saturating_add(field.declared_len as usize));
     if announced == carried { Ok(()) } else { Err(BulkMismatch { announced, carried }) }
 }
 

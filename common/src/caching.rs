@@ -27,10 +27,12 @@ pub struct Caching {
     pub refresh: bool,
 }
 
-/// The results of a named run are cached in a namespace that consists of this prefix and the run's name.
+/// The results of a named run are cached in a namespace that consists of this prefix and the run's
+/// name.
 pub const RUN_PREFIX: &str = "run:";
 
-/// Extracts a task's cache key, which is the last byte string of its row. The task's batch must have [`Caching`].
+/// Extracts a task's cache key, which is the last byte string of its row. The task's batch must
+/// have [`Caching`].
 pub fn key_of(strings: &[&[u8]]) -> Option<CacheKey> {
     let key = strings.last()?;
     Some(CacheKey((*key).try_into().ok()?))
@@ -49,7 +51,8 @@ pub enum CacheSelection {
     Call {
         namespace: String,
         function: String,
-        /// The call's cache key. In the replicated log, the key is already combined with the owner's name.
+        /// The call's cache key. In the replicated log, the key is already combined with the
+        /// owner's name.
         key: CacheKey,
     },
 }
@@ -109,7 +112,8 @@ pub struct CachedNamespace {
     /// The certificate name of the results' owner.
     pub owner: String,
     pub namespace: String,
-    /// The number of function versions with cached results. A version whose results were all evicted counts again once it is called.
+    /// The number of function versions with cached results. A version whose results were all
+    /// evicted counts again once it is called.
     pub functions: u64,
     /// Number of stored results.
     pub results: u64,

@@ -18,7 +18,8 @@ use serde::de::DeserializeOwned;
 /// at most 1 MiB on the wire, and a one-byte varint can grow to eight bytes in memory.
 pub const DECODE_BYTES_MAX: usize = 16 << 20;
 
-/// The allocation limit for decoding a snapshot of the replicated state. Snapshots are trusted and checked against a digest, but bincode is never used without a limit.
+/// The allocation limit for decoding a snapshot of the replicated state. Snapshots are trusted and
+/// checked against a digest, but bincode is never used without a limit.
 pub const SNAPSHOT_BYTES_MAX: usize = 4 << 30;
 
 /// A value that cannot be encoded.
@@ -104,7 +105,9 @@ pub fn decode_snapshot<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeErr
     decode_with_limit::<T, SNAPSHOT_BYTES_MAX>(bytes)
 }
 
-fn decode_with_limit<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T, DecodeError> {
+fn decode_with_limit<T: DeserializeOwned, const LIMIT: usize>(
+    bytes: &[u8],
+) -> Result<T, DecodeError> {
     let what = core::any::type_name::<T>();
     let (value, consumed) = bincode::serde::decode_from_slice(bytes, config::<LIMIT>())
         .map_err(|error| DecodeError { what, reason: error.to_string() })?;

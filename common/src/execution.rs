@@ -9,7 +9,8 @@ use crate::bulk::Bulk;
 use crate::function::FunctionName;
 use crate::id::{BatchId, TaskId};
 
-/// A reference from one task to another. The outcome of `target` is kept until the referring task has ended.
+/// A reference from one task to another. The outcome of `target` is kept until the referring task
+/// has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dependency {
     /// The referring task's index in its batch.
@@ -26,7 +27,9 @@ impl Dependency {
 /// The kind of a [`Dependency`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum DependencyKind {
-    /// The task takes the target's result as an argument, and starts once the result exists. If the target fails, the task does not run and ends as [`Cause::DependencyFailed`](crate::failure::Cause::DependencyFailed).
+    /// The task takes the target's result as an argument, and starts once the result exists. If the
+    /// target fails, the task does not run and ends as
+    /// [`Cause::DependencyFailed`](crate::failure::Cause::DependencyFailed).
     Value,
     /// Like `Value`, but an `Err` returned by the function counts as a value.
     ValueOrErr,
@@ -54,14 +57,16 @@ impl DependencyKind {
     }
 }
 
-/// What a rerun task must know about its earlier tries. A call that the task repeats normally reuses the earlier try's batch. These fields say when a new batch is needed instead.
+/// What a rerun task must know about its earlier tries. A call that the task repeats normally
+/// reuses the earlier try's batch. These fields say when a new batch is needed instead.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlierTries {
     /// The task's index in its batch.
     pub index: u32,
     /// The round of a recurring task. It is 0 in the first round, and differs in each later one.
     pub round: u32,
-    /// The batches that earlier tries submitted and that failed, sorted by id. Repeating such a call creates a new batch.
+    /// The batches that earlier tries submitted and that failed, sorted by id. Repeating such a
+    /// call creates a new batch.
     pub failed_calls: Vec<BatchId>,
 }
 
@@ -77,7 +82,9 @@ impl Awaited {
     /// An upper bound on the size of an encoded request.
     pub const ENCODED_BYTES_MAX: usize = 16 + 5 + 1;
 
-    /// Requests a batch's outcome segment by its zero-based `number`. A segment holds the outcomes of tasks that ended together. A parent task uses this to read a batch's outcomes in order of completion, with one request per segment.
+    /// Requests a batch's outcome segment by its zero-based `number`. A segment holds the outcomes
+    /// of tasks that ended together. A parent task uses this to read a batch's outcomes in order of
+    /// completion, with one request per segment.
     pub const fn segment(batch: BatchId, number: u32) -> Self {
         Self { task: TaskId { batch, index: SEGMENT_IDS_START + number }, follow: false }
     }
@@ -91,7 +98,9 @@ pub const SEGMENT_IDS_START: u32 = 1 << 31;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OutcomeReply {
     pub awaited: Awaited,
-    /// The batch index of the first task in `outcome`. If the requested segment will never exist, the index is past the last task, and `outcome` holds the error for all tasks without an outcome.
+    /// The batch index of the first task in `outcome`. If the requested segment will never exist,
+    /// the index is past the last task, and `outcome` holds the error for all tasks without an
+    /// outcome.
     pub first_task_index: u32,
     /// One task's outcome, or a whole outcome segment. For an unknown or forgotten task, it holds
     /// an error that says so.
@@ -104,14 +113,16 @@ pub struct OutcomeReply {
 pub enum StandIn {
     /// The argument is in a blob.
     Blob(BlobRef),
-    /// The argument is built from other tasks' outcomes, which are sent to the worker with this task ([`DependencyKind::Value`]).
+    /// The argument is built from other tasks' outcomes, which are sent to the worker with this
+    /// task ([`DependencyKind::Value`]).
     Outcomes(ArgumentRecipe),
 }
 
 /// How to build an argument from the outcomes of other tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArgumentRecipe {
-    /// The function in the user's program that builds the argument. It gets one byte string per outcome: a codec byte, then the outcome's bytes.
+    /// The function in the user's program that builds the argument. It gets one byte string per
+    /// outcome: a codec byte, then the outcome's bytes.
     pub builder: FunctionName,
     /// Whether the single outcome's bytes can be used as the argument unchanged, if both have the
     /// same codec.
@@ -127,7 +138,8 @@ pub const TASK_ID_BYTES: usize = 20;
 const BLOB_TAG: u8 = 0;
 /// The first byte of an encoded `StandIn::Outcomes`.
 const OUTCOMES_TAG: u8 = 1;
-/// The size of an encoded [`ArgumentRecipe`] before its task ids: the tag, the function, and `is_passthrough`.
+/// The size of an encoded [`ArgumentRecipe`] before its task ids: the tag, the function, and
+/// `is_passthrough`.
 const RECIPE_HEADER_BYTES: usize = 1 + 2 + 8 + 1;
 
 impl TaskId {
@@ -136,7 +148,8 @@ impl TaskId {
         self.index.checked_sub(SEGMENT_IDS_START)
     }
 
-    /// The former name of [`Self::segment_number`], kept for programs written against earlier releases.
+    /// The former name of [`Self::segment_number`], kept for programs written against earlier
+    /// releases.
     #[doc(hidden)]
     pub const fn stretch(self) -> Option<u32> {
         self.segment_number()

@@ -65,7 +65,8 @@ pub enum Cause {
     },
     /// Each worker that the task was assigned to was lost. `workers` is their number.
     Lost { workers: u8 },
-    /// The task's worker was lost after the task had started. The task is not idempotent and may have taken effect, so it is not retried.
+    /// The task's worker was lost after the task had started. The task is not idempotent and may
+    /// have taken effect, so it is not retried.
     Abandoned,
     /// An argument does not decode as the function's parameter.
     BadArgument {
@@ -90,7 +91,8 @@ pub enum Cause {
     BlobLost {
         /// Which data, and which nodes were asked.
         message: String,
-        /// The blob's id, if no node has the blob. A program that remembers which task produced the blob may rerun that task.
+        /// The blob's id, if no node has the blob. A program that remembers which task produced the
+        /// blob may rerun that task.
         blob: Option<BlobId>,
     },
     /// A file that the task mapped in place was changed.
@@ -109,7 +111,8 @@ pub enum Cause {
         /// Why the root failed.
         message: String,
     },
-    /// The outcome is unavailable: the cluster no longer keeps it, or the task belongs to another cluster.
+    /// The outcome is unavailable: the cluster no longer keeps it, or the task belongs to another
+    /// cluster.
     Expired {
         /// Names the outcome, and says what the user can do.
         message: String,
@@ -119,7 +122,8 @@ pub enum Cause {
         /// The executions that form the cycle.
         message: String,
     },
-    /// The task needs a resource whose holders are all waiting for this task, directly or indirectly.
+    /// The task needs a resource whose holders are all waiting for this task, directly or
+    /// indirectly.
     ResourceDeadlock {
         /// The amount and the resource, such as `1 gpu`.
         need: String,

@@ -13,7 +13,8 @@
 //! are a closed enum inside the head. Lengths are checked against the caps of the kind when the
 //! header is decoded, before anything else is read or allocated.
 //!
-//! The layout of the 16 header bytes never changes, so that two processes can always detect a version mismatch.
+//! The layout of the 16 header bytes never changes, so that two processes can always detect a
+//! version mismatch.
 //!
 //! # Releases that run together
 //!
@@ -30,7 +31,9 @@
 //!    is proposed, and the new state written into snapshots, only once the state's `protocol` has
 //!    reached it. The leader raises `protocol` when all coordinators support the new version.
 //!
-//! New [measurements](crate::wire::measurement) and new fields of an [`InspectResponse`](crate::wire::admin::InspectResponse) or its request need no new version, because readers skip unknown entries.
+//! New [measurements](crate::wire::measurement) and new fields of an
+//! [`InspectResponse`](crate::wire::admin::InspectResponse) or its request need no new version,
+//! because readers skip unknown entries.
 //!
 //! The handshake messages ([`Kind::Hello`] to [`Kind::Refused`]) and the join messages never
 //! change, except for new link purposes. A peer that does not know a purpose closes the connection.
@@ -48,13 +51,15 @@ pub const PROTOCOL_VERSION: u16 = 19;
 /// The first protocol that has [`InspectRequest`](crate::wire::admin::InspectRequest).
 pub const INSPECT_VERSION: u16 = 19;
 
-/// The first protocol version whose log may refer to [results in workers' memory](crate::resident). A stored log keeps an older version until the leader raises it.
+/// The first protocol version whose log may refer to [results in workers' memory](crate::resident).
+/// A stored log keeps an older version until the leader raises it.
 pub const RESIDENT_VALUES_VERSION: u16 = 18;
 
 /// The oldest supported protocol: that of the last release.
 pub const OLDEST_VERSION: u16 = 18;
 
-/// The newest protocol version that this process speaks. Tests can override the number, without changing any behaviour.
+/// The newest protocol version that this process speaks. Tests can override the number, without
+/// changing any behaviour.
 pub fn newest_version() -> u16 {
     #[cfg(all(debug_assertions, feature = "net"))]
     {
@@ -70,19 +75,26 @@ pub fn newest_version() -> u16 {
 /// Length of the encoded [`Header`].
 pub const HEADER_BYTES: usize = 16;
 
-/// The default limit on a frame's bulk. A log entry is at most 4 MiB and a chunk 1 MiB, so 8 MiB has room for both. The limit bounds the memory that a peer can make us allocate for one frame.
+/// The default limit on a frame's bulk. A log entry is at most 4 MiB and a chunk 1 MiB, so 8 MiB
+/// has room for both. The limit bounds the memory that a peer can make us allocate for one frame.
 const BULK_BYTES_MAX: u32 = 8 << 20;
 
-/// The limit on a frame's bulk between worker and coordinator. A task range is sized for 4 MiB of arguments, but from the average task size. In the worst case, one huge task at each end of the range adds another 4 MiB each.
+/// The limit on a frame's bulk between worker and coordinator. A task range is sized for 4 MiB of
+/// arguments, but from the average task size. In the worst case, one huge task at each end of the
+/// range adds another 4 MiB each.
 const WORKER_BULK_BYTES_MAX: u32 = 16 << 20;
 
-/// The default limit on a frame's head. Control messages are lists of ranges and ids, and take kilobytes.
+/// The default limit on a frame's head. Control messages are lists of ranges and ids, and take
+/// kilobytes.
 const HEAD_BYTES_MAX: u32 = 1 << 20;
 
-/// The limit on a frame's head between worker and coordinator. Messages are normally split at 1 MiB, but two things cannot be split: one task's dependencies (up to 2 MiB), and a worker's list of the outcomes that its blocked tasks await.
+/// The limit on a frame's head between worker and coordinator. Messages are normally split at
+/// 1 MiB, but two things cannot be split: one task's dependencies (up to 2 MiB), and a worker's
+/// list of the outcomes that its blocked tasks await.
 const WORKER_HEAD_BYTES_MAX: u32 = 16 << 20;
 
-/// The limit on a frame's head between client and coordinator. A client that attaches lists all its open batches, at 21 bytes each.
+/// The limit on a frame's head between client and coordinator. A client that attaches lists all its
+/// open batches, at 21 bytes each.
 const CLIENT_HEAD_BYTES_MAX: u32 = 6 << 20;
 
 /// The limit on a frame's head for handshakes and certificate requests.
@@ -109,7 +121,8 @@ pub enum Kind {
     AdminReply = 11,
     ChunkRequest = 12,
     ChunkReply = 13,
-    /// A request for a certificate, from a machine that has none yet. It is never sent on an authenticated link.
+    /// A request for a certificate, from a machine that has none yet. It is never sent on an
+    /// authenticated link.
     JoinRequest = 14,
     JoinReply = 15,
     /// A worker's request to renew its certificate.
@@ -201,7 +214,8 @@ impl Kind {
     }
 }
 
-/// A message type that is sent as the head of frames of kind `KIND`. Each direction of a link has one such type.
+/// A message type that is sent as the head of frames of kind `KIND`. Each direction of a link has
+/// one such type.
 pub trait Message: Serialize + DeserializeOwned + Send + 'static {
     const KIND: Kind;
 }
@@ -257,7 +271,8 @@ impl Header {
         bytes
     }
 
-    /// Decodes a header. The version is checked first, because the meaning of the other fields depends on it.
+    /// Decodes a header. The version is checked first, because the meaning of the other fields
+    /// depends on it.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let [m0, m1, m2, m3, v0, v1, k0, k1, h0, h1, h2, h3, b0, b1, b2, b3] = *bytes;
         let magic = [m0, m1, m2, m3];

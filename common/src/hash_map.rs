@@ -1,5 +1,7 @@
 //! A hash map without a random seed, for maps that grow with the number of calls that tasks make.
 //!
-//! Batch ids are random, so a `BTreeMap` with thousands of them would miss the CPU cache at each level. This map's iteration order differs between architectures, so deterministic code must not depend on the order.
+//! Batch ids are random, so a `BTreeMap` with thousands of them would miss the CPU cache at each
+//! level. This map's iteration order differs between architectures, so deterministic code must not
+//! depend on the order.
 
 pub type HashMap<K, V> = hashbrown::HashMap<K, V, rustc_hash::FxBuildHasher>;

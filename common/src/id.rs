@@ -84,7 +84,8 @@ macro_rules! hex_id {
 }
 
 hex_id! {
-    /// Identifies a cluster: 128 random bits, chosen by `allhands init`. Every certificate and data directory records this id.
+    /// Identifies a cluster: 128 random bits, chosen by `allhands init`. Every certificate and data
+    /// directory records this id.
     ClusterId(32), "a cluster id"
 }
 hex_id! {
@@ -97,7 +98,8 @@ hex_id! {
     BatchId(32), "a batch id"
 }
 hex_id! {
-    /// Identifies one start of a worker daemon. A new boot id means that all work from before the restart has ended.
+    /// Identifies one start of a worker daemon. A new boot id means that all work from before the
+    /// restart has ended.
     BootId(32), "a boot id"
 }
 
@@ -126,7 +128,8 @@ hex_id! {
     TreeId(32), "a tree id"
 }
 hex_id! {
-    /// Identifies a pack, a group of files that is sent as one blob. It is a hash of the files' paths, lengths, inodes and times.
+    /// Identifies a pack, a group of files that is sent as one blob. It is a hash of the files'
+    /// paths, lengths, inodes and times.
     PackId(32), "a pack id"
 }
 hex_id! {
@@ -143,11 +146,13 @@ counted_id! {
     CoordinatorId(u64), "a coordinator id"
 }
 counted_id! {
-    /// Identifies a worker for as long as its data directory exists: 63 random bits, chosen by the worker.
+    /// Identifies a worker for as long as its data directory exists: 63 random bits, chosen by the
+    /// worker.
     WorkerId(u64), "a worker id"
 }
 counted_id! {
-    /// Identifies a job. Ids come from a counter in the replicated state, and are never reused. So a missing job with an id below the counter has expired.
+    /// Identifies a job. Ids come from a counter in the replicated state, and are never reused. So
+    /// a missing job with an id below the counter has expired.
     JobId(u64), "a job id"
 }
 counted_id! {
@@ -159,7 +164,8 @@ counted_id! {
     SegmentId(u64), "a segment id"
 }
 counted_id! {
-    /// Lets the leader detect a resent request, for requests that have no natural id such as a batch id.
+    /// Lets the leader detect a resent request, for requests that have no natural id such as a
+    /// batch id.
     RequestId(u64), "a request id"
 }
 counted_id! {
@@ -185,7 +191,9 @@ impl BatchId {
         Self::from_hash(hasher.finalize())
     }
 
-    /// The id of a batch that the task `parent` submits. `call` is the hash of the functions and arguments, and `number` tells identical calls apart. A task that runs again and makes the same calls gets the same ids.
+    /// The id of a batch that the task `parent` submits. `call` is the hash of the functions and
+    /// arguments, and `number` tells identical calls apart. A task that runs again and makes the
+    /// same calls gets the same ids.
     pub fn of_task(parent: TaskId, call: &[u8; 32], number: u32) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 batch of a task");
         hasher.update(&parent.to_bytes());
@@ -233,7 +241,8 @@ impl FromStr for TaskId {
 pub struct AttemptId {
     /// The Raft term of the leader that issued the attempt.
     pub term: Term,
-    /// A counter within the term. It has 64 bits, because a million attempts a second would overflow 32 bits in about an hour.
+    /// A counter within the term. It has 64 bits, because a million attempts a second would
+    /// overflow 32 bits in about an hour.
     pub number: u64,
 }
 

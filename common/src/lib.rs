@@ -1,6 +1,8 @@
 //! The types and protocols that two or more crates must agree on.
 //!
-//! By default the crate is `no_std` and does no I/O: ids, task ranges, columnar segments, policies, failures, messages and their codec. The feature `net` adds networking: identities, mutual TLS, QUIC endpoints and links.
+//! By default the crate is `no_std` and does no I/O: ids, task ranges, columnar segments, policies,
+//! failures, messages and their codec. The feature `net` adds networking: identities, mutual TLS,
+//! QUIC endpoints and links.
 //!
 //! Code that only one crate uses does not belong here.
 #![cfg_attr(not(any(feature = "net", test)), no_std)]

@@ -3,13 +3,15 @@
 /// Default disk space for cached results, on a coordinator or on a machine with embedded clusters.
 pub const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
 
-/// The maximum size of a log entry. Such an entry replicates in a few milliseconds, and four fit into a connection's flow-control window.
+/// The maximum size of a log entry. Such an entry replicates in a few milliseconds, and four fit
+/// into a connection's flow-control window.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum number of commands in one entry, which bounds the cost of one apply step.
 pub const ENTRY_COMMANDS_MAX: usize = 4096;
 
-/// The maximum number of uncommitted log entries. Four fill the pipeline: one being built, one on the network, one being written to disk, and one spare.
+/// The maximum number of uncommitted log entries. Four fill the pipeline: one being built, one on
+/// the network, one being written to disk, and one spare.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 
 /// The size at which a client cuts argument segments. Small enough that a batch's first tasks start
@@ -22,7 +24,9 @@ pub const SEGMENT_BYTES_MAX: usize = ENTRY_BYTES_MAX - (64 << 10);
 /// The maximum number of tasks in a segment.
 pub const SEGMENT_TASKS_MAX: u32 = 1 << 20;
 
-/// Segments of at least this size bypass the log, over a direct link between program and worker. A smaller segment costs the leader less than its log command does, so the extra round trip would not pay.
+/// Segments of at least this size bypass the log, over a direct link between program and worker. A
+/// smaller segment costs the leader less than its log command does, so the extra round trip would
+/// not pay.
 pub const DIRECT_BYTES_MIN: usize = 8 << 10;
 
 /// Only segments of at least this size wait for a direct link to be set up, so a job with a few
@@ -38,13 +42,16 @@ pub const UNCOMMITTED_SUBMIT_BYTES_MAX: usize = 16 << 20;
 /// The limit on a batch's outcome bytes that are sent to a client but not yet acknowledged.
 pub const UNACKED_OUTCOME_BYTES_MAX: usize = 16 << 20;
 
-/// A batch's tasks stop being dispatched while its client has more than this many bytes of outcomes left to read.
+/// A batch's tasks stop being dispatched while its client has more than this many bytes of outcomes
+/// left to read.
 pub const UNREAD_BYTES_MAX: u64 = 256 << 20;
 
-/// The size limit for a message that bundles task ranges or outcomes between coordinator and worker. A larger item is sent alone.
+/// The size limit for a message that bundles task ranges or outcomes between coordinator and
+/// worker. A larger item is sent alone.
 pub const BUNDLE_BYTES_MAX: usize = 4 << 20;
 
-/// How many unacknowledged replies are remembered for each session, so that a resent request gets the same reply.
+/// How many unacknowledged replies are remembered for each session, so that a resent request gets
+/// the same reply.
 pub const SESSION_REPLIES_MAX: usize = 1024;
 
 /// How long a client may stay disconnected before its jobs are cancelled, in milliseconds.
@@ -56,7 +63,8 @@ pub const WORKER_LOST_MS: u64 = 2_000;
 /// The interval between heartbeats.
 pub const HEARTBEAT_MS: u64 = 250;
 
-/// The target run time of a range of tasks on a small cluster: enough to amortise the cost of scheduling the range.
+/// The target run time of a range of tasks on a small cluster: enough to amortise the cost of
+/// scheduling the range.
 pub const RANGE_TARGET_MS: u64 = 50;
 
 /// The target run time of a range on a cluster of `slots` slots. It grows so that the leader
@@ -76,7 +84,9 @@ pub const EXECUTOR_DEATHS_MAX: u8 = 3;
 /// How much of the end of a crashed executor's stderr is kept for the task's error message.
 pub const STDERR_TAIL_BYTES_MAX: usize = 4 << 10;
 
-/// The maximum number of blobs that a worker reports to the leader: pinned blobs first, then the most recently used. Each takes 33 bytes of the registration message, which has room for 1 MiB. Other nodes fetch unreported blobs from the original source.
+/// The maximum number of blobs that a worker reports to the leader: pinned blobs first, then the
+/// most recently used. Each takes 33 bytes of the registration message, which has room for 1 MiB.
+/// Other nodes fetch unreported blobs from the original source.
 pub const WORKER_BLOBS_MAX: usize = 8192;
 
 /// The maximum number of blobs in one message that adds, removes, offers or withdraws blobs. They
@@ -86,10 +96,12 @@ pub const BLOB_UPDATES_MAX: usize = 1024;
 /// The path of a changed file is truncated to this length.
 pub const CHANGED_PATH_BYTES_MAX: usize = 1024;
 
-/// The maximum number of blobs that a session may offer to workers at a time. Their ids take 2 MiB at the leader.
+/// The maximum number of blobs that a session may offer to workers at a time. Their ids take 2 MiB
+/// at the leader.
 pub const SESSION_OFFERS_MAX: usize = 1 << 16;
 
-/// How many nodes that hold a blob the leader lists for a worker. This is two or three more than a worker fetches from at once.
+/// How many nodes that hold a blob the leader lists for a worker. This is two or three more than a
+/// worker fetches from at once.
 pub const HOLDERS_LISTED_MAX: usize = 8;
 
 /// The maximum number of blobs that one worker may request at a time. It requests further ones
@@ -112,10 +124,12 @@ pub const SESSION_PINS_MAX: usize = 1 << 16;
 /// evicted by the workers' stores, and are then recomputed.
 pub const CACHE_PINS_MAX: usize = 1 << 16;
 
-/// The maximum number of blobs that are replicated for one detached job. Each is recorded in the log, and takes 45 bytes in every snapshot. Further result blobs stay on a single worker.
+/// The maximum number of blobs that are replicated for one detached job. Each is recorded in the
+/// log, and takes 45 bytes in every snapshot. Further result blobs stay on a single worker.
 pub const JOB_BLOBS_MAX: usize = 1 << 16;
 
-/// The default number of copies of a detached job's blobs, enough to survive the loss of one worker.
+/// The default number of copies of a detached job's blobs, enough to survive the loss of one
+/// worker.
 pub const JOB_REPLICAS: u8 = 2;
 
 /// A worker's reason for not keeping a blob is truncated to this length.
@@ -124,43 +138,52 @@ pub const REFUSAL_BYTES_MAX: usize = 1024;
 /// The maximum number of copies of one blob that can be requested.
 pub const REPLICAS_MAX: u8 = 8;
 
-/// After a change of leader, how long a worker keeps a blob pinned without confirmation from the new leader. This gives a client time to reconnect and renew the pin.
+/// After a change of leader, how long a worker keeps a blob pinned without confirmation from the
+/// new leader. This gives a client time to reconnect and renew the pin.
 pub const PIN_GRACE_MS: u64 = CLIENT_LEASE_MS + 5_000;
 
 /// The limit on the bytes of a batch's large results that its client has not fetched. Above it, no
 /// new range is dispatched. These results are in the stores of the workers that computed them.
 pub const UNFETCHED_BYTES_MAX: u64 = 1 << 30;
 
-/// A worker that is shutting down waits while other nodes fetch the blobs that exist nowhere else. It gives up after this time without progress.
+/// A worker that is shutting down waits while other nodes fetch the blobs that exist nowhere else.
+/// It gives up after this time without progress.
 pub const DRAIN_TRANSFER_TIMEOUT_MS: u64 = 30_000;
 
-/// How long a worker waits for a blob that no node is known to hold. A node normally announces its blobs within a second, even to a new leader.
+/// How long a worker waits for a blob that no node is known to hold. A node normally announces its
+/// blobs within a second, even to a new leader.
 pub const BLOB_HOLDER_TIMEOUT_MS: u64 = 5_000;
 
 /// The maximum number of references from one segment's tasks to other tasks. Each takes 25 bytes in
 /// a log command.
 pub const DEPENDENCIES_MAX: usize = 1 << 16;
 
-/// The maximum number of batches that a client reads at a time from a job that it has attached to. Each may have [`UNACKED_OUTCOME_BYTES_MAX`] in flight.
+/// The maximum number of batches that a client reads at a time from a job that it has attached to.
+/// Each may have [`UNACKED_OUTCOME_BYTES_MAX`] in flight.
 pub const READ_BATCHES_MAX: usize = 16;
 
 /// The maximum number of outcomes that one client awaits at a time. Each takes 21 bytes.
 pub const AWAITED_OUTCOMES_MAX: usize = 1 << 16;
 
-/// The maximum number of awaited outcomes that a task lists when it blocks. The limit is low because the worker resends the list with every full report of its state. Further outcomes are requested with `Watch`.
+/// The maximum number of awaited outcomes that a task lists when it blocks. The limit is low
+/// because the worker resends the list with every full report of its state. Further outcomes are
+/// requested with `Watch`.
 pub const BLOCKED_ON_OUTCOMES_MAX: usize = 64;
 
 /// The maximum number of outcomes in one `Watch` message. They take 84 KiB.
 pub const WATCHED_OUTCOMES_MAX: usize = 1 << 12;
 
-/// The longest chain of tasks that each forward to the next task's outcome. A longer chain counts as endless.
+/// The longest chain of tasks that each forward to the next task's outcome. A longer chain counts
+/// as endless.
 pub const FORWARD_CHAIN_MAX: usize = 1 << 20;
 
 const _: () = assert!(SEGMENT_BYTES_TARGET < SEGMENT_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX < ENTRY_BYTES_MAX);
 
-/// The maximum number of task ranges that one executor holds. Each range has a slot in the cell, the memory that the executor shares with its worker.
+/// The maximum number of task ranges that one executor holds. Each range has a slot in the cell,
+/// the memory that the executor shares with its worker.
 pub const EXECUTOR_RANGES_MAX: usize = 32;
 
-/// Like [`EXECUTOR_RANGES_MAX`], for an executor with many threads, which gets a larger ("wide") cell.
+/// Like [`EXECUTOR_RANGES_MAX`], for an executor with many threads, which gets a larger ("wide")
+/// cell.
 pub const WIDE_EXECUTOR_RANGES_MAX: usize = 4096;

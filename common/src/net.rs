@@ -4,13 +4,15 @@
 //!
 //! * [`authority`] makes certificates (`allhands init`), [`identity`] loads one, [`peer`] reads the
 //!   other side's. A certificate carries cluster, role and name.
-//! * [`join`] gets a certificate for a machine that has only a token. [`issuing`] is the intermediate authority with which coordinators sign such certificates.
+//! * [`join`] gets a certificate for a machine that has only a token. [`issuing`] is the
+//!   intermediate authority with which coordinators sign such certificates.
 //! * [`endpoint`] is the UDP port of a process, and [`connection`] one authenticated QUIC
 //!   connection on it. [`cause`] explains in plain words why a connection failed.
 //! * [`tunnel`] carries an endpoint's datagrams through `ssh`, where UDP is blocked.
 //! * [`link`] carries frames of one [`Message`](crate::frame::Message) type each way over a QUIC
 //!   stream. The embedded cluster has a [`channel`] in its place.
-//! * [`handshake`] turns a new stream into a link, if [`access`] allows that link for the peer's role.
+//! * [`handshake`] turns a new stream into a link, if [`access`] allows that link for the peer's
+//!   role.
 //! * [`host_port`] parses and resolves the coordinators' addresses. [`dial`] keeps links to them,
 //!   [`roster`] tracks which links should exist, and [`log_throttle`] rate-limits warnings about
 //!   missing ones.
@@ -50,6 +52,10 @@ mod transport;
 pub mod tunnel;
 
 /// Returns `advice` if the error is of this `kind`, and otherwise an empty string.
-fn advice_if_kind(error: &std::io::Error, kind: std::io::ErrorKind, advice: &'static str) -> &'static str {
+fn advice_if_kind(
+    error: &std::io::Error,
+    kind: std::io::ErrorKind,
+    advice: &'static str,
+) -> &'static str {
     if error.kind() == kind { advice } else { "" }
 }

@@ -1,4 +1,5 @@
-//! Batch options that are not in [`Policy`](crate::policy::Policy), because that type's wire format is frozen.
+//! Batch options that are not in [`Policy`](crate::policy::Policy), because that type's wire format
+//! is frozen.
 //!
 //! Other code uses the fields of [`BatchOptions`]. Only [`variables`] deals with their encoding.
 
@@ -13,35 +14,43 @@ use crate::blob::BlobRef;
 use crate::limit::{EXECUTOR_RANGES_MAX, WIDE_EXECUTOR_RANGES_MAX};
 use variables::Variables;
 
-/// A batch's options for the leader, workers and executors. To add an option, add a field here, and add its name, encoding and size bound in [`variables`].
+/// A batch's options for the leader, workers and executors. To add an option, add a field here, and
+/// add its name, encoding and size bound in [`variables`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Variables", into = "Variables")]
 pub struct BatchOptions {
     /// Extra environment variables for the batch's executors. The leader does not read them.
     pub env: Variables,
-    /// Which tasks may share an executor with this batch. With `None`, an executor serves all jobs of the program, and runs other tasks while one task waits.
+    /// Which tasks may share an executor with this batch. With `None`, an executor serves all jobs
+    /// of the program, and runs other tasks while one task waits.
     pub isolation: Option<Isolation>,
-    /// Calls of one job with the same affinity go to the same worker, so that they can reuse state from earlier calls.
+    /// Calls of one job with the same affinity go to the same worker, so that they can reuse state
+    /// from earlier calls.
     pub affinity: Option<u64>,
-    /// Set if the batch's tasks are cache operations. Read it through [`BatchSpec::cache_step`](crate::policy::BatchSpec::cache_step).
+    /// Set if the batch's tasks are cache operations. Read it through
+    /// [`BatchSpec::cache_step`](crate::policy::BatchSpec::cache_step).
     pub cache_step: Option<CacheStep>,
-    /// Whether the batch's executors support the larger shared-memory layout (a wide cell) that many threads need.
+    /// Whether the batch's executors support the larger shared-memory layout (a wide cell) that
+    /// many threads need.
     pub supports_many_threads: bool,
     pub trees: Trees,
     /// Whether a task that takes far longer than the others is also started on an idle worker.
     pub speculates: bool,
-    /// The files and directories that tasks send back to the program, as a hex-encoded list of absolute paths.
+    /// The files and directories that tasks send back to the program, as a hex-encoded list of
+    /// absolute paths.
     pub output_paths_hex: Option<String>,
 }
 
 impl BatchOptions {
-    /// A copy without the options that concern only the leader. Calls made by a task inherit this copy.
+    /// A copy without the options that concern only the leader. Calls made by a task inherit this
+    /// copy.
     #[must_use]
     pub fn for_executors(&self) -> Self {
         Self { cache_step: None, speculates: false, ..self.clone() }
     }
 
-    /// How many task ranges an executor may hold, given its thread count. Each singly submitted call is its own range, so an executor needs as many ranges as threads.
+    /// How many task ranges an executor may hold, given its thread count. Each singly submitted
+    /// call is its own range, so an executor needs as many ranges as threads.
     pub const fn executor_ranges_max(&self, threads: u32) -> usize {
         let is_wide = self.supports_many_threads && threads as usize > EXECUTOR_RANGES_MAX;
         if is_wide { WIDE_EXECUTOR_RANGES_MAX } else { EXECUTOR_RANGES_MAX }
@@ -65,7 +74,8 @@ pub struct Tree {
     /// The tree's id, and fingerprints by which a worker checks whether it sees the same files.
     /// `None` if the batch has no such tree.
     pub id_and_fingerprints: Option<String>,
-    /// The blob that lists the tree's files. A detached job needs it, because its program may be gone.
+    /// The blob that lists the tree's files. A detached job needs it, because its program may be
+    /// gone.
     pub listing_blob: Option<BlobRef>,
 }
 
@@ -81,9 +91,11 @@ pub enum Isolation {
     Task,
 }
 
-/// A cache operation, for a call that the caller computes in its own process. Each operation is sent as a task with the call's cache key.
+/// A cache operation, for a call that the caller computes in its own process. Each operation is
+/// sent as a task with the call's cache key.
 ///
-/// Such a task simply returns its first argument, so the leader can complete the task without a worker.
+/// Such a task simply returns its first argument, so the leader can complete the task without a
+/// worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheStep {
     /// Returns the cached result, if there is one.
@@ -95,7 +107,8 @@ pub enum CacheStep {
     Release,
     /// Ends the reservation, and caches the argument, which took `task_us` to compute.
     Store { task_us: u32 },
-    /// Like `Store`, for a result that contains shared arrays. This step runs on a worker, because arrays are stored on workers.
+    /// Like `Store`, for a result that contains shared arrays. This step runs on a worker, because
+    /// arrays are stored on workers.
     Upload { task_us: u32 },
 }
 

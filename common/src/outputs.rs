@@ -1,4 +1,6 @@
-//! The encoding of a task's *outputs*: the files that it has written to paths which the program wants back. The files are part of the task's outcome, so they come only from the winning attempt, and are cached and stored with the result.
+//! The encoding of a task's *outputs*: the files that it has written to paths which the program
+//! wants back. The files are part of the task's outcome, so they come only from the winning
+//! attempt, and are cached and stored with the result.
 //!
 //! ```text
 //! after the names   0 | archive,  or  1 | the reference of a blob with the archive
@@ -20,7 +22,8 @@ pub const INLINE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outputs<'a> {
     Inline(&'a [u8]),
-    /// The archive is in this blob. The outcome's [`ResultRefs`] also list the blob, so that workers keep it.
+    /// The archive is in this blob. The outcome's [`ResultRefs`] also list the blob, so that
+    /// workers keep it.
     Stored(BlobRef),
 }
 

@@ -1,4 +1,5 @@
-//! A compact map from sequential ids to small values. It suits ids that are inserted in order, and mostly removed in order.
+//! A compact map from sequential ids to small values. It suits ids that are inserted in order, and
+//! mostly removed in order.
 //!
 //! A B-tree that only grows at its end is half empty, and stores a key for each entry. Here sixteen
 //! consecutive ids share one key and one allocation.
@@ -8,7 +9,8 @@ use alloc::collections::BTreeMap;
 
 const PAGE_SLOTS: u64 = 16;
 
-/// A map that stores the values of consecutive keys together in pages. A full page has an overhead of two bytes per value.
+/// A map that stores the values of consecutive keys together in pages. A full page has an overhead
+/// of two bytes per value.
 #[derive(Debug, Clone, Default)]
 pub struct PagedMap<T> {
     pages: BTreeMap<u64, Box<Page<T>>>,

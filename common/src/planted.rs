@@ -1,4 +1,5 @@
-//! Switches for deliberate bugs. `tests/planted.sh` turns each bug on, to show that the simulator finds it.
+//! Switches for deliberate bugs. `tests/planted.sh` turns each bug on, to show that the simulator
+//! finds it.
 
 /// Whether this bug is planted. In a normal build it is always `false`, and the bugs compile away.
 #[cfg(not(planted))]

@@ -21,15 +21,20 @@ pub struct Policy {
     pub retries: u32,
     /// The delay before a retry.
     pub backoff: Backoff,
-    /// A predicate in the user's program that decides whether an `Err` or a panic is retried. With `None`, every such failure is retried.
+    /// A predicate in the user's program that decides whether an `Err` or a panic is retried. With
+    /// `None`, every such failure is retried.
     pub retry_when: Option<FunctionName>,
-    /// Makes the task recurring. This function of the user's program examines each result, and either returns the final result or asks for another *round*. A new round starts after the task's delay. Rounds are unlimited, and do not count as retries.
+    /// Makes the task recurring. This function of the user's program examines each result, and
+    /// either returns the final result or asks for another *round*. A new round starts after the
+    /// task's delay. Rounds are unlimited, and do not count as retries.
     pub repeat_until: Option<FunctionName>,
-    /// A label for display, and for cancelling tasks together. At most [`GROUP_NAME_BYTES_MAX`] bytes.
+    /// A label for display, and for cancelling tasks together. At most [`GROUP_NAME_BYTES_MAX`]
+    /// bytes.
     pub group: Option<String>,
     /// Whether a task continues when the task that called it is cancelled or runs out of time.
     pub detached: bool,
-    /// How equal calls within a job are merged, if at all. This applies only to calls that return an `Execution`.
+    /// How equal calls within a job are merged, if at all. This applies only to calls that return
+    /// an `Execution`.
     pub equal_calls: Option<EqualCalls>,
     /// How the tasks' results are cached. `None` disables caching.
     pub caching: Option<Caching>,
@@ -55,7 +60,8 @@ pub struct Policy {
     /// The limit on tasks that run at once. -1 means all slots of the cluster, -2 all but one, and
     /// so on, but at least one.
     pub n_jobs: i32,
-    /// How many tasks are sent to a worker at a time. With `None`, the number adapts to the tasks' run time.
+    /// How many tasks are sent to a worker at a time. With `None`, the number adapts to the tasks'
+    /// run time.
     pub batch_size: Option<u32>,
     /// The remaining tasks are cancelled once this many have failed. `None` means no limit.
     pub fail_after: Option<u32>,
@@ -103,12 +109,16 @@ impl Policy {
         self.delay_ms.unwrap_or(DEFAULT_ROUND_DELAY_MS)
     }
 
-    /// Whether this policy lets arguments and results go directly between program and worker, in a batch whose outcomes the cluster does not store. Cached calls may not, because the coordinators must see the data. Nor may non-idempotent tasks, which cannot be rerun if a direct link fails.
+    /// Whether this policy lets arguments and results go directly between program and worker, in a
+    /// batch whose outcomes the cluster does not store. Cached calls may not, because the
+    /// coordinators must see the data. Nor may non-idempotent tasks, which cannot be rerun if a
+    /// direct link fails.
     pub const fn may_bypass_log(&self) -> bool {
         self.idempotent && self.caching.is_none()
     }
 
-    /// Whether this policy rules out running tasks on the caller's thread. That thread cannot be interrupted, reserves no resources, and has no cache.
+    /// Whether this policy rules out running tasks on the caller's thread. That thread cannot be
+    /// interrupted, reserves no resources, and has no cache.
     pub fn needs_cluster(&self) -> bool {
         self.timeout_ms.or(self.deadline_ms).or(self.task_deadline_ms).is_some()
             || self.caching.is_some()
@@ -129,9 +139,11 @@ impl Policy {
 /// How equal calls of a job are merged.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EqualCalls {
-    /// Calls with the same function and arguments share the result of the first such call that succeeds.
+    /// Calls with the same function and arguments share the result of the first such call that
+    /// succeeds.
     Memo,
-    /// Among unstarted calls with the same function and key, only the newest runs, and the others share its result.
+    /// Among unstarted calls with the same function and key, only the newest runs, and the others
+    /// share its result.
     Defer {
         /// A hash of the key. With `None`, the arguments are the key.
         key: Option<[u8; 16]>,
@@ -173,7 +185,8 @@ impl Backoff {
     /// failed together are then not retried together.
     pub fn spread(self, failures: u32, task: TaskId) -> u64 {
         let wait = self.after(failures);
-        // The index alone gives no jitter for calls made by tasks, because each is a batch of its own. So the batch id is mixed in.
+        // The index alone gives no jitter for calls made by tasks, because each is a batch of its
+        // own. So the batch id is mixed in.
         let [a, b, c, d, e, f, g, h, ..] = task.batch.0;
         let number = u64::from_le_bytes([a, b, c, d, e, f, g, h]) ^ u64::from(task.index);
         let share = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56;
@@ -194,7 +207,8 @@ pub struct BatchSpec {
 }
 
 impl BatchSpec {
-    /// If the batch sends output files back, gives each task a process to itself, so that each file can be attributed to one task.
+    /// If the batch sends output files back, gives each task a process to itself, so that each file
+    /// can be attributed to one task.
     pub const fn isolate_tasks_if_outputs(&mut self) {
         if self.options.output_paths_hex.is_some() {
             self.options.isolation = Some(Isolation::Task);

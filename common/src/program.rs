@@ -26,7 +26,9 @@ pub enum Piece {
     Manifest,
     /// The chunk with this index.
     Chunk(u32),
-    /// A compressed chunk. If `base` names an earlier build, the chunk is a delta against that build. Requested only from a client that [offers compression](crate::wire::client::FromClient::OfferCompression).
+    /// A compressed chunk. If `base` names an earlier build, the chunk is a delta against that
+    /// build. Requested only from a client that [offers
+    /// compression](crate::wire::client::FromClient::OfferCompression).
     Compressed { chunk: u32, base: Option<ProgramId> },
 }
 
@@ -37,7 +39,8 @@ pub struct Platform {
     pub arch: String,
     /// Operating system, as `std::env::consts::OS` names it.
     pub os: String,
-    /// The glibc version (major, minor) that a program requires or a worker provides. `None` for a static or musl program, and for a worker without glibc. See also [`Self::PORTABLE`].
+    /// The glibc version (major, minor) that a program requires or a worker provides. `None` for a
+    /// static or musl program, and for a worker without glibc. See also [`Self::PORTABLE`].
     pub glibc: Option<(u16, u16)>,
 }
 

@@ -1,4 +1,5 @@
-//! Ranges of consecutive tasks, and sets of such ranges. A range is the unit that is scheduled, sent, retried and recorded.
+//! Ranges of consecutive tasks, and sets of such ranges. A range is the unit that is scheduled,
+//! sent, retried and recorded.
 
 use core::fmt;
 
@@ -54,7 +55,8 @@ impl fmt::Display for TaskRange {
     }
 }
 
-/// A set of tasks of one batch, stored as sorted ranges that neither touch nor overlap. Each range takes 8 bytes, whatever its length.
+/// A set of tasks of one batch, stored as sorted ranges that neither touch nor overlap. Each range
+/// takes 8 bytes, whatever its length.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct RangeSet(SmallVec<[TaskRange; 2]>);
 

@@ -1,7 +1,9 @@
 //! *Resident* values: large results of executions (from 8 KiB on) that stay in the memory of two
 //! workers, their *replicas*.
 //!
-//! The log holds only a reference: an outcome with the tag [`RESIDENT`]. Readers [fetch] the value from a replica. A worker reports such an outcome only after a second worker has a copy, so losing one worker loses no committed value.
+//! The log holds only a reference: an outcome with the tag [`RESIDENT`]. Readers [fetch] the value
+//! from a replica. A worker reports such an outcome only after a second worker has a copy, so
+//! losing one worker loses no committed value.
 
 pub mod fetch;
 
@@ -17,14 +19,16 @@ use crate::failure::{Cause, Failed};
 use crate::id::{AttemptId, BootId, TaskId, WorkerId};
 use crate::segment::{ARITY_MAX, DONE, ERROR, RESIDENT, Segment, SegmentBuilder};
 
-/// Identifies a resident value. The attempt is included, because another attempt of the same task may have produced different bytes.
+/// Identifies a resident value. The attempt is included, because another attempt of the same task
+/// may have produced different bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ValueId {
     pub task: TaskId,
     pub attempt: AttemptId,
 }
 
-/// A worker that holds a copy of a value. The boot id is included, because a restart loses the copy.
+/// A worker that holds a copy of a value. The boot id is included, because a restart loses the
+/// copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Replica {
     pub worker: WorkerId,
@@ -73,11 +77,15 @@ impl ResidentRef {
     }
 }
 
-/// Copies `outcomes`, replacing each reference with the value that `find` returns. If `find` returns `None`, the row becomes an error.
+/// Copies `outcomes`, replacing each reference with the value that `find` returns. If `find`
+/// returns `None`, the row becomes an error.
 pub fn inline_values(outcomes: &Bytes, find: impl Fn(&ValueId) -> Option<Bytes>) -> Bytes {
     rewrite_outcomes(outcomes, |_, tag, string| {
         let resident = ResidentRef::from_outcome(tag, string)?;
-        Some(find(&resident.id).map_or_else(|| (ERROR, encode_lost_error(&resident)), |value| (DONE, value)))
+        Some(
+            find(&resident.id)
+                .map_or_else(|| (ERROR, encode_lost_error(&resident)), |value| (DONE, value)),
+        )
     })
 }
 
@@ -89,7 +97,8 @@ fn encode_lost_error(lost: &ResidentRef) -> Bytes {
     string.into()
 }
 
-/// Copies `outcomes`, replacing each row for which `replace(row, tag, string)` returns a new tag and string. A malformed segment is returned unchanged.
+/// Copies `outcomes`, replacing each row for which `replace(row, tag, string)` returns a new tag
+/// and string. A malformed segment is returned unchanged.
 pub fn rewrite_outcomes(
     outcomes: &Bytes,
     replace: impl Fn(u32, u16, &[u8]) -> Option<(u16, Bytes)>,

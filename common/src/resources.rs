@@ -6,7 +6,8 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The resources that a task needs or a worker has: task slots (`cpus`), memory, and counts of custom resources such as "gpu" or "licence".
+/// The resources that a task needs or a worker has: task slots (`cpus`), memory, and counts of
+/// custom resources such as "gpu" or "licence".
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Resources {
     /// The number of task slots, usually one per core.
@@ -48,7 +49,8 @@ impl Resources {
         self.memory_bytes == 0 && self.custom.is_empty()
     }
 
-    /// The resources that a task still holds while it waits for other tasks: everything except `cpus`.
+    /// The resources that a task still holds while it waits for other tasks: everything except
+    /// `cpus`.
     #[must_use]
     pub fn kept(&self) -> Self {
         Self { cpus: 0, ..self.clone() }

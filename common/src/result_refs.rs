@@ -1,6 +1,9 @@
-//! The list of shared arrays that a task's result refers to. The list is sent with the result, so that the cluster can keep the arrays alive without decoding the result.
+//! The list of shared arrays that a task's result refers to. The list is sent with the result, so
+//! that the cluster can keep the arrays alive without decoding the result.
 //!
-//! The encoded [`ResultRefs`] are the second byte string of an outcome. That string is present if the result has array handles, is itself stored as a blob, or comes with [output files](crate::outputs). The output files follow the references in the same string.
+//! The encoded [`ResultRefs`] are the second byte string of an outcome. That string is present if
+//! the result has array handles, is itself stored as a blob, or comes with [output
+//! files](crate::outputs). The output files follow the references in the same string.
 
 use alloc::vec::Vec;
 
@@ -11,15 +14,18 @@ use crate::codec::{self, DecodeError};
 use crate::id::WorkerId;
 use crate::segment::{DONE, STORED};
 
-/// The maximum number of array handles in one result. Their references take about 700 KiB, and fit into a log entry beside a result of 1 MiB.
+/// The maximum number of array handles in one result. Their references take about 700 KiB, and fit
+/// into a log entry beside a result of 1 MiB.
 pub const RESULT_REFS_MAX: usize = 1 << 14;
 
 /// The arrays that one result refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResultRefs {
-    /// The worker that ran the task, and so holds the task's new blobs. `None` for a cached result, whose blobs may be anywhere.
+    /// The worker that ran the task, and so holds the task's new blobs. `None` for a cached result,
+    /// whose blobs may be anywhere.
     pub worker: Option<WorkerId>,
-    /// Each distinct blob or file that the result refers to. The flag is set if the task's worker has stored that blob for this result.
+    /// Each distinct blob or file that the result refers to. The flag is set if the task's worker
+    /// has stored that blob for this result.
     pub referenced_data: Vec<(Content, bool)>,
     /// Whether the task has called other tasks. A rerun of the task would repeat those calls.
     pub has_called_tasks: bool,
@@ -34,7 +40,8 @@ impl ResultRefs {
         Self::decode_with_outputs(string).map(|(refs, _)| refs)
     }
 
-    /// Like [`Self::decode`], but also returns the remaining bytes: the encoded [output files](crate::outputs::Outputs), if any.
+    /// Like [`Self::decode`], but also returns the remaining bytes: the encoded [output
+    /// files](crate::outputs::Outputs), if any.
     ///
     /// # Errors
     /// As for [`Self::decode`].
@@ -43,7 +50,9 @@ impl ResultRefs {
     }
 }
 
-/// The blobs that must be kept for a successful outcome: the arrays in the result, and the result itself if it is a blob. Returns `None` if the outcome has no value of its own, or refers to a user's file, which is available only while the program runs.
+/// The blobs that must be kept for a successful outcome: the arrays in the result, and the result
+/// itself if it is a blob. Returns `None` if the outcome has no value of its own, or refers to a
+/// user's file, which is available only while the program runs.
 pub fn required_blobs(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
     let (value, refs) = match (tag, strings) {
         (DONE, [_]) => return Some(Vec::new()),
@@ -64,7 +73,8 @@ pub fn required_blobs(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
     Some(blobs)
 }
 
-/// All blobs and files that an outcome refers to, even if the task has failed. This includes the result itself if it is a blob. Damaged references are skipped.
+/// All blobs and files that an outcome refers to, even if the task has failed. This includes the
+/// result itself if it is a blob. Damaged references are skipped.
 pub fn referenced_contents(tag: u16, strings: &[&[u8]]) -> Vec<Content> {
     let [value, refs] = strings else { return Vec::new() };
     let large = if tag == STORED { BlobRef::from_bytes(value) } else { None };
@@ -107,7 +117,10 @@ mod tests {
         assert_eq!(segment.tag_and_value(1), Some((DONE, &b"value"[..])));
         let naming: Vec<_> = segment.ranges_with_result_refs().collect();
         assert_eq!(naming, [crate::range::TaskRange::new(1, 2)]);
-        assert_eq!((segment.result_refs(0), segment.result_refs(1)), (None, Some(string.as_slice())));
+        assert_eq!(
+            (segment.result_refs(0), segment.result_refs(1)),
+            (None, Some(string.as_slice()))
+        );
         let one = Segment::parse(segment.slice(naming[0]).unwrap()).unwrap();
         assert_eq!(one.result_refs(0), Some(string.as_slice()));
     }
@@ -126,14 +139,20 @@ mod tests {
         assert_eq!(required_blobs(DONE, &[b"value"]), Some(vec![]));
         assert_eq!(required_blobs(DONE, &[b"value", &arrays]), Some(vec![blob(1), blob(2)]));
         let large = blob(3).to_bytes();
-        assert_eq!(required_blobs(STORED, &[&large, &arrays]), Some(vec![blob(1), blob(2), blob(3)]));
+        assert_eq!(
+            required_blobs(STORED, &[&large, &arrays]),
+            Some(vec![blob(1), blob(2), blob(3)])
+        );
         assert_eq!(
             required_blobs(STORED, &[&large, &string(vec![blob(3).content()])]),
             Some(vec![blob(3)])
         );
         let contents = [blob(2), blob(1), blob(3)].map(BlobRef::content);
         assert_eq!(referenced_contents(STORED, &[&large, &arrays]), contents);
-        assert_eq!(referenced_contents(crate::segment::FAILED, &[b"error", &arrays]), contents[..2]);
+        assert_eq!(
+            referenced_contents(crate::segment::FAILED, &[b"error", &arrays]),
+            contents[..2]
+        );
         assert_eq!(referenced_contents(DONE, &[b"value"]), []);
         assert_eq!(required_blobs(crate::segment::FAILED, &[b"error"]), None);
         assert_eq!(required_blobs(STORED, &[b"short", &arrays]), None);

@@ -110,7 +110,13 @@ struct RunBuilder {
 impl SegmentBuilder {
     /// Starts an empty segment. `codec` identifies how the user's values are encoded.
     pub fn new(codec: u8) -> Self {
-        Self { codec, task_count: 0, finished_run_count: 0, finished_runs: Vec::new(), current_run: RunBuilder::default() }
+        Self {
+            codec,
+            task_count: 0,
+            finished_run_count: 0,
+            finished_runs: Vec::new(),
+            current_run: RunBuilder::default(),
+        }
     }
 
     /// The number of tasks added so far.
@@ -125,7 +131,9 @@ impl SegmentBuilder {
 
     /// The approximate size so far.
     pub fn estimated_bytes(&self) -> usize {
-        self.finished_runs.len() + self.current_run.payload.len() + 4 * self.current_run.end_offsets.len()
+        self.finished_runs.len()
+            + self.current_run.payload.len()
+            + 4 * self.current_run.end_offsets.len()
     }
 
     /// Appends a task with its byte strings, of which there may be at most [`ARITY_MAX`].
@@ -153,20 +161,23 @@ impl SegmentBuilder {
     /// Returns the encoded segment, and resets the builder.
     pub fn finish(&mut self) -> Bytes {
         let runs = self.finished_run_count + u32::from(self.current_run.task_count > 0);
-        let mut bytes =
-            Vec::with_capacity(HEADER_BYTES + self.finished_runs.len() + self.current_run.encoded_bytes());
+        let mut bytes = Vec::with_capacity(
+            HEADER_BYTES + self.finished_runs.len() + self.current_run.encoded_bytes(),
+        );
         bytes.extend_from_slice(&[FORMAT_VERSION, self.codec, 0, 0]);
         bytes.extend_from_slice(&self.task_count.to_le_bytes());
         bytes.extend_from_slice(&runs.to_le_bytes());
         bytes.append(&mut self.finished_runs);
-        // The last run goes straight into the output. Most segments have only one run, so their payload is copied only once.
+        // The last run goes straight into the output. Most segments have only one run, so their
+        // payload is copied only once.
         self.current_run.drain_into(&mut bytes);
         self.task_count = 0;
         self.finished_run_count = 0;
         bytes.into()
     }
 
-    /// Builds a segment in which all tasks have the same `strings`, stored once. `tasks` is the task count. At most [`ARITY_MAX`] strings are allowed.
+    /// Builds a segment in which all tasks have the same `strings`, stored once. `tasks` is the
+    /// task count. At most [`ARITY_MAX`] strings are allowed.
     pub fn repeated(codec: u8, tag: u16, strings: &[&[u8]], tasks: u32) -> Bytes {
         debug_assert!(strings.len() <= ARITY_MAX);
         let payload: usize = strings.iter().map(|string| string.len()).sum();
@@ -213,7 +224,8 @@ impl SegmentBuilder {
             run.common_lengths = Some(*lengths);
             return;
         }
-        // The lengths are compared one by one, because there are usually only one or two, and comparing whole arrays costs a function call.
+        // The lengths are compared one by one, because there are usually only one or two, and
+        // comparing whole arrays costs a function call.
         let mut shared = run.common_lengths.iter().flatten().zip(lengths).take(arity);
         if run.common_lengths.is_some() && shared.all(|(shared, length)| shared == length) {
             return;
@@ -237,7 +249,9 @@ impl SegmentBuilder {
 
 impl RunBuilder {
     fn length_column(&self) -> &[u32] {
-        self.common_lengths.as_ref().map_or(&self.end_offsets, |lengths| &lengths[..usize::from(self.arity)])
+        self.common_lengths
+            .as_ref()
+            .map_or(&self.end_offsets, |lengths| &lengths[..usize::from(self.arity)])
     }
 
     /// The encoded length of the run.
@@ -250,7 +264,11 @@ impl RunBuilder {
         if self.task_count == 0 {
             return;
         }
-        let layout = if self.common_lengths.is_some() { Layout::FixedLength } else { Layout::VariableLength };
+        let layout = if self.common_lengths.is_some() {
+            Layout::FixedLength
+        } else {
+            Layout::VariableLength
+        };
         write_run_header(out, self.tag, self.arity, layout, self.task_count, self.payload.len());
         for number in self.length_column() {
             out.extend_from_slice(&number.to_le_bytes());
@@ -280,7 +298,8 @@ fn write_run_header(
     out.extend_from_slice(&saturating_u32(payload).to_le_bytes());
 }
 
-/// A parsed segment. Parsing reads only the run headers, so its cost does not depend on the task count. A string's bounds are checked when the string is read.
+/// A parsed segment. Parsing reads only the run headers, so its cost does not depend on the task
+/// count. A string's bounds are checked when the string is read.
 #[derive(Debug, Clone)]
 pub struct Segment {
     bytes: Bytes,
@@ -318,7 +337,8 @@ impl Segment {
         if count > task_count {
             return Err(SegmentError::InvalidField("number of row groups"));
         }
-        let mut run_locations = Vec::with_capacity((count as usize).min(bytes.len() / RUN_HEADER_BYTES));
+        let mut run_locations =
+            Vec::with_capacity((count as usize).min(bytes.len() / RUN_HEADER_BYTES));
         let mut at = HEADER_BYTES;
         let mut first = 0u32;
         for _ in 0..count {
@@ -392,7 +412,9 @@ impl Segment {
         self.run_locations.iter().map(|run| (run.tag, run.tasks))
     }
 
-    /// Fills `strings` with the byte strings of task `index`, as many as fit. Returns the task's tag and its number of strings, or `None` if the task does not exist or its offsets are corrupt.
+    /// Fills `strings` with the byte strings of task `index`, as many as fit. Returns the task's
+    /// tag and its number of strings, or `None` if the task does not exist or its offsets are
+    /// corrupt.
     #[inline]
     pub fn row<'a>(&'a self, index: u32, strings: &mut [&'a [u8]]) -> Option<(u16, usize)> {
         let at = match self.run_locations.as_slice() {
@@ -431,12 +453,14 @@ impl Segment {
         }
     }
 
-    /// The ranges of tasks whose outcomes carry [`ResultRefs`](crate::result_refs::ResultRefs) as a second string.
+    /// The ranges of tasks whose outcomes carry [`ResultRefs`](crate::result_refs::ResultRefs) as a
+    /// second string.
     pub fn ranges_with_result_refs(&self) -> impl Iterator<Item = TaskRange> + '_ {
         self.run_locations.iter().filter(|run| run.arity == 2).map(|run| run.tasks)
     }
 
-    /// The encoded references to arrays in the result of task `index`, if the outcome has any. They are its second string.
+    /// The encoded references to arrays in the result of task `index`, if the outcome has any. They
+    /// are its second string.
     pub fn result_refs(&self, index: u32) -> Option<&[u8]> {
         let mut strings = [&[][..]; 2];
         match self.row(index, &mut strings)? {
@@ -445,7 +469,9 @@ impl Segment {
         }
     }
 
-    /// The text that describes a failed task, which is the outcome's third string. The first line shows the call. The rest is the returned error, or the stack trace after a timeout. The text is present only if other tasks may depend on this task, or the job's history records it.
+    /// The text that describes a failed task, which is the outcome's third string. The first line
+    /// shows the call. The rest is the returned error, or the stack trace after a timeout. The text
+    /// is present only if other tasks may depend on this task, or the job's history records it.
     pub fn failure_description(&self, index: u32) -> Option<&str> {
         let mut strings = [&[][..]; 3];
         match self.row(index, &mut strings)? {
@@ -454,7 +480,8 @@ impl Segment {
         }
     }
 
-    /// Builds a segment of the tasks in `range`, whose indices are relative to this segment. The bytes are copied, unless the range is the whole segment.
+    /// Builds a segment of the tasks in `range`, whose indices are relative to this segment. The
+    /// bytes are copied, unless the range is the whole segment.
     ///
     /// # Errors
     /// When the range is not within the segment, or a column is corrupt.
@@ -480,7 +507,9 @@ impl Segment {
         Ok(out.into())
     }
 
-    /// Concatenates the rows of several segments. Returns `None` if the codecs differ, or if a segment is corrupt or a [stub]. Stubs cannot be merged, because readers take a stub's first row to describe all its rows.
+    /// Concatenates the rows of several segments. Returns `None` if the codecs differ, or if a
+    /// segment is corrupt or a [stub]. Stubs cannot be merged, because readers take a stub's first
+    /// row to describe all its rows.
     pub fn concat<'a>(segments: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
         let mut builder = None;
         for bytes in segments {
@@ -512,7 +541,9 @@ impl Segment {
             let row = run.row_bytes(&self.bytes) as usize;
             let strings = match run.layout {
                 Layout::Repeated => payload,
-                Layout::FixedLength | Layout::VariableLength => payload.get(from * row..to * row).ok_or(wrong)?,
+                Layout::FixedLength | Layout::VariableLength => {
+                    payload.get(from * row..to * row).ok_or(wrong)?
+                }
             };
             write_run_header(out, run.tag, run.arity as u8, run.layout, part.len(), strings.len());
             out.extend_from_slice(

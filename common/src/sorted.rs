@@ -5,7 +5,9 @@
 //! quarter of the code. The entries are in a list of sorted chunks. A lookup is two binary
 //! searches. An update moves entries within one chunk, and only rarely changes the list.
 //!
-//! `BTreeMap` is 20% faster up to a thousand entries, and two to three times as fast at a million. So it is still used for maps with an entry per range or per task, and for the public maps of the replicated state.
+//! `BTreeMap` is 20% faster up to a thousand entries, and two to three times as fast at a million.
+//! So it is still used for maps with an entry per range or per task, and for the public maps of the
+//! replicated state.
 
 mod set;
 #[cfg(test)]
@@ -24,7 +26,8 @@ const CHUNK_BYTES_MAX: usize = if cfg!(test) { 0 } else { 4096 };
 /// A chunk is never split below this many entries, however large the entries are.
 const CHUNK_ENTRIES_MIN: usize = if cfg!(test) { 4 } else { 32 };
 
-/// The index of a chunk, and an index within that chunk. The second may be one past the chunk's end.
+/// The index of a chunk, and an index within that chunk. The second may be one past the chunk's
+/// end.
 type Position = (usize, usize);
 
 /// A sorted map with the subset of `BTreeMap`'s interface that the state machines use.
@@ -86,7 +89,8 @@ impl<K, V> SortedMap<K, V> {
         self.chunks.dedup_by(|next, chunk| try_merge_chunks(chunk, next, entries_max));
     }
 
-    /// The number of entries at which a chunk is split. It grows with the number of chunks, so that inserting a chunk stays as cheap as inserting an entry.
+    /// The number of entries at which a chunk is split. It grows with the number of chunks, so that
+    /// inserting a chunk stays as cheap as inserting an entry.
     fn chunk_entries_max(&self) -> usize {
         let by_size = CHUNK_BYTES_MAX / size_of::<(K, V)>().max(1);
         by_size.max(CHUNK_ENTRIES_MIN).max(self.chunks.len() / 256)
@@ -133,7 +137,8 @@ impl<K, V> SortedMap<K, V> {
     }
 }
 
-/// Appends `next` to `chunk` if either is empty, or if together they fill at most half a chunk. Returns whether they were merged.
+/// Appends `next` to `chunk` if either is empty, or if together they fill at most half a chunk.
+/// Returns whether they were merged.
 fn try_merge_chunks<T>(chunk: &mut Vec<T>, next: &mut Vec<T>, entries_max: usize) -> bool {
     let merges = chunk.is_empty() || next.is_empty() || chunk.len() + next.len() <= entries_max / 2;
     if merges {

@@ -1,6 +1,7 @@
 //! Admission to a running cluster: join tokens, the identities issued for them, and revoked names.
 //!
-//! Times here are wall-clock times, as in certificates. The cluster's own clock stops while the cluster is down, which would extend a token's life.
+//! Times here are wall-clock times, as in certificates. The cluster's own clock stops while the
+//! cluster is down, which would extend a token's life.
 
 use alloc::string::String;
 use core::fmt;
@@ -13,13 +14,16 @@ use crate::role::Role;
 /// The maximum number of join tokens that a cluster stores.
 pub const TOKENS_MAX: usize = 1024;
 
-/// The maximum number of unexpired identities issued for tokens. Each takes 100 bytes in every snapshot.
+/// The maximum number of unexpired identities issued for tokens. Each takes 100 bytes in every
+/// snapshot.
 pub const IDENTITIES_MAX: usize = 1 << 16;
 
-/// The maximum number of revoked names. Each worker receives all of them in one message of about 2 MiB.
+/// The maximum number of revoked names. Each worker receives all of them in one message of about
+/// 2 MiB.
 pub const REVOKED_NAMES_MAX: usize = 1 << 14;
 
-/// The maximum number of identities in one response to an operator. They take about half of the message size limit.
+/// The maximum number of identities in one response to an operator. They take about half of the
+/// message size limit.
 pub const IDENTITIES_SHOWN_MAX: usize = 4096;
 
 /// The roles that can join with a token. Operators and coordinators control the cluster, so their
@@ -45,7 +49,8 @@ pub struct UnixSeconds(pub u64);
 pub struct Token {
     /// The role of the identities that are issued for this token.
     pub role: Role,
-    /// The name of the identities that are issued for this token. If `None`, the joining node chooses the name.
+    /// The name of the identities that are issued for this token. If `None`, the joining node
+    /// chooses the name.
     pub name: Option<String>,
     /// How many more machines may join with this token.
     pub uses: u32,
@@ -82,7 +87,8 @@ pub enum TrustChange {
     Revoke { name: String },
 }
 
-/// A revoked name. If the name was reissued afterwards, the serial identifies the new certificate, which stays valid.
+/// A revoked name. If the name was reissued afterwards, the serial identifies the new certificate,
+/// which stays valid.
 pub type RevokedName = (String, Option<Serial>);
 
 /// Why a change or a join request was refused.
@@ -127,7 +133,8 @@ pub enum TrustError {
     LimitReached { count: u32, what: String },
 }
 
-/// The maximum length of an identity's name, which is used in a directory name and a URI. The limit is that of a DNS label.
+/// The maximum length of an identity's name, which is used in a directory name and a URI. The limit
+/// is that of a DNS label.
 pub const NAME_BYTES_MAX: usize = 63;
 
 /// Whether `name` is a valid name for an identity.

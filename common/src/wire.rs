@@ -1,4 +1,6 @@
-//! The protocol's messages: one enum for each direction of each link. After the handshake (`net::handshake`), a link carries only its two enums. The handshake checks the peer's role, so a peer's certificate decides which messages the peer can send.
+//! The protocol's messages: one enum for each direction of each link. After the handshake
+//! (`net::handshake`), a link carries only its two enums. The handshake checks the peer's role, so
+//! a peer's certificate decides which messages the peer can send.
 //!
 //! Variants and fields may only be appended, because the encoding identifies them by position.
 

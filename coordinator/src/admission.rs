@@ -1,7 +1,8 @@
 //! Decides whether this coordinator may take part in the log. A cluster is founded only once, and a
 //! coordinator that has lost its data must not vote.
 //!
-//! A coordinator with an empty log is either new or has lost its data directory. It queries all other coordinators, and refuses Raft calls until it knows which case applies:
+//! A coordinator with an empty log is either new or has lost its data directory. It queries all
+//! other coordinators, and refuses Raft calls until it knows which case applies:
 //!
 //! | the others | this coordinator |
 //! |---|---|
@@ -35,7 +36,8 @@ use crate::raft::types::{Member, NodeId};
 /// Pause between two rounds of requests, and between two checks of the copy's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The polling interval while this coordinator waits for an operator. It is longer, because each poll makes the leader contact a majority.
+/// The polling interval while this coordinator waits for an operator. It is longer, because each
+/// poll makes the leader contact a majority.
 const NOT_ADDED_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The stage that this coordinator has reached in joining the replicated log.
@@ -100,16 +102,24 @@ fn next_step(own_id: NodeId, statuses: &PeerStatuses, members: Option<&Members>)
         let is_all = responses.len() == statuses.len();
         return match is_all && responses.iter().all(|status| status.is_new) {
             true => AdmissionStep::BootstrapCluster,
-            false => AdmissionStep::Wait { responding: 1 + responses.len(), required: 1 + statuses.len() },
+            false => AdmissionStep::Wait {
+                responding: 1 + responses.len(),
+                required: 1 + statuses.len(),
+            },
         };
     };
-    let Some(own_member) = members.get(CoordinatorId(own_id)) else { return AdmissionStep::AwaitOperator };
-    let others =
-        members.coordinators.iter().filter(|one| one.is_voter && one.coordinator != own_member.coordinator);
+    let Some(own_member) = members.get(CoordinatorId(own_id)) else {
+        return AdmissionStep::AwaitOperator;
+    };
+    let others = members
+        .coordinators
+        .iter()
+        .filter(|one| one.is_voter && one.coordinator != own_member.coordinator);
     let others: Vec<Option<PeerLogStatus>> = others.map(|one| heard(&one.coordinator.0)).collect();
     let heard: Vec<PeerLogStatus> = others.iter().copied().flatten().collect();
     let wait = AdmissionStep::Wait { responding: 1 + heard.len(), required: 1 + others.len() };
-    // A voter must hear from all other voters, because it may have voted for a silent one before it lost its data. A learner has never voted.
+    // A voter must hear from all other voters, because it may have voted for a silent one before it
+    // lost its data. A learner has never voted.
     if own_member.is_voter && heard.len() < others.len() {
         return wait;
     }
@@ -178,7 +188,9 @@ impl AdmissionTask {
                     wait(Admission::NotAdded);
                     sleep(NOT_ADDED_POLL_INTERVAL).await;
                 }
-                AdmissionStep::BootstrapCluster if self.directory.log_status() == LogStatus::Copying => {
+                AdmissionStep::BootstrapCluster
+                    if self.directory.log_status() == LogStatus::Copying =>
+                {
                     wait(Admission::LogLost);
                     sleep(NOT_ADDED_POLL_INTERVAL).await;
                 }
@@ -223,11 +235,13 @@ impl AdmissionTask {
         let (knows_most, _) =
             old.max_by_key(|(_, one)| (one.leader_last_index.is_some(), one.term))?;
         let members = self.peers.members(knows_most).await;
-        // The list is empty if the queried coordinator does not know yet which membership is committed.
+        // The list is empty if the queried coordinator does not know yet which membership is
+        // committed.
         members.filter(|members| !members.coordinators.is_empty())
     }
 
-    /// Waits until the entries up to `last_index` are applied. Returns `false` if a new leader is elected first, because its log may lack some of these entries.
+    /// Waits until the entries up to `last_index` are applied. Returns `false` if a new leader is
+    /// elected first, because its log may lack some of these entries.
     async fn wait_until_copied(&self, term: u64, last_index: u64) -> Result<bool, StoppedError> {
         loop {
             let leader = *self.node.leader().borrow();
@@ -276,7 +290,10 @@ mod tests {
         assert_eq!(step_of_3(&[], ""), AdmissionStep::BootstrapCluster);
         assert_eq!(step_of_3(&[NEW, NEW], ""), AdmissionStep::BootstrapCluster);
         assert_eq!(step_of_3(&[NEW, None], ""), AdmissionStep::Wait { responding: 2, required: 3 });
-        assert_eq!(step_of_3(&[NEW, old(3, None)], ""), AdmissionStep::Wait { responding: 3, required: 3 });
+        assert_eq!(
+            step_of_3(&[NEW, old(3, None)], ""),
+            AdmissionStep::Wait { responding: 3, required: 3 }
+        );
     }
 
     #[test]
@@ -293,7 +310,10 @@ mod tests {
     #[test]
     fn rejoining_coordinator_does_not_wait_for_removed_members() {
         let two_was_removed = [old(7, Some(90)), None, old(7, None)];
-        assert_eq!(step_of_3(&two_was_removed, "1* 3* 4*"), AdmissionStep::CopyLog { term: 7, last_index: 90 });
+        assert_eq!(
+            step_of_3(&two_was_removed, "1* 3* 4*"),
+            AdmissionStep::CopyLog { term: 7, last_index: 90 }
+        );
         assert_eq!(
             step_of_3(&two_was_removed[..2], "1* 3* 4*"),
             AdmissionStep::Wait { responding: 2, required: 3 }
@@ -304,6 +324,9 @@ mod tests {
     fn new_coordinator_waits_to_be_added_and_then_copies_the_log_from_the_leader() {
         let one_is_lost = [old(7, Some(90)), None];
         assert_eq!(step_of_3(&one_is_lost, "1* 2*"), AdmissionStep::AwaitOperator);
-        assert_eq!(step_of_3(&one_is_lost, "1* 2* 3"), AdmissionStep::CopyLog { term: 7, last_index: 90 });
+        assert_eq!(
+            step_of_3(&one_is_lost, "1* 2* 3"),
+            AdmissionStep::CopyLog { term: 7, last_index: 90 }
+        );
     }
 }

@@ -22,7 +22,8 @@ pub struct Config {
     pub identity_dir: PathBuf,
     /// The address on which this coordinator accepts connections.
     pub listen: SocketAddr,
-    /// The listening address of the relay, which forwards data between nodes that cannot reach each other. Port 0 means any free port.
+    /// The listening address of the relay, which forwards data between nodes that cannot reach each
+    /// other. Port 0 means any free port.
     pub data_listen: SocketAddr,
     /// The data directory, which holds the log, segments, snapshots and programs.
     pub dir: PathBuf,

@@ -1,4 +1,6 @@
-//! Checks that a coordinator starts with the data directory that it used last. No other directory holds all the votes and entries that the coordinator has acknowledged. With an empty directory or an older copy, it could vote twice or forget entries.
+//! Checks that a coordinator starts with the data directory that it used last. No other directory
+//! holds all the votes and entries that the coordinator has acknowledged. With an empty directory
+//! or an older copy, it could vote twice or forget entries.
 //!
 //! ```text
 //! DIR/incarnation    16 random digits, made with the directory, and the `LogStatus`
@@ -21,7 +23,8 @@ const MARKER_FILE: &str = "data";
 pub(crate) enum LogStatus {
     /// The coordinator has not acknowledged any vote or entry with this log.
     New,
-    /// The log must be copied from the other coordinators, and must not be used to bootstrap a cluster.
+    /// The log must be copied from the other coordinators, and must not be used to bootstrap a
+    /// cluster.
     Copying,
     /// The log has every vote and entry that the coordinator has acknowledged.
     Complete,
@@ -124,7 +127,8 @@ impl DataDirectory {
         self.log_status
     }
 
-    /// Saves the log's new status, and marks this directory as the one last used. Call this before the coordinator acknowledges any vote or entry.
+    /// Saves the log's new status, and marks this directory as the one last used. Call this before
+    /// the coordinator acknowledges any vote or entry.
     pub(crate) fn set_log_status(&mut self, log: LogStatus) -> io::Result<()> {
         self.log_status = log;
         self.save()?;
@@ -148,7 +152,10 @@ impl DataDirectory {
     }
 }
 
-/// Allows bootstrapping a cluster from `dir` only if it is the first data directory that this coordinator has ever had. This is for machines that persist nothing but `dir`, not even the marker file. The callback `record_first` receives the directory's random id, and returns the first id that it has ever received.
+/// Allows bootstrapping a cluster from `dir` only if it is the first data directory that this
+/// coordinator has ever had. This is for machines that persist nothing but `dir`, not even the
+/// marker file. The callback `record_first` receives the directory's random id, and returns the
+/// first id that it has ever received.
 ///
 /// # Errors
 /// `dir` cannot be used, or it is unused and `record_first` fails.

@@ -1,7 +1,9 @@
 //! Spaces out the handshakes of workers and programs, so that a thousand simultaneous dials do not
 //! starve the existing connections.
 //!
-//! Each pause is measured from the actual start of the previous handshake, so an overloaded coordinator starts fewer handshakes. On a fixed schedule it would finish each handshake only after the peer had given up, and the peers' retries would keep it overloaded.
+//! Each pause is measured from the actual start of the previous handshake, so an overloaded
+//! coordinator starts fewer handshakes. On a fixed schedule it would finish each handshake only
+//! after the peer had given up, and the peers' retries would keep it overloaded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +12,17 @@ use allhands_common::net::endpoint::HANDSHAKES_MAX;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
-/// The minimum time between the starts of two handshakes. It is about twice the cost of one handshake.
+/// The minimum time between the starts of two handshakes. It is about twice the cost of one
+/// handshake.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A connection that has waited longer for its handshake is refused, which costs one packet. The
 /// peer itself gives up after 1.5 s.
 const WAIT_MAX: Duration = Duration::from_millis(750);
 
-/// The limit on connections that are queued for a handshake or are performing one. Further connections are refused, and their peers dial again. The rest of `HANDSHAKES_MAX` is reserved for other coordinators, which have three connections each.
+/// The limit on connections that are queued for a handshake or are performing one. Further
+/// connections are refused, and their peers dial again. The rest of `HANDSHAKES_MAX` is reserved
+/// for other coordinators, which have three connections each.
 const PENDING_CONNECTIONS_MAX: usize = HANDSHAKES_MAX - 32;
 
 #[derive(Debug)]
@@ -43,7 +48,8 @@ impl HandshakePacer {
         }
     }
 
-    /// Reserves a place in the queue for an incoming connection. Returns `None` if the queue is full.
+    /// Reserves a place in the queue for an incoming connection. Returns `None` if the queue is
+    /// full.
     pub(crate) fn try_enqueue(&self, arrived: Instant) -> Option<HandshakeTicket> {
         let _permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
         Some(HandshakeTicket {

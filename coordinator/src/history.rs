@@ -1,4 +1,5 @@
-//! Replicates the job history: polls the other coordinators' history files, and copies the data that the local files lack. A coordinator that is new or was offline catches up in the same way.
+//! Replicates the job history: polls the other coordinators' history files, and copies the data
+//! that the local files lack. A coordinator that is new or was offline catches up in the same way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +41,8 @@ pub(crate) async fn replicate(history: History, node: Node, peers: Arc<QuicPeers
     loop {
         sleep(POLL_INTERVAL).await;
         let members = node.members().borrow().clone();
-        let others = members.coordinators.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
+        let others =
+            members.coordinators.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
         for other in others {
             copy_from_peer(&history, &peers, other).await;
         }

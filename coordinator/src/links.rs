@@ -59,12 +59,21 @@ impl Acceptor {
     ) -> Self {
         let refusals = Arc::default();
         let program_permits = Arc::new(Semaphore::new(programs_max as usize));
-        Self { server, peer_service, membership_changer, issuer, refusals, program_permits, programs_max }
+        Self {
+            server,
+            peer_service,
+            membership_changer,
+            issuer,
+            refusals,
+            program_permits,
+            programs_max,
+        }
     }
 
     /// Logs why a peer was refused. The same cause is logged only once in a while.
     fn log_refusal(&self, error: &(dyn std::error::Error + 'static)) {
-        // Throttle by the error's source, because the error itself includes a port number that differs each time.
+        // Throttle by the error's source, because the error itself includes a port number that
+        // differs each time.
         let cause = error.source().unwrap_or(error).to_string();
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         if refusals.throttle.should_log(&cause, Instant::now()) {
@@ -164,7 +173,11 @@ impl Acceptor {
         }
     }
 
-    async fn serve_program(self, incoming: IncomingLink, owner: String) -> Result<(), AcceptLinkError> {
+    async fn serve_program(
+        self,
+        incoming: IncomingLink,
+        owner: String,
+    ) -> Result<(), AcceptLinkError> {
         let Ok(_permit) = self.program_permits.try_acquire() else {
             let refusal = Refusal::TooManyPrograms { limit: self.programs_max };
             self.log_refusal(&incoming.refuse(refusal).await);
@@ -197,13 +210,15 @@ impl Acceptor {
                 }
                 Err(error) => Err(error),
             },
-            Purpose::Peer => match incoming.accept::<PeerResponseFrame, PeerFrame>(BUILD_VERSION).await {
-                Ok(link) => {
-                    self.peer_service.serve(link, &peer.name).await;
-                    Ok(())
+            Purpose::Peer => {
+                match incoming.accept::<PeerResponseFrame, PeerFrame>(BUILD_VERSION).await {
+                    Ok(link) => {
+                        self.peer_service.serve(link, &peer.name).await;
+                        Ok(())
+                    }
+                    Err(error) => Err(error),
                 }
-                Err(error) => Err(error),
-            },
+            }
             Purpose::Renewal => match incoming.accept(BUILD_VERSION).await {
                 Ok(link) => {
                     let own = &self.membership_changer.identity.subject().name;

@@ -1,6 +1,8 @@
 //! Adds, removes and replaces coordinators, one change at a time, while the cluster runs.
 //!
-//! The leader takes one step per request, based only on the membership in its log. So it does not matter who led before, or whether the operator repeats a request. After each step the cluster tolerates the loss of one coordinator, if it did before.
+//! The leader takes one step per request, based only on the membership in its log. So it does not
+//! matter who led before, or whether the operator repeats a request. After each step the cluster
+//! tolerates the loss of one coordinator, if it did before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,13 +27,15 @@ use crate::raft::types::{Member, Membership, NodeId};
 /// Timeout of a step: shorter than the operator's wait for a response.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long to wait for followers to respond before a change is refused. A new leader has had no responses yet, and a busy leader gets them late.
+/// How long to wait for followers to respond before a change is refused. A new leader has had no
+/// responses yet, and a busy leader gets them late.
 const FOLLOWER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between two checks of which followers have responded.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How many entries a new coordinator may lag behind when it becomes a voter. Under load it always lags a little.
+/// How many entries a new coordinator may lag behind when it becomes a voter. Under load it always
+/// lags a little.
 const LAG_ENTRIES_MAX: u64 = 1000;
 
 /// The next step of a change.
@@ -82,7 +86,8 @@ fn format_ids(ids: &BTreeSet<NodeId>) -> String {
     ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// The next step of `change` for the leader `own_id`, which can reach the coordinators in `reachable`.
+/// The next step of `change` for the leader `own_id`, which can reach the coordinators in
+/// `reachable`.
 fn next_step(
     own_id: NodeId,
     change: &MemberChange,
@@ -98,7 +103,8 @@ fn next_step(
     if let Some(other) = membership.non_write_voter_ids().find(|id| !is_concerned(id)) {
         return Err(Refusal::ChangeInProgress(other));
     }
-    // The membership is a joint configuration, so a leader was lost halfway through a change. Complete that change first.
+    // The membership is a joint configuration, so a leader was lost halfway through a change.
+    // Complete that change first.
     if configs.next().is_some() {
         return Ok(ChangeStep::SetVoters(voters));
     }
@@ -138,7 +144,11 @@ fn next_step(
     }
     // A sole voter has nobody to hand over to yet.
     target.insert(own_id);
-    Ok(if voters.len() == 1 { ChangeStep::SetVoters(target) } else { ChangeStep::TransferLeadership })
+    Ok(if voters.len() == 1 {
+        ChangeStep::SetVoters(target)
+    } else {
+        ChangeStep::TransferLeadership
+    })
 }
 
 /// Carries out membership changes.
@@ -154,7 +164,11 @@ pub(crate) struct MembershipChanger {
 
 impl MembershipChanger {
     /// Takes the next step of a change that `operator` wants.
-    pub(crate) async fn advance_change(&self, operator: &str, change: &MemberChange) -> AdminResponse {
+    pub(crate) async fn advance_change(
+        &self,
+        operator: &str,
+        change: &MemberChange,
+    ) -> AdminResponse {
         let deadline = Instant::now() + STEP_TIMEOUT;
         let step = async {
             let _guard = self.step_lock.lock().await;
@@ -196,7 +210,12 @@ impl MembershipChanger {
             }
             let membership = self.node.membership().await;
             let membership = membership.map_err(|_| MembershipError::Unknown)?;
-            match next_step(self.node.id(), change, &membership, &self.reachable_coordinators(change).await) {
+            match next_step(
+                self.node.id(),
+                change,
+                &membership,
+                &self.reachable_coordinators(change).await,
+            ) {
                 Err(Refusal::NoMajority { .. }) if Instant::now() < deadline => {
                     sleep(POLL_INTERVAL).await;
                 }
@@ -209,7 +228,9 @@ impl MembershipChanger {
         match (step, &change.add) {
             (ChangeStep::AddLearner, Some((id, at))) => self.add_learner(*id, at).await,
             (ChangeStep::AwaitCatchUp, Some((id, at))) => Ok(self.catch_up_progress(*id, at).await),
-            (ChangeStep::AddLearner | ChangeStep::AwaitCatchUp, None) => Err(MembershipError::Unknown),
+            (ChangeStep::AddLearner | ChangeStep::AwaitCatchUp, None) => {
+                Err(MembershipError::Unknown)
+            }
             (ChangeStep::TransferLeadership, _) => {
                 self.node.hand_over_leadership().await;
                 Err(MembershipError::NotLeader { leader: None })
@@ -230,7 +251,8 @@ impl MembershipChanger {
         }
     }
 
-    /// This coordinator, and those that have responded recently. A coordinator that is being added counts only once it has caught up with the log.
+    /// This coordinator, and those that have responded recently. A coordinator that is being added
+    /// counts only once it has caught up with the log.
     async fn reachable_coordinators(&self, change: &MemberChange) -> BTreeSet<NodeId> {
         let followers = self.node.followers();
         let is_heard =
@@ -298,14 +320,16 @@ impl MembershipChanger {
         change: &MemberChange,
         membership: &Membership,
     ) -> Result<AdminResponse, MembershipError> {
-        // `membership` is the latest in the log, and may be uncommitted. Until it is committed, another leader may truncate it.
+        // `membership` is the latest in the log, and may be uncommitted. Until it is committed,
+        // another leader may truncate it.
         let at_end = self.node.effective_members().await.map_err(|_| MembershipError::Unknown)?;
         if *self.node.members().borrow() != at_end {
             return Err(MembershipError::Busy);
         }
         if let Some(gone) = change.remove {
-            let revoke =
-                AdminRequest::ChangeTrust(trust::TrustChange::Revoke { name: certificate_name(gone) });
+            let revoke = AdminRequest::ChangeTrust(trust::TrustChange::Revoke {
+                name: certificate_name(gone),
+            });
             match self.server.request(Requester::Operator(operator.to_owned()), revoke).await {
                 Some(AdminResponse::Done(_)) => {}
                 Some(response @ AdminResponse::Refused(_)) => return Ok(response),

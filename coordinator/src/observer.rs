@@ -76,7 +76,8 @@ impl Observer {
          their data, and can they be reached?";
         let is_heard = self.node.live_leader().await.is_some();
         let leadership = *self.node.leader().borrow();
-        // This coordinator has caught up once it has applied an entry of the current leader, because all earlier commits precede that entry.
+        // This coordinator has caught up once it has applied an entry of the current leader,
+        // because all earlier commits precede that entry.
         let applied = self.node.progress().applied.map(|entry| leader_of(entry.leader_id));
         match is_heard {
             false => Err(NO_LEADER),
@@ -93,12 +94,14 @@ impl Observer {
         self.request_as_operator(AdminRequest::Job(JobId(0))).await.is_some()
     }
 
-    /// Handles a request locally, with an operator's rights. Returns `None` if the coordinator has stopped.
+    /// Handles a request locally, with an operator's rights. Returns `None` if the coordinator has
+    /// stopped.
     pub async fn request_as_operator(&self, request: AdminRequest) -> Option<AdminResponse> {
         self.respond(Requester::Operator(String::new()), request).await
     }
 
-    /// Sends a request to coordinator `target` on behalf of the operator `name`. Returns `None` if there is no response.
+    /// Sends a request to coordinator `target` on behalf of the operator `name`. Returns `None` if
+    /// there is no response.
     pub async fn ask_coordinator(
         &self,
         target: CoordinatorId,
@@ -148,7 +151,8 @@ impl Observer {
         _ = self.dashboard_url.set(url);
     }
 
-    /// Redeems the single-use ticket of a login link, and returns the identity that requested the link.
+    /// Redeems the single-use ticket of a login link, and returns the identity that requested the
+    /// link.
     pub fn redeem_ticket(&self, ticket: &str) -> Option<Requester> {
         self.login_tickets.redeem(ticket)
     }
@@ -173,10 +177,14 @@ impl Observer {
             // The leader's history is the newest.
             AdminRequest::FinishedJobs if self.raft_status().is_leader => {
                 let is_visible = move |job: &Summary| requester.may_access(&job.owner);
-                AdminResponse::Summaries(self.history.finished_jobs(JOBS_SHOWN_MAX, is_visible).await)
+                AdminResponse::Summaries(
+                    self.history.finished_jobs(JOBS_SHOWN_MAX, is_visible).await,
+                )
             }
             AdminRequest::History { job, cursor } if self.raft_status().is_leader => {
-                AdminResponse::History(Box::new(self.history_excerpt(requester, job, cursor).await?))
+                AdminResponse::History(Box::new(
+                    self.history_excerpt(requester, job, cursor).await?,
+                ))
             }
             AdminRequest::Batches(prefix) => self.find_batches(requester, prefix).await?,
             request => self.server.request(requester, request).await?,
@@ -184,22 +192,35 @@ impl Observer {
     }
 
     /// The batches whose ids begin with `prefix`. Falls back to the history if the leader has none.
-    async fn find_batches(&self, requester: Requester, prefix: BatchPrefix) -> Option<AdminResponse> {
+    async fn find_batches(
+        &self,
+        requester: Requester,
+        prefix: BatchPrefix,
+    ) -> Option<AdminResponse> {
         let response =
             self.server.request(requester.clone(), AdminRequest::Batches(prefix)).await?;
         if response != AdminResponse::Batches(Vec::new()) {
             return Some(response);
         }
-        let Some((job, batch)) = self.history.find_batch(prefix).await else { return Some(response) };
-        let is_visible = matches!(
-            self.server.request(requester.clone(), AdminRequest::Job(job)).await?,
-            AdminResponse::Job(_)
-        ) || self.history_excerpt(requester, job, u64::MAX).await?.summary.is_some();
+        let Some((job, batch)) = self.history.find_batch(prefix).await else {
+            return Some(response);
+        };
+        let is_visible =
+            matches!(
+                self.server.request(requester.clone(), AdminRequest::Job(job)).await?,
+                AdminResponse::Job(_)
+            ) || self.history_excerpt(requester, job, u64::MAX).await?.summary.is_some();
         Some(if is_visible { AdminResponse::Batches(vec![batch]) } else { response })
     }
 
-    /// A page of a job's history. The page is empty if the job does not exist, or if `requester` may not see it.
-    async fn history_excerpt(&self, requester: Requester, job: JobId, from: u64) -> Option<HistoryPage> {
+    /// A page of a job's history. The page is empty if the job does not exist, or if `requester`
+    /// may not see it.
+    async fn history_excerpt(
+        &self,
+        requester: Requester,
+        job: JobId,
+        from: u64,
+    ) -> Option<HistoryPage> {
         // The history learns a job's owner only when the job ends. The live job is checked first,
         // so that a job that ends meanwhile is found in the history.
         let is_seen_live = match requester {
@@ -230,11 +251,16 @@ impl Observer {
     ) -> Option<AdminResponse> {
         let response = self.respond(requester.clone(), AdminRequest::Explain(task)).await?;
         let AdminResponse::NotFound(_) = response else { return Some(response) };
-        let Some((job, _)) = self.history.find_batch(task.batch.0).await else { return Some(response) };
+        let Some((job, _)) = self.history.find_batch(task.batch.0).await else {
+            return Some(response);
+        };
         let live = self.request_as_operator(AdminRequest::LiveJob(job)).await?.into_live_job();
         let stored = self.history.locate_job(job).await;
         let explain = move || {
-            stored.load_run(live).filter(|run| requester.may_access(&run.summary.owner))?.explain(task)
+            stored
+                .load_run(live)
+                .filter(|run| requester.may_access(&run.summary.owner))?
+                .explain(task)
         };
         Some(spawn_blocking(explain).await.ok()?.map_or(response, AdminResponse::Explanation))
     }

@@ -86,8 +86,12 @@ impl PeerService {
                     let tail = self.observer.history.read_file_from(file, offset).await;
                     PeerResponseFrame::HistoryTail(Bytes::from(tail).into())
                 }
-                // Refuse a forwarded login. Only users who have presented their certificate to this coordinator get a login link.
-                PeerFrame::Admin { request: AdminRequest::Dashboard { include_login: true }, .. } => return,
+                // Refuse a forwarded login. Only users who have presented their certificate to this
+                // coordinator get a login link.
+                PeerFrame::Admin {
+                    request: AdminRequest::Dashboard { include_login: true },
+                    ..
+                } => return,
                 PeerFrame::Admin { name, request } => {
                     match self.observer.respond(Requester::Operator(name), request).await {
                         Some(response) => PeerResponseFrame::Admin(response.attach_reports()),

@@ -54,7 +54,8 @@ const PROGRAM_PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a page of cached results. The peer may first have to flush many results to disk.
 const CACHE_PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for a peer's log status. If the peer leads, it first confirms its leadership with a majority.
+/// Timeout for a peer's log status. If the peer leads, it first confirms its leadership with a
+/// majority.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for requests of the history and the dashboard.
@@ -218,12 +219,19 @@ impl QuicPeers {
     }
 
     fn address_of(&self, node: NodeId) -> Option<HostPort> {
-        let learned =
-            || self.learned_addresses.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned();
+        let learned = || {
+            self.learned_addresses
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .get(&node)
+                .cloned()
+        };
         self.configured_addresses.get(&node).cloned().or_else(learned)
     }
 
-    /// Whether a connection from this source port may come from a coordinator. Coordinators dial from their listening port, and other nodes from a random port. This is only a hint before the handshake, and grants no access.
+    /// Whether a connection from this source port may come from a coordinator. Coordinators dial
+    /// from their listening port, and other nodes from a random port. This is only a hint before
+    /// the handshake, and grants no access.
     pub(crate) fn is_coordinator_port(&self, port: u16) -> bool {
         let learned = self.learned_addresses.lock().unwrap_or_else(PoisonError::into_inner);
         let mut places = self.configured_addresses.values().chain(learned.values());
@@ -289,7 +297,8 @@ impl QuicPeers {
         (peer_connection.connection.clone(), peer_connection.idle_links.pop())
     }
 
-    /// Dials in a background task that outlives the calling request, because name resolution or a distant peer may take longer than a heartbeat's timeout.
+    /// Dials in a background task that outlives the calling request, because name resolution or a
+    /// distant peer may take longer than a heartbeat's timeout.
     fn dial(&self, node: NodeId) -> PeerConnection {
         let endpoint = self.endpoint.clone();
         let place = self.address_of(node);
@@ -319,7 +328,15 @@ impl Peers for QuicPeers {
     ) -> PeerResponse<'_, Bytes> {
         let asked = async move {
             let frame = PeerFrame::Program { program, piece };
-            match self.request_and_log(coordinator.0, TrafficClass::Snapshot, frame, PROGRAM_PIECE_TIMEOUT).await? {
+            match self
+                .request_and_log(
+                    coordinator.0,
+                    TrafficClass::Snapshot,
+                    frame,
+                    PROGRAM_PIECE_TIMEOUT,
+                )
+                .await?
+            {
                 PeerResponseFrame::Program(piece) => Ok(piece.map(|piece| piece.bytes)),
                 _ => Err(unexpected_response(coordinator.0).into()),
             }
@@ -334,7 +351,10 @@ impl Peers for QuicPeers {
     ) -> PeerResponse<'_, (LogIndex, Bytes)> {
         let asked = async move {
             let frame = PeerFrame::Results { from };
-            match self.request_and_log(coordinator.0, TrafficClass::Snapshot, frame, CACHE_PAGE_TIMEOUT).await? {
+            match self
+                .request_and_log(coordinator.0, TrafficClass::Snapshot, frame, CACHE_PAGE_TIMEOUT)
+                .await?
+            {
                 PeerResponseFrame::Results(results) => {
                     Ok(results.map(|(applied, page)| (applied, page.bytes)))
                 }
@@ -348,8 +368,12 @@ impl Peers for QuicPeers {
 impl QuicPeers {
     /// The log status of `node`; `None` if it does not answer.
     pub(crate) async fn log_status(&self, node: NodeId) -> Option<PeerLogStatus> {
-        let asking =
-            self.request_and_log(node, TrafficClass::Snapshot, PeerFrame::LogStatus, STATUS_TIMEOUT);
+        let asking = self.request_and_log(
+            node,
+            TrafficClass::Snapshot,
+            PeerFrame::LogStatus,
+            STATUS_TIMEOUT,
+        );
         match asking.await {
             Ok(PeerResponseFrame::LogStatus(status)) => Some(status),
             _ => None,
@@ -449,7 +473,8 @@ impl QuicPeers {
         match tokio::time::timeout(ttl, &mut exchange).await {
             Ok(result) => result,
             Err(_) => {
-                // Keep waiting for the response in the background, so that the link can be reused. With a distant peer, opening a new link takes longer than a heartbeat's timeout.
+                // Keep waiting for the response in the background, so that the link can be reused.
+                // With a distant peer, opening a new link takes longer than a heartbeat's timeout.
                 tokio::spawn(tokio::time::timeout(LATE_RESPONSE_TIMEOUT, exchange));
                 Err(no_response(format!("no reply within {} ms", ttl.as_millis())))
             }

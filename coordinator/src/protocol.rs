@@ -1,4 +1,5 @@
-//! Raises the log's protocol version to the newest version that all coordinators support, once all of them have been reached.
+//! Raises the log's protocol version to the newest version that all coordinators support, once all
+//! of them have been reached.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +22,10 @@ pub(crate) async fn raise_while_leading(node: Node, peers: Arc<QuicPeers>, serve
             continue;
         }
         let members = node.members().borrow().clone();
-        let others = members.coordinators.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
-        // `None` sorts lowest, so a coordinator that was never reached blocks the upgrade. It may run an older release.
+        let others =
+            members.coordinators.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
+        // `None` sorts lowest, so a coordinator that was never reached blocks the upgrade. It may
+        // run an older release.
         let common =
             others.map(|id| peers.protocol(id)).chain([Some(newest_version())]).min().flatten();
         if let Some(protocol) = common {

@@ -1,6 +1,8 @@
 //! Recovers a cluster from one coordinator's data, when a majority is permanently lost.
 //!
-//! Two entries are appended to the survivor's log, as if by an elected leader. The first revokes the other coordinators, and the second makes the survivor the only voter. The survivor then leads as soon as it starts, and refuses any old coordinator that returns.
+//! Two entries are appended to the survivor's log, as if by an elected leader. The first revokes
+//! the other coordinators, and the second makes the survivor the only voter. The survivor then
+//! leads as soon as it starts, and refuses any old coordinator that returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,7 +28,8 @@ use crate::raft::types::{
     members_of,
 };
 
-/// How far recovery advances the term. The jump exceeds any term that the lost coordinators can have reached, because workers and programs may still remember those terms.
+/// How far recovery advances the term. The jump exceeds any term that the lost coordinators can
+/// have reached, because workers and programs may still remember those terms.
 const TERM_INCREMENT: u64 = 1 << 20;
 
 /// Why the recovery of a cluster failed.
@@ -78,7 +81,8 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Opens and locks the data directory `dir`. `identity` is the coordinator's identity, which is stored in `identity_dir`.
+    /// Opens and locks the data directory `dir`. `identity` is the coordinator's identity, which is
+    /// stored in `identity_dir`.
     ///
     /// # Errors
     /// The coordinator has no data there, or has used another directory since.
@@ -152,12 +156,15 @@ impl Survivor {
     pub async fn force_new_cluster(mut self) -> Result<(), RecoveryError> {
         let own_id: NodeId = self.id.0;
         let voted = self.log.get_log_reader().await.read_vote().await?;
-        let term = voted.map_or(0, |vote: Vote| vote.leader_id.term).max(self.last_log_id.leader_id.term);
+        let term =
+            voted.map_or(0, |vote: Vote| vote.leader_id.term).max(self.last_log_id.leader_id.term);
         let leader_id = LeaderId { term: term + TERM_INCREMENT, node_id: own_id };
-        let revoked = encode_revocation(self.other_coordinators().into_keys().map(certificate_name))?;
+        let revoked =
+            encode_revocation(self.other_coordinators().into_keys().map(certificate_name))?;
         let member = self.membership.membership().get_node(&own_id).cloned().unwrap_or_default();
-        let alone = Membership::new(vec![BTreeSet::from([own_id])], BTreeMap::from([(own_id, member)]))
-            .map_err(io::Error::other)?;
+        let alone =
+            Membership::new(vec![BTreeSet::from([own_id])], BTreeMap::from([(own_id, member)]))
+                .map_err(io::Error::other)?;
         let payloads = [Payload::Normal(Proposal(revoked)), Payload::Membership(alone)];
         let entry = |(index, payload)| Entry { log_id: LogId { leader_id, index }, payload };
         let entries: Vec<Entry> = (self.last_log_id.index + 1..).zip(payloads).map(entry).collect();

@@ -39,7 +39,10 @@ impl Secrets {
     /// The requester to whom `secret` was issued, if the secret is still valid.
     pub fn holder(&self, secret: &str) -> Option<Requester> {
         let hash = blake3::hash(secret.as_bytes());
-        self.lock_unexpired().iter().find(|one| one.secret_hash == hash).map(|one| one.holder.clone())
+        self.lock_unexpired()
+            .iter()
+            .find(|one| one.secret_hash == hash)
+            .map(|one| one.holder.clone())
     }
 
     /// Like [`Self::holder`], and invalidates the secret.

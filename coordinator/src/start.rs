@@ -159,7 +159,8 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         compaction: Compaction::default(),
         may_campaign: directory.log_status() != directory::LogStatus::Copying,
     };
-    // Raft restores the state through the core loop. So the loop starts first, and receives the log once Raft is running.
+    // Raft restores the state through the core loop. So the loop starts first, and receives the log
+    // once Raft is running.
     let (log_sender, log_ready) = tokio::sync::oneshot::channel();
     let ids = nodes.iter().copied().map(CoordinatorId).collect();
     let history = History::open(config.dir.join("history"), config.id, config.history)
@@ -222,7 +223,8 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let following = tokio::spawn(async move { others.follow_members(members).await });
     let removal = Arc::clone(&peers);
     let admission_task = AdmissionTask { node: node.clone(), peers, addresses, directory };
-    let admission_task = Mutex::new(tokio::spawn(async move { admission_task.run(&admission_sender).await }));
+    let admission_task =
+        Mutex::new(tokio::spawn(async move { admission_task.run(&admission_sender).await }));
     let renewing = tokio::spawn(renewal::keep_renewed(config.identity, Vec::new()));
     let background_tasks = vec![core_loop, accepting, following, raising, renewing, copying];
     let dir = config.dir;
@@ -242,7 +244,8 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     })
 }
 
-/// The IP address at which other nodes reach this machine. It is the listening address until the coordinator's own host name resolves, because DNS may learn of a machine only after its start.
+/// The IP address at which other nodes reach this machine. It is the listening address until the
+/// coordinator's own host name resolves, because DNS may learn of a machine only after its start.
 async fn advertised_ip(config: &Config) -> watch::Receiver<IpAddr> {
     let listen = config.listen.ip();
     let (sender, receiver) = watch::channel(listen);
@@ -273,7 +276,8 @@ impl Coordinator {
         self.address
     }
 
-    /// The runtime for work that must not delay Raft, such as serving the dashboard. It ends with the coordinator.
+    /// The runtime for work that must not delay Raft, such as serving the dashboard. It ends with
+    /// the coordinator.
     pub const fn background_runtime(&self) -> &Handle {
         &self.threads.second_runtime
     }
@@ -288,7 +292,8 @@ impl Coordinator {
         self.node.leader()
     }
 
-    /// The coordinator's progress in joining the replicated log. The channel closes once admission has succeeded or failed for good.
+    /// The coordinator's progress in joining the replicated log. The channel closes once admission
+    /// has succeeded or failed for good.
     pub fn admission(&self) -> watch::Receiver<Admission> {
         self.admission.clone()
     }
@@ -325,14 +330,19 @@ impl Coordinator {
         self.peers.wait_until_removed().await;
     }
 
-    /// Waits until the coordinator stops because of a failure, and tells all connected peers the cause.
+    /// Waits until the coordinator stops because of a failure, and tells all connected peers the
+    /// cause.
     pub async fn stopped(&self) -> RunError {
-        let error = RunError::Stopped { source: self.node.wait_until_stopped().await, dir: self.dir.clone() };
+        let error = RunError::Stopped {
+            source: self.node.wait_until_stopped().await,
+            dir: self.dir.clone(),
+        };
         self.endpoint.close_with_fatal_error(&chain(&error)).await;
         error
     }
 
-    /// Stops the coordinator. All acknowledged writes are already on disk. A leader first transfers its leadership, so that programs need not wait for an election.
+    /// Stops the coordinator. All acknowledged writes are already on disk. A leader first transfers
+    /// its leadership, so that programs need not wait for an election.
     pub async fn stop(self) {
         if timeout(HAND_OVER_TIMEOUT, self.node.hand_over_leadership()).await.is_err() {
             tracing::warn!(

@@ -1,6 +1,10 @@
 //! Decides which of a coordinator's two threads serves a connection.
 //!
-//! Raft and the core loop share the first thread, because they exchange many messages for each call. A thread polls its async tasks in turn, so every busy connection there delays heartbeats. The first thread therefore serves only a few connections, which spares a small cluster the hops between threads. The second thread does the handshakes, encryption and decoding of all other connections, and serves the dashboard.
+//! Raft and the core loop share the first thread, because they exchange many messages for each
+//! call. A thread polls its async tasks in turn, so every busy connection there delays heartbeats.
+//! The first thread therefore serves only a few connections, which spares a small cluster the hops
+//! between threads. The second thread does the handshakes, encryption and decoding of all other
+//! connections, and serves the dashboard.
 
 use std::io;
 use std::sync::Arc;
@@ -8,7 +12,8 @@ use std::sync::Arc;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
 
-/// How many connections of workers, programs and commands the first thread may serve. A busy connection adds up to 1 ms to each scheduling round, and a heartbeat times out after 180 ms.
+/// How many connections of workers, programs and commands the first thread may serve. A busy
+/// connection adds up to 1 ms to each scheduling round, and a heartbeat times out after 180 ms.
 const FIRST_THREAD_CONNECTIONS_MAX: usize = 8;
 
 /// Owns the second thread, which ends on drop.
@@ -36,7 +41,9 @@ impl Threads {
         ))
     }
 
-    /// Spawns the task for a connection on one of the two threads. The task must include the handshake, because QUIC drives a connection on the thread that accepted it. Call this on the first thread.
+    /// Spawns the task for a connection on one of the two threads. The task must include the
+    /// handshake, because QUIC drives a connection on the thread that accepted it. Call this on the
+    /// first thread.
     pub(crate) fn spawn_connection(&self, connection: impl Future<Output = ()> + Send + 'static) {
         match Arc::clone(&self.first_thread_permits).try_acquire_owned() {
             Ok(permit) => tokio::spawn(async move {

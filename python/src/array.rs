@@ -1,4 +1,5 @@
-//! Shared byte arrays for Python. The buffer protocol is used both to read Python's buffers and to expose mapped arrays.
+//! Shared byte arrays for Python. The buffer protocol is used both to read Python's buffers and to
+//! expose mapped arrays.
 #![expect(unsafe_code, reason = "the buffer protocol passes pointers; see each block")]
 
 use std::ffi::c_int;
@@ -113,7 +114,9 @@ pub(crate) fn address_of(buffer: PyBuffer<u8>) -> usize {
 
 pub(crate) fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     let bytes = buffer.as_slice_ptr().ok_or_else(|| PyBufferError::new_err("not contiguous"))?;
-    // SAFETY: `buffer` keeps these bytes in place. As with a mapped file, other threads may write them meanwhile. Storing them as a blob then fails, because the store compares its copy with the bytes that it has hashed. A plain copy gets a mix of old and new bytes.
+    // SAFETY: `buffer` keeps these bytes in place. As with a mapped file, other threads may write
+    // them meanwhile. Storing them as a blob then fails, because the store compares its copy with
+    // the bytes that it has hashed. A plain copy gets a mix of old and new bytes.
     Ok(unsafe { bytes.as_ref() })
 }
 

@@ -1,4 +1,5 @@
-//! Lets Python code look up and store results in the cluster's cache, when the caller computes them in its own process.
+//! Lets Python code look up and store results in the cluster's cache, when the caller computes them
+//! in its own process.
 
 use allhands::interpreter::{self, CacheStep, CallOptions, Settings};
 use allhands::{CacheLimits, CacheSelection, Cluster, Delayed, Memory};
@@ -11,7 +12,8 @@ use crate::function::Function;
 use crate::options::Options;
 use crate::wait::run_interruptibly;
 
-/// The placeholder function that a [`CacheStep`] calls. Its arguments are in the same positions as those of `function::run`, so that calls of both functions get the same cache key.
+/// The placeholder function that a [`CacheStep`] calls. Its arguments are in the same positions as
+/// those of `function::run`, so that calls of both functions get the same cache key.
 fn echo(outcome: Outcome, _awaited: (), _key: String, _text: String) -> Outcome {
     outcome
 }
@@ -123,5 +125,7 @@ pub(crate) fn reduce_cache(
         Some(function) => CacheSelection::Function { namespace, function },
         None => CacheSelection::Namespace(namespace),
     };
-    run_interruptibly(py, move || cluster_cache()?.reduce(which, CacheLimits { results, bytes, age_ms }))
+    run_interruptibly(py, move || {
+        cluster_cache()?.reduce(which, CacheLimits { results, bytes, age_ms })
+    })
 }

@@ -1,4 +1,5 @@
-//! Implements `delayed` in Rust, because it runs once for every task and takes twice as long in Python.
+//! Implements `delayed` in Rust, because it runs once for every task and takes twice as long in
+//! Python.
 
 use std::cell::{Cell, RefCell};
 
@@ -50,7 +51,10 @@ thread_local! {
     /// The number of live [`IterationGuard`]s on this thread.
     static READING: Cell<usize> = const { Cell::new(0) };
 
-    /// The last result of [`delayed`], cached because a generator usually passes the same function for each call. The cache keeps that function alive, so it is filled only during an iteration. Dropping the value may run any Python code, so the cell must not be borrowed during the drop.
+    /// The last result of [`delayed`], cached because a generator usually passes the same function
+    /// for each call. The cache keeps that function alive, so it is filled only during an
+    /// iteration. Dropping the value may run any Python code, so the cell must not be borrowed
+    /// during the drop.
     static LAST: RefCell<Option<Py<Delayed>>> = const { RefCell::new(None) };
 }
 
@@ -101,7 +105,9 @@ impl Delayed {
     }
 }
 
-/// Splits a tuple from [`delayed`] into function, `args` and `kwargs`. It uses borrowed references and exact type checks, because in Python's stable ABI every reference count update and subclass check costs a function call.
+/// Splits a tuple from [`delayed`] into function, `args` and `kwargs`. It uses borrowed references
+/// and exact type checks, because in Python's stable ABI every reference count update and subclass
+/// check costs a function call.
 #[inline]
 pub(crate) fn split_call<'a, 'py>(call: &'a Bound<'py, PyAny>) -> Option<CallParts<'a, 'py>> {
     let call = call.cast_exact::<PyTuple>().ok().filter(|call| call.len() == 3)?;

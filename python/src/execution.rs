@@ -128,7 +128,8 @@ impl Execution {
         handle.cancel()
     }
 
-    /// Waits at most `seconds` for the execution to end. If the caller is itself a task, it does not give up its worker slot while it waits.
+    /// Waits at most `seconds` for the execution to end. If the caller is itself a task, it does
+    /// not give up its worker slot while it waits.
     fn linger(&self, py: Python<'_>, seconds: f64) -> PyResult<()> {
         let handle = self.0.get()?;
         let (sender, receiver) = sync_channel(1);

@@ -1,4 +1,6 @@
-//! Runs Python tasks in an executor, mostly through `allhands/_runner.py`. As a fast path, a call bypasses that runner if its arguments need no pickle and the previous call belonged to the same batch.
+//! Runs Python tasks in an executor, mostly through `allhands/_runner.py`. As a fast path, a call
+//! bypasses that runner if its arguments need no pickle and the previous call belonged to the same
+//! batch.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -20,7 +22,9 @@ static RUNNER: OnceLock<(Py<PyAny>, Py<PyDict>)> = OnceLock::new();
 /// Whether the running task has logged or warned. Such output must be sent with its result.
 static HAS_LOGGED: AtomicBool = AtomicBool::new(false);
 
-/// For the first this many calls of a batch, stdout and stderr are flushed after every call. After that they are flushed only every few milliseconds, because a flush takes as long as a short call.
+/// For the first this many calls of a batch, stdout and stderr are flushed after every call. After
+/// that they are flushed only every few milliseconds, because a flush takes as long as a short
+/// call.
 const EAGER_FLUSH_CALLS: u64 = 1000;
 
 thread_local! {
@@ -71,7 +75,8 @@ pub(crate) fn shared_parcels(py: Python<'_>) -> Vec<ParcelToPython<'_>> {
     parcels.iter().map(|parcel| parcel.clone().into_python(py)).collect()
 }
 
-/// Enables the fast path: further calls of the current batch go straight to `function` if their arguments need no pickle.
+/// Enables the fast path: further calls of the current batch go straight to `function` if their
+/// arguments need no pickle.
 #[pyfunction]
 pub(crate) fn stay_ready(function: Py<PyAny>) {
     HAS_LOGGED.store(false, Ordering::Relaxed);
@@ -118,7 +123,9 @@ pub(crate) fn run_single(parcels: Vec<Parcel>) -> Outcome {
     })
 }
 
-/// Runs one call of a `Run`. `strings` holds the call's byte strings: either one with the arguments in the plain encoding, or those that `Run::append` writes for a pickled call. A cache key may follow.
+/// Runs one call of a `Run`. `strings` holds the call's byte strings: either one with the arguments
+/// in the plain encoding, or those that `Run::append` writes for a pickled call. A cache key may
+/// follow.
 pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     let batch = interpreter::batch();
     let status = Python::attach(|py| {
@@ -215,7 +222,8 @@ fn write_outcome<'py>(
     outcome::write(ended.extract()?, out)
 }
 
-/// Makes the task fail if a file that the batch's calls share has changed. This applies to files that are mapped in place.
+/// Makes the task fail if a file that the batch's calls share has changed. This applies to files
+/// that are mapped in place.
 fn check_shared_files() {
     interpreter::lend_context::<Vec<Parcel>>();
 }

@@ -41,7 +41,8 @@ pub(crate) fn shutdown_at_exit(py: Python<'_>, error: Option<String>) {
     });
 }
 
-/// Ends the session that is waiting for the exit status, if there is one. This is needed when a later exit handler opens a new session.
+/// Ends the session that is waiting for the exit status, if there is one. This is needed when a
+/// later exit handler opens a new session.
 pub(crate) fn end_pending_session() {
     let pending = pending_exit().take();
     if pending.is_some_and(|was| was.is_from_this_process()) {

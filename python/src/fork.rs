@@ -1,4 +1,6 @@
-//! Guards objects that a forked child inherits from its parent. The child must neither use nor drop them, because it would wait for threads that exist only in the parent, or remove the parent's files.
+//! Guards objects that a forked child inherits from its parent. The child must neither use nor drop
+//! them, because it would wait for threads that exist only in the parent, or remove the parent's
+//! files.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -24,7 +26,8 @@ pub(crate) fn forget_parent() {
     }
 }
 
-/// A value that only the process that created it may use. In a forked child, access fails and the value is leaked.
+/// A value that only the process that created it may use. In a forked child, access fails and the
+/// value is leaked.
 pub(crate) struct ProcessLocal<T> {
     value: Option<T>,
     forks_at_creation: u32,

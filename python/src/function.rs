@@ -6,7 +6,9 @@ use allhands::interpreter::{self, Alias, Cache, UntypedFunction};
 use pyo3::prelude::*;
 
 use crate::error::from_cluster_error;
-use crate::execution::{Execution, Handle, Outcome, Parcel, ParcelFromPython, Raised, execution_handles};
+use crate::execution::{
+    Execution, Handle, Outcome, Parcel, ParcelFromPython, Raised, execution_handles,
+};
 use crate::executor::{format_row_arguments, run_row, run_single};
 use crate::job::Detached;
 use crate::options::Options;
@@ -26,8 +28,9 @@ fn run(parcels: Vec<Parcel>, _awaited: Vec<Handle>, _key: String, _text: String)
 
 /// The function that executes the calls of a `Run`.
 pub(crate) fn row_function() -> UntypedFunction {
-    static FUNCTION: LazyLock<UntypedFunction> =
-        LazyLock::new(|| Function::new(String::new(), None).0.untyped(run_row, format_row_arguments));
+    static FUNCTION: LazyLock<UntypedFunction> = LazyLock::new(|| {
+        Function::new(String::new(), None).0.untyped(run_row, format_row_arguments)
+    });
     *FUNCTION
 }
 

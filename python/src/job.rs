@@ -10,7 +10,7 @@ use pyo3::prelude::*;
 use crate::error::{cluster_error, from_cluster_error};
 use crate::execution::{Execution, Handle};
 use crate::fork::ProcessLocal;
-use crate::wait::{duration_from_seconds, wait_interruptibly, run_interruptibly};
+use crate::wait::{duration_from_seconds, run_interruptibly, wait_interruptibly};
 
 /// A detached job to which this program can still submit calls.
 #[pyclass(frozen, module = "allhands._native")]
@@ -23,8 +23,9 @@ pub(crate) struct Detached(
 impl Detached {
     #[new]
     fn new(py: Python<'_>, name: String, seconds: f64) -> PyResult<Self> {
-        let job =
-            run_interruptibly(py, move || Cluster::from_env()?.detached(name, duration_from_seconds(seconds)))?;
+        let job = run_interruptibly(py, move || {
+            Cluster::from_env()?.detached(name, duration_from_seconds(seconds))
+        })?;
         let id = job.id().0;
         Ok(Self(ProcessLocal::new(Mutex::new(Some(job))), id))
     }
@@ -48,7 +49,8 @@ impl Detached {
     }
 }
 
-/// A handle on a detached job that an earlier program has submitted. The reference count of the second field shows whether a thread is reading the job's results.
+/// A handle on a detached job that an earlier program has submitted. The reference count of the
+/// second field shows whether a thread is reading the job's results.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Job(ProcessLocal<Arc<allhands::Job>>, Arc<()>);
 

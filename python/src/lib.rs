@@ -1,7 +1,8 @@
 //! `allhands._native`: the crate `allhands` for the Python package. Pickles pass through it as
 //! bytes.
 //!
-//! `allhands/_native.pyi` declares this module's interface. Functions that may block release the GIL.
+//! `allhands/_native.pyi` declares this module's interface. Functions that may block release the
+//! GIL.
 
 mod array;
 mod cache;

@@ -89,5 +89,7 @@ impl Options {
 }
 
 fn millis(seconds: f64) -> u64 {
-    u64::try_from(duration_from_seconds(seconds).as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1)
+    u64::try_from(duration_from_seconds(seconds).as_nanos().div_ceil(1_000_000))
+        .unwrap_or(u64::MAX)
+        .max(1)
 }

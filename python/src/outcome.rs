@@ -1,4 +1,5 @@
-//! The encoding of the outcome of one call in a `Parallel` run. The first byte distinguishes three kinds:
+//! The encoding of the outcome of one call in a `Parallel` run. The first byte distinguishes three
+//! kinds:
 //!
 //! * a [plain](crate::plain) value;
 //! * an exception, encoded like that of a single call;

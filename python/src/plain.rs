@@ -1,4 +1,6 @@
-//! The *plain* encoding, for small values of Python's built-in types, which needs no pickle. If a call's arguments and result are plain, none of this package's Python code runs for it, in the program or in the executor.
+//! The *plain* encoding, for small values of Python's built-in types, which needs no pickle. If a
+//! call's arguments and result are plain, none of this package's Python code runs for it, in the
+//! program or in the executor.
 //!
 //! A value is a tag and its content. Lengths are `u32`, and all numbers are little-endian.
 
@@ -6,7 +8,8 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 
-/// The lowest tag of a plain value. An outcome whose first byte is lower is a pickle or an exception.
+/// The lowest tag of a plain value. An outcome whose first byte is lower is a pickle or an
+/// exception.
 pub(crate) const FIRST_TAG: u8 = NONE;
 
 const NONE: u8 = 2;
@@ -26,12 +29,14 @@ const BYTES_MAX: usize = 4 << 10;
 /// The limit on the number of lists and dicts in one value, and on its nesting depth.
 const CONTAINERS_MAX: usize = 32;
 
-/// Encodes Python values in the plain encoding, and gives up at the first value that does not fit it.
+/// Encodes Python values in the plain encoding, and gives up at the first value that does not fit
+/// it.
 pub(crate) struct Writer<'a, 'py> {
     out: &'a mut Vec<u8>,
     /// The ids of objects that must keep their identity, and so cannot be written as plain values.
     shared_objects: Option<&'a Bound<'py, PyDict>>,
-    /// The ids of the lists and dicts written so far. A value that contains the same container twice must be pickled, because only a pickle preserves identity.
+    /// The ids of the lists and dicts written so far. A value that contains the same container
+    /// twice must be pickled, because only a pickle preserves identity.
     seen_containers: Vec<usize>,
 }
 
@@ -104,7 +109,9 @@ impl<'a, 'py> Writer<'a, 'py> {
     fn mark_seen(&mut self, container: &Bound<'py, PyAny>) -> Option<()> {
         let id = container.as_ptr().addr();
         let is_held = self.shared_objects.is_some_and(|held| held.contains(id).unwrap_or(true));
-        let is_new = !is_held && self.seen_containers.len() < CONTAINERS_MAX && !self.seen_containers.contains(&id);
+        let is_new = !is_held
+            && self.seen_containers.len() < CONTAINERS_MAX
+            && !self.seen_containers.contains(&id);
         is_new.then(|| self.seen_containers.push(id))
     }
 

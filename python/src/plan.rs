@@ -7,7 +7,8 @@ use pyo3::prelude::*;
 
 use crate::fork::ProcessLocal;
 
-/// A count of tasks that the program plans to submit. It is added to the job's total until this object is dropped.
+/// A count of tasks that the program plans to submit. It is added to the job's total until this
+/// object is dropped.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Plan(ProcessLocal<Mutex<Option<interpreter::Plan>>>);
 

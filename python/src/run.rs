@@ -94,7 +94,8 @@ impl Run {
         py.detach(|| work(&mut state.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 
-    /// Appends a call if its arguments are plain values, which need no pickle, and returns whether the run has room for another call. Otherwise returns `None` without calling `digest`.
+    /// Appends a call if its arguments are plain values, which need no pickle, and returns whether
+    /// the run has room for another call. Otherwise returns `None` without calling `digest`.
     #[inline]
     fn try_append_plain(
         &self,
@@ -303,7 +304,8 @@ impl Run {
         let mut state = self.state(py)?;
         let Some(run) = &mut state.run else { return Ok(Vec::new()) };
         let mut pieces = Vec::new();
-        // The list that collects the plain values of consecutive calls, and the index of the call that would continue the list.
+        // The list that collects the plain values of consecutive calls, and the index of the call
+        // that would continue the list.
         let mut values: Option<(Bound<'py, PyList>, usize)> = None;
         let mut taken = None;
         while let Some((index, read)) =
@@ -346,7 +348,8 @@ impl Run {
     }
 }
 
-/// A waker that posts a fixed number to a `Watch`, which tells the waiting thread which run has an outcome.
+/// A waker that posts a fixed number to a `Watch`, which tells the waiting thread which run has an
+/// outcome.
 struct WatchWaker(interpreter::Watch, u64);
 
 impl Wake for WatchWaker {

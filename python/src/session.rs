@@ -69,7 +69,8 @@ pub(crate) fn round_trip() -> PyResult<f64> {
     Ok(interpreter::round_trip(&Cluster::from_env().map_err(from_cluster_error)?).as_secs_f64())
 }
 
-/// Returns the working directory, or "" if it was removed. Unlike `os.getcwd`, this keeps the GIL, which saves a thread switch on each call.
+/// Returns the working directory, or "" if it was removed. Unlike `os.getcwd`, this keeps the GIL,
+/// which saves a thread switch on each call.
 #[pyfunction]
 pub(crate) fn directory() -> std::ffi::OsString {
     std::env::current_dir().unwrap_or_default().into_os_string()

@@ -55,7 +55,8 @@ pub(crate) fn wait_in_steps<T: Send>(
         if let Some(sleep) = sleep {
             // The pause grows with the time waited, so a short wait ends promptly and a long one
             // polls rarely.
-            let pause = (begun.elapsed() / 8).clamp(POLL_INTERVAL_MIN, SIGNAL_CHECK_INTERVAL).min(left);
+            let pause =
+                (begun.elapsed() / 8).clamp(POLL_INTERVAL_MIN, SIGNAL_CHECK_INTERVAL).min(left);
             sleep.call1(py, (pause.as_secs_f64(),))?;
         }
         py.check_signals()?;

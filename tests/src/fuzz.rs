@@ -132,7 +132,11 @@ pub fn segments(bytes: &[u8]) {
     for task in (0..tasks).take(100).chain(tasks.checked_sub(1)) {
         let mut strings = [&[][..]; ARITY_MAX];
         // Columns are validated only on use, because headers alone are cheap to check.
-        _ = (segment.tag_and_value(task), segment.result_refs(task), segment.failure_description(task));
+        _ = (
+            segment.tag_and_value(task),
+            segment.result_refs(task),
+            segment.failure_description(task),
+        );
         if segment.row(task, &mut strings).is_some() {
             let one = segment.slice(TaskRange::new(task, task + 1));
             assert_eq!(one.and_then(Segment::parse).map(|one| one.task_count()), Ok(1));
@@ -146,7 +150,8 @@ pub fn manifests(bytes: &[u8]) {
     let Ok(manifest) = codec::decode::<Manifest>(bytes) else { return };
     // Who gets one checks it so.
     let Ok(manifest) = Manifest::new(manifest.bytes(), manifest.chunks().to_vec()) else { return };
-    let chunks = manifest.chunks_covering(0..u64::MAX).filter_map(|index| manifest.chunk_byte_range(index));
+    let chunks =
+        manifest.chunks_covering(0..u64::MAX).filter_map(|index| manifest.chunk_byte_range(index));
     assert_eq!(chunks.map(|range| range.end - range.start).sum::<u64>(), manifest.bytes());
 }
 

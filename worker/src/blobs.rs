@@ -1,6 +1,11 @@
-//! The data that tasks on this machine map into memory: blobs in the chunk store, and *files in place*, which belong to a client in this process and are mapped without a copy.
+//! The data that tasks on this machine map into memory: blobs in the chunk store, and *files in
+//! place*, which belong to a client in this process and are mapped without a copy.
 //!
-//! Executors ask for data over their blob socket and get file descriptors (`fetch`, then `lend`). The embedded cluster's client puts its arrays straight into the same store, and registers its files in place. That cluster opens the store on first use, because most programs never need it. `results` holds the blobs that tasks produce, and `kept` those that the leader has told the worker to keep.
+//! Executors ask for data over their blob socket and get file descriptors (`fetch`, then `lend`).
+//! The embedded cluster's client puts its arrays straight into the same store, and registers its
+//! files in place. That cluster opens the store on first use, because most programs never need it.
+//! `results` holds the blobs that tasks produce, and `kept` those that the leader has told the
+//! worker to keep.
 
 mod kept;
 mod results;
@@ -46,7 +51,8 @@ struct Inner {
     store_full: watch::Sender<()>,
 }
 
-/// The client files that executors map directly, without a copy in the store. Closed files are removed when another is registered.
+/// The client files that executors map directly, without a copy in the store. Closed files are
+/// removed when another is registered.
 #[derive(Debug, Default)]
 struct InPlaceFiles {
     open: BTreeMap<FileRef, Weak<FileInPlace>>,
@@ -94,7 +100,8 @@ impl StoreConfig {
 }
 
 impl Blobs {
-    /// Creates the blobs of an embedded cluster's worker. The store is opened on first use, and deletes a blob as soon as nothing holds it.
+    /// Creates the blobs of an embedded cluster's worker. The store is opened on first use, and
+    /// deletes a blob as soon as nothing holds it.
     pub fn embedded(config: StoreConfig) -> Self {
         Self::with_store(LazyStore::Unopened(config, Mutex::default()), None)
     }
@@ -159,7 +166,8 @@ impl Blobs {
         }
     }
 
-    /// Lets executors map `file` for as long as its owner keeps it open. If `blob` is given, the file can also be requested by that id.
+    /// Lets executors map `file` for as long as its owner keeps it open. If `blob` is given, the
+    /// file can also be requested by that id.
     pub fn register_file(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
         let identity = file.identity();
         let mut files = self.files();
@@ -173,7 +181,8 @@ impl Blobs {
         files.by_blob_id.extend(names.map(|name| (name, identity)));
     }
 
-    /// Fetches the bytes `range` of a blob from other machines, if needed. Keep the returned guard until the bytes are lent, so that they are not evicted.
+    /// Fetches the bytes `range` of a blob from other machines, if needed. Keep the returned guard
+    /// until the bytes are lent, so that they are not evicted.
     pub(crate) async fn fetch(
         &self,
         content: Content,
@@ -198,7 +207,9 @@ impl Blobs {
         }
     }
 
-    /// Lends the bytes `range` of `content` for an executor to map. The range is widened to aligned boundaries if the extra bytes are available at once. This blocks on the disk, because chunks found at startup are hashed before they are first lent.
+    /// Lends the bytes `range` of `content` for an executor to map. The range is widened to aligned
+    /// boundaries if the extra bytes are available at once. This blocks on the disk, because chunks
+    /// found at startup are hashed before they are first lent.
     pub(crate) fn lend(&self, content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
         match content {
             Content::Blob { id, .. } => self.lend_blob(id, range),
@@ -237,7 +248,8 @@ impl Blobs {
         let _in_use = blob.protect(range.clone());
         let window = window::size_for_quota(store.quota_bytes());
         let wide = window::widen(&range, blob.manifest().bytes(), window);
-        // The chunks around the requested range may be evicted at any moment. Lend them only if their hashes are already verified, so that no task waits for the hashing.
+        // The chunks around the requested range may be evicted at any moment. Lend them only if
+        // their hashes are already verified, so that no task waits for the hashing.
         if blob.has_verified(wide.clone())
             && let Ok(lent) = lend(wide)
         {

@@ -43,7 +43,8 @@ enum LinkEvent {
 #[derive(Debug)]
 pub(crate) struct DirectLinks {
     events: mpsc::Receiver<LinkEvent>,
-    /// The sequence number and send queue of each client's newest link. The queue can be unbounded, because the agent limits what it sends.
+    /// The sequence number and send queue of each client's newest link. The queue can be unbounded,
+    /// because the agent limits what it sends.
     clients: BTreeMap<JobClient, (u64, mpsc::UnboundedSender<WorkerToClient>)>,
     peers: BTreeMap<PeerLink, mpsc::UnboundedSender<WorkerToClient>>,
     /// The send queue of the link to each replica; `None` while it is being dialled.

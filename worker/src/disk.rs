@@ -20,7 +20,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// long, and its worker then gets no new tasks for a while.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The data that a probe writes. It is too large to be stored inline in an inode, so the write needs a disk block.
+/// The data that a probe writes. It is too large to be stored inline in an inode, so the write
+/// needs a disk block.
 const PROBE_DATA: [u8; 4096] = [0; 4096];
 
 /// Probes the directory of `store` and `scratch`, and reports each change until the receiver is
@@ -48,7 +49,8 @@ struct Reporter {
 }
 
 impl Reporter {
-    /// Writes a file in `directory`, and returns the fault if that fails. A hung write is reported while it still hangs. On a full disk, `store` evicts unneeded blobs.
+    /// Writes a file in `directory`, and returns the fault if that fails. A hung write is reported
+    /// while it still hangs. On a full disk, `store` evicts unneeded blobs.
     async fn probe(&mut self, directory: &Path, store: Option<Store>) -> Option<DiskFault> {
         let (done, mut written) = oneshot::channel();
         let file = directory.join("probe");

@@ -63,7 +63,8 @@ const MESSAGES_MAX: usize = 256;
 pub struct TransferConfig {
     /// The endpoint for chunks. It should be bound with [`Endpoint::bind_bulk`].
     pub endpoint: Endpoint,
-    /// The addresses at which other nodes can reach the endpoint. At most [`ADDRESSES_MAX`] are announced.
+    /// The addresses at which other nodes can reach the endpoint. At most [`ADDRESSES_MAX`] are
+    /// announced.
     pub addresses: Vec<SocketAddr>,
     /// Where chunks are kept.
     pub store: Store,
@@ -143,12 +144,22 @@ pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
     let reverse_connections = Arc::default();
     (
         fetcher.clone(),
-        DataPlane { fetcher, endpoint, runtime, reverse_connections, addresses, messages, _tasks: tasks },
+        DataPlane {
+            fetcher,
+            endpoint,
+            runtime,
+            reverse_connections,
+            addresses,
+            messages,
+            _tasks: tasks,
+        },
     )
 }
 
 impl Fetcher {
-    /// Waits until the bytes `range` of a blob are in the store. They are not evicted while the returned guard lives. `blob_bytes` is the blob's expected size. Dropping the future cancels the fetch.
+    /// Waits until the bytes `range` of a blob are in the store. They are not evicted while the
+    /// returned guard lives. `blob_bytes` is the blob's expected size. Dropping the future cancels
+    /// the fetch.
     ///
     /// # Errors
     /// No holder has the bytes or delivers them; the length is wrong; the store cannot keep them;

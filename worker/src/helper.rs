@@ -6,7 +6,8 @@
 //! calls `exec`. The embedded cluster needs no helper: there the program does the same at the start
 //! of `init()`.
 //!
-//! The helper applies no Landlock rules, seccomp filter or memory limit. An executor's only isolation is its Unix user, if the worker is root and has one configured.
+//! The helper applies no Landlock rules, seccomp filter or memory limit. An executor's only
+//! isolation is its Unix user, if the worker is root and has one configured.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -42,7 +43,9 @@ pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
 #[expect(clippy::print_stderr, reason = "the worker reads its last words there")]
 pub fn executor_helper(args: impl IntoIterator<Item = OsString>) -> ! {
     let mut args = args.into_iter().peekable();
-    let error = match std::env::var_os(MOUNT_SETUP_DIRECTORY).map(|directory| view::enter(directory.as_ref())) {
+    let error = match std::env::var_os(MOUNT_SETUP_DIRECTORY)
+        .map(|directory| view::enter(directory.as_ref()))
+    {
         Some(Err(error)) => error.to_string(),
         Some(Ok(())) if args.peek().is_none() => std::process::exit(0),
         Some(Ok(())) | None => exec_program(args),
@@ -70,7 +73,8 @@ fn exec_program(mut args: impl Iterator<Item = OsString>) -> String {
         return format!("cannot disable core dumps: {error}");
     }
     let mut command = Command::new(&program);
-    let ours = std::env::var_os(tree_libraries_variable(LIBRARIES_TREE)).filter(|it| !it.is_empty());
+    let ours =
+        std::env::var_os(tree_libraries_variable(LIBRARIES_TREE)).filter(|it| !it.is_empty());
     if let Some(mut directories) = ours {
         if let Some(theirs) = std::env::var_os("LD_LIBRARY_PATH") {
             directories.push(":");

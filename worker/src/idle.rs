@@ -1,4 +1,5 @@
-//! Decides when an idle worker leaves the cluster. While it has a leader, it never leaves with the only copy of a blob or a result.
+//! Decides when an idle worker leaves the cluster. While it has a leader, it never leaves with the
+//! only copy of a blob or a result.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use tokio::time::Instant;
 /// The longest pause between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a worker stays after handing over its last blob. If the receiving worker has begun to drain meanwhile, the leader moves the blob back.
+/// How long a worker stays after handing over its last blob. If the receiving worker has begun to
+/// drain meanwhile, the leader moves the blob back.
 const HANDOVER_GRACE: Duration = Duration::from_secs(1);
 
 /// What currently keeps a worker from leaving its cluster.
@@ -67,7 +69,8 @@ impl IdleTracker {
         match reason {
             StayReason::NoLeader => (self.last_busy_at, self.had_reason_to_stay_at) = (now, now),
             StayReason::Tasks => {
-                (self.had_leader_at, self.last_busy_at, self.had_reason_to_stay_at) = (now, now, now);
+                (self.had_leader_at, self.last_busy_at, self.had_reason_to_stay_at) =
+                    (now, now, now);
             }
             StayReason::Data => (self.had_leader_at, self.had_reason_to_stay_at) = (now, now),
             StayReason::Nothing => self.had_leader_at = now,

@@ -22,7 +22,8 @@ const DIAL_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// then the relay.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long output waits for a disconnected program; a detached job's output does not wait. The job usually ends sooner, when the program's lease expires.
+/// How long output waits for a disconnected program; a detached job's output does not wait. The job
+/// usually ends sooner, when the program's lease expires.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How many links may fail while they carry one piece of output. After that, the program is assumed
@@ -59,7 +60,11 @@ struct ProgramLink {
 
 impl OutputForwarder {
     pub(crate) fn for_daemon(to_leader: mpsc::Sender<FromWorker>) -> Self {
-        Self::Links(ProgramLinks { to_leader, programs: RefCell::default(), changed: Notify::new() })
+        Self::Links(ProgramLinks {
+            to_leader,
+            programs: RefCell::default(),
+            changed: Notify::new(),
+        })
     }
 
     /// The links to programs, or `None` in an embedded cluster.
@@ -70,7 +75,8 @@ impl OutputForwarder {
         }
     }
 
-    /// Sends `piece` to a job's program, and waits until it is printed. Returns `false` if the program cannot be reached.
+    /// Sends `piece` to a job's program, and waits until it is printed. Returns `false` if the
+    /// program cannot be reached.
     pub(crate) async fn print(
         &self,
         to: &JobClient,
@@ -79,10 +85,20 @@ impl OutputForwarder {
     ) -> bool {
         match self {
             Self::InProcess(printer) => {
-                let PrintedOutput { stream: stream_id, is_stderr, is_last: flushes_partial_line, ref bytes, .. } = *piece;
+                let PrintedOutput {
+                    stream: stream_id,
+                    is_stderr,
+                    is_last: flushes_partial_line,
+                    ref bytes,
+                    ..
+                } = *piece;
                 let (done, is_done) = oneshot::channel();
-                let piece =
-                    Piece { stream_id, is_stderr: is_stderr, flushes_partial_line, bytes: bytes.bytes.to_vec() };
+                let piece = Piece {
+                    stream_id,
+                    is_stderr,
+                    flushes_partial_line,
+                    bytes: bytes.bytes.to_vec(),
+                };
                 printer.print(piece, move || _ = done.send(()));
                 is_done.await.is_ok()
             }
@@ -146,7 +162,11 @@ impl ProgramLinks {
     }
 
     /// Notes the new link of a program, or that it has none any more.
-    pub(crate) fn set_link(&self, of: &JobClient, link: Option<mpsc::UnboundedSender<WorkerToClient>>) {
+    pub(crate) fn set_link(
+        &self,
+        of: &JobClient,
+        link: Option<mpsc::UnboundedSender<WorkerToClient>>,
+    ) {
         self.programs
             .borrow_mut()
             .insert(of.clone(), ProgramLink { link, ..ProgramLink::default() });

@@ -5,12 +5,14 @@
 //! a *handle*, the state that pool and supervisor share. Everything runs on the loop's thread, so
 //! there are no locks. [`Pool::flush`] writes queued messages to the sockets.
 //!
-//! * `spawner` is the one thread that starts processes, and `command` builds their command lines. `echo` forwards their output to their program, and `output` writes it to the worker's log.
+//! * `spawner` is the one thread that starts processes, and `command` builds their command lines.
+//!   `echo` forwards their output to their program, and `output` writes it to the worker's log.
 //! * `blob_socket` lends executors the data that they map, and stores their large results.
 //! * `outbox` and `inbox` are the two directions of the socket.
 //! * `escaped` kills processes that a task started and that left its process group.
 //! * `temporary` manages the executors' temporary directories.
-//! * `timeouts` finds tasks that run too long, `meter` measures their resource usage, and `stacks` captures their stack traces.
+//! * `timeouts` finds tasks that run too long, `meter` measures their resource usage, and `stacks`
+//!   captures their stack traces.
 //!
 //! Nothing survives a crash of the worker: executors notice it and end themselves.
 
@@ -39,7 +41,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use allhands_agent::{ExecutorEvent, ExecutorSample, Load, TakeBackAmount, SpawnParams};
+use allhands_agent::{ExecutorEvent, ExecutorSample, Load, SpawnParams, TakeBackAmount};
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
@@ -57,7 +59,8 @@ use spawner::Spawner;
 use template::Templates;
 use temporary::JobDirectories;
 
-/// The capacity of the event queue to the worker's loop. When it is full, the supervisors wait, the sockets fill up and the executors block. So a slow loop slows only its own executors.
+/// The capacity of the event queue to the worker's loop. When it is full, the supervisors wait, the
+/// sockets fill up and the executors block. So a slow loop slows only its own executors.
 pub const EVENTS_MAX: usize = 1024;
 
 const _: () = assert!(
@@ -66,7 +69,8 @@ const _: () = assert!(
     "PIECES_MAX exceeds the number of task ranges that fit in an executor's shared memory"
 );
 
-/// How long an executor that was told to stop may take to exit before it is killed. An interpreter needs this time for its exit handlers.
+/// How long an executor that was told to stop may take to exit before it is killed. An interpreter
+/// needs this time for its exit handlers.
 pub(crate) const STOP_GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -160,7 +164,9 @@ impl Pool {
             config: Rc::clone(&self.config),
             events: self.events.clone(),
         };
-        let of_job = spawn.job.map_or(Ok(None), |job| self.job_directories.get_or_create(job, &spawn, &self.config));
+        let of_job = spawn
+            .job
+            .map_or(Ok(None), |job| self.job_directories.get_or_create(job, &spawn, &self.config));
         tokio::task::spawn_local(supervisor.run(spawn, of_job));
     }
 
@@ -169,7 +175,9 @@ impl Pool {
         self.job_directories.retain(jobs);
     }
 
-    /// Queues a load (a range of tasks) for an executor, to be sent with the next [`Pool::flush`]. At most [`EXECUTOR_RANGES_MAX`] loads are outstanding. A load for a dead executor is dropped, since its `Died` event is on the way.
+    /// Queues a load (a range of tasks) for an executor, to be sent with the next [`Pool::flush`].
+    /// At most [`EXECUTOR_RANGES_MAX`] loads are outstanding. A load for a dead executor is
+    /// dropped, since its `Died` event is on the way.
     pub fn send_load(&mut self, executor: ExecutorId, load: Load) {
         if let Some(handle) = self.handles.get(&executor) {
             handle.send_load(load);
@@ -204,7 +212,8 @@ impl Pool {
         self.config.blobs.forget(batch);
     }
 
-    /// The batches that have not been passed to [`Self::forget`] yet. Those with large results on this worker come first.
+    /// The batches that have not been passed to [`Self::forget`] yet. Those with large results on
+    /// this worker come first.
     pub fn batches(&self) -> Vec<BatchId> {
         let results = self.config.blobs.batches();
         let mut known: BTreeSet<_> = self.handles.values().flat_map(|it| it.batches()).collect();
@@ -221,7 +230,8 @@ impl Pool {
         }
     }
 
-    /// Captures the stack traces of an executor's running tasks, unless a capture is under way. A `Stack` event follows for each trace.
+    /// Captures the stack traces of an executor's running tasks, unless a capture is under way. A
+    /// `Stack` event follows for each trace.
     pub fn capture_stacks(&self, executor: ExecutorId) {
         let Some(handle) = self.handles.get(&executor).map(Rc::clone) else { return };
         if handle.stack_file.try_lock().is_err() {

@@ -26,15 +26,18 @@ use reachability::Reachability;
 /// The programs of a worker.
 #[derive(Debug)]
 pub(crate) struct Programs {
-    /// The store's directory. `None` in an embedded cluster, which runs only this process's own program.
+    /// The store's directory. `None` in an embedded cluster, which runs only this process's own
+    /// program.
     directory: Option<PathBuf>,
     /// What this machine can run.
     platform: Platform,
     fetcher: Option<Fetcher>,
     reachability: Reachability,
-    /// The channel to each download. It needs no bound, because the leader sends at most two messages per request.
+    /// The channel to each download. It needs no bound, because the leader sends at most two
+    /// messages per request.
     downloads: BTreeMap<ProgramId, UnboundedSender<LeaderMessage>>,
-    /// The channel from the downloads. It needs no bound, because each download has one open request at a time.
+    /// The channel from the downloads. It needs no bound, because each download has one open
+    /// request at a time.
     steps: (UnboundedSender<ProgramStep>, UnboundedReceiver<ProgramStep>),
     /// The download tasks, which are aborted on drop.
     tasks: JoinSet<()>,
@@ -83,7 +86,9 @@ impl Programs {
         if self.downloads.contains_key(&id) {
             return ProgramStep::Nothing;
         }
-        if std::fs::metadata(program::path(&directory, id)).is_ok_and(|file| file.len() == program_bytes) {
+        if std::fs::metadata(program::path(&directory, id))
+            .is_ok_and(|file| file.len() == program_bytes)
+        {
             return ProgramStep::Ready(id);
         }
         let (sender, from_leader) = unbounded_channel();

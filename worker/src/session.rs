@@ -198,7 +198,8 @@ impl Session {
                 } else {
                     self.refusals.insert(peer, chain(&down));
                 }
-                let links = self.remotes.as_ref().map_or(1, |remotes| remotes.roster.active_count());
+                let links =
+                    self.remotes.as_ref().map_or(1, |remotes| remotes.roster.active_count());
                 if self.refusals.len() == links {
                     return Some(SessionEvent::Refused(self.refusals.values().cloned().collect()));
                 }

@@ -35,18 +35,21 @@ use crate::output_forwarder::OutputForwarder;
 use crate::pool::meter::Meter;
 use crate::pool::output::OutputLines;
 use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
-use crate::programs::{Holders, LeaderMessage, Programs, ProgramStep};
+use crate::programs::{Holders, LeaderMessage, ProgramStep, Programs};
 use crate::session::{Coordinators, Session, SessionEvent};
 use crate::status::WorkerStatus;
 use crate::trees::Trees;
 
-/// The most events handled in one step of the loop. Events of one step share a report to the leader and a write to each executor.
+/// The most events handled in one step of the loop. Events of one step share a report to the leader
+/// and a write to each executor.
 const EVENTS_PER_STEP_MAX: usize = 256;
 
-/// How long shutdown waits for executors to exit. It exceeds the grace period after which they are killed.
+/// How long shutdown waits for executors to exit. It exceeds the grace period after which they are
+/// killed.
 pub const SHUTDOWN_TIMEOUT: Duration = STOP_GRACE.saturating_add(Duration::from_secs(1));
 
-/// Open files per executor: its shared memory, two sockets, two output pipes, a file for stack traces and a pidfd.
+/// Open files per executor: its shared memory, two sockets, two output pipes, a file for stack
+/// traces and a pidfd.
 const OPEN_FILES_PER_EXECUTOR: u64 = 7;
 /// Open files for links, blobs and the surrounding program.
 const OPEN_FILES_BASE: u64 = 400;
@@ -59,7 +62,8 @@ pub struct Config {
     pub launch: Launch,
     /// Where executors' sockets and scratch directories lie; see [`PoolConfig::directory`].
     pub scratch: PathBuf,
-    /// Receives the executors' output, unless that is forwarded to their program. In an embedded cluster it is always forwarded.
+    /// Receives the executors' output, unless that is forwarded to their program. In an embedded
+    /// cluster it is always forwarded.
     pub output: mpsc::Sender<OutputLines>,
     /// The data that tasks map.
     pub blobs: Blobs,
@@ -155,7 +159,9 @@ pub async fn run(
     };
     let (store, path_mode) = match &launch {
         Launch::Embedded(_) => (None, None),
-        Launch::Daemon(stored) => (Some(stored.programs_dir.clone()), Some(stored.path_mode.clone())),
+        Launch::Daemon(stored) => {
+            (Some(stored.programs_dir.clone()), Some(stored.path_mode.clone()))
+        }
     };
     let forwarder = Rc::new(match &data_plane {
         Some(data_plane) => OutputForwarder::for_daemon(data_plane.to_leader()),
@@ -246,7 +252,8 @@ struct Shell {
     leaderless_timeout: Duration,
     /// When a draining worker without a leader gives up.
     leaderless_deadline: Option<tokio::time::Instant>,
-    /// Decides when the worker leaves for being idle. `None` if it has no idle timeout, or is already draining.
+    /// Decides when the worker leaves for being idle. `None` if it has no idle timeout, or is
+    /// already draining.
     idle_tracker: Option<IdleTracker>,
     status_requests: mpsc::Receiver<oneshot::Sender<WorkerStatus>>,
     slot_updates: Option<watch::Receiver<u32>>,
@@ -259,7 +266,8 @@ struct Shell {
     sent_bytes: u64,
     /// Whether a leader has ever accepted this worker.
     joined: bool,
-    /// Whether the worker has an idle timeout. Such a worker also exits when its cluster shuts down.
+    /// Whether the worker has an idle timeout. Such a worker also exits when its cluster shuts
+    /// down.
     is_on_demand: bool,
     must_exit: bool,
     /// Whether the worker was asked to stop.
@@ -501,7 +509,8 @@ impl Shell {
             AgentAction::CaptureStacks { executor } => self.pool.capture_stacks(executor),
             AgentAction::Warn(text) => {
                 tracing::warn!("{text}");
-                // If an embedded program has asked for more slots, print the warning once, so that the user learns that memory does not allow them.
+                // If an embedded program has asked for more slots, print the warning once, so that
+                // the user learns that memory does not allow them.
                 if self.slot_updates.as_ref().is_some_and(|slots| *slots.borrow() > 0) {
                     static WARNED: Once = Once::new();
                     WARNED.call_once(|| _ = writeln!(io::stderr(), "allhands: {text}"));
@@ -516,7 +525,8 @@ impl Shell {
         if let FromWorker::Register(registration) = &mut message
             && let Some(data_plane) = &self.data_plane
         {
-            let result_batches = self.pool.batches().into_iter().take(WORKER_RESULT_BATCHES_MAX).collect();
+            let result_batches =
+                self.pool.batches().into_iter().take(WORKER_RESULT_BATCHES_MAX).collect();
             *registration.store_info = StoreInfo { result_batches, ..data_plane.store_info() };
         }
         self.session.send(message);
@@ -593,7 +603,10 @@ impl Shell {
                 None
             }
             SessionEvent::Received(ToWorker::Drain { immediately }) => {
-                tracing::info!(now = immediately, "draining (taking no new tasks), as an operator has asked");
+                tracing::info!(
+                    now = immediately,
+                    "draining (taking no new tasks), as an operator has asked"
+                );
                 self.must_exit |= immediately;
                 Some(self.drain())
             }
@@ -630,7 +643,8 @@ impl Shell {
                             links.mark_disconnected(*job);
                         }
                     }
-                    // Report the path mode now: this message comes once, and only from leaders that understand measurements.
+                    // Report the path mode now: this message comes once, and only from leaders that
+                    // understand measurements.
                     ToWorker::AllowDirect => {
                         let paths = self.path_mode.clone().map(Measurement::Paths);
                         self.session.send(FromWorker::Measured(paths.into_iter().collect()));
@@ -722,7 +736,9 @@ impl Shell {
         self.pool.shut_down();
         let gone = async {
             while !self.pool.is_empty() {
-                if let Some((executor, ExecutorEvent::Died { .. })) = self.executor_events.recv().await {
+                if let Some((executor, ExecutorEvent::Died { .. })) =
+                    self.executor_events.recv().await
+                {
                     self.pool.remove_dead(executor);
                 }
             }

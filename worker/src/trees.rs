@@ -1,4 +1,6 @@
-//! Provides the [trees](allhands_store::tree), sets of a program's files, that an executor needs before it starts. A *stamp* identifies the program's own files, and the *shelf* is the worker's cache of trees.
+//! Provides the [trees](allhands_store::tree), sets of a program's files, that an executor needs
+//! before it starts. A *stamp* identifies the program's own files, and the *shelf* is the worker's
+//! cache of trees.
 //!
 //! | if | the tree is |
 //! |---|---|
@@ -7,7 +9,8 @@
 //! | this machine has equal files at the same paths | used in place |
 //! | else | linked from packs, of which the missing ones are fetched ([`download`]) |
 //!
-//! While trees are being fetched, the agent treats the executor as slow to start, and lends its slots to other executors.
+//! While trees are being fetched, the agent treats the executor as slow to start, and lends its
+//! slots to other executors.
 
 mod download;
 
@@ -25,11 +28,11 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
 use allhands_common::options;
 use allhands_common::options::environment::{
-    WORKING_DIRECTORY, WORKING_DIRECTORY_HEX, DIRECTORY_FINGERPRINT, LIBRARY_PATH,
+    DIRECTORY_FINGERPRINT, LIBRARY_PATH, WORKING_DIRECTORY, WORKING_DIRECTORY_HEX,
 };
 use allhands_common::options::variables::{
-    FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, tree_copy_variable, tree_error_variable, tree_libraries_variable,
-    tree_root_variable,
+    FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, tree_copy_variable, tree_error_variable,
+    tree_libraries_variable, tree_root_variable,
 };
 use allhands_common::wire::measurement::PathMode;
 use allhands_common::wire::tree::{FromProgram, ToProgram};
@@ -37,7 +40,7 @@ use allhands_common::wire::worker::FromWorker;
 use allhands_os::elf::Version;
 use allhands_os::hex;
 use allhands_store::blobs::Store;
-use allhands_store::tree::shelf::{ShelfItem, Key, Shelf};
+use allhands_store::tree::shelf::{Key, Shelf, ShelfItem};
 use allhands_store::tree::stamp::{self, User};
 use allhands_store::tree::{Listing, PathStyle, digest, scan, under_root};
 use tokio::sync::{Mutex, broadcast};
@@ -50,7 +53,8 @@ use download::Download;
 /// The most responses that may wait for the downloads. A dropped one is requested again.
 const RESPONSES_MAX: usize = 64;
 
-/// How long the worker remembers that it cannot use a job's tree. Finding that out may take longer than the leader remembers a refusal, so without this a task could move between workers for ever.
+/// How long the worker remembers that it cannot use a job's tree. Finding that out may take longer
+/// than the leader remembers a refusal, so without this a task could move between workers for ever.
 const UNUSABLE_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// The trees of a worker.
@@ -86,9 +90,11 @@ pub(crate) struct TreeCopy {
 /// The program's files that were made available to an executor.
 #[derive(Debug, Default)]
 pub(crate) struct ProvidedFiles {
-    /// The program's working directory. `None` if the program was built with an earlier release, which does not support workspaces.
+    /// The program's working directory. `None` if the program was built with an earlier release,
+    /// which does not support workspaces.
     pub(crate) directory: Option<ProgramDirectory>,
-    /// The trees that were copied to this worker, each with the name of the environment variable that identifies it.
+    /// The trees that were copied to this worker, each with the name of the environment variable
+    /// that identifies it.
     pub(crate) copies: Vec<(&'static str, TreeCopy)>,
     _leases: Vec<Lease>,
 }
@@ -172,13 +178,16 @@ impl Trees {
         });
     }
 
-    /// Provides the trees that an executor needs, and adds their locations to its environment variables. Cancel-safe.
+    /// Provides the trees that an executor needs, and adds their locations to its environment
+    /// variables. Cancel-safe.
     ///
     /// # Errors
     /// Returns the reason why the executor cannot start.
     pub(crate) async fn provide(&self, spawn: &mut SpawnParams) -> Result<ProvidedFiles, Cause> {
-        let mut provided =
-            ProvidedFiles { directory: self.program_directory(spawn).await, ..ProvidedFiles::default() };
+        let mut provided = ProvidedFiles {
+            directory: self.program_directory(spawn).await,
+            ..ProvidedFiles::default()
+        };
         let options::Trees { python, files, libraries } = spawn.options.trees.clone();
         let all = [
             (python, PYTHON_TREE, "Python environment"),
@@ -207,7 +216,11 @@ impl Trees {
             match place {
                 Ok(place) => {
                     let in_place = spawn.options.env_value(LIBRARY_PATH).unwrap_or_default().into();
-                    spawn.options.env.extend(location_variables(variable, place.as_ref(), in_place));
+                    spawn.options.env.extend(location_variables(
+                        variable,
+                        place.as_ref(),
+                        in_place,
+                    ));
                     provided.copies.extend(place.map(|copied| (variable, copied)));
                 }
                 Err(TreeError::Unusable(cause)) if variable != FILES_TREE => {
@@ -290,7 +303,9 @@ impl Trees {
         let shelf = Arc::clone(&self.shelf);
         let item = match run_blocking(move || shelf.get(&key)).await {
             Some(item) => item,
-            None if may_be_equal && self.has_identical_files(&listing, user).await => return Ok(None),
+            None if may_be_equal && self.has_identical_files(&listing, user).await => {
+                return Ok(None);
+            }
             None => {
                 self.check_usable(&listing)?;
                 let packs = download.fetch_packs(&listing).await?;
@@ -304,7 +319,8 @@ impl Trees {
         Ok(Some(TreeCopy { item, listing, style }))
     }
 
-    /// Whether this machine already has files with the same paths, sizes and modification times, as it does if both machines use the same image.
+    /// Whether this machine already has files with the same paths, sizes and modification times, as
+    /// it does if both machines use the same image.
     async fn has_identical_files(&self, listing: &Arc<Listing>, user: Option<User>) -> bool {
         let listing = Arc::clone(listing);
         run_blocking(move || {
@@ -350,15 +366,24 @@ impl Trees {
     }
 }
 
-/// The environment variables that tell an executor where a tree is. `in_place` is the library path to use if the tree was not copied.
-fn location_variables(tree: &str, copied: Option<&TreeCopy>, in_place: String) -> [(String, String); 3] {
+/// The environment variables that tell an executor where a tree is. `in_place` is the library path
+/// to use if the tree was not copied.
+fn location_variables(
+    tree: &str,
+    copied: Option<&TreeCopy>,
+    in_place: String,
+) -> [(String, String); 3] {
     let (root, copy, libraries) = match copied {
         None => (String::new(), String::new(), in_place),
         Some(TreeCopy { item, listing, style }) => {
             let in_copy = |directory| under_root(&item.root(), directory).display().to_string();
             let copy = item.root().display().to_string();
             let root = if *style == PathStyle::Relocated { copy.clone() } else { String::new() };
-            (root, copy, listing.library_directories.iter().map(in_copy).collect::<Vec<_>>().join(":"))
+            (
+                root,
+                copy,
+                listing.library_directories.iter().map(in_copy).collect::<Vec<_>>().join(":"),
+            )
         }
     };
     [
@@ -368,7 +393,9 @@ fn location_variables(tree: &str, copied: Option<&TreeCopy>, in_place: String) -
     ]
 }
 
-pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
     match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
         Ok(done) => done,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

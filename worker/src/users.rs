@@ -1,7 +1,9 @@
 //! Chooses the Unix user that tasks run as. With a range of ids, each client identity has a user
 //! and a group of its own.
 //!
-//! The search for an identity's user id starts at a hash of its name. So workers nearly always choose the same id, which a shared file system requires. An id is never reused for another identity, because files in `/tmp` may still belong to that id.
+//! The search for an identity's user id starts at a hash of its name. So workers nearly always
+//! choose the same id, which a shared file system requires. An id is never reused for another
+//! identity, because files in `/tmp` may still belong to that id.
 
 use std::collections::BTreeMap;
 use std::fs;

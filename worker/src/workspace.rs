@@ -1,4 +1,6 @@
-//! An executor's *workspace*: the private directory in which its tasks run if the worker lacks the program's directory, and the mounts that show the program's files at their original paths. The workspace is removed when the executor ends.
+//! An executor's *workspace*: the private directory in which its tasks run if the worker lacks the
+//! program's directory, and the mounts that show the program's files at their original paths. The
+//! workspace is removed when the executor ends.
 //!
 //! ```text
 //! DIR/work/NAME/root/        stands for `/`: the directories that the worker lacks, or that must be private
@@ -24,8 +26,9 @@ use std::path::{Path, PathBuf};
 
 use allhands_agent::SpawnParams;
 use allhands_common::options::environment::{
-    SUBPROCESS_LIBRARY_PATH, SHADOWED_PACKAGES, MODULE_DIRECTORIES, RELOCATION_REASON, MOUNT_SETUP_DIRECTORY, WORKSPACE,
-    COPIED_FILES_LIST, WORKER_FILES_LIST, PRIVATE_DIRECTORIES_LIST, WORKSPACE_ROOT,
+    COPIED_FILES_LIST, MODULE_DIRECTORIES, MOUNT_SETUP_DIRECTORY, PRIVATE_DIRECTORIES_LIST,
+    RELOCATION_REASON, SHADOWED_PACKAGES, SUBPROCESS_LIBRARY_PATH, WORKER_FILES_LIST, WORKSPACE,
+    WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, Variables, tree_root_variable};
 use allhands_common::wire::measurement::PathMode;
@@ -71,7 +74,8 @@ impl Workspace {
         worker_directories: [PathBuf; 2],
     ) -> io::Result<Self> {
         let Some(directory) = directory else { return Ok(Self::default()) };
-        // Tasks reach copied files by paths relative to the working directory, so that directory must be private whenever files are copied.
+        // Tasks reach copied files by paths relative to the working directory, so that directory
+        // must be private whenever files are copied.
         let is_private = !directory.is_shared || copies.iter().any(|(tree, _)| *tree == FILES_TREE);
         let mut workspace = Self::default();
         workspace.variables.push((WORKSPACE.into(), String::new()));
@@ -96,7 +100,9 @@ impl Workspace {
         if let PathMode::Relocated(why) = paths {
             workspace.variables.push((RELOCATION_REASON.into(), why.clone()));
         }
-        let made = run_blocking(move || workspace.populate(workspace_dir, &plan).map(|()| workspace)).await;
+        let made =
+            run_blocking(move || workspace.populate(workspace_dir, &plan).map(|()| workspace))
+                .await;
         made.map_err(|error| {
             io::Error::new(error.kind(), format!("cannot set up the folder for its tasks: {error}"))
         })
@@ -113,7 +119,8 @@ impl Workspace {
     }
 
     fn populate(&mut self, directory: PathBuf, plan: &Plan) -> io::Result<()> {
-        let Plan { private_directories, outputs, copies, worker_directories, user, relocates } = plan;
+        let Plan { private_directories, outputs, copies, worker_directories, user, relocates } =
+            plan;
         create_parent(&directory)?;
         self.directory = Some(Directory::create(directory.clone())?);
         let root = directory.join(WORKSPACE_ROOT);
@@ -138,13 +145,14 @@ impl Workspace {
         }
         let Layout { mut binds, private_directories: lost_in, worker_entries, .. } = layout;
         if binds.iter().any(|bind| bind.from != bind.to) {
-            let covered =
-                laid_out().flat_map(shadowed_package_directories).enumerate().map(|(number, from)| {
+            let covered = laid_out().flat_map(shadowed_package_directories).enumerate().map(
+                |(number, from)| {
                     let to = directory.join(format!("covered/{number}"));
                     make_directories(&to)?;
                     binds.push(Bind { kind: Kind::Optional, from, to: to.clone() });
                     Ok(to)
-                });
+                },
+            );
             let covered = covered.collect::<io::Result<Vec<_>>>()?;
             self.set_path_variable(SHADOWED_PACKAGES, &covered);
             view::write_mount_list(&directory, &binds)?;
@@ -155,7 +163,10 @@ impl Workspace {
             write_paths(&directory.join(WORKER_FILES_LIST), worker_entries.iter())?;
             write_paths(&directory.join(COPIED_FILES_LIST), requirements.copies())?;
             self.set_path_variable(WORKSPACE, std::slice::from_ref(&directory));
-            self.set_path_variable(&tree_root_variable(FILES_TREE), relocates.then_some(root).as_slice());
+            self.set_path_variable(
+                &tree_root_variable(FILES_TREE),
+                relocates.then_some(root).as_slice(),
+            );
         }
         if copies.iter().any(|copied| !copied.listing.library_directories.is_empty()) {
             let libraries = command_library_path(copies, &directory.join("libraries"))?;
@@ -188,11 +199,15 @@ fn write_paths<'a>(file: &Path, paths: impl Iterator<Item = &'a PathBuf>) -> io:
     fs::set_permissions(file, Permissions::from_mode(0o644))
 }
 
-/// Writes the description of a mount namespace that leaves all paths as they are, for testing whether namespaces work.
+/// Writes the description of a mount namespace that leaves all paths as they are, for testing
+/// whether namespaces work.
 pub(crate) fn write_identity_mounts(directory: &Path) -> io::Result<()> {
     create_parent(directory)?;
     make_directories(directory)?;
-    view::write_mount_list(directory, &[Bind { kind: Kind::Writable, from: "/".into(), to: "/".into() }])
+    view::write_mount_list(
+        directory,
+        &[Bind { kind: Kind::Writable, from: "/".into(), to: "/".into() }],
+    )
 }
 
 /// Creates the parent directory of a workspace, which other users may traverse but not list.
@@ -212,7 +227,8 @@ fn make_directories(path: &Path) -> io::Result<()> {
     })
 }
 
-/// This machine's own Python package directories that the program's Python environment will hide, because they have the same paths.
+/// This machine's own Python package directories that the program's Python environment will hide,
+/// because they have the same paths.
 fn shadowed_package_directories(copied: &TreeCopy) -> impl Iterator<Item = PathBuf> + '_ {
     let roots = copied.listing.selection.roots.iter().map(|(path, _)| PathBuf::from(path));
     let is_environment = copied.listing.selection.library_path.is_some();
@@ -221,7 +237,8 @@ fn shadowed_package_directories(copied: &TreeCopy) -> impl Iterator<Item = PathB
     })
 }
 
-/// Builds the library path for commands that tasks start. Those commands use this machine's system libraries. Libraries that it lacks are linked into the new directory `links`.
+/// Builds the library path for commands that tasks start. Those commands use this machine's system
+/// libraries. Libraries that it lacks are linked into the new directory `links`.
 fn command_library_path(copies: &[TreeCopy], links: &Path) -> io::Result<Vec<PathBuf>> {
     let mut directories = Vec::new();
     for TreeCopy { item, listing, .. } in copies {

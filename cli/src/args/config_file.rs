@@ -1,6 +1,7 @@
 //! `--config FILE`: flags in a TOML file. `slots = 4` means `--slots 4`, and a list repeats a flag.
 //!
-//! The file's flags are appended to the command line, so they are parsed and checked like any other flags. Flags on the command line and environment variables take precedence.
+//! The file's flags are appended to the command line, so they are parsed and checked like any other
+//! flags. Flags on the command line and environment variables take precedence.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -40,7 +41,8 @@ impl Arguments {
     }
 }
 
-/// Returns the flags of the `--config` file that the command line and the environment do not override.
+/// Returns the flags of the `--config` file that the command line and the environment do not
+/// override.
 fn flags_from_file(typed: &[OsString]) -> Result<Vec<OsString>, Error> {
     let mut command = lenient_command();
     // Errors are reported by the final, full parse.
@@ -75,7 +77,8 @@ fn lenient_command() -> Command {
     let lenient =
         |daemon: Command| daemon.disable_help_flag(true).mut_args(|flag| flag.required(false));
     let all = Arguments::command();
-    let mut command = DAEMON_COMMANDS.iter().fold(all, |all, daemon| all.mut_subcommand(daemon, lenient));
+    let mut command =
+        DAEMON_COMMANDS.iter().fold(all, |all, daemon| all.mut_subcommand(daemon, lenient));
     command.build();
     command
 }

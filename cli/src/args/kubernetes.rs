@@ -7,7 +7,7 @@ use allhands_common::net::authority::IDENTITY_VALID_DAYS;
 use allhands_common::trust::is_valid_name;
 use clap::{Args, Subcommand};
 
-use super::{WORKER_NAME_VARIABLE, parse_coordinator_count, validity_days_parser, units};
+use super::{WORKER_NAME_VARIABLE, parse_coordinator_count, units, validity_days_parser};
 
 /// The longest name of a Helm release. Pod names start with the names of the release and the pool,
 /// and must be valid identity names.

@@ -1,4 +1,5 @@
-//! Arguments of `allhands up` and `allhands down`, which manage a cluster on machines where the user has only an ordinary account.
+//! Arguments of `allhands up` and `allhands down`, which manage a cluster on machines where the
+//! user has only an ordinary account.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -67,7 +68,8 @@ impl FromStr for Destination {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (name, address) = text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b)));
-        let is_forbidden = |letter: char| letter.is_whitespace() || letter.is_control() || letter == ',';
+        let is_forbidden =
+            |letter: char| letter.is_whitespace() || letter.is_control() || letter == ',';
         if name.is_empty() || name.starts_with(['-', '#']) || name.contains(is_forbidden) {
             return Err("expected HOST or USER@HOST; give each host as a separate argument");
         }
@@ -82,7 +84,8 @@ impl FromStr for Destination {
     }
 }
 
-/// The internal commands that `allhands up` and `allhands down` run on a host. `dir` is the cluster's directory on that host.
+/// The internal commands that `allhands up` and `allhands down` run on a host. `dir` is the
+/// cluster's directory on that host.
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
     /// Serve the requests of `allhands up` on standard input and output

@@ -15,7 +15,10 @@ fn manual_has_every_command_and_flag() {
     if std::env::var_os("UPDATE_MANUAL").is_some() {
         fs::write(PAGE_PATH, &page).unwrap();
     }
-    assert!(fs::read_to_string(PAGE_PATH).unwrap() == page, "{PAGE_PATH} is outdated: run `just commands`");
+    assert!(
+        fs::read_to_string(PAGE_PATH).unwrap() == page,
+        "{PAGE_PATH} is outdated: run `just commands`"
+    );
 }
 
 fn render_page() -> String {
@@ -27,7 +30,8 @@ fn render_page() -> String {
         format!("| [`{name}`](#allhands-{name}) | {about} |")
     });
     // Most commands share the flags of `status`, so those flags are described only once.
-    let common: Vec<_> = visible_arguments(root.find_subcommand("status").unwrap()).map(argument_row).collect();
+    let common: Vec<_> =
+        visible_arguments(root.find_subcommand("status").unwrap()).map(argument_row).collect();
     let mut blocks = vec![
         "# Commands".to_owned(),
         "<!-- Generated from cli/src/args.rs by `just commands`. -->".to_owned(),
@@ -57,7 +61,10 @@ fn describe_command(command: &Command, heading: &str, common: &[String], blocks:
     let (shared, own): (Vec<_>, Vec<_>) =
         visible_arguments(command).partition(|argument| common.contains(&argument_row(argument)));
     if !own.is_empty() {
-        blocks.push(markdown_table("Argument", &own.into_iter().map(argument_row).collect::<Vec<_>>()));
+        blocks.push(markdown_table(
+            "Argument",
+            &own.into_iter().map(argument_row).collect::<Vec<_>>(),
+        ));
     }
     let shared: Vec<_> = shared.into_iter().filter_map(Arg::get_long).collect();
     blocks.push(format!("[Common flags](#common-flags): `--{}`.", shared.join("`, `--")));

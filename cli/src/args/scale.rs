@@ -11,7 +11,8 @@ use super::{QueryArgs, Resource, SpotProvider, units};
 /// names.
 const POOL_NAME_BYTES_MAX: usize = 50;
 
-/// The environment variable that passes the new worker's name to the start command. The start has succeeded once any worker joins under that name.
+/// The environment variable that passes the new worker's name to the start command. The start has
+/// succeeded once any worker joins under that name.
 pub(crate) const WORKER_NAME_VARIABLE: &str = "ALLHANDS_WORKER_NAME";
 
 #[derive(Debug, Args)]
@@ -41,7 +42,8 @@ pub(crate) struct ScaleArgs {
     /// A resource that each worker offers to tasks besides cores, as in `gpu=1`; repeatable
     #[arg(long = "resource", value_name = "NAME=COUNT", value_parser = checked_resource)]
     pub(crate) resources: Vec<String>,
-    /// The workers' CPU architecture. The pool then grows only for tasks that can run on this architecture, and those tasks wait for the pool
+    /// The workers' CPU architecture. The pool then grows only for tasks that can run on this
+    /// architecture, and those tasks wait for the pool
     #[arg(long, value_name = "ARCH", value_parser = ["x86_64", "aarch64"])]
     pub(crate) arch: Option<String>,
     /// Generate the worker's start script as cloud user-data: it installs the worker as a service,

@@ -21,7 +21,8 @@ pub(crate) struct TaskSelector {
     pub(crate) range: Option<TaskRange>,
 }
 
-/// What `allhands cancel` cancels. A decimal number means a job, even if it has 8 digits like the prefix of a batch's id.
+/// What `allhands cancel` cancels. A decimal number means a job, even if it has 8 digits like the
+/// prefix of a batch's id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CancelTarget {
     Job(JobId),
@@ -49,7 +50,9 @@ impl FromStr for TaskSelector {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let read = || match text.split_once(':') {
-            Some((id, tasks)) => Some(Self { batch: parse_batch(id)?, range: Some(parse_range(tasks)?) }),
+            Some((id, tasks)) => {
+                Some(Self { batch: parse_batch(id)?, range: Some(parse_range(tasks)?) })
+            }
             None => Some(Self { batch: parse_batch(text)?, range: None }),
         };
         read().ok_or("expected BATCH:INDEX, as `allhands job` prints it; BATCH is a batch's id (32 hexadecimal digits, or the first 8)")
@@ -62,7 +65,9 @@ impl FromStr for CancelTarget {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let wrong = "expected a job's number, a batch's id (32 hexadecimal digits, or the first 8), or tasks as BATCH:INDEX or BATCH:START..END";
         match (text.parse(), text.parse()) {
-            (_, Ok(whole @ TaskSelector { batch: BatchSelector::Full(_), .. })) => Ok(Self::Tasks(whole)),
+            (_, Ok(whole @ TaskSelector { batch: BatchSelector::Full(_), .. })) => {
+                Ok(Self::Tasks(whole))
+            }
             (Ok(job), _) => Ok(Self::Job(job)),
             (Err(_), tasks) => tasks.map(Self::Tasks).map_err(|_| wrong),
         }

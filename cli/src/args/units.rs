@@ -59,7 +59,8 @@ pub(super) fn parse_nonzero_bytes(text: &str) -> Result<u64, &'static str> {
 
 /// Parses a duration such as `30s`, `1.5h` or `7d`.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
-    // Warn only once, since flags are parsed several times. The warning is printed directly, because logging is not set up yet.
+    // Warn only once, since flags are parsed several times. The warning is printed directly,
+    // because logging is not set up yet.
     static MONTHS_WARNING: Once = Once::new();
     let time = humantime::parse_duration(text)
         .map_err(|_| "expected a time as in 30s, 15min, 1.5h or 7d")?;
@@ -75,7 +76,9 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
 
 /// Parses a duration of at least one second.
 pub(super) fn parse_nonzero_duration(text: &str) -> Result<Duration, &'static str> {
-    Some(parse_duration(text)?).filter(|time| time.as_secs() > 0).ok_or("expected a duration of at least 1s")
+    Some(parse_duration(text)?)
+        .filter(|time| time.as_secs() > 0)
+        .ok_or("expected a duration of at least 1s")
 }
 
 /// Parses a size. `ByteSize` saturates on overflow, so `u64::MAX` is rejected.
@@ -89,20 +92,33 @@ mod tests {
 
     #[test]
     fn sizes_parse_in_common_notations() {
-        assert_eq!((parse_nonzero_bytes("40GiB"), parse_nonzero_bytes("40 GiB")), (Ok(40 << 30), Ok(40 << 30)));
+        assert_eq!(
+            (parse_nonzero_bytes("40GiB"), parse_nonzero_bytes("40 GiB")),
+            (Ok(40 << 30), Ok(40 << 30))
+        );
         assert_eq!(
             (parse_nonzero_bytes("40GB"), parse_nonzero_bytes("40G")),
             (Ok(40_000_000_000), Ok(40_000_000_000))
         );
-        assert!(["", "0", "GiB", "99999999999TiB"].map(parse_nonzero_bytes).iter().all(Result::is_err));
+        assert!(
+            ["", "0", "GiB", "99999999999TiB"].map(parse_nonzero_bytes).iter().all(Result::is_err)
+        );
     }
 
     #[test]
     fn duration_requires_a_unit() {
         assert_eq!(parse_duration("12h"), Ok(Duration::from_secs(12 * 3600)));
         assert_eq!(parse_duration("1.5h"), Ok(Duration::from_secs(5400)));
-        assert_eq!((parse_duration("15m"), parse_duration("1w")), (parse_duration("15min"), parse_duration("7d")));
-        assert!(["12", "h", "-1s", "99999999999999999999d"].map(parse_duration).iter().all(Result::is_err));
+        assert_eq!(
+            (parse_duration("15m"), parse_duration("1w")),
+            (parse_duration("15min"), parse_duration("7d"))
+        );
+        assert!(
+            ["12", "h", "-1s", "99999999999999999999d"]
+                .map(parse_duration)
+                .iter()
+                .all(Result::is_err)
+        );
     }
 
     #[test]

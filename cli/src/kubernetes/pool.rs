@@ -1,4 +1,5 @@
-//! Starts a worker for `allhands scale` as a Kubernetes Job. The worker joins with the cluster's standing token, so no pod specification contains a secret.
+//! Starts a worker for `allhands scale` as a Kubernetes Job. The worker joins with the cluster's
+//! standing token, so no pod specification contains a secret.
 
 use std::time::Duration;
 
@@ -14,7 +15,9 @@ const TEMPLATE_LABEL: &str = "allhands/template";
 /// How long Kubernetes keeps a finished Job, and with it the worker's log.
 const FINISHED_JOB_TTL_SECONDS: u32 = 900;
 
-pub(super) fn start(StartPodArgs { template, name, start_timeout }: &StartPodArgs) -> anyhow::Result<()> {
+pub(super) fn start(
+    StartPodArgs { template, name, start_timeout }: &StartPodArgs,
+) -> anyhow::Result<()> {
     // Delete overdue Jobs, which `scale` no longer counts. If they were scheduled after all, the
     // pool would exceed its maximum.
     let jobs = api::call(

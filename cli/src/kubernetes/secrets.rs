@@ -1,4 +1,5 @@
-//! Creates a cluster's directory, and copies the cluster's identities into Kubernetes Secrets. `ca.key` is never stored in a Secret.
+//! Creates a cluster's directory, and copies the cluster's identities into Kubernetes Secrets.
+//! `ca.key` is never stored in a Secret.
 //!
 //! ```text
 //! DIR/…                  as `allhands init` makes it, with the chart's gateways in `ssh`
@@ -103,8 +104,8 @@ fn create_cluster_dir(release: &Release, dir: &Path, days: u32) -> anyhow::Resul
     directory::create(dir, PRIVATE_MODE)?;
     Issuer::create(dir, days)?.issue_missing(init::initial_identities(release.coordinators, 0))?;
     let Release { name, context, namespace, coordinators } = release;
-    let addresses =
-        (1..=*coordinators).map(|n| format!("{name}-coordinator-{n}.{namespace}.svc:{COORDINATOR_PORT}"));
+    let addresses = (1..=*coordinators)
+        .map(|n| format!("{name}-coordinator-{n}.{namespace}.svc:{COORDINATOR_PORT}"));
     init::write_addresses(dir, &addresses.collect::<Vec<_>>())?;
     let gateways = [1, 2].map(|n| {
         let command = format!(
@@ -134,7 +135,8 @@ impl Release {
         ]
     }
 
-    /// Returns the settings that apply if no flags are given. The context and namespace come from the user's kubeconfig.
+    /// Returns the settings that apply if no flags are given. The context and namespace come from
+    /// the user's kubeconfig.
     fn defaults(context: Option<&str>) -> anyhow::Result<Self> {
         let words = [
             "config",
@@ -172,7 +174,8 @@ impl Release {
         format!("app.kubernetes.io/name=allhands,app.kubernetes.io/instance={}", self.name)
     }
 
-    /// Checks that Secrets can be written, and that no other cluster's Secrets would be overwritten.
+    /// Checks that Secrets can be written, and that no other cluster's Secrets would be
+    /// overwritten.
     fn check_secrets_writable(&self, cluster: &str) -> anyhow::Result<()> {
         let Self { name, namespace, .. } = self;
         let selector = self.label_selector();
@@ -225,7 +228,9 @@ impl Release {
         directory::write_private(&dir.join(SECRETS_STORED_MARKER), b"")
     }
 
-    /// Recreates the Secret that [records each coordinator's first volume](volume), if that Secret is missing. The new record matches no volume, so no coordinator can bootstrap a second cluster.
+    /// Recreates the Secret that [records each coordinator's first volume](volume), if that Secret
+    /// is missing. The new record matches no volume, so no coordinator can bootstrap a second
+    /// cluster.
     fn restore_volume_record(&self, cluster: &str) -> anyhow::Result<()> {
         let name = format!("secret/{}-volumes", self.name);
         if !self.kubectl(&["get", &name, "--ignore-not-found", "--output=name"], "")?.is_empty() {
@@ -244,7 +249,12 @@ impl Release {
         Ok(())
     }
 
-    fn secret_manifest(&self, part: &str, cluster: &str, files: BTreeMap<String, Vec<u8>>) -> Value {
+    fn secret_manifest(
+        &self,
+        part: &str,
+        cluster: &str,
+        files: BTreeMap<String, Vec<u8>>,
+    ) -> Value {
         let labels = json!({"app.kubernetes.io/name": "allhands", "app.kubernetes.io/instance": self.name, "allhands/cluster": cluster});
         let metadata = json!({"name": format!("{}-{part}", self.name), "labels": labels});
         let data: Value =

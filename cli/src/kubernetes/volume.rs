@@ -1,7 +1,9 @@
 //! Prepares a coordinator's pod, so that a coordinator whose volume was wiped does not bootstrap a
 //! second cluster.
 //!
-//! A pod keeps state only in its volume. So that a replaced volume can be detected, each coordinator's first volume is recorded in a Secret, which outlives both the volume and the Helm release.
+//! A pod keeps state only in its volume. So that a replaced volume can be detected, each
+//! coordinator's first volume is recorded in a Secret, which outlives both the volume and the Helm
+//! release.
 
 use std::fs;
 
@@ -20,7 +22,9 @@ pub(super) fn annotation_key(coordinator: &str) -> String {
     format!("allhands/{coordinator}")
 }
 
-pub(super) fn prepare(PreparePodArgs { secret, identity, dir, volumes }: &PreparePodArgs) -> anyhow::Result<()> {
+pub(super) fn prepare(
+    PreparePodArgs { secret, identity, dir, volumes }: &PreparePodArgs,
+) -> anyhow::Result<()> {
     let own_identity = Identity::load(secret).context(
         "cannot use this coordinator's Secret, which `allhands kubernetes renew` replaces",
     )?;
@@ -35,7 +39,8 @@ pub(super) fn prepare(PreparePodArgs { secret, identity, dir, volumes }: &Prepar
     guard_bootstrap(dir, identity, |incarnation| {
         // Reading and then writing cannot race, because only this pod writes this annotation.
         if let Some(first) =
-            api::call(&Method::GET, CORE_API, &record, None)?["metadata"]["annotations"][&key].as_str()
+            api::call(&Method::GET, CORE_API, &record, None)?["metadata"]["annotations"][&key]
+                .as_str()
         {
             return Ok(first.to_owned());
         }

@@ -1,6 +1,8 @@
 //! `allhands dev`: a whole cluster on this machine, with one process per coordinator and worker.
 //!
-//! [`dev_dir`] manages the directory that persists between runs, and a [`Supervisor`] owns this run's daemons. The daemons exit with this process, even if it is killed. A daemon that exits earlier is not restarted.
+//! [`dev_dir`] manages the directory that persists between runs, and a [`Supervisor`] owns this
+//! run's daemons. The daemons exit with this process, even if it is killed. A daemon that exits
+//! earlier is not restarted.
 
 use std::collections::BTreeSet;
 use std::future::Future;

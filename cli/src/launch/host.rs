@@ -62,14 +62,16 @@ pub(crate) struct HostInfo {
     pub(crate) has_plan: bool,
 }
 
-/// The daemons that a host must run. `allhands up` sends the plan as its first line; the host responds to each further line with a [`Report`].
+/// The daemons that a host must run. `allhands up` sends the plan as its first line; the host
+/// responds to each further line with a [`Report`].
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) cluster: String,
     /// The hash of the `allhands` executable.
     pub(crate) command: String,
     pub(crate) coordinators: Vec<String>,
-    /// The contents of the identities' certificate and key files, keyed by path relative to `DIR/state`.
+    /// The contents of the identities' certificate and key files, keyed by path relative to
+    /// `DIR/state`.
     pub(crate) files: BTreeMap<PathBuf, Vec<u8>>,
     /// The arguments of each daemon.
     pub(crate) daemons: Vec<(Role, Vec<String>)>,
@@ -97,7 +99,8 @@ pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Res
         HostCommand::Keep { dir } => supervision::run(dir, invocation),
         HostCommand::End { dir } => {
             if supervision::is_running(dir) {
-                // A failure is harmless: `allhands scale` and its workers also exit once they can no longer reach a leader.
+                // A failure is harmless: `allhands scale` and its workers also exit once they can
+                // no longer reach a leader.
                 _ = shut_down_pools(dir);
             }
             supervision::stop(dir, Signal::TERM)
@@ -105,7 +108,8 @@ pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Res
     }
 }
 
-/// Tells `allhands scale` and its workers that the cluster is shutting down. This needs the admin identity, which only a coordinator's host has.
+/// Tells `allhands scale` and its workers that the cluster is shutting down. This needs the admin
+/// identity, which only a coordinator's host has.
 fn shut_down_pools(dir: &Path) -> anyhow::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         admin_client(dir, &read_plan(dir)?, ADMIN_IDENTITY)?
@@ -120,7 +124,11 @@ fn shut_down_pools(dir: &Path) -> anyhow::Result<()> {
 /// Creates a client for the coordinators that uses the identity `name`.
 fn admin_client(dir: &Path, plan: &Plan, name: &str) -> anyhow::Result<AdminClient> {
     let identity = Identity::load(&dir.join(STATE_DIR).join(name))?;
-    Ok(AdminClient::new(identity, host_port::parse(&plan.coordinators.join(","))?, REQUEST_TIMEOUT)?)
+    Ok(AdminClient::new(
+        identity,
+        host_port::parse(&plan.coordinators.join(","))?,
+        REQUEST_TIMEOUT,
+    )?)
 }
 
 /// The address to listen on, for a host that is reached at `address`.
@@ -170,7 +178,10 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
 
 fn send_response(response: &impl Serialize) -> anyhow::Result<()> {
     // Start a new line, because a login banner may not end with one.
-    output::print_line(format_args!("\n{RESPONSE_LINE_PREFIX}ok {}", serde_json::to_string(response)?))
+    output::print_line(format_args!(
+        "\n{RESPONSE_LINE_PREFIX}ok {}",
+        serde_json::to_string(response)?
+    ))
 }
 
 fn read_plan(dir: &Path) -> anyhow::Result<Plan> {

@@ -1,4 +1,5 @@
-//! `allhands scale`: starts more workers while tasks are waiting, by running the user's command once per worker. Idle workers exit by themselves.
+//! `allhands scale`: starts more workers while tasks are waiting, by running the user's command
+//! once per worker. Idle workers exit by themselves.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,8 +22,8 @@ use humantime::format_duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
-use crate::args::{WORKER_NAME_VARIABLE, Resource, ScaleArgs};
-use crate::operator::{AdminError, AdminClient};
+use crate::args::{Resource, ScaleArgs, WORKER_NAME_VARIABLE};
+use crate::operator::{AdminClient, AdminError};
 use crate::output::{notice, quote};
 use crate::query::{add_token, apply_trust_change, expiry_after, unix_now, with_admin_client};
 use crate::{directory, join, shutdown};
@@ -44,7 +45,8 @@ const BACKOFF_BOUNDS: (Duration, Duration) = (Duration::from_secs(10), Duration:
 /// The cluster is considered gone after this time without a leader.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How many days the workers' certificates are valid. The cluster keeps a record of each certificate until it expires. Running workers renew their certificates.
+/// How many days the workers' certificates are valid. The cluster keeps a record of each
+/// certificate until it expires. Running workers renew their certificates.
 const IDENTITY_DAYS: u32 = 2;
 
 pub(crate) fn run(command: &ScaleArgs) -> anyhow::Result<()> {
@@ -73,9 +75,11 @@ struct Pool<'a> {
     command: &'a ScaleArgs,
     operator: &'a AdminClient,
     scripts_dir: Directory,
-    /// The start commands that are still running, by worker name. Each entry holds the worker's join token until the worker has joined.
+    /// The start commands that are still running, by worker name. Each entry holds the worker's
+    /// join token until the worker has joined.
     start_commands: BTreeMap<String, (Child, Option<TokenId>)>,
-    /// The slots and the memory of one worker. Both count as unlimited until a worker has joined, so the pool first starts a single worker.
+    /// The slots and the memory of one worker. Both count as unlimited until a worker has joined,
+    /// so the pool first starts a single worker.
     worker_capacity: (u32, u64),
     /// The demand at the last poll.
     last_demand: Demand,
@@ -128,7 +132,13 @@ impl Pool<'_> {
         else {
             return Err(AdminError::Unexpected.into());
         };
-        Ok(PoolCensus::take(&self.command.pool, self.command.idle_timeout, tokens, &status, unix_now()))
+        Ok(PoolCensus::take(
+            &self.command.pool,
+            self.command.idle_timeout,
+            tokens,
+            &status,
+            unix_now(),
+        ))
     }
 
     async fn poll(&mut self) -> anyhow::Result<ControlFlow<()>> {
@@ -141,7 +151,8 @@ impl Pool<'_> {
         for (id, name, was_used) in &census.expired_starts {
             self.revoke_start_token(*id, name).await?;
             if let Some((command, _)) = self.start_commands.get_mut(name) {
-                // The start command hangs or is still queued, although its worker can no longer join. The signal fails if the command has just exited.
+                // The start command hangs or is still queued, although its worker can no longer
+                // join. The signal fails if the command has just exited.
                 _ = kill_process(Pid::from_child(command), Signal::TERM);
             }
             let within = format_duration(self.command.start_timeout());
@@ -203,7 +214,8 @@ impl Pool<'_> {
         given.fold(found, |all, one| one.apply_to(all))
     }
 
-    /// Removes the join token of a starting worker. The token can then no longer be used, and no longer counts towards the pool's size.
+    /// Removes the join token of a starting worker. The token can then no longer be used, and no
+    /// longer counts towards the pool's size.
     async fn revoke_start_token(&mut self, id: TokenId, name: &str) -> anyhow::Result<()> {
         if let Err(error) = apply_trust_change(self.operator, TrustChange::RemoveToken { id }).await
             && !matches!(error.downcast_ref(), Some(AdminError::NotFound { .. }))
@@ -285,7 +297,11 @@ impl Pool<'_> {
         let arguments =
             words[1..].iter().map(|word| word.replace(SCRIPT_PLACEHOLDER, &path.to_string_lossy()));
         let mut command = Command::new(&words[0]);
-        command.args(arguments).env(WORKER_NAME_VARIABLE, name).stdin(File::open(&path)?).stdout(stderr());
+        command
+            .args(arguments)
+            .env(WORKER_NAME_VARIABLE, name)
+            .stdin(File::open(&path)?)
+            .stdout(stderr());
         command.spawn().map_err(|error| {
             anyhow!("cannot run `{}`: {error}; correct the command after `--`", words[0])
         })
@@ -306,7 +322,8 @@ impl Pool<'_> {
         let coordinators = self.operator.addresses();
         let mut flags = toml::Table::from_iter(flags);
         if *cloud {
-            let script = join::cloud_init_script(&coordinators, token, archive.as_deref(), *spot, flags);
+            let script =
+                join::cloud_init_script(&coordinators, token, archive.as_deref(), *spot, flags);
             return Ok(script.replacen('\n', concat!("\n", include_str!("scale/cloud.sh")), 1));
         }
         flags.insert("coordinators".into(), coordinators.into());

@@ -9,7 +9,8 @@ use anyhow::{Context, ensure};
 /// This module's log target in earlier releases, kept so that existing log filters still match.
 const LOG_TARGET: &str = "allhands_cli::slurm";
 
-/// The time limit for Slurm commands, passed to `timeout(1)`. Without a limit, they block for a minute if Slurm's controller is down.
+/// The time limit for Slurm commands, passed to `timeout(1)`. Without a limit, they block for a
+/// minute if Slurm's controller is down.
 const TIMEOUT_SECONDS: &str = "20";
 
 /// The job in whose allocation this process runs.
@@ -56,7 +57,8 @@ pub(crate) fn time_left() -> Option<Duration> {
     parse_duration(&left.ok()?)
 }
 
-/// Returns a field of `job` from `squeue`, or `None` if the job is not listed. The lines are filtered by id, because for a job array's id `squeue` lists all of the array's tasks.
+/// Returns a field of `job` from `squeue`, or `None` if the job is not listed. The lines are
+/// filtered by id, because for a job array's id `squeue` lists all of the array's tasks.
 fn squeue_field(job: &str, field: &str) -> anyhow::Result<Option<String>> {
     let lines =
         run_command(&["squeue", "--noheader", &format!("--format=%A {field}"), "--jobs", job])?;
@@ -71,7 +73,8 @@ fn parse_duration(text: &str) -> Option<Duration> {
     seconds.sum::<Option<u64>>().map(Duration::from_secs)
 }
 
-/// Asks Slurm for the job's memory limit on this node. Returns `None` if an environment variable already states the limit; a bare `srun --mem` sets no such variable.
+/// Asks Slurm for the job's memory limit on this node. Returns `None` if an environment variable
+/// already states the limit; a bare `srun --mem` sets no such variable.
 pub(crate) fn memory_limit_from_scontrol(cores: u32) -> Option<u64> {
     let announced = ["SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU"].map(std::env::var_os);
     let job = current_job().filter(|_| announced.iter().all(Option::is_none))?;
@@ -89,7 +92,8 @@ pub(crate) fn memory_limit_from_scontrol(cores: u32) -> Option<u64> {
     })
 }
 
-/// Returns the output of `scontrol show job` for `job` alone, without the other parts of a job array or a heterogeneous job.
+/// Returns the output of `scontrol show job` for `job` alone, without the other parts of a job
+/// array or a heterogeneous job.
 fn job_details(job: &str) -> anyhow::Result<String> {
     let shown = format!("\n{}", run_command(&["scontrol", "--details", "show", "job", job])?);
     let own = shown.split("\nJobId=").find(|one| one.split(' ').next() == Some(job));
@@ -103,7 +107,8 @@ struct NodeAllocation {
     gpus: u32,
 }
 
-/// Parses lines such as `Nodes=n[1-2] CPU_IDs=0-3 Mem=1000 GRES=gpu:a100:2(IDX:0,2)` in the output of [`job_details`].
+/// Parses lines such as `Nodes=n[1-2] CPU_IDs=0-3 Mem=1000 GRES=gpu:a100:2(IDX:0,2)` in the output
+/// of [`job_details`].
 fn node_allocations(shown: &str) -> anyhow::Result<BTreeMap<String, NodeAllocation>> {
     let mut allocations = BTreeMap::new();
     for line in shown.lines().filter(|line| line.trim_start().starts_with("Nodes=")) {
@@ -129,7 +134,8 @@ fn count_gpus(resources: &str) -> u32 {
     counted.filter_map(|count| count.trim_end_matches(')').parse::<u32>().ok()).sum()
 }
 
-/// Parses the job's requested memory from the output of [`job_details`]. Returns `None` for 0, which to Slurm means all of the node's memory.
+/// Parses the job's requested memory from the output of [`job_details`]. Returns `None` for 0,
+/// which to Slurm means all of the node's memory.
 fn requested_memory_bytes(shown: &str, cores: u32) -> Option<u64> {
     let field = |name: &str| {
         let size = shown.split_whitespace().find_map(|word| word.strip_prefix(name))?;
@@ -141,7 +147,8 @@ fn requested_memory_bytes(shown: &str, cores: u32) -> Option<u64> {
 
 fn run_command(words: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new("timeout");
-    // The `SQUEUE_*` environment variables are the user's filters, and would hide even a job that is requested by id.
+    // The `SQUEUE_*` environment variables are the user's filters, and would hide even a job that
+    // is requested by id.
     for (name, _) in std::env::vars_os() {
         if name.as_encoded_bytes().starts_with(b"SQUEUE_") {
             command.env_remove(name);

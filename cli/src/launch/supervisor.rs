@@ -1,6 +1,8 @@
 //! Starts, watches and stops the processes of `allhands dev`, and those on a host of `allhands up`.
 //!
-//! Each daemon has its own process group, so Ctrl-C reaches only the parent. The parent stops workers first, while there is still a leader to take their results. Each daemon also exits if the parent dies (see [`tether`](crate::launch::tether)).
+//! Each daemon has its own process group, so Ctrl-C reaches only the parent. The parent stops
+//! workers first, while there is still a leader to take their results. Each daemon also exits if
+//! the parent dies (see [`tether`](crate::launch::tether)).
 
 use std::ffi::OsString;
 use std::fmt;
@@ -20,7 +22,8 @@ use tokio::time::timeout;
 use crate::invocation::Invocation;
 use crate::output::quote;
 
-/// How long a daemon may take to exit after SIGTERM before it is killed. A worker uses this time to finish its tasks.
+/// How long a daemon may take to exit after SIGTERM before it is killed. A worker uses this time to
+/// finish its tasks.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// How much of a failed process's log is shown.
@@ -200,7 +203,13 @@ impl RunningDaemon {
 
 impl fmt::Display for RunningDaemon {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}  pid {}  {}", self.daemon.name, self.child.id(), self.daemon.log_path.display())
+        write!(
+            f,
+            "{}  pid {}  {}",
+            self.daemon.name,
+            self.child.id(),
+            self.daemon.log_path.display()
+        )
     }
 }
 

@@ -1,6 +1,8 @@
 //! Makes a process exit with its parent, even if the parent is killed.
 //!
-//! Two mechanisms are used. The kernel kills the process when its direct parent dies (`PR_SET_PDEATHSIG`). In case the kernel has cleared that setting, the process also exits when its standard input closes, which is a pipe that only the parent holds open.
+//! Two mechanisms are used. The kernel kills the process when its direct parent dies
+//! (`PR_SET_PDEATHSIG`). In case the kernel has cleared that setting, the process also exits when
+//! its standard input closes, which is a pipe that only the parent holds open.
 
 use std::io::{Read, stdin};
 

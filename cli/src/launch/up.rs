@@ -12,7 +12,7 @@ use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
 use anyhow::{Context, anyhow, bail, ensure};
 
 use self::builds::Builds;
-use crate::args::{Arguments, Destination, UpArgs, ClusterDirArgs};
+use crate::args::{Arguments, ClusterDirArgs, Destination, UpArgs};
 use crate::exit::SomeHostsFailed;
 use crate::launch::host::{HostInfo, Report};
 use crate::launch::slurm;
@@ -31,7 +31,8 @@ use login::Login;
 /// some.
 const CONCURRENT_LOGINS_MAX: usize = 8;
 
-/// The free disk space that a host needs in addition to the `allhands` executable, for the Raft log and a first user program.
+/// The free disk space that a host needs in addition to the `allhands` executable, for the Raft log
+/// and a first user program.
 const FREE_DISK_BYTES_MIN: usize = 128 << 20;
 
 /// A host that has the executable installed, and waits for its plan.
@@ -68,7 +69,9 @@ fn try_up(command: &UpArgs) -> anyhow::Result<()> {
 fn check_worker_flags(worker_flags: &[String]) -> anyhow::Result<()> {
     let own = "allhands worker --coordinators=a:1 --identity=i --dir=d --name=n --leave-after=1s";
     let words = own.split(' ').chain(worker_flags.iter().map(String::as_str));
-    let Err(error) = Arguments::parse_with_config(words.map(Into::into).collect()) else { return Ok(()) };
+    let Err(error) = Arguments::parse_with_config(words.map(Into::into).collect()) else {
+        return Ok(());
+    };
     let error = error.to_string();
     let cause = error.lines().next().unwrap_or_default().trim_start_matches("error: ");
     bail!("cannot pass the flags after `--` to workers: {cause}")
@@ -104,7 +107,9 @@ fn start_cluster(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Resu
     let wanted = wanted?;
     write_gateways(cluster_dir, &connected)?;
 
-    let plans = connected.iter().map(|one| cluster_dir.build_plan(&one.host, &one.info, &one.executable_hash));
+    let plans = connected
+        .iter()
+        .map(|one| cluster_dir.build_plan(&one.host, &one.info, &one.executable_hash));
     let plans = plans.collect::<anyhow::Result<Vec<_>>>()?;
     let started = map_concurrently(connected.iter_mut().zip(plans).collect(), |(one, plan)| {
         let started = one.login.request::<Report>(&plan);
@@ -124,7 +129,8 @@ fn start_cluster(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Resu
     Ok(())
 }
 
-/// Adds the hosts from the command line or the Slurm allocation to the saved hosts. Returns the numbers of the given hosts.
+/// Adds the hosts from the command line or the Slurm allocation to the saved hosts. Returns the
+/// numbers of the given hosts.
 fn add_hosts(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u32>> {
     let job = slurm::current_job().filter(|_| command.hosts.is_empty());
     let nodes = job.as_deref().map(slurm::nodes).transpose()?.unwrap_or_default();
@@ -159,9 +165,9 @@ fn connect(
     host: &Host,
     builds: &Builds,
 ) -> anyhow::Result<ConnectedHost> {
-    let table = builds
-        .iter()
-        .map(|(machine, build)| format!("{machine} {} {} ", build.executable_hash, build.executable.len()));
+    let table = builds.iter().map(|(machine, build)| {
+        format!("{machine} {} {} ", build.executable_hash, build.executable.len())
+    });
     let variables = [
         ("builds", &*table.collect::<String>()),
         ("version", env!("CARGO_PKG_VERSION")),
@@ -182,7 +188,9 @@ fn connect(
     })
 }
 
-/// Decides which hosts belong to the cluster, and creates a new cluster if the saved one is gone. Hosts with numbers above `last_saved_number` are new. Returns how many hosts should be up, including those that have failed.
+/// Decides which hosts belong to the cluster, and creates a new cluster if the saved one is gone.
+/// Hosts with numbers above `last_saved_number` are new. Returns how many hosts should be up,
+/// including those that have failed.
 fn decide_membership(
     command: &UpArgs,
     cluster_dir: &mut ClusterDir,
@@ -266,7 +274,8 @@ fn drop_duplicate_hosts(connected: &mut Vec<ConnectedHost>, last_saved_number: u
     });
 }
 
-/// Fails if the command would change a coordinator's address, because the Raft log and all hosts store that address.
+/// Fails if the command would change a coordinator's address, because the Raft log and all hosts
+/// store that address.
 fn check_addresses_unchanged(command: &UpArgs, cluster_dir: &ClusterDir) -> anyhow::Result<()> {
     for Destination { name, address } in &command.hosts {
         let host = cluster_dir.saved.hosts.iter().find(|host| host.name == *name);
@@ -338,7 +347,8 @@ fn report_failure(verb: &str, host: &Host, error: &anyhow::Error) {
     output::notice(output::printable(&sentence));
 }
 
-/// Applies `work` to each item, with at most [`CONCURRENT_LOGINS_MAX`] calls at a time. The results are in the order of the items.
+/// Applies `work` to each item, with at most [`CONCURRENT_LOGINS_MAX`] calls at a time. The results
+/// are in the order of the items.
 fn map_concurrently<T: Send, R: Send>(all: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let mut results: Vec<Option<R>> = all.iter().map(|_| None).collect();
     let queue = Mutex::new(all.into_iter().zip(&mut results));

@@ -22,7 +22,8 @@ struct BlobView {
     /// A sample of the workers that hold the blob; `workers_count` is the total.
     workers: Vec<HolderView>,
     workers_count: u32,
-    /// The owners' names for a sample of the programs that serve the blob; `clients_count` is the total.
+    /// The owners' names for a sample of the programs that serve the blob; `clients_count` is the
+    /// total.
     clients: Vec<String>,
     clients_count: u32,
     /// The number of workers that wait for the blob.
@@ -31,7 +32,8 @@ struct BlobView {
     bytes: u64,
     /// The number of programs that have handles on the blob.
     handles: u32,
-    /// The number of workers that protect the blob from eviction, because a program, a cached result or a detached job still needs it.
+    /// The number of workers that protect the blob from eviction, because a program, a cached
+    /// result or a detached job still needs it.
     kept_by: u32,
 }
 

@@ -1,4 +1,6 @@
-//! `allhands dashboard`: prints a login link for each coordinator that serves the dashboard. If the cluster is reachable only through a gateway, the command forwards a local port to one coordinator. Without a cluster, the command serves the dashboard itself.
+//! `allhands dashboard`: prints a login link for each coordinator that serves the dashboard. If the
+//! cluster is reachable only through a gateway, the command forwards a local port to one
+//! coordinator. Without a cluster, the command serves the dashboard itself.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -55,7 +57,9 @@ pub(crate) fn show_dashboard(query: &QueryArgs) -> anyhow::Result<()> {
         let show =
             |link| output::print(&LinksView { links: [(coordinator, link)].into() }, query.json);
         return match &gateway.host {
-            Some(host) => forward_over_ssh(link, host, |options| Gateway::ssh_command(host, options), show),
+            Some(host) => {
+                forward_over_ssh(link, host, |options| Gateway::ssh_command(host, options), show)
+            }
             None => forward_by_command(link, &gateway, show),
         };
     }
@@ -79,7 +83,8 @@ fn serve_local_history(json: bool) -> anyhow::Result<()> {
         .context("cannot serve the dashboard")
 }
 
-/// Chooses the coordinator whose dashboard is forwarded, and the gateway to forward it through. Returns `None` if the cluster is directly reachable.
+/// Chooses the coordinator whose dashboard is forwarded, and the gateway to forward it through.
+/// Returns `None` if the cluster is directly reachable.
 async fn forwarding_route(
     operator: &AdminClient,
     view: &LinksView,
@@ -109,7 +114,8 @@ async fn forwarding_route(
     }
 }
 
-/// Forwards a local port to the dashboard through `ssh` to `host`, until this process is stopped. `show` receives the login link, rewritten to the local address.
+/// Forwards a local port to the dashboard through `ssh` to `host`, until this process is stopped.
+/// `show` receives the login link, rewritten to the local address.
 fn forward_over_ssh(
     link: &str,
     host: &str,
@@ -121,7 +127,9 @@ fn forward_over_ssh(
     let local: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let ports = format!("{local}:{remote}");
     let login = format!("ConnectTimeout={}", LOGIN_TIMEOUT.as_secs());
-    // Port forwards from the user's SSH configuration also apply, and may fail. So `ssh` must not exit on a failed forward. A failure of the dashboard's forward is detected in the output of `ssh` instead.
+    // Port forwards from the user's SSH configuration also apply, and may fail. So `ssh` must not
+    // exit on a failed forward. A failure of the dashboard's forward is detected in the output of
+    // `ssh` instead.
     let mut ssh =
         ssh(&["-o", "ExitOnForwardFailure=no", "-o", "LogLevel=ERROR", "-o", &login, "-L", &ports]);
     let refused = format!("cannot listen to port: {}", local.port());
@@ -163,7 +171,8 @@ fn forward_by_command(
     show(link.replacen(remote, &local.local_addr()?.to_string(), 1))?;
     loop {
         let connection = OwnedFd::from(local.accept()?.0);
-        let mut command = gateway.allhands_command(&format!("tunnel --tcp {}", output::quote(remote)));
+        let mut command =
+            gateway.allhands_command(&format!("tunnel --tcp {}", output::quote(remote)));
         let process = command.stdin(connection.try_clone()?).stdout(connection).spawn();
         let mut process = process.with_context(|| format!("cannot start `{}`", gateway.name()))?;
         std::thread::spawn(move || process.wait());
@@ -192,7 +201,7 @@ impl Display for LinksView {
 mod tests {
     use super::*;
 
-    /// Like `ssh_command` if the port `OCCURRENCES` is in use, or else the one that it was asked to
+    /// Like `ssh` if the port `TAKEN` is in use, or else the one that it was asked to
     /// forward.
     const SSH: &str = r#"
         printf 'channel_setup_fwd_listener_tcpip: cannot listen to port: %s\r\n' "${TAKEN:-$(echo "$*" | cut -d : -f 2)}" >&2

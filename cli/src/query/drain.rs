@@ -12,7 +12,8 @@ use crate::args::DrainArgs;
 use crate::operator::AdminError;
 use crate::output;
 
-/// How long a worker may take to confirm the drain. After a leader election the worker must first register again, and detecting that a worker has already exited takes several seconds.
+/// How long a worker may take to confirm the drain. After a leader election the worker must first
+/// register again, and detecting that a worker has already exited takes several seconds.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

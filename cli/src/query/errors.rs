@@ -38,7 +38,8 @@ impl ErrorsView {
     pub(crate) fn new(run: &Run) -> Self {
         let view = |error: &allhands_common::wire::history::Error| ErrorView {
             task: error.task.to_string(),
-            // A killed task's error lacks the call's arguments, so take them from the call that was sampled while the task ran.
+            // A killed task's error lacks the call's arguments, so take them from the call that was
+            // sampled while the task ran.
             call: run
                 .call_text(error.task)
                 .filter(|_| !error.call.contains('('))

@@ -35,10 +35,12 @@ impl Display for DotGraph<'_> {
                 Relation::Child => "dashed",
                 Relation::Argument if is_handle => "dotted",
                 Relation::Argument => "solid",
-                // Only the history records these edges. Skip them, so that a job's graph is the same whether it comes from the history or from the leader.
+                // Only the history records these edges. Skip them, so that a job's graph is the
+                // same whether it comes from the history or from the leader.
                 Relation::Returned => continue,
             };
-            let theirs = nodes.range(node_id(&nodes, to)..TaskId { index: to.index + target_count, ..to });
+            let theirs =
+                nodes.range(node_id(&nodes, to)..TaskId { index: to.index + target_count, ..to });
             arrows.extend(theirs.map(|(to, _)| (node_id(&nodes, from), *to, style)));
         }
         writeln!(f, "digraph \"job {}\" {{", run.summary.job)?;
@@ -47,20 +49,26 @@ impl Display for DotGraph<'_> {
         for (id, Node { last_span, task_count, attempt_count }) in &nodes {
             let function = run.function_path(last_span).replace('\\', "\\\\").replace('"', "\\\"");
             let many = if *task_count > 1 { format!(" ×{task_count}") } else { String::new() };
-            let again = if *attempt_count > 1 { format!(", {attempt_count} attempts") } else { String::new() };
+            let again = if *attempt_count > 1 {
+                format!(", {attempt_count} attempts")
+            } else {
+                String::new()
+            };
             let state = State::from_stretch(&last_span.stretch);
             let label = format!("{function}{many}\\n{}{again}", state.text());
             writeln!(f, "  \"{id}\" [label=\"{label}\", fillcolor={}];", color(state))?;
         }
         for (from, to, style) in arrows {
-            // If an edge names a task that is not in the record, Graphviz creates the missing node itself.
+            // If an edge names a task that is not in the record, Graphviz creates the missing node
+            // itself.
             writeln!(f, "  \"{from}\" -> \"{to}\" [style={style}];")?;
         }
         writeln!(f, "}}")
     }
 }
 
-/// Splits a record into nodes. Each attempt may have grouped the tasks differently, so ranges are split at the start and end of every attempt's range.
+/// Splits a record into nodes. Each attempt may have grouped the tasks differently, so ranges are
+/// split at the start and end of every attempt's range.
 fn build_nodes(record: &Record) -> Nodes<'_> {
     let ends = |Span { stretch, .. }: &Span| {
         [stretch.range.start, stretch.range.end].map(|index| TaskId { batch: stretch.batch, index })
@@ -73,7 +81,10 @@ fn build_nodes(record: &Record) -> Nodes<'_> {
         for (start, end) in inner.clone().zip(inner.skip(1)) {
             let tries = nodes.get(start).map_or(0, |node| node.attempt_count);
             let attempt_count = tries + u32::from(last_span.stretch.attempt.is_some());
-            nodes.insert(*start, Node { last_span, task_count: end.index - start.index, attempt_count });
+            nodes.insert(
+                *start,
+                Node { last_span, task_count: end.index - start.index, attempt_count },
+            );
         }
     }
     nodes

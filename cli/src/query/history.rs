@@ -23,7 +23,9 @@ use crate::output::{self, Table, hanging_indent, printable};
 /// How many finished jobs the table of `allhands jobs` shows.
 const ROWS_MAX: usize = 20;
 
-/// Returns the leader's response `from_leader`, or falls back to the job's stored history, mapped by `convert`. The fallback applies if the leader does not know the job, or if the job is finished and the leader changed while it ran.
+/// Returns the leader's response `from_leader`, or falls back to the job's stored history, mapped
+/// by `convert`. The fallback applies if the leader does not know the job, or if the job is
+/// finished and the leader changed while it ran.
 pub(super) async fn or_from_history<T>(
     source: &JobSource<'_>,
     job: JobId,
@@ -104,14 +106,19 @@ pub(super) async fn write_trace(
     Ok(())
 }
 
-async fn fetch_history_page(source: &JobSource<'_>, job: JobId, cursor: u64) -> Result<HistoryPage, AdminError> {
+async fn fetch_history_page(
+    source: &JobSource<'_>,
+    job: JobId,
+    cursor: u64,
+) -> Result<HistoryPage, AdminError> {
     match source.request(&AdminRequest::History { job, cursor }).await? {
         AdminResponse::History(excerpt) => Ok(*excerpt),
         _ => Err(AdminError::Unexpected),
     }
 }
 
-/// The finished jobs in the output of `allhands jobs`. They are listed separately, because scripts wait for the list of active jobs to become empty.
+/// The finished jobs in the output of `allhands jobs`. They are listed separately, because scripts
+/// wait for the list of active jobs to become empty.
 #[derive(Debug, Serialize)]
 pub(crate) struct FinishedJobsView {
     /// The finished jobs, the newest last.
@@ -144,7 +151,8 @@ pub(super) struct FinishedJobView {
     details: Option<FinishedJobDetails>,
 }
 
-/// The fields that make `allhands job --json` have the same shape for a finished job as for a running one. A finished job has no batches, so most are empty.
+/// The fields that make `allhands job --json` have the same shape for a finished job as for a
+/// running one. A finished job has no batches, so most are empty.
 #[derive(Debug, Serialize)]
 struct FinishedJobDetails {
     batches_total: u64,

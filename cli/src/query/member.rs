@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::view::DoneView;
 use super::with_admin_client;
 use crate::args::{MemberCommand, QueryArgs, SafeToStopArgs};
-use crate::operator::{AdminError, AdminClient};
+use crate::operator::{AdminClient, AdminError};
 use crate::output::{self, notice};
 
 /// The pause before a request to the leader is repeated.
@@ -27,7 +27,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// is copied in one step.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long `safe-to-stop` retries before it reports that stopping is unsafe. A newly elected leader has not heard from the other nodes yet.
+/// How long `safe-to-stop` retries before it reports that stopping is unsafe. A newly elected
+/// leader has not heard from the other nodes yet.
 const SAFE_TO_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A coordinator counts as absent if the leader has not heard from it for this long.
@@ -49,7 +50,8 @@ pub(crate) fn run_member_command(command: &MemberCommand) -> anyhow::Result<()> 
     change_members(MemberChange { add: add.cloned(), remove }, query)
 }
 
-/// Repeats the membership request until the change is complete, even if the leader changes meanwhile.
+/// Repeats the membership request until the change is complete, even if the leader changes
+/// meanwhile.
 fn change_members(change: MemberChange, query: &QueryArgs) -> anyhow::Result<()> {
     with_admin_client(query, async |operator| {
         let request = AdminRequest::ChangeMembers(change);
@@ -64,8 +66,11 @@ fn change_members(change: MemberChange, query: &QueryArgs) -> anyhow::Result<()>
                 AdminResponse::WaitingForNode(whom) => (whom, true),
                 _ => return Err(AdminError::Unexpected.into()),
             };
-            // While the leader waits for a coordinator, the reported cause may change. Such a change does not count as progress.
-            if is_waiting_for_node != was_waiting_for_node || !is_waiting_for_node && message != last_message {
+            // While the leader waits for a coordinator, the reported cause may change. Such a
+            // change does not count as progress.
+            if is_waiting_for_node != was_waiting_for_node
+                || !is_waiting_for_node && message != last_message
+            {
                 last_progress_at = Instant::now();
             }
             let timeout = if is_waiting_for_node { query.patience } else { STALL_TIMEOUT };
@@ -74,7 +79,9 @@ fn change_members(change: MemberChange, query: &QueryArgs) -> anyhow::Result<()>
                 "{message}. The change of coordinators is not finished: repeat the command to \
                  continue"
             );
-            if message != last_message && last_printed.is_none_or(|at| at.elapsed() > PROGRESS_INTERVAL) {
+            if message != last_message
+                && last_printed.is_none_or(|at| at.elapsed() > PROGRESS_INTERVAL)
+            {
                 notice(&message);
                 last_printed = Some(Instant::now());
             }
@@ -132,7 +139,8 @@ async fn fetch_status_and_members(operator: &AdminClient) -> Result<(Status, Mem
     }
 }
 
-/// Checks that the cluster keeps working without the nodes in `names`. Returns a description of the nodes that would remain.
+/// Checks that the cluster keeps working without the nodes in `names`. Returns a description of the
+/// nodes that would remain.
 fn check_safe_to_stop(
     status: &Status,
     members: &Members,
@@ -235,7 +243,8 @@ mod tests {
             address: String::new(),
             is_voter: true,
         };
-        let members = Members { log_position: <_>::default(), coordinators: (1..=all).map(member).collect() };
+        let members =
+            Members { log_position: <_>::default(), coordinators: (1..=all).map(member).collect() };
         let names: Vec<String> = names.split(' ').map(str::to_owned).collect();
         check_safe_to_stop(&status, &members, &names).map_err(|error| error.to_string())
     }

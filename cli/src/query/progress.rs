@@ -13,7 +13,8 @@ use serde::Serialize;
 
 use super::source::JobSource;
 
-/// A job's overall progress. It counts all tasks, including those of batches that the leader has already dropped from memory.
+/// A job's overall progress. It counts all tasks, including those of batches that the leader has
+/// already dropped from memory.
 #[derive(Debug, Serialize)]
 pub(crate) struct Progress {
     pub(super) state: &'static str,
@@ -29,7 +30,12 @@ pub(crate) struct Progress {
 impl Progress {
     fn new(job: &Summary, now_ms: u64) -> Self {
         let left_ms = remaining_us(job, now_ms).map(|us| us / 1000);
-        Self { state: job.state(), total_ended: job.counts.ended(), total: job.total_tasks(), left_ms }
+        Self {
+            state: job.state(),
+            total_ended: job.counts.ended(),
+            total: job.total_tasks(),
+            left_ms,
+        }
     }
 
     /// Fetches the progress of all running jobs. The result is empty if the request fails.

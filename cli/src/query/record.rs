@@ -1,4 +1,5 @@
-//! The record of a job's task attempts, with counts of omitted entries. `--json` prints the record, and `--timeline` and `--graph` draw it.
+//! The record of a job's task attempts, with counts of omitted entries. `--json` prints the record,
+//! and `--timeline` and `--graph` draw it.
 
 use allhands_common::execution::DependencyKind;
 use allhands_common::id::{JobId, TaskId};
@@ -10,7 +11,8 @@ use serde::{Serialize, Serializer};
 /// Everything that was recorded about a job. Times are on the cluster's clock.
 #[derive(Debug)]
 pub(crate) struct Record {
-    /// The job's attempts. `run.end` is the time of the query, or the end of the last attempt if the record comes from the history.
+    /// The job's attempts. `run.end` is the time of the query, or the end of the last attempt if
+    /// the record comes from the history.
     pub(super) run: Run,
     /// The number of older attempts that have been discarded.
     pub(super) dropped_attempts: u64,
@@ -35,7 +37,8 @@ impl Record {
         Self { run, dropped_attempts, omitted_waiting, is_from_history: false }
     }
 
-    /// Returns the spans in display order. First come the attempts and the tasks that ended without running, in order of time. The waiting tasks follow.
+    /// Returns the spans in display order. First come the attempts and the tasks that ended without
+    /// running, in order of time. The waiting tasks follow.
     pub(super) fn ordered_spans(&self) -> Vec<&Span> {
         let mut rows: Vec<_> = self.run.spans.iter().collect();
         if self.is_from_history {
@@ -59,7 +62,15 @@ impl Serialize for Record {
             .map(|spans| spans.into_iter().map(|span| Row::new(run, span)).collect());
         let job = run.summary.job.0;
         let now_us = run.end_us;
-        RecordJson { job, now_us, forgotten: dropped_attempts, attempts, waiting, more_waiting: omitted_waiting }.serialize(serializer)
+        RecordJson {
+            job,
+            now_us,
+            forgotten: dropped_attempts,
+            attempts,
+            waiting,
+            more_waiting: omitted_waiting,
+        }
+        .serialize(serializer)
     }
 }
 
@@ -115,8 +126,9 @@ struct Dependency {
 
 impl<'a> Row<'a> {
     fn new(run: &'a Run, span: &Span) -> Self {
-        let stretch @ &Stretch { batch, range, attempt, failed_tasks, finished_rounds, run_us, .. } =
-            &span.stretch;
+        let stretch @ &Stretch {
+            batch, range, attempt, failed_tasks, finished_rounds, run_us, ..
+        } = &span.stretch;
         let blocked = stretch.pauses.iter().map(|pause| BlockedInterval {
             on: pause.awaited.iter().map(ToString::to_string).collect(),
             more: pause.omitted,

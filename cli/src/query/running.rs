@@ -6,7 +6,7 @@ use std::fmt::{self, Display};
 use allhands_common::id::JobId;
 use allhands_common::resources::MemorySize;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use allhands_common::wire::usage::{RunningTasks, RunningTaskView};
+use allhands_common::wire::usage::{RunningTaskView, RunningTasks};
 use allhands_history::formatting::{duration, short_name};
 use allhands_history::running::{NO_STACK_TEXT, fetch_stacks, straggler_note};
 use serde::Serialize;

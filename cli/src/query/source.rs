@@ -6,7 +6,7 @@ use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_history::programs::LocalPrograms;
 use anyhow::{Context as _, ensure};
 
-use crate::operator::{AdminError, AdminClient};
+use crate::operator::{AdminClient, AdminError};
 
 #[derive(Debug)]
 pub(super) enum JobSource<'a> {

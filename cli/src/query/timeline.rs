@@ -25,7 +25,8 @@ const QUEUED_GLYPH: char = '░';
 const RUNNING_GLYPH: char = '█';
 const BLOCKED_GLYPH: char = '▒';
 
-/// Displays the last `max_rows` rows of a record. Lines are at most `max_columns` wide, unless that would leave too little room for the bar.
+/// Displays the last `max_rows` rows of a record. Lines are at most `max_columns` wide, unless that
+/// would leave too little room for the bar.
 #[derive(Debug)]
 pub(crate) struct Timeline<'a> {
     pub(crate) record: &'a Record,
@@ -47,7 +48,8 @@ impl Display for Timeline<'_> {
         }
         let hidden = all.len().saturating_sub(self.max_rows);
         let shown = &all[hidden..];
-        let start_us = shown.iter().map(|row| row.stretch.submitted_at.0).min().unwrap_or(run.end_us);
+        let start_us =
+            shown.iter().map(|row| row.stretch.submitted_at.0).min().unwrap_or(run.end_us);
         let ends = shown.iter().map(|row| row.stretch.finished_at.map_or(run.end_us, |at| at.0));
         let end = ends.max().unwrap_or(run.end_us);
         let cells: Vec<_> = shown.iter().map(|row| label_cells(run, row)).collect();
@@ -128,7 +130,8 @@ impl TimeScale {
                 _ => RUNNING_GLYPH,
             };
             fill(self.column(interval.start, false), self.column(interval.end, true), sign);
-            // A pause is rounded inwards, so that a short running phase between two pauses stays visible.
+            // A pause is rounded inwards, so that a short running phase between two pauses stays
+            // visible.
             if phase == Phase::Blocked {
                 fill(
                     self.column(interval.start, true),

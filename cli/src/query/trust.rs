@@ -14,9 +14,11 @@ use serde::Serialize;
 
 use super::view::{DoneView, rough_duration};
 use super::with_admin_client;
-use crate::args::{CreateToken, IdentityCommand, JoinScriptArgs, RevokeIdentity, RevokeToken, TokenCommand};
+use crate::args::{
+    CreateToken, IdentityCommand, JoinScriptArgs, RevokeIdentity, RevokeToken, TokenCommand,
+};
 use crate::join;
-use crate::operator::{AdminError, AdminClient};
+use crate::operator::{AdminClient, AdminError};
 use crate::output::{self, Table, notice};
 
 pub(crate) fn run_token_command(command: &TokenCommand) -> anyhow::Result<()> {
@@ -30,10 +32,13 @@ pub(crate) fn run_token_command(command: &TokenCommand) -> anyhow::Result<()> {
                 _ => Err(AdminError::Unexpected.into()),
             }
         }),
-        TokenCommand::Revoke(RevokeToken { id, query }) => with_admin_client(query, async |operator| {
-            let done = apply_trust_change(operator, TrustChange::RemoveToken { id: *id }).await?;
-            output::print(&DoneView { done }, query.json)
-        }),
+        TokenCommand::Revoke(RevokeToken { id, query }) => {
+            with_admin_client(query, async |operator| {
+                let done =
+                    apply_trust_change(operator, TrustChange::RemoveToken { id: *id }).await?;
+                output::print(&DoneView { done }, query.json)
+            })
+        }
     }
 }
 
@@ -49,8 +54,8 @@ pub(crate) fn run_identity_command(command: &IdentityCommand) -> anyhow::Result<
         }),
         IdentityCommand::Revoke(RevokeIdentity { name, query }) => {
             with_admin_client(query, async |operator| {
-                let done =
-                    apply_trust_change(operator, TrustChange::Revoke { name: name.clone() }).await?;
+                let done = apply_trust_change(operator, TrustChange::Revoke { name: name.clone() })
+                    .await?;
                 output::print(&DoneView { done }, query.json)
             })
         }
@@ -79,7 +84,11 @@ pub(crate) async fn add_token(
 ) -> anyhow::Result<JoinToken> {
     let secret = JoinToken::generate(operator.identity());
     let secret = secret.context("cannot get random bytes from the system")?;
-    apply_trust_change(operator, TrustChange::AddToken { id: secret.id(), token, created_at: unix_now() }).await?;
+    apply_trust_change(
+        operator,
+        TrustChange::AddToken { id: secret.id(), token, created_at: unix_now() },
+    )
+    .await?;
     Ok(secret)
 }
 

@@ -1,4 +1,5 @@
-//! The printed forms of admin responses. The JSON field names are a stable interface: fields may be added, but never renamed. Ids that are too large for a double are JSON strings.
+//! The printed forms of admin responses. The JSON field names are a stable interface: fields may be
+//! added, but never renamed. Ids that are too large for a double are JSON strings.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -53,7 +54,8 @@ struct WorkerView {
     memory_bytes: u64,
     resources: BTreeMap<String, u32>,
     tasks: u64,
-    /// Why the scheduler avoids this worker. This repeats `disk_fault`, `program_failure` or `exclusion`, whichever is set first.
+    /// Why the scheduler avoids this worker. This repeats `disk_fault`, `program_failure` or
+    /// `exclusion`, whichever is set first.
     refuses: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     disk_fault: Option<String>,
@@ -76,7 +78,8 @@ struct WorkerView {
 }
 
 impl StatusView {
-    /// Builds the view. `node_statuses` holds the status that each coordinator reports about itself.
+    /// Builds the view. `node_statuses` holds the status that each coordinator reports about
+    /// itself.
     pub(crate) fn new(
         cluster: ClusterId,
         status: admin::Status,
@@ -199,7 +202,13 @@ impl Display for StatusView {
                 1 => "1 entry".into(),
                 _ => format!("{entries} entries"),
             });
-            table.add_row([one.id.to_string(), one.address.clone(), one.state.into(), heard, behind]);
+            table.add_row([
+                one.id.to_string(),
+                one.address.clone(),
+                one.state.into(),
+                heard,
+                behind,
+            ]);
         }
         writeln!(f, "{table}")?;
         let mut table = Table::new(["worker", "id", "state", "slots", "tasks", "details"]);

@@ -31,7 +31,8 @@ const LOG_TARGET: &str = "allhands_cli::worker::bulk";
 /// How often to retry finding a route to the coordinators.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Binds the data endpoint and opens the blob store. `local_ip` comes from [`local_ip_towards`]. Must be called inside a tokio runtime.
+/// Binds the data endpoint and opens the blob store. `local_ip` comes from [`local_ip_towards`].
+/// Must be called inside a tokio runtime.
 pub(super) fn open(
     command: &WorkerArgs,
     identity: &Identity,
@@ -56,7 +57,9 @@ pub(super) fn open(
     Ok(TransferConfig { endpoint, addresses, store, programs_dir, scratch_dir })
 }
 
-/// Returns this machine's source address on the route to the coordinators, where other nodes can usually reach it too. Waits until a route exists, because at boot the network and DNS may not be up yet.
+/// Returns this machine's source address on the route to the coordinators, where other nodes can
+/// usually reach it too. Waits until a route exists, because at boot the network and DNS may not be
+/// up yet.
 pub(super) async fn local_ip_towards(
     coordinators: &[HostPort],
     listen: Option<SocketAddr>,
@@ -122,7 +125,8 @@ fn announced_addresses(
     Ok(addresses)
 }
 
-/// Returns half of the free disk space. Space that the store already uses counts as free, so that the quota does not shrink with each restart.
+/// Returns half of the free disk space. Space that the store already uses counts as free, so that
+/// the quota does not shrink with each restart.
 fn default_quota(dir: &Path) -> anyhow::Result<u64> {
     let unknown = || format!("cannot determine the free space in {}", dir.display());
     let disk = statvfs(dir).with_context(unknown)?;

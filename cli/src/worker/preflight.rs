@@ -24,13 +24,16 @@ pub(super) fn check_exec_allowed(programs: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that the worker can switch to the ids in `users` and `groups`, and inspect those users' processes. `flag` is the flag to name in messages.
+/// Checks that the worker can switch to the ids in `users` and `groups`, and inspect those users'
+/// processes. `flag` is the flag to name in messages.
 pub(super) fn check_user_ids(
     flag: &str,
     [users, groups]: [RangeInclusive<u32>; 2],
 ) -> anyhow::Result<()> {
     let is_other = *users.end() != rustix::process::geteuid().as_raw();
-    for (wanted, mapped) in [users, groups].iter().zip(proc::mapped_uids_and_gids().into_iter().flatten()) {
+    for (wanted, mapped) in
+        [users, groups].iter().zip(proc::mapped_uids_and_gids().into_iter().flatten())
+    {
         let Some(unmapped) = unmapped_ids(wanted, &mapped) else { continue };
         let has: Vec<_> =
             mapped.iter().map(|ids| format!("{}-{}", ids.start, ids.end - 1)).collect();
@@ -59,7 +62,8 @@ enum UnmappedIds {
     All,
 }
 
-/// Reports whether some or all of the `wanted` ids lie outside the `mapped` ranges. The kernel guarantees that mapped ranges do not overlap.
+/// Reports whether some or all of the `wanted` ids lie outside the `mapped` ranges. The kernel
+/// guarantees that mapped ranges do not overlap.
 fn unmapped_ids(wanted: &RangeInclusive<u32>, mapped: &[Range<u64>]) -> Option<UnmappedIds> {
     let start = u64::from(*wanted.start());
     let end = u64::from(*wanted.end()) + 1;

@@ -42,10 +42,13 @@ fn thousand_workers_connect_at_once_without_causing_a_leader_change() {
         for number in 0..WORKERS {
             let endpoint = endpoints[number % SOCKETS].clone();
             let address = places[before[0] as usize - 1].clone();
-            let dialler = Dialler { endpoint, address, purpose: Purpose::Worker, build_version: "test" };
+            let dialler =
+                Dialler { endpoint, address, purpose: Purpose::Worker, build_version: "test" };
             let tell = tell.clone();
             let tell = move |event| std::future::ready(tell.send((number, event)).is_ok());
-            links.spawn(async move { dialler.keep_connected::<FromWorker, ToWorker, _>(tell).await });
+            links.spawn(
+                async move { dialler.keep_connected::<FromWorker, ToWorker, _>(tell).await },
+            );
         }
         // A link stays open while its queue is kept. It counts once the leader's loop has greeted
         // it.

@@ -51,7 +51,8 @@ pub(crate) struct Resources {
     pub(crate) custom: Vec<(String, u32)>,
 }
 
-/// The parsed argument `wait` or `wait(...)`: which `Execution` arguments must finish before the task starts.
+/// The parsed argument `wait` or `wait(...)`: which `Execution` arguments must finish before the
+/// task starts.
 pub(crate) enum WaitFor {
     /// The task waits for every `Execution` among its arguments.
     All,
@@ -227,7 +228,8 @@ fn parse_wait(meta: &ParseNestedMeta<'_>) -> syn::Result<WaitFor> {
     Ok(WaitFor::Only(names.into_iter().collect()))
 }
 
-/// Parses `codec = "..."`. The value does not affect encoding, but it is hashed into the source digest, and thus into cache keys.
+/// Parses `codec = "..."`. The value does not affect encoding, but it is hashed into the source
+/// digest, and thus into cache keys.
 fn parse_codec(meta: &ParseNestedMeta<'_>) -> syn::Result<String> {
     let name: LitStr = meta.value()?.parse()?;
     match name.value().as_str() {
@@ -293,7 +295,11 @@ impl TaskAttribute {
     pub(crate) fn quote_caching(&self, private: &Tokens, ignored: u8) -> Tokens {
         let depends_on = self.digest_with_dependencies(&quote!(#private::Digest(0)), private);
         let depends_on = quote_option((!self.depends_on.is_empty()).then_some(depends_on));
-        quote_option(self.cache.as_ref().map(|cache| cache.quote_task_caching(private, ignored, &depends_on)))
+        quote_option(
+            self.cache
+                .as_ref()
+                .map(|cache| cache.quote_task_caching(private, ignored, &depends_on)),
+        )
     }
 
     /// The expression for the `CallOptions` of a function that returns `output`.
@@ -348,7 +354,8 @@ impl TaskAttribute {
         })
     }
 
-    /// Generates the expression that mixes the digests of the `depends_on` tasks into the digest expression `own`.
+    /// Generates the expression that mixes the digests of the `depends_on` tasks into the digest
+    /// expression `own`.
     pub(crate) fn digest_with_dependencies(&self, own: &Tokens, private: &Tokens) -> Tokens {
         let others = self.depends_on.iter().map(
             |other| quote_spanned!(other.span()=> <#other as #private::Source>::DIGEST.to_bytes()),
@@ -356,7 +363,8 @@ impl TaskAttribute {
         quote!(#own #(.bytes(&#others))*)
     }
 
-    /// Returns a mask with one bit set for each parameter whose `Execution`s must finish before the task starts.
+    /// Returns a mask with one bit set for each parameter whose `Execution`s must finish before the
+    /// task starts.
     pub(crate) fn wait_mask(&self, parameters: &[Parameter]) -> syn::Result<u8> {
         match &self.wait {
             None => Ok(0),
@@ -367,7 +375,9 @@ impl TaskAttribute {
 
     /// A bit for each argument that is left out of the cache key.
     pub(crate) fn ignored_mask(&self, parameters: &[Parameter]) -> syn::Result<u8> {
-        self.cache.as_ref().map_or(Ok(0), |cache| parameter_mask(&cache.ignored_parameters, parameters))
+        self.cache
+            .as_ref()
+            .map_or(Ok(0), |cache| parameter_mask(&cache.ignored_parameters, parameters))
     }
 }
 

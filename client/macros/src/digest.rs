@@ -1,8 +1,13 @@
 //! Computes the part of a task's source digest that depends only on its tokens.
 //!
-//! The hash covers the kind, length and text of each token, so it does not depend on the compiler, line ends, comments or whitespace. Adjacent punctuation is split greedily into rustc's operators, so `a && b` differs from `a & &b`. Invisible group delimiters (from `macro_rules`), trailing commas and doc comments are ignored. `TokenStream::to_string()` is never hashed, because it differs between compilers.
+//! The hash covers the kind, length and text of each token, so it does not depend on the compiler,
+//! line ends, comments or whitespace. Adjacent punctuation is split greedily into rustc's
+//! operators, so `a && b` differs from `a & &b`. Invisible group delimiters (from `macro_rules`),
+//! trailing commas and doc comments are ignored. `TokenStream::to_string()` is never hashed,
+//! because it differs between compilers.
 //!
-//! A macro sees code before `cfg`s are evaluated and files are included. So the expression that [`quote_digest`] generates mixes in the `cfg` values and file contents at compile time.
+//! A macro sees code before `cfg`s are evaluated and files are included. So the expression that
+//! [`quote_digest`] generates mixes in the `cfg` values and file contents at compile time.
 
 use std::iter::Peekable;
 
@@ -89,13 +94,15 @@ impl TokenHasher {
         self.hash_token(b'G', close);
     }
 
-    /// Hashes a sequence of adjacent punctuation. If the sequence ends with the `#` or `#!` of an attribute, also handles that attribute.
+    /// Hashes a sequence of adjacent punctuation. If the sequence ends with the `#` or `#!` of an
+    /// attribute, also handles that attribute.
     fn hash_punctuation(&mut self, run: &str, rest: &mut Peekable<IntoIter>) {
         let before = run.strip_suffix("#!").or_else(|| run.strip_suffix('#'));
         let Some(before) = before else {
             return self.hash_operators(run);
         };
-        // The `#` and `!` of an inner attribute may arrive as joint or as separate tokens, so accept both.
+        // The `#` and `!` of an inner attribute may arrive as joint or as separate tokens, so
+        // accept both.
         let mut ahead = rest.clone();
         let apart = run.ends_with('#') && ahead.next_if(|token| is_punct(token, '!')).is_some();
         let Some(TokenTree::Group(group)) = ahead.next() else {

@@ -1,4 +1,7 @@
-//! `#[main]` and `#[test]`. Both insert a first statement that runs tasks instead of the function if a worker started the process as an executor. `#[main]` also reports how `expand_main` ends, and shuts the default cluster down. `#[test]` also registers the test as an entry point for executors, which plain `#[test]` functions can then use too.
+//! `#[main]` and `#[test]`. Both insert a first statement that runs tasks instead of the function
+//! if a worker started the process as an executor. `#[main]` also reports how `expand_main` ends,
+//! and shuts the default cluster down. `#[test]` also registers the test as an entry point for
+//! executors, which plain `#[test]` functions can then use too.
 
 use proc_macro2::TokenStream as Tokens;
 use quote::quote;
@@ -6,7 +9,9 @@ use syn::{Attribute, Error, ItemFn, ReturnType, Type};
 
 use crate::attribute::parse_crate_path;
 
-/// Generates a `expand_main` that calls `enter_main` and then the original function, which keeps attributes such as `#[tokio::main]`. The guard that `enter_main` returns shuts the cluster down after the original function ends.
+/// Generates a `expand_main` that calls `enter_main` and then the original function, which keeps
+/// attributes such as `#[tokio::main]`. The guard that `enter_main` returns shuts the cluster down
+/// after the original function ends.
 pub(crate) fn expand_main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     let krate = parse_crate_path(attribute, "allhands::main")?;
     let function = parse_function(item, "#[allhands::main] goes on `fn main()`")?;
@@ -33,18 +38,21 @@ pub(crate) fn expand_main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens
     }))
 }
 
-/// Generates a `#[test]` function that calls `enter_test` with the test's path, and then runs the original body.
+/// Generates a `#[test]` function that calls `enter_test` with the test's path, and then runs the
+/// original body.
 pub(crate) fn expand_test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     let krate = parse_crate_path(attribute, "allhands::test")?;
     let function = parse_function(item, "#[allhands::test] goes on a function without parameters")?;
-    if let Some(second) = function.attrs.iter().find(|attribute| path_ends_with(attribute, "test")) {
+    if let Some(second) = function.attrs.iter().find(|attribute| path_ends_with(attribute, "test"))
+    {
         return Err(Error::new_spanned(
             second,
             "#[allhands::test] already includes #[test]: remove this second test attribute (for \
              an async test put #[tokio::main(flavor = \"current_thread\")] in its place)",
         ));
     }
-    let (inner, outer): (Vec<_>, Vec<_>) = function.attrs.iter().cloned().partition(is_runtime_attribute);
+    let (inner, outer): (Vec<_>, Vec<_>) =
+        function.attrs.iter().cloned().partition(is_runtime_attribute);
     if function.sig.asyncness.is_some() && inner.is_empty() {
         return Err(Error::new_spanned(
             function.sig.asyncness,
@@ -74,7 +82,8 @@ fn parse_function(item: Tokens, message: &str) -> syn::Result<ItemFn> {
     }
 }
 
-/// Generates a wrapper with the name and return type of `function`. The wrapper runs the statements `first`, and then calls the original function. `last` may add code around that call.
+/// Generates a wrapper with the name and return type of `function`. The wrapper runs the statements
+/// `first`, and then calls the original function. `last` may add code around that call.
 fn wrap_function(
     function: &ItemFn,
     outer: &Tokens,

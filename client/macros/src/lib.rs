@@ -1,10 +1,12 @@
-//! The attribute macros `#[task]`, `#[main]` and `#[test]`. Users import them from the crate `allhands`, which re-exports them.
+//! The attribute macros `#[task]`, `#[main]` and `#[test]`. Users import them from the crate
+//! `allhands`, which re-exports them.
 //!
 //! Start at `task.rs`: it parses the attribute (`attribute.rs`), checks the signature
 //! (`signature.rs`), hashes the source (`digest.rs`) and generates the items. `entry_point.rs` has
 //! `#[main]` and `#[test]`.
 //!
-//! On an error, the macros emit the user's original code along with the error, so that editors can still analyse that code.
+//! On an error, the macros emit the user's original code along with the error, so that editors can
+//! still analyse that code.
 
 mod attribute;
 mod digest;
@@ -17,7 +19,8 @@ use proc_macro::TokenStream;
 use proc_macro2::TokenStream as Tokens;
 use quote::quote;
 
-/// Makes a function `f` a task with a stable name and default options, and generates `f::delayed(..)`, `f::submit(..)` and `f::call(..)`.
+/// Makes a function `f` a task with a stable name and default options, and generates
+/// `f::delayed(..)`, `f::submit(..)` and `f::call(..)`.
 ///
 /// ```ignore
 /// #[allhands::task(retries = 3, timeout = "30s", resources(cpus = 2, memory = "4GiB"))]
@@ -62,7 +65,8 @@ use quote::quote;
 /// * `when` takes a `fn(&E) -> bool` on the error, or a `fn(&str) -> bool` on its text.
 /// * `queue_timeout` counts from when the delay is over and the dependencies have ended. `deadline`
 ///   includes all waits, retries and rounds.
-/// * A `recurrent` function returns `Option<T>` or `Result<Option<T>, E>`, and its caller receives a `T`. `delay` is the pause between rounds. `delayed(f)` runs such a function only once.
+/// * A `recurrent` function returns `Option<T>` or `Result<Option<T>, E>`, and its caller receives
+///   a `T`. `delay` is the pause between rounds. `delayed(f)` runs such a function only once.
 /// * `memo` does not merge the calls of a `Parallel`. With `defer`, all callers get the newest
 ///   call's result. `defer` is usually combined with `delay`.
 /// * A task that waits for other tasks frees its cpus, but keeps its other `resources`.
@@ -77,7 +81,8 @@ use quote::quote;
 ///   `Result<T, allhands::Failure>`.
 /// * The attribute works only on free functions. For a method, write
 ///   `delayed(|value: T| value.method())`.
-/// * The attribute defines a type with the function's name. So a task must not share its name with a type, module or crate in the same scope.
+/// * The attribute defines a type with the function's name. So a task must not share its name with
+///   a type, module or crate in the same scope.
 ///
 /// # `async fn`
 ///
@@ -111,9 +116,13 @@ use quote::quote;
 ///
 /// # The source digest
 ///
-/// The digest covers the function's tokens, without comments and whitespace. It also covers the values of the function's `cfg`s, and the files and environment variables that the body includes at compile time. Called functions are covered only if they are tasks listed in `depends_on`.
+/// The digest covers the function's tokens, without comments and whitespace. It also covers the
+/// values of the function's `cfg`s, and the files and environment variables that the body includes
+/// at compile time. Called functions are covered only if they are tasks listed in `depends_on`.
 ///
-/// Any change to the function causes one recomputation, even if the result stays the same. A change outside the function is not detected, unless it changes how serde serialises the argument or result types.
+/// Any change to the function causes one recomputation, even if the result stays the same. A change
+/// outside the function is not detected, unless it changes how serde serialises the argument or
+/// result types.
 #[proc_macro_attribute]
 pub fn task(attribute: TokenStream, item: TokenStream) -> TokenStream {
     let item = Tokens::from(item);

@@ -1,4 +1,5 @@
-//! Checks that a function's signature is valid for a task, and finds the type that is sent to workers for each parameter.
+//! Checks that a function's signature is valid for a task, and finds the type that is sent to
+//! workers for each parameter.
 
 use proc_macro2::Span;
 use quote::format_ident;
@@ -15,7 +16,8 @@ const PARAMETERS_MAX: usize = 8;
 
 /// One parameter of a task.
 pub(crate) struct Parameter {
-    /// The parameter's name in generated functions. It is the original name if the pattern is an identifier, and `argN` otherwise.
+    /// The parameter's name in generated functions. It is the original name if the pattern is an
+    /// identifier, and `argN` otherwise.
     pub(crate) name: Ident,
     /// The parameter's type, without its outer reference.
     pub(crate) ty: Type,

@@ -1,4 +1,7 @@
-//! Generates the items that `#[task]` adds beside an unchanged function `f`. An empty enum, also named `f`, provides `f::delayed`; the names do not clash, because types have their own namespace. An unnamed constant holds the task's registration and the compile-time checks of its types.
+//! Generates the items that `#[task]` adds beside an unchanged function `f`. An empty enum, also
+//! named `f`, provides `f::delayed`; the names do not clash, because types have their own
+//! namespace. An unnamed constant holds the task's registration and the compile-time checks of its
+//! types.
 
 use proc_macro2::TokenStream as Tokens;
 use quote::{quote, quote_spanned};
@@ -47,7 +50,8 @@ struct TaskGenerator<'a> {
     output: Type,
     generics: Generics,
     parameters: Vec<Parameter>,
-    /// A mask with one bit set for each parameter whose `Execution`s must finish before the task starts.
+    /// A mask with one bit set for each parameter whose `Execution`s must finish before the task
+    /// starts.
     wait: u8,
     /// A bit for each argument that is left out of the cache key.
     ignored: u8,
@@ -61,8 +65,13 @@ impl TaskGenerator<'_> {
         let vis = &function.vis;
         let cfgs: Vec<&Attribute> =
             function.attrs.iter().filter(|attribute| attribute.path().is_ident("cfg")).collect();
-        let parts =
-            [self.quote_registration(item), self.quote_marker_impl(), self.quote_owning_wrapper(), self.quote_call_methods(), self.quote_type_checks()];
+        let parts = [
+            self.quote_registration(item),
+            self.quote_marker_impl(),
+            self.quote_owning_wrapper(),
+            self.quote_call_methods(),
+            self.quote_type_checks(),
+        ];
         quote! {
             #(#cfgs)*
             #[doc(hidden)]
@@ -74,7 +83,8 @@ impl TaskGenerator<'_> {
         }
     }
 
-    /// Generates the static that describes the task, and registers it in the program's list of tasks.
+    /// Generates the static that describes the task, and registers it in the program's list of
+    /// tasks.
     fn quote_registration(&self, item: Tokens) -> Tokens {
         let Self { private, name, attribute, wait, ignored, output, .. } = self;
         let full_name = match &attribute.name {
@@ -90,7 +100,8 @@ impl TaskGenerator<'_> {
         let options = attribute.quote_call_options(private, output);
         let caching = attribute.quote_caching(private, *ignored);
         let begin = self.quote_async_begin();
-        // A generic function has no single type id: its instances are known only where it is called.
+        // A generic function has no single type id: its instances are known only where it is
+        // called.
         let function = (!self.is_generic()).then(|| quote!(#private::type_id_of(&#name)));
         quote! {
             impl #private::Source for #name {
@@ -112,7 +123,8 @@ impl TaskGenerator<'_> {
         }
     }
 
-    /// The expression for `TaskGenerator::quote_async_begin`. It is `None` unless the function is async and not generic.
+    /// The expression for `TaskGenerator::quote_async_begin`. It is `None` unless the function is
+    /// async and not generic.
     fn quote_async_begin(&self) -> Tokens {
         let Self { private, name, function, .. } = self;
         if function.sig.asyncness.is_none() || self.is_generic() {
@@ -142,7 +154,8 @@ impl TaskGenerator<'_> {
         }
     }
 
-    /// Generates a wrapper that takes owned values and passes references to the function. The result is empty if the function has no reference parameters.
+    /// Generates a wrapper that takes owned values and passes references to the function. The
+    /// result is empty if the function has no reference parameters.
     fn quote_owning_wrapper(&self) -> Tokens {
         if !self.takes_references() {
             return Tokens::new();
@@ -177,7 +190,9 @@ impl TaskGenerator<'_> {
         let names: Vec<&Ident> = self.parameters.iter().map(|parameter| &parameter.name).collect();
         let types: Vec<Tokens> =
             self.parameters.iter().map(|parameter| self.owned_type(parameter)).collect();
-        // The kind of result (the parameter of `Ret`) is normally inferred through an extra type parameter. Users call a generic task with a turbofish, which an extra parameter would break, so a generic task's kind is always `Value`.
+        // The kind of result (the parameter of `Ret`) is normally inferred through an extra type
+        // parameter. Users call a generic task with a turbofish, which an extra parameter would
+        // break, so a generic task's kind is always `Value`.
         let mut generics = self.generics.clone();
         let kind = if self.is_generic() {
             quote!(#krate::Value)
@@ -255,7 +270,8 @@ impl TaskGenerator<'_> {
         }
     }
 
-    /// Generates a separate trait check for each parameter type and for the return type. A compile error then points at the offending type, even if the task is never called.
+    /// Generates a separate trait check for each parameter type and for the return type. A compile
+    /// error then points at the offending type, even if the task is never called.
     fn quote_type_checks(&self) -> Tokens {
         let Self { krate, output, generics, .. } = self;
         let bounds = &generics.where_clause;
@@ -308,7 +324,8 @@ impl TaskGenerator<'_> {
         }
     }
 
-    /// The function to call with owned arguments: the generated wrapper if there are reference parameters, and the user's function otherwise.
+    /// The function to call with owned arguments: the generated wrapper if there are reference
+    /// parameters, and the user's function otherwise.
     fn callee(&self) -> Tokens {
         let name = self.name;
         if self.takes_references() { quote!(__allhands_lend) } else { quote!(#name) }

@@ -10,13 +10,16 @@ use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 
 use super::{Action, Client, Peer, RESEND_WINDOW};
 
-/// Acknowledgements are delayed so that they can be sent with another message, but only until this many batches have one pending. This many acknowledgements fit in one frame.
+/// Acknowledgements are delayed so that they can be sent with another message, but only until this
+/// many batches have one pending. This many acknowledgements fit in one frame.
 const UNSENT_BATCHES_MAX: usize = 64;
 
-/// Acknowledgements are sent at once when they cover this many bytes of outcomes. This is an eighth of what the leader sends without acknowledgement, so delivery does not stall.
+/// Acknowledgements are sent at once when they cover this many bytes of outcomes. This is an eighth
+/// of what the leader sends without acknowledgement, so delivery does not stall.
 const UNACKNOWLEDGED_BYTES_MAX: usize = UNACKED_OUTCOME_BYTES_MAX / 8;
 
-/// The maximum number of batches in one `Acknowledge` message. Each batch adds its 16-byte id and a segment count to the log entry.
+/// The maximum number of batches in one `Acknowledge` message. Each batch adds its 16-byte id and a
+/// segment count to the log entry.
 const BATCHES_PER_MESSAGE_MAX: usize = 1024;
 
 /// Acknowledgements that are not sent yet, or that may not be committed yet.
@@ -33,7 +36,8 @@ pub(crate) struct Acknowledgements {
 impl Acknowledgements {
     /// Whether enough acknowledgements are waiting to justify a message of their own.
     pub(crate) const fn are_due(&self) -> bool {
-        self.unsent_batches.len() >= UNSENT_BATCHES_MAX || self.unacknowledged_bytes >= UNACKNOWLEDGED_BYTES_MAX
+        self.unsent_batches.len() >= UNSENT_BATCHES_MAX
+            || self.unacknowledged_bytes >= UNACKNOWLEDGED_BYTES_MAX
     }
 
     /// Forgets the final acknowledgements that the leader is assumed to have committed.

@@ -1,4 +1,5 @@
-//! Opens a session's job. A session can also attach to a detached job (one that outlives its program), and read that job's batches a few at a time.
+//! Opens a session's job. A session can also attach to a detached job (one that outlives its
+//! program), and read that job's batches a few at a time.
 
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -21,11 +22,13 @@ use super::{Action, Client, Config, JobState, Peer};
 pub enum JobKind {
     /// An ordinary job. It opens with the first batch and ends with the session.
     Ordinary,
-    /// A job that outlives the session. The cluster keeps the outcomes for `retention_ms` after the job ends.
+    /// A job that outlives the session. The cluster keeps the outcomes for `retention_ms` after the
+    /// job ends.
     Detached { retention_ms: u64 },
     /// A detached job that another session has opened.
     Attach(JobId),
-    /// A detached job for named runs, which a later program can resume. Their results go to the cache, so the job itself retains no outcomes after it ends.
+    /// A detached job for named runs, which a later program can resume. Their results go to the
+    /// cache, so the job itself retains no outcomes after it ends.
     NamedRuns,
 }
 
@@ -41,7 +44,8 @@ impl JobKind {
 pub struct AttachedJob {
     pub job: JobId,
     pub name: String,
-    /// The job's batches in order, except those that tasks submitted. The list is empty if this session opened the job.
+    /// The job's batches in order, except those that tasks submitted. The list is empty if this
+    /// session opened the job.
     pub batches: Vec<JobBatch>,
 }
 
@@ -93,7 +97,9 @@ impl Client {
         self.send(peer, message, out);
     }
 
-    /// Offers the program's executable to the leader, so that it arrives before the first call. For a detached job, the other coordinators get the offer afterwards, and fetch the executable from the leader. The client thus uploads it only once.
+    /// Offers the program's executable to the leader, so that it arrives before the first call. For
+    /// a detached job, the other coordinators get the offer afterwards, and fetch the executable
+    /// from the leader. The client thus uploads it only once.
     pub(crate) fn offer_program(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let leads = self.leader == Some(peer);
         let is_wanted = match self.config.job_kind {
@@ -232,7 +238,10 @@ impl Client {
         self.start_queued_reads(out);
     }
 
-    /// Handles an expired lease, which means that the program was disconnected for too long. A session that was attached to another session's job reattaches and keeps reading. A session that opened a detached job can no longer submit to that job. For named runs, a new job is opened.
+    /// Handles an expired lease, which means that the program was disconnected for too long. A
+    /// session that was attached to another session's job reattaches and keeps reading. A session
+    /// that opened a detached job can no longer submit to that job. For named runs, a new job is
+    /// opened.
     pub(crate) fn on_lease_expired(&mut self, out: &mut Vec<Action>) {
         match (self.config.job_kind, self.job) {
             (_, JobState::Refused) => {}
@@ -281,7 +290,8 @@ impl Client {
         self.resume_attachment(peer, out);
     }
 
-    /// Resends the job's cancellation, the read requests and the summary request, after the leader or the session has changed.
+    /// Resends the job's cancellation, the read requests and the summary request, after the leader
+    /// or the session has changed.
     pub(crate) fn resume_attachment(&mut self, peer: Peer, out: &mut Vec<Action>) {
         self.attachment.listed_batches.clear();
         if !matches!(self.job, JobState::Open(_)) {
@@ -329,7 +339,10 @@ impl Client {
     /// Reports the end of a batch that is being read, once all its segments have arrived.
     pub(crate) fn end_attached_if_complete(&mut self, id: BatchId, out: &mut Vec<Action>) {
         if let Some(remaining_tasks_error) = self.attached_inbox(id).and_then(Inbox::take_end) {
-            out.push(Action::EndBatch { batch: id, end: BatchEnd::Complete { remaining_tasks_error } });
+            out.push(Action::EndBatch {
+                batch: id,
+                end: BatchEnd::Complete { remaining_tasks_error },
+            });
             self.advance_reading(id, out);
         }
     }

@@ -1,4 +1,7 @@
-//! Requests the outcomes that the leader does not send by itself: those of batches that other sessions or tasks submitted, and those that one task forwards from another. Each request is sent once to each leader. The outcome of one of this session's own tasks is requested only after the task is committed.
+//! Requests the outcomes that the leader does not send by itself: those of batches that other
+//! sessions or tasks submitted, and those that one task forwards from another. Each request is sent
+//! once to each leader. The outcome of one of this session's own tasks is requested only after the
+//! task is committed.
 
 use alloc::vec::Vec;
 
@@ -28,7 +31,8 @@ impl Client {
 
     pub(crate) fn stop_awaiting(&mut self, mut gone: Vec<Awaited>, out: &mut Vec<Action>) {
         gone.retain(|one| {
-            !self.awaited_outcomes.to_request.remove(one) && self.awaited_outcomes.requested.remove(one)
+            !self.awaited_outcomes.to_request.remove(one)
+                && self.awaited_outcomes.requested.remove(one)
         });
         if let Some(peer) = self.leader.filter(|_| !gone.is_empty()) {
             self.send(peer, FromClient::Unawait(gone), out);
@@ -65,7 +69,8 @@ impl Client {
 
     /// Asks for more outcomes, up to `AWAITED_OUTCOMES_MAX` at a time.
     fn request_more_awaited(&mut self, out: &mut Vec<Action>) {
-        let Some(peer) = self.leader.filter(|_| !self.awaited_outcomes.to_request.is_empty()) else {
+        let Some(peer) = self.leader.filter(|_| !self.awaited_outcomes.to_request.is_empty())
+        else {
             return;
         };
         let is_known = |one: &&Awaited| {

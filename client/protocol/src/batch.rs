@@ -1,4 +1,5 @@
-//! The client's state of one batch. The outbox holds the input that must be resent to a new leader, and the inbox tracks the outcomes received.
+//! The client's state of one batch. The outbox holds the input that must be resent to a new leader,
+//! and the inbox tracks the outcomes received.
 
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
@@ -32,11 +33,13 @@ pub(crate) struct Batch {
     pub(crate) opened_at: Instant,
     pub(crate) outbox: Outbox,
     pub(crate) inbox: Inbox,
-    /// Whether the cluster keeps the batch's outcomes for `Execution` handles. Such a batch is called a kept batch.
+    /// Whether the cluster keeps the batch's outcomes for `Execution` handles. Such a batch is
+    /// called a kept batch.
     pub(crate) keeps_outcomes: bool,
     /// Whether this process may still hold an `Execution` handle on one of the batch's tasks.
     pub(crate) has_handles: bool,
-    /// Why the batch was cancelled, if it was. Outcomes that arrive after a cancellation are dropped.
+    /// Why the batch was cancelled, if it was. Outcomes that arrive after a cancellation are
+    /// dropped.
     pub(crate) cancel_reason: Option<String>,
     /// When a leader first failed to list this batch, although the batch was committed.
     pub(crate) unknown_to_leader_since: Option<Instant>,
@@ -109,7 +112,8 @@ pub(crate) struct PendingSegment {
 /// The approximate memory that the leader uses for each entry in a segment's `needs.runs`.
 const NEEDS_ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// The approximate memory that the leader uses per segment in addition to the payload: for the message, and for the command that waits to enter the log.
+/// The approximate memory that the leader uses per segment in addition to the payload: for the
+/// message, and for the command that waits to enter the log.
 const SEGMENT_OVERHEAD_BYTES: usize = 512;
 
 impl PendingSegment {
@@ -123,7 +127,10 @@ impl PendingSegment {
     pub(crate) fn credit_bytes(&self) -> usize {
         let runs = self.needs.as_ref().map_or(0, |needs| needs.task_runs.len());
         let dependencies = self.dependencies.len() * size_of::<Dependency>();
-        SEGMENT_OVERHEAD_BYTES + NEEDS_ENTRY_OVERHEAD_BYTES * runs + dependencies + self.segment.len()
+        SEGMENT_OVERHEAD_BYTES
+            + NEEDS_ENTRY_OVERHEAD_BYTES * runs
+            + dependencies
+            + self.segment.len()
     }
 }
 
@@ -140,7 +147,8 @@ pub(crate) struct Inbox {
     unconsumed_sizes: VecDeque<usize>,
     /// Whether the batch is in `Acknowledgements::unsent_batches`.
     pub(crate) is_ack_queued: bool,
-    /// The batch's end as the leader reported it: the total number of segments, and the failure that applies to all tasks without an outcome.
+    /// The batch's end as the leader reported it: the total number of segments, and the failure
+    /// that applies to all tasks without an outcome.
     pub(crate) reported_end: Option<(u32, Option<Failed>)>,
     /// Whether the caller was told that the batch has ended.
     pub(crate) has_ended: bool,
@@ -157,7 +165,8 @@ impl Batch {
         self.spec.policy.deadline_ms.map(|limit| self.opened_at + Duration::from_millis(limit))
     }
 
-    /// Whether all outcomes are consumed, and the process holds no `Execution` handle on the batch's tasks.
+    /// Whether all outcomes are consumed, and the process holds no `Execution` handle on the
+    /// batch's tasks.
     pub(crate) fn is_done(&self) -> bool {
         !self.has_handles && self.inbox.is_finished()
     }
@@ -202,7 +211,10 @@ impl Outbox {
 
     /// Whether a task is committed, or was sent to the current leader.
     pub(crate) fn has_sent(&self, task: u32) -> bool {
-        task < self.uncommitted.get(self.sent_segments).map_or(self.appended_tasks, |next| next.first_task)
+        task < self
+            .uncommitted
+            .get(self.sent_segments)
+            .map_or(self.appended_tasks, |next| next.first_task)
     }
 
     /// Bytes sent and not known to be committed.
@@ -244,14 +256,17 @@ impl Inbox {
     /// Notes that the caller has consumed the first `segments`. Returns the newly consumed bytes,
     /// or `None` if nothing is new.
     pub(crate) fn consume(&mut self, segments: u32) -> Option<usize> {
-        let more =
-            segments.min(self.received_segments).checked_sub(self.consumed_segments).filter(|more| *more > 0)?;
+        let more = segments
+            .min(self.received_segments)
+            .checked_sub(self.consumed_segments)
+            .filter(|more| *more > 0)?;
         self.consumed_segments += more;
         let sizes = self.unconsumed_sizes.len().min(more as usize);
         Some(self.unconsumed_sizes.drain(..sizes).sum())
     }
 
-    /// Returns `Some` exactly once, when the batch's end is known and all segments are delivered. The inner value is the failure that applies to all tasks without an outcome.
+    /// Returns `Some` exactly once, when the batch's end is known and all segments are delivered.
+    /// The inner value is the failure that applies to all tasks without an outcome.
     pub(crate) fn take_end(&mut self) -> Option<Option<Failed>> {
         match &mut self.reported_end {
             Some((segments, rest)) if !self.has_ended && *segments <= self.received_segments => {

@@ -1,4 +1,5 @@
-//! Asks the leader which workers hold the large results (blobs) that this process needs. A request is repeated if fetching fails, and for each new leader.
+//! Asks the leader which workers hold the large results (blobs) that this process needs. A request
+//! is repeated if fetching fails, and for each new leader.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,6 @@
-//! Cancellations of groups, and of batches that the session does not track, such as calls made by tasks. The leader does not acknowledge these cancellations, so recent ones are resent whenever the leader changes.
+//! Cancellations of groups, and of batches that the session does not track, such as calls made by
+//! tasks. The leader does not acknowledge these cancellations, so recent ones are resent whenever
+//! the leader changes.
 
 use alloc::vec::Vec;
 
@@ -37,12 +39,15 @@ impl Client {
         });
     }
 
-    /// Resends the cancellations to a new leader. A group's cancellation must not affect calls that were submitted after it. So it is not resent once a later call is committed, which proves that the cancellation is committed too.
+    /// Resends the cancellations to a new leader. A group's cancellation must not affect calls that
+    /// were submitted after it. So it is not resent once a later call is committed, which proves
+    /// that the cancellation is committed too.
     pub(crate) fn resend_cancels(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let committed = self.batches.values().map(|batch| batch.outbox.committed_order_end).max();
         let committed = committed.unwrap_or(0);
         let is_group = |message: &FromClient| matches!(message, FromClient::CancelGroup { .. });
-        self.pending_cancels.retain(|one| !is_group(&one.message) || one.segments_before >= committed);
+        self.pending_cancels
+            .retain(|one| !is_group(&one.message) || one.segments_before >= committed);
         let mut cancels = core::mem::take(&mut self.pending_cancels);
         for one in &mut cancels {
             self.send(peer, one.message.clone(), out);

@@ -1,6 +1,9 @@
-//! Direct links between the client and workers. The client keeps large arguments for workers to fetch, and receives large outcomes straight from workers. The replicated log holds only small placeholders for both, called stubs.
+//! Direct links between the client and workers. The client keeps large arguments for workers to
+//! fetch, and receives large outcomes straight from workers. The replicated log holds only small
+//! placeholders for both, called stubs.
 //!
-//! The client keeps arguments only while it has a link to some worker. So a program that can reach neither workers nor a coordinator's relay sends everything through the log.
+//! The client keeps arguments only while it has a link to some worker. So a program that can reach
+//! neither workers nor a coordinator's relay sends everything through the log.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -22,13 +25,17 @@ use bytes::Bytes;
 use super::batch::{Batch, PendingSegment};
 use super::{Action, Client, JobKind, JobState, Peer};
 
-/// The maximum total size of the arguments that the client keeps in memory. Further arguments go through the log.
+/// The maximum total size of the arguments that the client keeps in memory. Further arguments go
+/// through the log.
 const ARGUMENT_BYTES_MAX: usize = 256 << 20;
 
-/// The maximum total size of the outcomes that have arrived before their stubs. This is twice the limit on one batch's unread outcomes. Further outcomes are declined.
+/// The maximum total size of the outcomes that have arrived before their stubs. This is twice the
+/// limit on one batch's unread outcomes. Further outcomes are declined.
 const OUTCOME_BYTES_MAX: usize = 512 << 20;
 
-/// The minimum size of one task's arguments for which a worker's extra round trip to fetch them pays off. The minimum grows by [`TASK_BYTES_PER_RTT_MS`] for each millisecond of round-trip time.
+/// The minimum size of one task's arguments for which a worker's extra round trip to fetch them
+/// pays off. The minimum grows by [`TASK_BYTES_PER_RTT_MS`] for each millisecond of round-trip
+/// time.
 const DIRECT_TASK_BYTES_MIN: usize = 512;
 const TASK_BYTES_PER_RTT_MS: usize = 256;
 
@@ -53,7 +60,8 @@ pub enum WorkerEvent {
     Down,
 }
 
-/// A client's direct links, and the full argument and outcome segments for which the log has only stubs.
+/// A client's direct links, and the full argument and outcome segments for which the log has only
+/// stubs.
 #[derive(Debug, Default)]
 pub(crate) struct DirectLinks {
     /// Whether a leader has said that the log accepts stubs.
@@ -62,14 +70,16 @@ pub(crate) struct DirectLinks {
     links: SortedMap<WorkerLinkId, (Duration, bool)>,
     /// When the leader was last asked for a worker to dial.
     worker_requested_at: Option<Instant>,
-    /// Large arguments are held back until this time, in the hope that a first link comes up. Later attempts to dial a worker hold nothing back.
+    /// Large arguments are held back until this time, in the hope that a first link comes up. Later
+    /// attempts to dial a worker hold nothing back.
     first_link_deadline: Option<Instant>,
     batches: SortedMap<BatchId, BatchSegments>,
     argument_bytes: usize,
     outcome_bytes: usize,
 }
 
-/// The full segments behind one batch's stubs. A segment is kept until all its tasks have an outcome.
+/// The full segments behind one batch's stubs. A segment is kept until all its tasks have an
+/// outcome.
 #[derive(Debug, Default)]
 struct BatchSegments {
     /// The argument segments, by the index of their first task.
@@ -107,7 +117,9 @@ impl DirectLinks {
         self.first_link_deadline
     }
 
-    /// Returns the full segment if `outcomes` is a stub, and `outcomes` itself otherwise. Returns `None` for a stub whose segment has not arrived. Also frees stored segments that are no longer needed.
+    /// Returns the full segment if `outcomes` is a stub, and `outcomes` itself otherwise. Returns
+    /// `None` for a stub whose segment has not arrived. Also frees stored segments that are no
+    /// longer needed.
     pub(crate) fn resolve_outcomes(
         &mut self,
         batch: BatchId,
@@ -123,7 +135,9 @@ impl DirectLinks {
         while let Some((&first, stored)) = segments.arguments.range(..end).next_back()
             && stored.range.end > range.start
         {
-            if segments.delivered_tasks.covers(stored.range) || crate::planted("arguments_dropped_early") {
+            if segments.delivered_tasks.covers(stored.range)
+                || crate::planted("arguments_dropped_early")
+            {
                 self.argument_bytes -= stored.size_bytes();
                 segments.arguments.remove(&first);
             }
@@ -189,10 +203,12 @@ impl DirectLinks {
         });
     }
 
-    /// Whether workers should fetch the arguments of `pending` directly from the client, given the link's round-trip time.
+    /// Whether workers should fetch the arguments of `pending` directly from the client, given the
+    /// link's round-trip time.
     fn should_bypass_log(&self, pending: &PendingSegment, round_trip: Duration) -> bool {
         let bytes = pending.segment.len();
-        let task_bytes_min = DIRECT_TASK_BYTES_MIN + TASK_BYTES_PER_RTT_MS * round_trip.as_millis() as usize;
+        let task_bytes_min =
+            DIRECT_TASK_BYTES_MIN + TASK_BYTES_PER_RTT_MS * round_trip.as_millis() as usize;
         bytes >= DIRECT_BYTES_MIN
             && bytes / pending.task_count.max(1) as usize >= task_bytes_min
             && self.argument_bytes + bytes <= ARGUMENT_BYTES_MAX
@@ -223,9 +239,11 @@ impl Client {
             return true;
         }
         let may_bypass = |Batch { keeps_outcomes, spec, .. }: &&mut Batch| {
-            // With `memo` or `defer`, the coordinators compare the calls' arguments, so those arguments must be in the log.
+            // With `memo` or `defer`, the coordinators compare the calls' arguments, so those
+            // arguments must be in the log.
             spec.policy.may_bypass_log()
-                && (!keeps_outcomes || self.resident_values.is_allowed && spec.policy.equal_calls.is_none())
+                && (!keeps_outcomes
+                    || self.resident_values.is_allowed && spec.policy.equal_calls.is_none())
         };
         let Some(Batch { outbox, .. }) = self.batches.get_mut(&id).filter(may_bypass) else {
             return true;
@@ -313,7 +331,8 @@ impl Client {
             }
             WorkerEvent::Received(WorkerToClient::Outcomes { attempt, batch, range, segment }) => {
                 let is_kept = match self.batches.get(&batch) {
-                    // The batch is cancelled or has ended, so its outcomes will never be read and need not be stored.
+                    // The batch is cancelled or has ended, so its outcomes will never be read and
+                    // need not be stored.
                     Some(batch_state) if !batch_state.is_awaited() => {
                         self.config.job_kind == JobKind::Ordinary
                     }

@@ -27,7 +27,8 @@ use bytes::Bytes;
 use super::attachment::AttachedJob;
 use super::direct::{WorkerEvent, WorkerLinkId};
 
-/// Identifies a coordinator by its index in the list of addresses. The index does not change during a session.
+/// Identifies a coordinator by its index in the list of addresses. The index does not change during
+/// a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer(pub usize);
 
@@ -55,7 +56,9 @@ pub enum Event {
         spec: Arc<BatchSpec>,
         /// The data that all tasks share, which `map_with` sends only once.
         context: Bytes,
-        /// Whether this is a kept batch: the cluster keeps its outcomes for `Execution` handles until the batch is released. Segments of all kept batches are sent in the order in which they were appended.
+        /// Whether this is a kept batch: the cluster keeps its outcomes for `Execution` handles
+        /// until the batch is released. Segments of all kept batches are sent in the order in which
+        /// they were appended.
         keeps_outcomes: bool,
     },
     /// The caller adds tasks to a batch, after those of the last `Append`.
@@ -87,11 +90,13 @@ pub enum Event {
     CancelTasks { batch: BatchId, range: TaskRange },
     /// The caller cancels all calls of a group, including those made by tasks.
     CancelGroup { group: String },
-    /// This process has dropped its last `Execution` handle on the batch, so the cluster may delete the outcomes.
+    /// This process has dropped its last `Execution` handle on the batch, so the cluster may delete
+    /// the outcomes.
     ReleaseBatch { batch: BatchId },
     /// The process has dropped its last handle on this task, whose value takes `bytes` on workers.
     DropValue { task: TaskId, bytes: u64 },
-    /// The caller wants a resident value, which is a result held in workers' memory. The fetch is urgent if the caller is blocked on it.
+    /// The caller wants a resident value, which is a result held in workers' memory. The fetch is
+    /// urgent if the caller is blocked on it.
     FetchValue { value: ResidentRef, is_urgent: bool },
     /// The value need not be fetched after all.
     CancelValueFetch(ValueId),
@@ -108,7 +113,8 @@ pub enum Event {
     /// The process needs a result that a worker stores, and asks for its holders. May be repeated.
     WantBlob {
         blob: BlobRef,
-        /// Whether to fetch through a coordinator's relay, because the workers that hold the blob are unreachable.
+        /// Whether to fetch through a coordinator's relay, because the workers that hold the blob
+        /// are unreachable.
         via_relay: bool,
     },
     /// A request to the result cache.
@@ -121,11 +127,13 @@ pub enum Event {
     UnwantBlob { blob: BlobId },
     /// The process has one more handle on each of these results.
     Pin { blobs: Vec<KeepRequest> },
-    /// The worker `by` has recomputed a lost result that this process has handles on. `by` is `None` if the result cannot be recomputed.
+    /// The worker `by` has recomputed a lost result that this process has handles on. `by` is
+    /// `None` if the result cannot be recomputed.
     Recomputed { blob: BlobId, by: Option<WorkerId> },
     /// The process has one handle fewer on each of these results.
     Unpin { blobs: Vec<BlobId> },
-    /// The process has fetched or pinned the blobs in these tasks' outcomes, so workers may delete the unpinned ones.
+    /// The process has fetched or pinned the blobs in these tasks' outcomes, so workers may delete
+    /// the unpinned ones.
     BlobsFetched { batch: BatchId, tasks: TaskRange },
     /// Read the outcomes of these batches of the attached job.
     ReadBatches { batches: Vec<BatchId> },
@@ -171,7 +179,8 @@ pub enum Action {
     Committed { batch: BatchId, tasks: u32 },
     /// A batch has ended, and delivers no more outcomes.
     EndBatch { batch: BatchId, end: BatchEnd },
-    /// The number of tasks that the cluster can run at once. It is reported whenever it changes, and whenever a leader accepts the session.
+    /// The number of tasks that the cluster can run at once. It is reported whenever it changes,
+    /// and whenever a leader accepts the session.
     SlotCount(u32),
     /// The names of workers.
     WorkerNames(Vec<(WorkerId, String)>),
@@ -179,9 +188,11 @@ pub enum Action {
     Notes(Vec<Note>),
     /// The worker `by` wants a blob that this process offers, so connect to that worker.
     BlobWanted { blob: BlobId, by: Holder },
-    /// The nodes that hold a requested blob, each with whether it has the whole blob. The list may be empty.
+    /// The nodes that hold a requested blob, each with whether it has the whole blob. The list may
+    /// be empty.
     BlobHolders { blob: BlobId, holders: Vec<(Holder, bool)> },
-    /// Outcomes of submitted calls that were found in the result cache, delivered early. They are delivered again once they are committed.
+    /// Outcomes of submitted calls that were found in the result cache, delivered early. They are
+    /// delivered again once they are committed.
     CacheHits {
         batch: BatchId,
         range: TaskRange,
@@ -190,7 +201,8 @@ pub enum Action {
     },
     /// A response from the result cache.
     CacheResponse { request_id: u64, response: CacheResponse },
-    /// A task needs a result that this process has pinned, but no worker holds the result any more. The process must recompute it.
+    /// A task needs a result that this process has pinned, but no worker holds the result any more.
+    /// The process must recompute it.
     BlobLost(BlobId),
     /// Awaited outcomes have arrived.
     AwaitedOutcomes(Vec<OutcomeReply>),
@@ -206,7 +218,8 @@ pub enum Action {
     JobSummary(JobSummary),
     /// The leader reports how far workers have got with storing a detached job's blobs.
     PlacementsChanged(Vec<(BlobId, Placement)>),
-    /// Calls that tasks have made now need, or no longer need, these offered blobs. The process must keep serving a needed blob even after dropping its own handles.
+    /// Calls that tasks have made now need, or no longer need, these offered blobs. The process
+    /// must keep serving a needed blob even after dropping its own handles.
     HoldBlobs {
         blobs: Vec<BlobId>,
         /// Whether the blobs are now needed.

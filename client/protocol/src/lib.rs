@@ -1,8 +1,12 @@
-//! The client side of the protocol, as a deterministic state machine. The I/O loop in the crate `allhands-session` drives it, and owns the connections and clocks.
+//! The client side of the protocol, as a deterministic state machine. The I/O loop in the crate
+//! `allhands-session` drives it, and owns the connections and clocks.
 //!
-//! Everything not known to be committed is kept and resent to each new leader. Resending is idempotent, because a batch is identified by its id and an append by its position. Each batch's outcome segments are numbered, so duplicates are dropped and out-of-order segments are buffered.
+//! Everything not known to be committed is kept and resent to each new leader. Resending is
+//! idempotent, because a batch is identified by its id and an append by its position. Each batch's
+//! outcome segments are numbered, so duplicates are dropped and out-of-order segments are buffered.
 //!
-//! The module `receive` handles messages from coordinators, and `send` produces messages to them. No state is persisted: if a program dies, the cluster cancels its calls when its lease expires.
+//! The module `receive` handles messages from coordinators, and `send` produces messages to them.
+//! No state is persisted: if a program dies, the cluster cancels its calls when its lease expires.
 //!
 //! Events go in, actions come out, and time is an argument. `no_std` keeps clocks, sockets and
 //! threads out, so that the simulator drives the same code as the session.
@@ -75,12 +79,16 @@ use allhands_common::sorted::SortedMap;
 /// The client sends the leader a message at least this often.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
 
-/// A leader is assumed to have committed a final acknowledgement or a cancellation this long after it was sent. If the leader changes earlier, the message is resent.
+/// A leader is assumed to have committed a final acknowledgement or a cancellation this long after
+/// it was sent. If the leader changes earlier, the message is resent.
 const RESEND_WINDOW: Duration = Duration::from_secs(10);
 
-/// The maximum number of batches that a session has open at once, not counting up to [`KEPT_BATCHES_MAX`] batches of executions. The `Attach` message lists all open batches, at up to 21 bytes each, and must fit the 6 MiB limit of a frame's head.
+/// The maximum number of batches that a session has open at once, not counting up to
+/// [`KEPT_BATCHES_MAX`] batches of executions. The `Attach` message lists all open batches, at up
+/// to 21 bytes each, and must fit the 6 MiB limit of a frame's head.
 pub const BATCHES_MAX: usize = (1 << 18) - KEPT_BATCHES_MAX;
-/// The maximum number of open kept batches, whose outcomes the cluster keeps for `Execution` handles.
+/// The maximum number of open kept batches, whose outcomes the cluster keeps for `Execution`
+/// handles.
 pub const KEPT_BATCHES_MAX: usize = 1 << 16;
 
 /// The identity and settings of a session.
@@ -113,10 +121,12 @@ pub struct Client {
     /// The leader of `term`, once that leader has accepted the session.
     leader: Option<Peer>,
     leaderless_since: Instant,
-    /// The coordinator that reported the previous session as expired. This is cleared when a leader accepts the new session.
+    /// The coordinator that reported the previous session as expired. This is cleared when a leader
+    /// accepts the new session.
     expiry_reported_by: Option<Peer>,
     job: JobState,
-    /// Why the caller has cancelled the job, if it has. The cancellation is resent to each new leader.
+    /// Why the caller has cancelled the job, if it has. The cancellation is resent to each new
+    /// leader.
     job_cancel_reason: Option<String>,
     attachment: Attachment,
     /// Number of the request that opens the job, or attaches to it.
@@ -205,9 +215,12 @@ impl Client {
     /// When a [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<Instant> {
         let own = match self.leader {
-            Some(_) => {
-                self.direct_links.next_deadline().into_iter().chain([self.last_sent_at + HEARTBEAT_INTERVAL]).min()
-            }
+            Some(_) => self
+                .direct_links
+                .next_deadline()
+                .into_iter()
+                .chain([self.last_sent_at + HEARTBEAT_INTERVAL])
+                .min(),
             None => {
                 let waiting = self.batches.values().filter(|batch| batch.is_awaited());
                 let deadlines = waiting.map(|batch| self.leader_deadline(batch));
@@ -217,13 +230,15 @@ impl Client {
         own.into_iter().chain(self.resident_values.fetcher.next_deadline()).min()
     }
 
-    /// The time at which pending fetches of results from workers' memory fail if there is still no leader.
+    /// The time at which pending fetches of results from workers' memory fail if there is still no
+    /// leader.
     fn value_fetch_deadline(&self) -> Option<Instant> {
         (!self.resident_values.fetcher.is_idle())
             .then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
-    /// The time at which `batch` fails if there is still no leader. This includes the user's deadline for the batch, which a leader would otherwise enforce.
+    /// The time at which `batch` fails if there is still no leader. This includes the user's
+    /// deadline for the batch, which a leader would otherwise enforce.
     fn leader_deadline(&self, batch: &Batch) -> Instant {
         let timeout_at = batch.opened_at.max(self.leaderless_since) + self.config.leader_timeout;
         batch.deadline().map_or(timeout_at, |deadline| deadline.min(timeout_at))
@@ -280,11 +295,20 @@ impl Client {
                 let order = self.send_queue.appended_segments;
                 self.append_segment(
                     batch,
-                    PendingSegment { first_task: 0, task_count, segment, dependencies, needs, order },
+                    PendingSegment {
+                        first_task: 0,
+                        task_count,
+                        segment,
+                        dependencies,
+                        needs,
+                        order,
+                    },
                 );
             }
             Event::ReleaseBatch { batch } => self.release_batch(batch),
-            Event::FetchValue { value, is_urgent } => self.resident_values.fetcher.enqueue(value, is_urgent),
+            Event::FetchValue { value, is_urgent } => {
+                self.resident_values.fetcher.enqueue(value, is_urgent)
+            }
             Event::CancelValueFetch(id) => self.resident_values.fetcher.remove_queued(&id),
             Event::DropValue { task, bytes } => self.drop_value(task, bytes),
             Event::AwaitOutcomes(outcomes) => self.await_outcomes(outcomes, out),
@@ -302,7 +326,8 @@ impl Client {
                     outbox.cancelled_tasks.insert(range);
                     outbox.unsent_cancels.insert(range);
                 }),
-                // The session does not track these tasks: either a task submitted the batch, or the batch has ended and its tasks' results depend on other executions.
+                // The session does not track these tasks: either a task submitted the batch, or the
+                // batch has ended and its tasks' results depend on other executions.
                 Some(_) | None => self.send_cancel(FromClient::CancelTasks { batch, range }, out),
             },
             // The caller also cancels each of the session's own batches in the group separately.
@@ -342,7 +367,8 @@ impl Client {
         context: Bytes,
         keeps_outcomes: bool,
     ) {
-        let outbox = Outbox { open_state: SendState::Due, is_queued: !keeps_outcomes, ..Outbox::default() };
+        let outbox =
+            Outbox { open_state: SendState::Due, is_queued: !keeps_outcomes, ..Outbox::default() };
         let opened = Batch {
             sequence,
             first_sequence,
@@ -358,7 +384,8 @@ impl Client {
             unknown_to_leader_since: None,
         };
         self.batches.insert(batch, opened);
-        // A batch that keeps its outcomes is not queued yet, because it is opened together with its first segment.
+        // A batch that keeps its outcomes is not queued yet, because it is opened together with its
+        // first segment.
         if !keeps_outcomes {
             self.send_queue.entries.push_back(QueueEntry::WholeBatch(batch));
         }
@@ -384,7 +411,8 @@ impl Client {
         }
     }
 
-    /// Applies a change to a batch's outbox, and queues the batch for sending. Does nothing if the batch has ended.
+    /// Applies a change to a batch's outbox, and queues the batch for sending. Does nothing if the
+    /// batch has ended.
     fn update_outbox(&mut self, id: BatchId, change: impl FnOnce(&mut Outbox)) {
         let Some(batch) = self.batches.get_mut(&id).filter(|batch| !batch.inbox.has_ended) else {
             return;
@@ -438,7 +466,9 @@ impl Client {
         let now = self.now;
         if let Some(peer) = self.leader {
             self.acknowledgements.prune_final_acks(now);
-            if now - self.last_sent_at >= HEARTBEAT_INTERVAL && !self.send_acknowledgements(peer, out) {
+            if now - self.last_sent_at >= HEARTBEAT_INTERVAL
+                && !self.send_acknowledgements(peer, out)
+            {
                 self.send(peer, FromClient::Heartbeat, out);
             }
             if self.batches.values().any(|batch| batch.unknown_to_leader_since.is_some()) {
@@ -452,7 +482,8 @@ impl Client {
         if self.value_fetch_deadline().is_some_and(|at| at <= now) {
             self.fail_value_fetches(out);
         }
-        let has_timed_out = |batch: &Batch| batch.is_awaited() && self.leader_deadline(batch) <= now;
+        let has_timed_out =
+            |batch: &Batch| batch.is_awaited() && self.leader_deadline(batch) <= now;
         let lost: Vec<(BatchId, BatchEnd)> = self
             .batches
             .iter()
@@ -461,7 +492,10 @@ impl Client {
             .collect();
         for (batch, end) in lost {
             out.push(Action::EndBatch { batch, end });
-            self.cancel_batch(batch, "the calling program lost contact with all coordinators".into());
+            self.cancel_batch(
+                batch,
+                "the calling program lost contact with all coordinators".into(),
+            );
         }
     }
 
@@ -472,7 +506,8 @@ impl Client {
             // The same failure that a leader would report.
             Some(limit_ms) => {
                 let cause = Cause::DeadlinePassed { limit_ms };
-                let remaining_tasks_error = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
+                let remaining_tasks_error =
+                    Some(Failed { cause, worker: None, attempt: None, tries: 0 });
                 BatchEnd::Complete { remaining_tasks_error }
             }
             None => BatchEnd::Leaderless {

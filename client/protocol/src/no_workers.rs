@@ -7,7 +7,8 @@ use allhands_common::time::Instant;
 
 use super::{Action, Batch, Client};
 
-/// How long calls wait for a first worker before the user is warned. A cluster that is just starting gets its workers sooner.
+/// How long calls wait for a first worker before the user is warned. A cluster that is just
+/// starting gets its workers sooner.
 pub(crate) const NO_WORKERS_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -29,7 +30,9 @@ impl Client {
 
     /// Tells the user, once, that calls are waiting for a worker.
     pub(crate) fn report_no_workers(&mut self, out: &mut Vec<Action>) {
-        let Some(since) = self.no_workers_warning.no_slots_since.filter(|_| !self.no_workers_warning.has_warned) else {
+        let Some(since) =
+            self.no_workers_warning.no_slots_since.filter(|_| !self.no_workers_warning.has_warned)
+        else {
             return;
         };
         let waits = |batch: &Batch| {

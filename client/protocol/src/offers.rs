@@ -1,4 +1,5 @@
-//! Tells the leader which blobs this process can serve to workers. Changes are sent at once, and each new leader gets the full list.
+//! Tells the leader which blobs this process can serve to workers. Changes are sent at once, and
+//! each new leader gets the full list.
 
 use alloc::vec::Vec;
 
@@ -30,7 +31,12 @@ impl Client {
     }
 
     /// Marks offered blobs as needed, or no longer needed, by calls that tasks have made.
-    pub(crate) fn set_needed_by_tasks(&mut self, mut blobs: Vec<BlobId>, held: bool, out: &mut Vec<Action>) {
+    pub(crate) fn set_needed_by_tasks(
+        &mut self,
+        mut blobs: Vec<BlobId>,
+        held: bool,
+        out: &mut Vec<Action>,
+    ) {
         blobs.retain(|blob| match self.offered_blobs.get_mut(blob) {
             Some(offer) => core::mem::replace(&mut offer.held, held) != held,
             None => false,

@@ -1,4 +1,5 @@
-//! Asks for workers to store the blobs that a detached job needs. The requests are resent to each new leader until workers have stored the blobs.
+//! Asks for workers to store the blobs that a detached job needs. The requests are resent to each
+//! new leader until workers have stored the blobs.
 
 use alloc::vec::Vec;
 
@@ -16,7 +17,8 @@ impl Client {
         }
     }
 
-    /// Resends all pending requests, because a new leader does not know which program is waiting for which blob.
+    /// Resends all pending requests, because a new leader does not know which program is waiting
+    /// for which blob.
     pub(crate) fn resend_persist_requests(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let blobs: Vec<PersistRequest> = self.blobs_to_persist.values().copied().collect();
         self.send_persist(peer, &blobs, out);

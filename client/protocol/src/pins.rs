@@ -63,7 +63,8 @@ impl Client {
         }
     }
 
-    /// Records that the worker `by` has recomputed a lost blob. `by` is `None` if the blob cannot be recomputed.
+    /// Records that the worker `by` has recomputed a lost blob. `by` is `None` if the blob cannot
+    /// be recomputed.
     pub(crate) fn on_recomputed(
         &mut self,
         blob: BlobId,
@@ -79,7 +80,8 @@ impl Client {
         }
     }
 
-    /// Asks the session to recompute a lost blob that a task needs, if this process has pinned the blob.
+    /// Asks the session to recompute a lost blob that a task needs, if this process has pinned the
+    /// blob.
     pub(crate) fn on_blob_lost(&self, blob: BlobId, out: &mut Vec<Action>) {
         if self.pins.blobs.contains_key(&blob) {
             out.push(Action::BlobLost(blob));
@@ -108,7 +110,8 @@ impl Client {
     /// Sends the full list of pins to a new leader, whose own list may be empty or stale.
     pub(crate) fn resend_pins(&mut self, peer: Peer, out: &mut Vec<Action>) {
         if self.pins.has_ever_pinned {
-            let keeps: Vec<KeepRequest> = self.pins.blobs.values().map(|kept| kept.request).collect();
+            let keeps: Vec<KeepRequest> =
+                self.pins.blobs.values().map(|kept| kept.request).collect();
             self.send_pins(peer, &keeps, true, out);
         }
     }
@@ -135,7 +138,8 @@ impl Client {
         self.pins.unreported_fetches.entry(batch).or_default().insert(tasks);
     }
 
-    /// Reports the tasks whose results have been fetched. If the message is lost, workers delete those blobs later, when the batch is removed.
+    /// Reports the tasks whose results have been fetched. If the message is lost, workers delete
+    /// those blobs later, when the batch is removed.
     pub(crate) fn send_fetched(&mut self, peer: Peer, out: &mut Vec<Action>) {
         for (batch, tasks) in core::mem::take(&mut self.pins.unreported_fetches) {
             let tasks: Vec<TaskRange> = tasks.iter().collect();

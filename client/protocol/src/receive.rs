@@ -30,13 +30,18 @@ impl Client {
                 self.resync_with_leader(&batches.into_iter().collect(), peer, out);
             }
             ToClient::Leader { term, leader } => self.follow_leader(term, leader, out),
-            // The session's I/O loop handles these messages, because it owns the connections and the files.
+            // The session's I/O loop handles these messages, because it owns the connections and
+            // the files.
             ToClient::Members(_) | ToClient::Tree(..) | ToClient::JobOutputs(_) => {}
             ToClient::AllowDirect => self.direct_links.stubs_allowed = true,
             ToClient::Reader(message) => self.on_reader_message(message, out),
             ToClient::Dial(worker) => self.dial_worker(worker, out),
             ToClient::WantArguments(worker, wanted) => {
-                self.send(peer, FromClient::Arguments(worker, self.direct_links.serve_arguments(wanted)), out);
+                self.send(
+                    peer,
+                    FromClient::Arguments(worker, self.direct_links.serve_arguments(wanted)),
+                    out,
+                );
             }
             ToClient::DialRelay { relay, worker } => {
                 if let JobState::Open(job) = self.job {
@@ -210,11 +215,15 @@ impl Client {
         let received = batch.inbox.received_segments;
         if let Some(remaining_tasks_error) = batch.inbox.take_end() {
             self.send_queue.in_flight_bytes -= batch.outbox.sent_bytes();
-            self.send_queue.open_batches -= usize::from(!batch.keeps_outcomes && batch.outbox.was_sent);
+            self.send_queue.open_batches -=
+                usize::from(!batch.keeps_outcomes && batch.outbox.was_sent);
             batch.outbox.uncommitted.clear();
             batch.outbox.sent_segments = 0;
             if batch.cancel_reason.is_none() {
-                out.push(Action::EndBatch { batch: id, end: BatchEnd::Complete { remaining_tasks_error } });
+                out.push(Action::EndBatch {
+                    batch: id,
+                    end: BatchEnd::Complete { remaining_tasks_error },
+                });
             }
         }
         let is_over = batch.inbox.has_ended;
@@ -240,7 +249,10 @@ impl Client {
         }
         if batch.is_awaited() {
             out.push(Action::EndBatch { batch: id, end });
-            self.cancel_batch(id, "the cluster refused to accept other tasks of the same call".into());
+            self.cancel_batch(
+                id,
+                "the cluster refused to accept other tasks of the same call".into(),
+            );
         }
     }
 

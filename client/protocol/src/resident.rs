@@ -1,4 +1,5 @@
-//! Fetches [resident values](allhands_common::resident), which are results held in workers' memory. Also tells the leader which of these values the program has dropped.
+//! Fetches [resident values](allhands_common::resident), which are results held in workers' memory.
+//! Also tells the leader which of these values the program has dropped.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -86,7 +87,10 @@ impl Client {
         if let Some(resident) =
             self.resident_values.fetcher.on_response(from, value.id, value.bytes().is_some())
         {
-            out.push(Action::ValueFetched(value.id, value.bytes().ok_or_else(|| resident.lost_message())));
+            out.push(Action::ValueFetched(
+                value.id,
+                value.bytes().ok_or_else(|| resident.lost_message()),
+            ));
         }
     }
 
@@ -102,7 +106,10 @@ impl Client {
             FetchAction::RequestFromLeader(ids) => to_leader(FromReader::Want(ids)),
             FetchAction::RequestFromReplica(worker, ids) => {
                 let message = ClientToWorker::Resident(ToReplica::Want(ids));
-                Some(Action::SendToWorker { link: self.resident_values.link_to_worker(worker)?, message })
+                Some(Action::SendToWorker {
+                    link: self.resident_values.link_to_worker(worker)?,
+                    message,
+                })
             }
         }));
     }
@@ -117,7 +124,8 @@ impl Client {
     /// Records that the program has dropped a large value. This is sent to the leader with the next
     /// acknowledgement.
     pub(crate) fn drop_value(&mut self, TaskId { batch, index }: TaskId, bytes: u64) {
-        if let Some(kept) = self.batches.get_mut(&batch).filter(|_| self.resident_values.is_allowed) {
+        if let Some(kept) = self.batches.get_mut(&batch).filter(|_| self.resident_values.is_allowed)
+        {
             let one = TaskRange::new(index, index + 1);
             kept.dropped_values.insert(one);
             self.resident_values.unreported_drops.entry(batch).or_default().insert(one);
@@ -132,10 +140,12 @@ impl Client {
         }
     }
 
-    /// Queues the value requests and the reports of dropped values again for a new leader, because the previous leader may not have passed them on to workers.
+    /// Queues the value requests and the reports of dropped values again for a new leader, because
+    /// the previous leader may not have passed them on to workers.
     pub(crate) fn requeue_value_messages(&mut self) {
         self.resident_values.fetcher.on_leader_changed();
         let dropped = self.batches.iter().filter(|(_, batch)| !batch.dropped_values.is_empty());
-        self.resident_values.unreported_drops = dropped.map(|(id, batch)| (*id, batch.dropped_values.clone())).collect();
+        self.resident_values.unreported_drops =
+            dropped.map(|(id, batch)| (*id, batch.dropped_values.clone())).collect();
     }
 }

@@ -13,12 +13,15 @@ use allhands_common::range::{RangeSet, TaskRange};
 pub struct Resubmission {
     pub tasks: TaskRange,
     pub policy: Policy,
-    /// Whether the batch takes no more tasks. The unsealed batch receives the tasks that the caller has not submitted yet.
+    /// Whether the batch takes no more tasks. The unsealed batch receives the tasks that the caller
+    /// has not submitted yet.
     pub is_sealed: bool,
 }
 
 impl Resubmission {
-    /// Plans the batches that replace a cancelled batch, which was opened `age` ago. `next` is the index of the old batch's next task, or `None` if it was sealed. Returns `None` if unfinished tasks are not idempotent, since any of them may already have started.
+    /// Plans the batches that replace a cancelled batch, which was opened `age` ago. `next` is the
+    /// index of the old batch's next task, or `None` if it was sealed. Returns `None` if unfinished
+    /// tasks are not idempotent, since any of them may already have started.
     pub fn plan(
         policy: &Policy,
         age: Duration,
@@ -32,7 +35,9 @@ impl Resubmission {
         let deadline_ms = policy.deadline_ms.map(|limit| limit.saturating_sub(age_ms));
         let policy = Policy { deadline_ms, ..policy.clone() };
         let open = next.map(|next| {
-            // The caller groups tasks into ranges of `batch_size`, counted from the old batch's first task. If the new batch starts inside such a range, drop `batch_size`, or the caller would wait for a range that never fills.
+            // The caller groups tasks into ranges of `batch_size`, counted from the old batch's
+            // first task. If the new batch starts inside such a range, drop `batch_size`, or the
+            // caller would wait for a range that never fills.
             let batch_size = policy.batch_size.filter(|size| next.is_multiple_of(*size));
             let policy = Policy { batch_size, ..policy.clone() };
             Self { tasks: TaskRange::new(next, next), policy, is_sealed: false }

@@ -1,4 +1,5 @@
-//! Sends messages to the leader, and resends them to a new leader. The send credit limits how many bytes may be sent but not yet committed.
+//! Sends messages to the leader, and resends them to a new leader. The send credit limits how many
+//! bytes may be sent but not yet committed.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -15,7 +16,8 @@ use bytes::Bytes;
 use super::batch::PendingSegment;
 use super::{Action, Batch, Client, JobKind, JobState, Peer, SendState};
 
-/// How long a leader may omit a committed batch from its list before the batch counts as lost. A single list may be stale or a duplicate, but no response is delayed for this long.
+/// How long a leader may omit a committed batch from its list before the batch counts as lost. A
+/// single list may be stale or a duplicate, but no response is delayed for this long.
 pub(crate) const UNKNOWN_BATCH_GRACE: Duration = Duration::from_secs(10);
 
 /// The batches that wait to be sent, and counters for the limits on what may be in flight.
@@ -27,7 +29,8 @@ pub(crate) struct SendQueue {
     held_back: VecDeque<BatchId>,
     /// The number of argument segments received from callers.
     pub(crate) appended_segments: u64,
-    /// The number of batches that were sent and have not ended. Batches of executions are not counted, because callers limit those separately.
+    /// The number of batches that were sent and have not ended. Batches of executions are not
+    /// counted, because callers limit those separately.
     pub(crate) open_batches: usize,
     /// Argument bytes sent to the leader and not known to be committed.
     pub(crate) in_flight_bytes: usize,
@@ -78,7 +81,8 @@ impl Client {
                 continue;
             }
             if self.has_unsent_dependencies(batch) {
-                // Move the batch to the back, because the tasks that it depends on may be later in the queue.
+                // Move the batch to the back, because the tasks that it depends on may be later in
+                // the queue.
                 self.send_queue.entries.rotate_left(1);
                 deferred += 1;
                 if deferred >= self.send_queue.entries.len() {
@@ -112,7 +116,8 @@ impl Client {
         self.send_queue.entries.front().copied()
     }
 
-    /// Whether a batch's unsent segments depend on unsent tasks of this session. This is never true for batches of executions, which are sent in the order of submission.
+    /// Whether a batch's unsent segments depend on unsent tasks of this session. This is never true
+    /// for batches of executions, which are sent in the order of submission.
     fn has_unsent_dependencies(&self, batch: &Batch) -> bool {
         let unsent = batch.outbox.uncommitted.iter().skip(batch.outbox.sent_segments);
         let is_unsent = |dependency: &Dependency| {
@@ -134,13 +139,24 @@ impl Client {
         let Some(batch) = self.batches.get_mut(&id) else {
             return true;
         };
-        let Batch { sequence, first_sequence, spec, context, outbox, cancel_reason, keeps_outcomes, .. } = batch;
-        // A batch of executions is opened together with its first segment. If it were opened empty, another call could refer to a task that the batch does not have yet.
+        let Batch {
+            sequence,
+            first_sequence,
+            spec,
+            context,
+            outbox,
+            cancel_reason,
+            keeps_outcomes,
+            ..
+        } = batch;
+        // A batch of executions is opened together with its first segment. If it were opened empty,
+        // another call could refer to a task that the batch does not have yet.
         if *keeps_outcomes && cancel_reason.is_none() && outbox.is_untouched() {
             outbox.is_queued = false;
             return true;
         }
-        // A `Segment` entry sends only its own segment. If that segment was committed meanwhile, the entry sends none, so later segments keep their order.
+        // A `Segment` entry sends only its own segment. If that segment was committed meanwhile,
+        // the entry sends none, so later segments keep their order.
         let has_turn = |pending: &PendingSegment| match entry {
             QueueEntry::WholeBatch(_) => true,
             QueueEntry::Segment(_, order) => pending.order == order,
@@ -223,7 +239,8 @@ impl Client {
                 dependencies: pending.dependencies.clone(),
             });
         }
-        // Task cancellations and the seal are sent after the batch's last segment, by whichever queue entry sends that segment.
+        // Task cancellations and the seal are sent after the batch's last segment, by whichever
+        // queue entry sends that segment.
         outbox.is_queued &= matches!(entry, QueueEntry::Segment(..));
         if outbox.sent_segments < outbox.uncommitted.len() {
             return true;
@@ -253,7 +270,8 @@ impl Client {
         out.push(Action::Send { peer, message });
     }
 
-    /// Resynchronises with a leader. `task_counts` lists the batches that the leader knows, with their committed task counts. Everything that the leader lacks is resent.
+    /// Resynchronises with a leader. `task_counts` lists the batches that the leader knows, with
+    /// their committed task counts. Everything that the leader lacks is resent.
     pub(crate) fn resync_with_leader(
         &mut self,
         task_counts: &SortedMap<BatchId, u32>,
@@ -274,7 +292,8 @@ impl Client {
                 batch.unknown_to_leader_since = None;
                 out.push(Action::Committed { batch: *id, tasks: *tasks });
             } else if batch.outbox.open_state == SendState::Committed && !batch.inbox.has_ended {
-                // The leader may be responding to an `Attach` that was sent before the batch existed, so allow a grace period.
+                // The leader may be responding to an `Attach` that was sent before the batch
+                // existed, so allow a grace period.
                 let since = *batch.unknown_to_leader_since.get_or_insert(self.now);
                 if self.now - since >= UNKNOWN_BATCH_GRACE {
                     forgotten.push(*id);
@@ -300,7 +319,8 @@ impl Client {
     }
 }
 
-/// Builds the send queue for a new leader. The segments of executions come first, in their original order, followed by all other messages.
+/// Builds the send queue for a new leader. The segments of executions come first, in their original
+/// order, followed by all other messages.
 fn build_resend_queue(batches: &SortedMap<BatchId, Batch>) -> VecDeque<QueueEntry> {
     let kept = batches.iter().filter(|(_, batch)| batch.keeps_outcomes);
     let segments = kept.flat_map(|(id, batch)| {

@@ -270,11 +270,18 @@ fn client_reports_the_end_of_a_batch_only_after_delivering_its_results() {
     let cause = Cause::DeadlinePassed { limit_ms: 1 };
     let remaining_tasks_error = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
     assert_eq!(
-        bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: remaining_tasks_error.clone() }),
+        bench.hear(ToClient::Ended {
+            batch,
+            segments: 1,
+            remaining_failure: remaining_tasks_error.clone()
+        }),
         []
     );
     let actions = bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
-    assert_eq!(actions[1], Action::EndBatch { batch, end: BatchEnd::Complete { remaining_tasks_error } });
+    assert_eq!(
+        actions[1],
+        Action::EndBatch { batch, end: BatchEnd::Complete { remaining_tasks_error } }
+    );
 }
 
 #[test]
@@ -415,8 +422,11 @@ fn client_asks_the_next_leader_to_cancel_a_batch_that_timed_out_without_a_leader
     bench.step(Event::LinkDown { peer: LEADER });
     assert_eq!(bench.core.next_deadline(), Some(Instant(30_000_000)));
     assert_eq!(bench.pass(Duration::from_secs(29)), []);
-    let end =
-        BatchEnd::Leaderless { waited: Duration::from_secs(30), coordinator_reached: false, fatal_error: None };
+    let end = BatchEnd::Leaderless {
+        waited: Duration::from_secs(30),
+        coordinator_reached: false,
+        fatal_error: None,
+    };
     assert_eq!(bench.pass(Duration::from_secs(1)), [Action::EndBatch { batch, end }]);
     assert_eq!(bench.core.next_deadline(), None);
 
@@ -440,7 +450,14 @@ fn client_ends_a_batch_at_its_deadline_even_if_no_leader_is_reachable() {
     let policy = Policy { deadline_ms: Some(1500), ..Policy::default() };
     let spec = BatchSpec { policy, ..spec() }.into();
     let context = Bytes::new();
-    bench.step(Event::OpenBatch { batch, sequence, first_sequence: sequence, spec, context, keeps_outcomes: false });
+    bench.step(Event::OpenBatch {
+        batch,
+        sequence,
+        first_sequence: sequence,
+        spec,
+        context,
+        keeps_outcomes: false,
+    });
     bench.pass(Duration::from_millis(500));
     bench.step(Event::LinkDown { peer: LEADER });
     assert_eq!(bench.core.next_deadline(), Some(Instant(1_500_000)));
@@ -477,10 +494,20 @@ fn client_times_out_waiting_for_a_leader_even_if_the_batch_has_a_later_deadline(
     let policy = Policy { deadline_ms: Some(40_000), ..Policy::default() };
     let spec = BatchSpec { policy, ..spec() }.into();
     let context = Bytes::new();
-    bench.step(Event::OpenBatch { batch, sequence, first_sequence: sequence, spec, context, keeps_outcomes: false });
+    bench.step(Event::OpenBatch {
+        batch,
+        sequence,
+        first_sequence: sequence,
+        spec,
+        context,
+        keeps_outcomes: false,
+    });
     bench.step(Event::LinkDown { peer: LEADER });
-    let end =
-        BatchEnd::Leaderless { waited: Duration::from_secs(30), coordinator_reached: false, fatal_error: None };
+    let end = BatchEnd::Leaderless {
+        waited: Duration::from_secs(30),
+        coordinator_reached: false,
+        fatal_error: None,
+    };
     assert_eq!(bench.pass(Duration::from_secs(30)), [Action::EndBatch { batch, end }]);
 }
 
@@ -585,7 +612,10 @@ fn client_cancels_the_whole_batch_if_the_leader_refuses_some_of_its_tasks() {
         });
         let refusal = refused(named.then_some(batch));
         let actions = bench.hear(refusal.clone());
-        assert_eq!(actions[0], Action::EndBatch { batch, end: BatchEnd::Refused("too long".into()) });
+        assert_eq!(
+            actions[0],
+            Action::EndBatch { batch, end: BatchEnd::Refused("too long".into()) }
+        );
         assert!(matches!(sent_messages(&actions)[..], [FromClient::Cancel { .. }]), "{actions:?}");
         assert_eq!(bench.hear(refusal), []);
 
@@ -598,7 +628,10 @@ fn client_cancels_the_whole_batch_if_the_leader_refuses_some_of_its_tasks() {
             [FromClient::Acknowledge(batches)] if batches[..] == [(batch, DONE_WITH_BATCH)]
         ));
         assert!(bench.core.batches.is_empty());
-        assert_eq!((bench.core.send_queue.in_flight_bytes, bench.core.send_queue.open_batches), (0, 0));
+        assert_eq!(
+            (bench.core.send_queue.in_flight_bytes, bench.core.send_queue.open_batches),
+            (0, 0)
+        );
     }
 }
 

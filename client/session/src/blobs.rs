@@ -14,7 +14,8 @@ use allhands_store::in_place::FileInPlace;
 use crate::data_plane::DataPlane;
 use crate::holdings::LocalPutError;
 
-/// The worker of an embedded cluster, which runs inside this process. The program shares the worker's store, so blobs are never transferred.
+/// The worker of an embedded cluster, which runs inside this process. The program shares the
+/// worker's store, so blobs are never transferred.
 pub trait LocalWorker: Debug + Send + Sync {
     fn store(&self) -> Result<Store>;
 
@@ -73,13 +74,15 @@ impl SessionBlobs {
             }
             WorkerAccess::Remote(data_plane) => {
                 let offered = data_plane.holdings()?.put(put).map_err(Error::data)?;
-                let blob = offered.stored_blob().cloned().ok_or_else(|| Error::new(ErrorKind::Data))?;
+                let blob =
+                    offered.stored_blob().cloned().ok_or_else(|| Error::new(ErrorKind::Data))?;
                 Ok(StoredBlob::offered(self.cluster, blob, Box::new(offered)))
             }
         }
     }
 
-    /// Takes ownership of a blob that `task` has produced on the local worker. A cached result belongs to no task, so it is found by its id alone.
+    /// Takes ownership of a blob that `task` has produced on the local worker. A cached result
+    /// belongs to no task, so it is found by its id alone.
     pub fn claim_blob(&self, task: TaskId, id: &BlobId) -> Option<Blob> {
         self.local_worker()?.claim_blob(task, id).or_else(|| self.local_result(id))
     }
@@ -126,15 +129,16 @@ impl SessionBlobs {
                 worker.register_file(file, mapping.known_blob_id());
                 Ok(())
             }
-            (Origin::InPlace { .. }, WorkerAccess::Remote(_)) if mapping.known_blob_id().is_none() => {
+            (Origin::InPlace { .. }, WorkerAccess::Remote(_))
+                if mapping.known_blob_id().is_none() =>
+            {
                 Err(Error::new(ErrorKind::HandleBeforeConnect))
             }
-            (Origin::InPlace { file, offers }, WorkerAccess::Remote(data_plane)) => {
-                offers.offer_once(self.cluster, || {
+            (Origin::InPlace { file, offers }, WorkerAccess::Remote(data_plane)) => offers
+                .offer_once(self.cluster, || {
                     let offered = data_plane.holdings()?.offer_file(Arc::clone(file));
                     Ok(Box::new(offered.map_err(Error::data)?) as _)
-                })
-            }
+                }),
         }
     }
 

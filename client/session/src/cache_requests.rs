@@ -11,7 +11,8 @@ use allhands_protocol::Event;
 
 use super::Session;
 
-/// How long to wait for cache hits to be committed. Committing a hit takes only one log entry, so a call that is still pending after this time is being computed instead.
+/// How long to wait for cache hits to be committed. Committing a hit takes only one log entry, so a
+/// call that is still pending after this time is being computed instead.
 const HIT_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The open requests of this process.
@@ -57,7 +58,9 @@ impl Session {
     /// No response arrives in time, the cache reports a failure, or the session has ended.
     pub fn query_cache(&self, request: CacheRequest, timeout: Duration) -> Result<CacheResponse> {
         if matches!(request, CacheRequest::Reduce { .. }) {
-            // The leader checks the cache a second time when a call is committed. So wait for earlier cache hits to commit; otherwise this request could remove their results first, and the leader would run those calls.
+            // The leader checks the cache a second time when a call is committed. So wait for
+            // earlier cache hits to commit; otherwise this request could remove their results
+            // first, and the leader would run those calls.
             self.wait_for_cache_hit_commits(HIT_COMMIT_TIMEOUT);
         }
         let sent_at = Instant::now();

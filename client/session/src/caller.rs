@@ -1,4 +1,5 @@
-//! Implements [`Caller`] for the session, so that a program's calls go through the session to the cluster.
+//! Implements [`Caller`] for the session, so that a program's calls go through the session to the
+//! cluster.
 
 use std::sync::{Arc, MutexGuard};
 use std::task::Waker;
@@ -46,7 +47,12 @@ impl Carrier for Session {
         inbox.wait(wanted, timeout)
     }
 
-    fn register_waker(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool {
+    fn register_waker(
+        self: Arc<Self>,
+        inbox: &Inbox,
+        wanted: WaitCondition,
+        waker: &Waker,
+    ) -> bool {
         inbox.register_waker(wanted, waker)
     }
 }

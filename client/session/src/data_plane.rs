@@ -1,6 +1,13 @@
-//! The data plane serves chunks of blobs to workers, [fetches](super::fetching) large results from workers, and owns the direct links to them. It has its own endpoint and threads, so that calls never wait behind bulk data. The endpoint and threads start on first use.
+//! The data plane serves chunks of blobs to workers, [fetches](super::fetching) large results from
+//! workers, and owns the direct links to them. It has its own endpoint and threads, so that calls
+//! never wait behind bulk data. The endpoint and threads start on first use.
 //!
-//! A program accepts no connections. When a worker wants one of the program's blobs, the leader tells the program ([`ToClient::BlobWanted`](allhands_common::wire::client::ToClient::BlobWanted)). The program then dials the worker, which requests chunks over that connection. There is one such connection per worker. To fetch from a worker that was not dialled before, the program opens a new connection.
+//! A program accepts no connections. When a worker wants one of the program's blobs, the leader
+//! tells the program
+//! ([`ToClient::BlobWanted`](allhands_common::wire::client::ToClient::BlobWanted)). The program
+//! then dials the worker, which requests chunks over that connection. There is one such connection
+//! per worker. To fetch from a worker that was not dialled before, the program opens a new
+//! connection.
 
 pub mod trees;
 
@@ -29,7 +36,7 @@ use tokio::task::JoinSet;
 
 use super::Session;
 use super::direct::{LinkRequest, WorkerLinks};
-use super::fetching::{FetchOrder, ResultFetcher, LoadError};
+use super::fetching::{FetchOrder, LoadError, ResultFetcher};
 use super::holdings::Holdings;
 use crate::notice::notice;
 use trees::Trees;
@@ -74,7 +81,11 @@ struct TransferThreads {
 }
 
 impl DataPlane {
-    pub(super) fn new(session: Arc<Session>, identity: Identity, coordinators: Vec<HostPort>) -> Self {
+    pub(super) fn new(
+        session: Arc<Session>,
+        identity: Identity,
+        coordinators: Vec<HostPort>,
+    ) -> Self {
         mapping::note_remote_session();
         Self { session, identity, coordinators, started: Mutex::new(None), trees: Trees::default() }
     }
@@ -120,7 +131,10 @@ impl DataPlane {
         }
     }
 
-    /// Fetches the byte range `range` of `result` into this process's store, and blocks until it has arrived. The returned guard protects the bytes from eviction. Once that guard is dropped, a [`receive`](Holdings::receive) guard keeps the bytes only while the store has room.
+    /// Fetches the byte range `range` of `result` into this process's store, and blocks until it
+    /// has arrived. The returned guard protects the bytes from eviction. Once that guard is
+    /// dropped, a [`receive`](Holdings::receive) guard keeps the bytes only while the store has
+    /// room.
     ///
     /// # Errors
     /// The bytes are lost, or unavailable for now.
@@ -148,7 +162,8 @@ impl DataPlane {
 impl TransferThreads {
     fn start(data_plane: &DataPlane, holdings: Holdings) -> Result<Self, Error> {
         let (wanted, wants) = mpsc::channel(DIAL_QUEUE_MAX);
-        // The channel is bounded in practice: the session sends at most `deliveries::FETCHES_MAX` fetches at a time, plus the leader's responses about them.
+        // The channel is bounded in practice: the session sends at most `deliveries::FETCHES_MAX`
+        // fetches at a time, plus the leader's responses about them.
         let (fetching, orders) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
         let (begun, begins) = blocking::sync_channel(1);
@@ -171,7 +186,8 @@ impl TransferThreads {
                         Err(error) => _ = begun.send(Err(Error::data_plane(chain(&error)))),
                     }
                 };
-                // This thread does no work itself. It exists to own the runtime, because dropping a runtime blocks.
+                // This thread does no work itself. It exists to own the runtime, because dropping a
+                // runtime blocks.
                 let lived = runtime_builder()
                     .build()
                     .and_then(|runtime| Ok(runtime.block_on(runtime.spawn(node))?));
@@ -351,7 +367,8 @@ impl Connections {
                 self.established.insert(worker.to_owned(), connection.clone());
                 Some(connection)
             }
-            // Without a direct link, the data goes through the relay or the replicated log instead, so the user needs no warning.
+            // Without a direct link, the data goes through the relay or the replicated log instead,
+            // so the user needs no warning.
             Err(causes) if !wants_chunks => {
                 tracing::info!(
                     worker,

@@ -1,8 +1,12 @@
-//! Queues outcomes until the large results that they refer to have been fetched from workers. The queue decides when to fetch each result, and when to deliver each outcome.
+//! Queues outcomes until the large results that they refer to have been fetched from workers. The
+//! queue decides when to fetch each result, and when to deliver each outcome.
 //!
-//! A batch's outcomes are delivered in order, followed by the batch's end. So an outcome that waits for a fetch delays later outcomes of the same batch, but not other batches. Undelivered outcomes are not acknowledged, so workers still keep their results.
+//! A batch's outcomes are delivered in order, followed by the batch's end. So an outcome that waits
+//! for a fetch delays later outcomes of the same batch, but not other batches. Undelivered outcomes
+//! are not acknowledged, so workers still keep their results.
 //!
-//! The queue does no I/O; the session's loop drives it. The leader's per-batch flow control limits how many bytes are queued, and this module limits the concurrent fetches.
+//! The queue does no I/O; the session's loop drives it. The leader's per-batch flow control limits
+//! how many bytes are queued, and this module limits the concurrent fetches.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,7 +25,8 @@ use allhands_common::segment::{Segment, SegmentError};
 /// for the leader to track.
 pub(super) const FETCHES_MAX: usize = 64;
 
-/// The maximum total size of concurrent fetches; a single fetch may exceed it. The limit lets the first results finish and be delivered while later ones are still to come.
+/// The maximum total size of concurrent fetches; a single fetch may exceed it. The limit lets the
+/// first results finish and be delivered while later ones are still to come.
 pub(super) const FETCH_BYTES_MAX: u64 = 256 << 20;
 
 /// Outcomes that wait for large results. `T` is a fetched result.
@@ -41,7 +46,8 @@ pub(super) struct DeliveryQueue<T> {
 #[derive(Debug)]
 struct PendingBlob {
     reference: BlobRef,
-    /// The queue entries that wait for this blob, each identified by its batch and entry number. No entry is listed twice.
+    /// The queue entries that wait for this blob, each identified by its batch and entry number. No
+    /// entry is listed twice.
     waiters: Vec<(BatchId, u64)>,
     is_fetching: bool,
 }
@@ -54,7 +60,8 @@ enum QueueEntry<T> {
 }
 
 impl<T> QueueEntry<T> {
-    /// Returns the task range and the segment if this entry holds outcomes and has the given `number`.
+    /// Returns the task range and the segment if this entry holds outcomes and has the given
+    /// `number`.
     const fn match_entry(&self, number: u64) -> Option<(TaskRange, &Segment)> {
         match self {
             Self::Outcomes { number: entry_number, outcomes, .. } if *entry_number == number => {
@@ -136,7 +143,9 @@ impl<T: Clone> DeliveryQueue<T> {
         self.pending_blobs.contains_key(blob)
     }
 
-    /// Finds a task that produced `blob` and may be rerun. The flag says whether a rerun's outcome may replace the old one, which requires that no other task has this result and that the task wrote no output files.
+    /// Finds a task that produced `blob` and may be rerun. The flag says whether a rerun's outcome
+    /// may replace the old one, which requires that no other task has this result and that the task
+    /// wrote no output files.
     pub(super) fn rerunnable_producer(&self, blob: &BlobId) -> Option<(TaskId, bool)> {
         let needed = self.pending_blobs.get(blob)?;
         let (batch, number) = *needed.waiters.first()?;
@@ -163,14 +172,16 @@ impl<T: Clone> DeliveryQueue<T> {
         outcome: &Segment,
         arrays: Vec<Arc<Mapping>>,
     ) -> Result<Vec<(BatchId, Delivery<T>)>, SegmentError> {
-        let Some(by) = self.pending_blobs.get(blob).and_then(|needed| needed.waiters.first().copied())
+        let Some(by) =
+            self.pending_blobs.get(blob).and_then(|needed| needed.waiters.first().copied())
         else {
             return Ok(Vec::new());
         };
         let (batch, number) = by;
         let result = large_result_of(outcome, 0);
         for waiting in self.batches.get_mut(&batch).into_iter().flatten() {
-            if let QueueEntry::Outcomes { number: entry_number, missing_results, outcomes } = waiting
+            if let QueueEntry::Outcomes { number: entry_number, missing_results, outcomes } =
+                waiting
                 && *entry_number == number
             {
                 let (segment, named) = &mut outcomes.outcomes;
@@ -198,7 +209,9 @@ impl<T: Clone> DeliveryQueue<T> {
     pub(super) fn start_fetches(&mut self) -> Vec<BlobRef> {
         let mut start = Vec::new();
         while let Some(blob) = self.fetch_queue.front() {
-            let Some(needed) = self.pending_blobs.get_mut(blob).filter(|needed| !needed.is_fetching) else {
+            let Some(needed) =
+                self.pending_blobs.get_mut(blob).filter(|needed| !needed.is_fetching)
+            else {
                 self.fetch_queue.pop_front();
                 continue;
             };
@@ -227,7 +240,8 @@ impl<T: Clone> DeliveryQueue<T> {
         let mut ready = Vec::new();
         for (batch, number) in needed.waiters {
             for waiting in self.batches.get_mut(&batch).into_iter().flatten() {
-                if let QueueEntry::Outcomes { number: entry_number, missing_results, outcomes } = waiting
+                if let QueueEntry::Outcomes { number: entry_number, missing_results, outcomes } =
+                    waiting
                     && *entry_number == number
                 {
                     *missing_results -= 1;

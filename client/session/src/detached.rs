@@ -1,4 +1,6 @@
-//! The state that calling threads share with the session's loop for a detached job, which is a job that outlives its program. It holds the job that this session has opened or attached to, and the outcomes read from that job.
+//! The state that calling threads share with the session's loop for a detached job, which is a job
+//! that outlives its program. It holds the job that this session has opened or attached to, and the
+//! outcomes read from that job.
 
 mod persistence;
 
@@ -25,7 +27,8 @@ pub use persistence::PlacementError;
 /// The first pause between checks whether the whole job has ended.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
 
-/// The longest pause between checks whether the job has ended. Each check makes the leader scan every batch.
+/// The longest pause between checks whether the job has ended. Each check makes the leader scan
+/// every batch.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Callers' requests about the session's job, and the responses.
@@ -49,7 +52,8 @@ struct JobTable {
     pending_events: Vec<Event>,
     /// The batches that a caller wants to read, until the session's loop picks them up.
     requested_reads: BTreeMap<BatchId, BatchReader>,
-    /// The batches being read. Outcomes of any other batch are dropped, because their reader has stopped.
+    /// The batches being read. Outcomes of any other batch are dropped, because their reader has
+    /// stopped.
     active_reads: BTreeMap<BatchId, BatchReader>,
     /// The outcomes and batch ends that the caller has not taken yet, in order.
     arrivals: VecDeque<Arrival>,
@@ -275,8 +279,9 @@ impl Session {
     /// The wait timed out, or the job or the session is gone.
     pub fn wait_for_program_stored(&self, timeout: Duration) -> Result<(), JobRequestError> {
         let coordinators = self.state().coordinator_count;
-        self.detached_job
-            .wait_for(Some(timeout), |table| (2 * table.program_copies > coordinators).then_some(()))
+        self.detached_job.wait_for(Some(timeout), |table| {
+            (2 * table.program_copies > coordinators).then_some(())
+        })
     }
 
     /// Asks the leader for the job's progress.
@@ -319,7 +324,8 @@ impl Session {
         self.update_job_table(|table| table.pending_events.push(Event::CancelJob { reason }));
     }
 
-    /// Starts reading batches of the job, each given with its number of tasks. See [`next_job_outcome`](Self::next_job_outcome).
+    /// Starts reading batches of the job, each given with its number of tasks. See
+    /// [`next_job_outcome`](Self::next_job_outcome).
     pub fn read_batches(&self, batches: impl Iterator<Item = (BatchId, u32)>) {
         self.update_job_table(|table| {
             let read = |tasks| BatchReader {
@@ -333,12 +339,15 @@ impl Session {
         });
     }
 
-    /// Waits for the next finished task of the batches being read, and returns `None` after the last one. If the session ends, each remaining task is returned with the reason for that end.
+    /// Waits for the next finished task of the batches being read, and returns `None` after the
+    /// last one. If the session ends, each remaining task is returned with the reason for that end.
     pub fn next_job_outcome(&self) -> Option<(TaskId, Settled)> {
-        // An error from `wait_for` loses no tasks: when the session ends, an end is first queued for every batch being read.
+        // An error from `wait_for` loses no tasks: when the session ends, an end is first queued
+        // for every batch being read.
         let next = self.detached_job.wait_for(None, |table| {
             let next = table.take_next_finished();
-            // Wake the loop even if this call goes on to wait, because the leader sends more outcomes only after consumed ones are acknowledged.
+            // Wake the loop even if this call goes on to wait, because the leader sends more
+            // outcomes only after consumed ones are acknowledged.
             if !table.pending_events.is_empty() {
                 self.wake_loop.notify_one();
             }

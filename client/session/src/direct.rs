@@ -1,4 +1,6 @@
-//! Opens direct links (message streams) to workers, using the connections and threads of the [`data_plane`](super::data_plane). The protocol's [`Client`](allhands_protocol::Client) decides what is sent over the links.
+//! Opens direct links (message streams) to workers, using the connections and threads of the
+//! [`data_plane`](super::data_plane). The protocol's [`Client`](allhands_protocol::Client) decides
+//! what is sent over the links.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -51,7 +53,8 @@ pub(super) struct WorkerLinks {
     session: Arc<Session>,
     /// Links that wait for a connection, by the name of the worker or relay that is being dialled.
     pending_links: BTreeMap<String, Vec<LinkRequest>>,
-    /// The latest link to each worker, by worker name: the link's job, and the async task that serves the link.
+    /// The latest link to each worker, by worker name: the link's job, and the async task that
+    /// serves the link.
     opened_links: BTreeMap<String, (JobId, AbortHandle)>,
     tasks: JoinSet<()>,
     last_link_id: u64,
@@ -69,7 +72,8 @@ impl WorkerLinks {
         self.pending_links.entry(node.to_owned()).or_default().push(order);
     }
 
-    /// Opens the links that were waiting for a connection to `node`, unless they are already open. `connection` is `None` if the node is unreachable.
+    /// Opens the links that were waiting for a connection to `node`, unless they are already open.
+    /// `connection` is `None` if the node is unreachable.
     pub(super) fn on_dial_finished(&mut self, node: &str, connection: Option<&Connection>) {
         while self.tasks.try_join_next().is_some() {}
         for order in self.pending_links.remove(node).unwrap_or_default() {

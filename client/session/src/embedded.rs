@@ -1,4 +1,6 @@
-//! The embedded cluster: a coordinator and a worker that run on the session's own thread, connected by in-memory channels. Tasks still run in separate processes, started from this program's executable.
+//! The embedded cluster: a coordinator and a worker that run on the session's own thread, connected
+//! by in-memory channels. Tasks still run in separate processes, started from this program's
+//! executable.
 //!
 //! Only cached results and the history survive the process. A change is acknowledged as soon as it
 //! is applied in memory.
@@ -40,10 +42,12 @@ use history::History;
 const SHUTDOWN_TIMEOUT: Duration =
     allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_millis(300));
 
-/// The owner name for this process's jobs and cached results. An owner normally comes from a certificate, but an embedded cluster has none.
+/// The owner name for this process's jobs and cached results. An owner normally comes from a
+/// certificate, but an embedded cluster has none.
 const OWNER_NAME: &str = "embedded";
 
-/// Why the cluster ended unexpectedly. The cause is set before the session's channel to the coordinator closes.
+/// Why the cluster ended unexpectedly. The cause is set before the session's channel to the
+/// coordinator closes.
 pub(super) type ExitCause = Rc<OnceCell<String>>;
 
 /// A cluster on this thread.
@@ -73,7 +77,8 @@ impl EmbeddedCluster {
         self.history.is_some()
     }
 
-    /// Shuts the cluster down. The executors are stopped before the directories that they write to are removed.
+    /// Shuts the cluster down. The executors are stopped before the directories that they write to
+    /// are removed.
     pub(super) async fn shut_down(self) {
         if let Some((history, server)) = self.history {
             history.finish(&server).await;
@@ -140,7 +145,8 @@ pub(super) fn start(
     command.cache = std::path::absolute(&cache_directory).ok();
     if let Some(script) = SCRIPT.get() {
         command.exe.clone_from(&script.interpreter);
-        // Executors start with the process's current environment variables. Each call then carries the environment variables that have changed since.
+        // Executors start with the process's current environment variables. Each call then carries
+        // the environment variables that have changed since.
         command.environment = Environment::Cleared(std::env::vars_os().collect());
     }
     let worker = Config {

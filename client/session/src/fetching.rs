@@ -7,7 +7,9 @@
 //!       └────── wants, fetched ───────┘
 //! ```
 //!
-//! The session's loop starts fetches, and relays messages between the fetches and the leader. The loop is always notified when a fetch or this thread ends, even on failure, so no caller waits forever.
+//! The session's loop starts fetches, and relays messages between the fetches and the leader. The
+//! loop is always notified when a fetch or this thread ends, even on failure, so no caller waits
+//! forever.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,7 +20,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
-use allhands_transfer::inquiry::{FETCH_TIMEOUT, HolderUpdates, HolderInquiry, NoHolderReason};
+use allhands_transfer::inquiry::{FETCH_TIMEOUT, HolderInquiry, HolderUpdates, NoHolderReason};
 use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Fetch, FetchError as Unfetched, Transfer};
 use allhands_transfer::obtain::{self, HolderLookup};
@@ -34,7 +36,11 @@ pub(super) enum FetchOrder {
     /// Fetch a whole result.
     FetchWhole(BlobRef),
     /// Fetch the bytes `range` of an array, and send the result to `reply`.
-    FetchRange { result: BlobRef, range: Range<u64>, reply: SyncSender<Result<BlobGuard, LoadError>> },
+    FetchRange {
+        result: BlobRef,
+        range: Range<u64>,
+        reply: SyncSender<Result<BlobGuard, LoadError>>,
+    },
     /// Cancel the fetch of a whole result.
     Cancel(BlobId),
     /// The leader has reported which nodes hold `blob`, each with whether it has the whole blob.
@@ -157,7 +163,9 @@ impl ResultFetcher {
                     task.abort();
                 }
             }
-            FetchOrder::FetchRange { result, range, reply } => self.start_range_fetch(result, range, reply),
+            FetchOrder::FetchRange { result, range, reply } => {
+                self.start_range_fetch(result, range, reply)
+            }
             FetchOrder::Holders { blob, holders } => {
                 if let Some((inquiry, _)) = self.whole_fetches.get(&blob) {
                     inquiry.publish(holders.clone());
@@ -220,7 +228,8 @@ impl ResultFetcher {
             () = join_whole_fetches(&mut self.whole_fetch_tasks, &mut self.whole_fetches, &self.session) => {}
             Some(ended) = self.range_fetch_tasks.join_next() => match ended {
                 Ok(key) => _ = self.range_fetches.remove(&key),
-                // The range fetch panicked, which closed its caller's channel. Its entry stays in `range_fetches`.
+                // The range fetch panicked, which closed its caller's channel. Its entry stays in
+                // `range_fetches`.
                 Err(error) => tracing::error!(
                     %error,
                     "a tokio task that downloads results panicked; this is a bug in allhands"
@@ -247,7 +256,8 @@ async fn join_whole_fetches(
                     session.report_fetched(blob, result.map_err(LoadError::from));
                 }
             }
-            // The fetch was cancelled, or it panicked. A panicked fetch is still listed in `open`, and its failure must be reported.
+            // The fetch was cancelled, or it panicked. A panicked fetch is still listed in `open`,
+            // and its failure must be reported.
             Some(Err(error)) => {
                 let found = open.iter().find(|(_, (_, task))| task.id() == error.id());
                 if let Some(blob) = found.map(|(blob, _)| *blob) {
@@ -293,7 +303,8 @@ async fn fetch_whole(
     check_complete(received).await?.map_err(|_| FetchError::LocalCopyMissing { blob })
 }
 
-/// Fetches the range `byte_range` of a blob into the store, or the whole blob if `byte_range` is `None`. Tries processes on this machine first, and then the nodes that the leader reports.
+/// Fetches the range `byte_range` of a blob into the store, or the whole blob if `byte_range` is
+/// `None`. Tries processes on this machine first, and then the nodes that the leader reports.
 async fn fetch_into_store(
     reference: BlobRef,
     byte_range: Option<Range<u64>>,
@@ -302,7 +313,8 @@ async fn fetch_into_store(
 ) -> Result<BlobGuard, FetchError> {
     let BlobRef { id: blob, bytes: blob_bytes } = reference;
     if let Some(neighbours) = neighbours
-        && let Some(in_use) = neighbours.fetch(reference, byte_range.clone().unwrap_or(0..blob_bytes)).await
+        && let Some(in_use) =
+            neighbours.fetch(reference, byte_range.clone().unwrap_or(0..blob_bytes)).await
     {
         return Ok(BlobGuard::new(in_use));
     }

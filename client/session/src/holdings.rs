@@ -1,13 +1,18 @@
-//! The blobs that this process holds for a remote cluster. A blob is either in the process's own store, or is a user's file that is served in place. A blob is offered to the cluster while an [`OfferGuard`] for it exists. Array handles and calls hold such guards, and so does the session if tasks have passed the blob to further calls.
+//! The blobs that this process holds for a remote cluster. A blob is either in the process's own
+//! store, or is a user's file that is served in place. A blob is offered to the cluster while an
+//! [`OfferGuard`] for it exists. Array handles and calls hold such guards, and so does the session
+//! if tasks have passed the blob to further calls.
 //!
-//! The store is in a temporary directory, which is removed on drop. If the program is killed, the user's next program removes the directory. Nothing has to survive: a program's blobs are needed only while it runs, and workers have their own copies for a [detached](super::detached) job.
+//! The store is in a temporary directory, which is removed on drop. If the program is killed, the
+//! user's next program removes the directory. Nothing has to survive: a program's blobs are needed
+//! only while it runs, and workers have their own copies for a [detached](super::detached) job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use allhands_calls::arrays::transport::{BlobPinner, BlobOfferGuard};
+use allhands_calls::arrays::transport::{BlobOfferGuard, BlobPinner};
 use allhands_calls::outcomes::FetchedBlob;
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
 use allhands_common::chain::chain;
@@ -42,13 +47,15 @@ struct HoldingsInner {
 struct Inventory {
     /// The number of guards on each offered blob.
     offer_counts: BTreeMap<BlobId, usize>,
-    /// The user's files that are served in place, by the hash of their content. Several files may have the same content.
+    /// The user's files that are served in place, by the hash of their content. Several files may
+    /// have the same content.
     files_in_place: BTreeMap<BlobId, Vec<Arc<FileInPlace>>>,
     /// Blobs whose files were reported to the cluster as changed.
     reported_changed: BTreeSet<BlobId>,
     /// The number of guards on each result from a worker.
     received_counts: BTreeMap<BlobId, usize>,
-    /// The number of `put` calls in progress. Such a call may be using a blob that is not offered yet, which must not be removed.
+    /// The number of `put` calls in progress. Such a call may be using a blob that is not offered
+    /// yet, which must not be removed.
     puts_in_progress: usize,
     /// Blobs that are no longer offered, and are to be removed.
     to_remove: BTreeSet<BlobId>,
@@ -142,7 +149,8 @@ impl Holdings {
         self.offer(blob_ref_of(blob.manifest()), Some(blob), None)
     }
 
-    /// Offers a file to the cluster without copying it into the store. The file is hashed now, unless its hash is known. Its chunks are read again when workers request them.
+    /// Offers a file to the cluster without copying it into the store. The file is hashed now,
+    /// unless its hash is known. Its chunks are read again when workers request them.
     pub fn offer_file(&self, file: Arc<FileInPlace>) -> Result<OfferGuard, HoldError> {
         let manifest = file.manifest()?;
         self.offer(blob_ref_of(&manifest), None, Some(file))
@@ -156,7 +164,9 @@ impl Holdings {
     ) -> Result<OfferGuard, HoldError> {
         let blob = reference.id;
         let mut inventory = self.0.inventory();
-        if inventory.offer_counts.len() >= SESSION_OFFERS_MAX && !inventory.offer_counts.contains_key(&blob) {
+        if inventory.offer_counts.len() >= SESSION_OFFERS_MAX
+            && !inventory.offer_counts.contains_key(&blob)
+        {
             inventory.to_remove.extend(stored_blob.map(|stored| stored.id()));
             return Err(HoldError::TooManyOffers);
         }
@@ -203,7 +213,8 @@ impl HoldingsInner {
     fn remove_unoffered(&self, mut inventory: MutexGuard<'_, Inventory>) {
         let mut removed = Vec::new();
         for blob in std::mem::take(&mut inventory.to_remove) {
-            // The blob is still in use as a fetched result. Dropping its last `ReceivedBlob` marks it for removal again.
+            // The blob is still in use as a fetched result. Dropping its last `ReceivedBlob` marks
+            // it for removal again.
             if inventory.received_counts.contains_key(&blob) {
                 continue;
             }
@@ -249,7 +260,8 @@ impl Holdings {
 }
 
 impl ReceivedBlob {
-    /// Returns the blob if it is complete in the local store. If a user's file has the same content, that file is copied into the store first, which blocks.
+    /// Returns the blob if it is complete in the local store. If a user's file has the same
+    /// content, that file is copied into the store first, which blocks.
     pub(super) fn complete_blob(&mut self) -> Result<Option<&Blob>, HoldError> {
         let shared = &self.holdings.0;
         if self.blob.is_none() {
@@ -281,7 +293,8 @@ impl ReceivedBlob {
         stored(range.clone()).or_else(|| copied(range))
     }
 
-    /// Copies the range `bytes` into the store from a user's file with the same content. A copy is needed because the file may change, whereas a result must not.
+    /// Copies the range `bytes` into the store from a user's file with the same content. A copy is
+    /// needed because the file may change, whereas a result must not.
     fn copy_from_file(&self, bytes: Range<u64>) -> Option<InUse> {
         let LentBlob { manifest, file, .. } = self.holdings.lend_file(self.id)?;
         let blob = self.holdings.0.store.reserve_part(&manifest, 0..0).ok()?;
@@ -460,13 +473,16 @@ impl Holdings {
         Some(all_chunks(&*file.manifest().ok()?))
     }
 
-    /// Handles a failed read of a user's file; to the requester, the data appears to be missing. If the file has changed and there is no other copy, this tells the cluster, so that no task waits for the blob.
+    /// Handles a failed read of a user's file; to the requester, the data appears to be missing. If
+    /// the file has changed and there is no other copy, this tells the cluster, so that no task
+    /// waits for the blob.
     fn handle_read_error(&self, blob: BlobId, file: &FileInPlace, error: &InPlaceError) {
         let shared = &self.0;
         let mut inventory = shared.inventory();
         let is_whole = |other: &Arc<FileInPlace>| other.check_unchanged().is_ok();
-        let is_there = inventory.files_in_place.get(&blob).is_some_and(|files| files.iter().any(is_whole))
-            || shared.store.has_complete(&blob);
+        let is_there =
+            inventory.files_in_place.get(&blob).is_some_and(|files| files.iter().any(is_whole))
+                || shared.store.has_complete(&blob);
         let is_changed = matches!(error, InPlaceError::Changed { .. });
         if !is_changed || is_there || !inventory.offer_counts.contains_key(&blob) {
             let error = chain(error);

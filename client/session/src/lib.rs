@@ -1,8 +1,15 @@
 //! A session: this process's connection to a cluster, and the thread that runs it.
 //!
-//! [`Client`](allhands_protocol::Client) decides what to send. The session's event loop ([`run`]) owns the links and clocks, and carries out the client's actions. The loop runs wherever `spawn_local` works. An embedded cluster shares the loop's thread, because waking another thread would double the cost of a short call. A caller submits a batch through an [`outbox`](allhands_calls::outbox), and receives the outcomes in an [`inbox`](allhands_calls::inbox). Callers queue their changes in the session, and one wake-up of the loop handles all queued changes.
+//! [`Client`](allhands_protocol::Client) decides what to send. The session's event loop ([`run`])
+//! owns the links and clocks, and carries out the client's actions. The loop runs wherever
+//! `spawn_local` works. An embedded cluster shares the loop's thread, because waking another thread
+//! would double the cost of a short call. A caller submits a batch through an
+//! [`outbox`](allhands_calls::outbox), and receives the outcomes in an
+//! [`inbox`](allhands_calls::inbox). Callers queue their changes in the session, and one wake-up of
+//! the loop handles all queued changes.
 //!
-//! Nothing here survives the process. The cluster drops a disconnected program's state when the program's lease expires.
+//! Nothing here survives the process. The cluster drops a disconnected program's state when the
+//! program's lease expires.
 
 mod append;
 pub mod blobs;
@@ -82,7 +89,8 @@ pub struct EmbeddedConfig {
     pub cache_dir: PathBuf,
     /// The size limit of the result cache.
     pub cache_bytes: u64,
-    /// The command-line arguments with which this program is started as an executor. Normally these are the program's own arguments. In a test binary, they select a single `#[allhands::test]`.
+    /// The command-line arguments with which this program is started as an executor. Normally these
+    /// are the program's own arguments. In a test binary, they select a single `#[allhands::test]`.
     pub executor_arguments: Vec<OsString>,
 }
 
@@ -95,7 +103,8 @@ pub struct Session {
     task_plans: Mutex<plan::PlanTotals>,
     /// Wakes the session's loop.
     wake_loop: Notify,
-    /// Wakes the threads that wait until a leader first accepts the session, or until connecting fails.
+    /// Wakes the threads that wait until a leader first accepts the session, or until connecting
+    /// fails.
     attach_changed: Condvar,
     /// The cluster's number of slots, as the leader last reported it.
     slots: AtomicU32,
@@ -108,7 +117,8 @@ pub struct Session {
     /// The number of handles on blobs that workers keep for this process.
     pin_count: AtomicU32,
     worker_names: Mutex<WorkerNames>,
-    /// Limits the memory used for lineage, the arguments that are kept so that tasks with lost results can be rerun.
+    /// Limits the memory used for lineage, the arguments that are kept so that tasks with lost
+    /// results can be rerun.
     lineage_budget: lineage::MemoryBudget,
     /// Receivers of the tasks' log lines and progress.
     pub listeners: Listeners,
@@ -130,7 +140,8 @@ type RecomputeResult = Result<(), String>;
 struct State {
     /// Batches with changes that the loop has not seen.
     changed_outboxes: Vec<Arc<Outbox>>,
-    /// The changes to offered blobs that the loop has not handled yet, in order. `None` withdraws an offer.
+    /// The changes to offered blobs that the loop has not handled yet, in order. `None` withdraws
+    /// an offer.
     offer_changes: Vec<(BlobId, Option<Offer>)>,
     /// Tells the data plane which workers to dial.
     dial_sender: Option<mpsc::Sender<DialRequest>>,
@@ -140,7 +151,8 @@ struct State {
     fetch_sender: Option<mpsc::UnboundedSender<FetchOrder>>,
     /// The queued events that start or cancel a query to the leader about which nodes hold a blob.
     holder_queries: Vec<Event>,
-    /// The pins that the loop has yet to send. Each makes workers keep a blob that this process has a new handle on.
+    /// The pins that the loop has yet to send. Each makes workers keep a blob that this process has
+    /// a new handle on.
     pending_pins: Vec<KeepRequest>,
     /// The blobs whose handles were dropped, and whose pins the loop has yet to release.
     pending_unpins: Vec<BlobId>,
@@ -150,7 +162,8 @@ struct State {
     written_arrivals: Vec<outputs::Arrival>,
     /// Lost blobs to recompute, each with the channel for the response.
     recompute_requests: Vec<(BlobId, SyncSender<RecomputeResult>)>,
-    /// The stamps (identifiers) of file trees, for which the loop has yet to ask all workers whether they see the files.
+    /// The stamps (identifiers) of file trees, for which the loop has yet to ask all workers
+    /// whether they see the files.
     tree_probes: Vec<String>,
     /// Whether the last handle on the cluster was dropped, so that the loop must end.
     is_closing: bool,
@@ -237,7 +250,8 @@ impl Session {
         self.state().dial_sender = Some(dials);
     }
 
-    /// Asks the data plane to dial a worker. If the queue is full, the request is dropped, and the worker asks again later.
+    /// Asks the data plane to dial a worker. If the queue is full, the request is dropped, and the
+    /// worker asks again later.
     fn request_dial(&self, order: DialRequest) {
         _ = self.state().dial_sender.as_ref().map(|dials| dials.try_send(order));
     }
@@ -353,9 +367,17 @@ impl Session {
             self.warn_if_cache_unusable();
         }
         let CacheHit { tag, codec, value: bytes, blobs } = found?;
-        let arrays =
-            blobs.into_iter().map(|blob| Mapping::from_task_result(StoredBlob::local(cluster, blob)));
-        Some(Outcome { tag, codec, bytes, arguments: None, arrays: arrays.collect(), error_text: None })
+        let arrays = blobs
+            .into_iter()
+            .map(|blob| Mapping::from_task_result(StoredBlob::local(cluster, blob)));
+        Some(Outcome {
+            tag,
+            codec,
+            bytes,
+            arguments: None,
+            arrays: arrays.collect(),
+            error_text: None,
+        })
     }
 
     /// Returns `None`: without an embedded cluster there is no local cache.
@@ -387,7 +409,8 @@ impl Session {
         self.slots.load(Ordering::Relaxed)
     }
 
-    /// Asks an embedded cluster to run `slots` tasks at once. This has no effect on a remote cluster.
+    /// Asks an embedded cluster to run `slots` tasks at once. This has no effect on a remote
+    /// cluster.
     pub fn resize(&self, slots: u32) {
         self.wanted_slots.send_replace(slots.max(1));
     }
@@ -395,7 +418,8 @@ impl Session {
     /// Waits until a leader first accepts the session.
     ///
     /// # Errors
-    /// No leader accepted the session in time, or every address has failed permanently. The error has the cause for each address.
+    /// No leader accepted the session in time, or every address has failed permanently. The error
+    /// has the cause for each address.
     pub fn wait_attached(&self, timeout: Duration) -> Result<(), Vec<Option<NoLink>>> {
         let until = Instant::now() + timeout;
         let mut state = self.state();

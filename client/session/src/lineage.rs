@@ -1,7 +1,10 @@
 //! Lineage: everything needed to rerun a task whose output was lost with a worker.
 //! `shell/lineage.rs` does the rerun.
 //!
-//! A handle on an array holds the array's lineage, and the session holds the lineage of each undelivered large result. A lineage in turn keeps alive the values that the task's arguments refer to. Lineage is kept in this process's memory, within a budget. Results produced while the budget is used up cannot be recomputed.
+//! A handle on an array holds the array's lineage, and the session holds the lineage of each
+//! undelivered large result. A lineage in turn keeps alive the values that the task's arguments
+//! refer to. Lineage is kept in this process's memory, within a budget. Results produced while the
+//! budget is used up cannot be recomputed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -104,8 +107,10 @@ impl Lineage {
             Some(StandIn::Outcomes(filling)) => filling.tasks,
             Some(StandIn::Blob(_)) | None => Vec::new(),
         };
-        // The task has already run once with these dependencies, so any returned value is acceptable, even an `Err`.
-        let dependency = |target| Dependency { dependent_index: 0, target, kind: DependencyKind::ValueOrErr };
+        // The task has already run once with these dependencies, so any returned value is
+        // acceptable, even an `Err`.
+        let dependency =
+            |target| Dependency { dependent_index: 0, target, kind: DependencyKind::ValueOrErr };
         (0..arity).filter(stands_in).flat_map(outcomes).map(dependency).collect()
     }
 }

@@ -1,4 +1,6 @@
-//! The session's links to the coordinators. [`dial`](allhands_common::net::dial) keeps the links connected, and this module turns their events into [`LinkEvent`]s. The queue of outgoing messages is bounded by the session's limit on uncommitted data.
+//! The session's links to the coordinators. [`dial`](allhands_common::net::dial) keeps the links
+//! connected, and this module turns their events into [`LinkEvent`]s. The queue of outgoing
+//! messages is bounded by the session's limit on uncommitted data.
 
 use std::cell::{Cell, RefCell};
 use std::future::{pending, ready};
@@ -83,10 +85,12 @@ impl Links {
         self.tasks.borrow_mut().push(tokio::task::spawn_local(task));
     }
 
-    /// Keeps a link to the coordinator at `address` until the session ends. At that point a connected link flushes its queue, and a connection attempt is abandoned.
+    /// Keeps a link to the coordinator at `address` until the session ends. At that point a
+    /// connected link flushes its queue, and a connection attempt is abandoned.
     async fn maintain_link(self: Rc<Self>, peer: Peer, address: HostPort) {
         let endpoint = self.endpoint.clone();
-        let dialler = Dialler { endpoint, address, purpose: Purpose::Client, build_version: BUILD_VERSION };
+        let dialler =
+            Dialler { endpoint, address, purpose: Purpose::Client, build_version: BUILD_VERSION };
         let is_connected = Cell::new(false);
         let keeping = dialler.keep_connected(|event| {
             let duplicate = match &event {

@@ -1,4 +1,7 @@
-//! Passes notes (tasks' log lines and progress reports) to the program's callbacks. Each callback has its own thread, so a slow callback blocks nothing else. Without callbacks, log lines become `tracing` events. This module also prints what tasks write to standard output and standard error.
+//! Passes notes (tasks' log lines and progress reports) to the program's callbacks. Each callback
+//! has its own thread, so a slow callback blocks nothing else. Without callbacks, log lines become
+//! `tracing` events. This module also prints what tasks write to standard output and standard
+//! error.
 
 use std::io;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
@@ -16,7 +19,8 @@ const QUEUED_NOTES_MAX: usize = 1024;
 pub struct Listeners {
     callbacks: Mutex<Vec<SyncSender<Note>>>,
     printer: Mutex<Option<Printer>>,
-    /// Each note that waits for the printer holds a clone of this `Arc`, so the strong count gives the queue's length.
+    /// Each note that waits for the printer holds a clone of this `Arc`, so the strong count gives
+    /// the queue's length.
     pending_prints: Arc<()>,
 }
 
@@ -37,7 +41,8 @@ impl Listeners {
         Ok(())
     }
 
-    /// Prints the notes that carry task output, and passes the rest to the callbacks, or to `tracing` if there are none.
+    /// Prints the notes that carry task output, and passes the rest to the callbacks, or to
+    /// `tracing` if there are none.
     pub fn dispatch(&self, mut notes: Vec<Note>) {
         notes.retain(|note| !self.print_if_output(note));
         let mut listeners = lock(&self.callbacks);
@@ -67,7 +72,10 @@ impl Listeners {
             let is_stderr = stream == "stderr";
             let bytes = format!("{text}\n").into();
             let waits = Arc::clone(&self.pending_prints);
-            self.print(Piece { stream_id: 0, is_stderr, flushes_partial_line: true, bytes }, || drop(waits));
+            self.print(
+                Piece { stream_id: 0, is_stderr, flushes_partial_line: true, bytes },
+                || drop(waits),
+            );
         }
         true
     }

@@ -1,4 +1,6 @@
-//! Builds warnings when remote tasks have [looked up](allhands_calls::lookups) files or environment variables that only this program has. The checks read the disk, so they run on the thread that writes output files.
+//! Builds warnings when remote tasks have [looked up](allhands_calls::lookups) files or environment
+//! variables that only this program has. The checks read the disk, so they run on the thread that
+//! writes output files.
 
 use std::path::{Path, PathBuf};
 
@@ -10,14 +12,16 @@ use crate::data_plane::trees;
 use crate::libraries;
 use crate::program::SCRIPT;
 
-/// The environment variables that describe a machine, a terminal or a login. Libraries routinely read them, so reading one causes no warning. `*` matches any text.
+/// The environment variables that describe a machine, a terminal or a login. Libraries routinely
+/// read them, so reading one causes no warning. `*` matches any text.
 const MACHINE_ENV_PATTERNS: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
     FORCE_COLOR JPY_* KMP_* LANG LANGUAGE LC_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL MAMBA_* \
     MPLBACKEND NO_COLOR OLDPWD PAGER PIP_* PYCHARM* PYDEVD* PYENV_* PYTEST_* PYTHON* PY_COLORS \
     RUST_* SHELL SHLVL SSH_* SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP TZ USERNAME UV_* \
     VIRTUAL_ENV* VISUAL VSCODE_* WAYLAND_DISPLAY *_CA_BUNDLE *_PROXY *_proxy";
 
-/// Returns the topic and the text of a warning about a file that a task has accessed, or `None` if no warning is needed. `is_output` tells whether a path is a declared output.
+/// Returns the topic and the text of a warning about a file that a task has accessed, or `None` if
+/// no warning is needed. `is_output` tells whether a path is a declared output.
 pub(crate) fn file_warning(
     lookup: &Lookup,
     is_output: impl Fn(&Path) -> bool,
@@ -90,7 +94,8 @@ pub(crate) fn file_warning(
     }
 }
 
-/// Returns a warning if the environment variable `name`, which a task has found unset, is set in this program.
+/// Returns a warning if the environment variable `name`, which a task has found unset, is set in
+/// this program.
 pub(crate) fn env_variable_warning(name: &str) -> Option<String> {
     if name == "*" {
         return whole_environment_warning();
@@ -126,7 +131,8 @@ fn is_machine_variable(name: &str) -> bool {
         Some((start, end)) => name.starts_with(start) && name.ends_with(end),
         None => name == pattern,
     };
-    variables::is_machine_specific(name.as_bytes()) || MACHINE_ENV_PATTERNS.split(' ').any(matches_name)
+    variables::is_machine_specific(name.as_bytes())
+        || MACHINE_ENV_PATTERNS.split(' ').any(matches_name)
 }
 
 /// Makes `path` relative to the working directory, if it is inside it.
@@ -139,11 +145,14 @@ fn option_hint(what: &str, path: &Path) -> String {
     lookups::option_hint(what, path, SCRIPT.get().is_none())
 }
 
-/// Appends advice on how to send the file at `path` to workers, and returns the warning's topic and text. For a file under the working directory, the advice names its top-level entry there.
+/// Appends advice on how to send the file at `path` to workers, and returns the warning's topic and
+/// text. For a file under the working directory, the advice names its top-level entry there.
 fn with_advice(path: &Path, what: String) -> (String, String) {
     let near = display_path(path);
-    // If the user already sends a directory that contains this file, the file was filtered out on purpose. It is sent only if the user lists the file itself.
-    let is_alone = near.is_absolute() || trees::listed_user_files().iter().any(|it| path.starts_with(it));
+    // If the user already sends a directory that contains this file, the file was filtered out on
+    // purpose. It is sent only if the user lists the file itself.
+    let is_alone =
+        near.is_absolute() || trees::listed_user_files().iter().any(|it| path.starts_with(it));
     let name = near.iter().next().filter(|_| !is_alone).map_or(near.as_path(), Path::new);
     let about = name.parent().filter(|_| name.is_absolute()).unwrap_or(name);
     let cause =

@@ -1,4 +1,6 @@
-//! The thread that writes the [output files](allhands_calls::outputs) of tasks into the program's directory. Outcomes pass through this thread on their way to the caller. So a task's files, and any warnings about missing files, arrive before the task's result.
+//! The thread that writes the [output files](allhands_calls::outputs) of tasks into the program's
+//! directory. Outcomes pass through this thread on their way to the caller. So a task's files, and
+//! any warnings about missing files, arrive before the task's result.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,7 +21,8 @@ use allhands_common::segment::Segment;
 
 use crate::warnings::Warnings;
 
-/// An item from the cluster that passes through the writer thread on its way to a caller. Outcomes carry the arrays that they refer to.
+/// An item from the cluster that passes through the writer thread on its way to a caller. Outcomes
+/// carry the arrays that they refer to.
 #[derive(Debug)]
 pub(super) enum Arrival {
     Outcomes {
@@ -32,7 +35,8 @@ pub(super) enum Arrival {
     AwaitedOutcome(OutcomeReply, Vec<Arc<Mapping>>),
     /// The end of a batch, which must not overtake its outcomes.
     End(BatchId, BatchEnd),
-    /// The files that tasks have tried to access. They are checked for warnings before those tasks' outcomes are delivered.
+    /// The files that tasks have tried to access. They are checked for warnings before those tasks'
+    /// outcomes are delivered.
     Lookups(Vec<Lookup>),
 }
 
@@ -45,7 +49,9 @@ pub(super) enum WriterCommand {
     Write(Arrival),
 }
 
-/// Starts the writer thread, which exits when the returned sender is dropped. `done` receives each arrival after its files are written, in order. The leader's flow control limits how many arrivals are queued.
+/// Starts the writer thread, which exits when the returned sender is dropped. `done` receives each
+/// arrival after its files are written, in order. The leader's flow control limits how many
+/// arrivals are queued.
 pub(super) fn start(
     warnings: Arc<Warnings>,
     done: impl Fn(Arrival) + Send + 'static,
@@ -58,7 +64,9 @@ pub(super) fn start(
                 WriterCommand::AllowPaths(outputs) => receiver.allow(outputs),
                 WriterCommand::OpenBatch(batch) => receiver.on_batch_opened(batch),
                 WriterCommand::CloseBatch(batch) => receiver.on_batch_ended(batch),
-                WriterCommand::Write(arrival) => done(process_arrival(&mut receiver, &warnings, arrival)),
+                WriterCommand::Write(arrival) => {
+                    done(process_arrival(&mut receiver, &warnings, arrival))
+                }
             }
         }
     };
@@ -66,7 +74,11 @@ pub(super) fn start(
     Ok(orders)
 }
 
-fn process_arrival(receiver: &mut OutputReceiver, warnings: &Warnings, mut arrival: Arrival) -> Arrival {
+fn process_arrival(
+    receiver: &mut OutputReceiver,
+    warnings: &Warnings,
+    mut arrival: Arrival,
+) -> Arrival {
     match &mut arrival {
         Arrival::Outcomes { batch, range, segment, arrays } => {
             let first = TaskId { batch: *batch, index: range.start };
@@ -77,17 +89,22 @@ fn process_arrival(receiver: &mut OutputReceiver, warnings: &Warnings, mut arriv
         }
         Arrival::AwaitedOutcome(given, named) => {
             let outcome = Segment::parse(given.outcome.bytes.clone()).map_err(|it| it.to_string());
-            let written = outcome.and_then(|it| write_output_files(receiver, given.awaited.task, it, named));
-            // On failure the outcome becomes an empty segment, which the caller then reports as damaged.
+            let written =
+                outcome.and_then(|it| write_output_files(receiver, given.awaited.task, it, named));
+            // On failure the outcome becomes an empty segment, which the caller then reports as
+            // damaged.
             given.outcome = written.map(|it| it.bytes().clone()).unwrap_or_default().into();
         }
         Arrival::End(..) => {}
-        Arrival::Lookups(lookups) => warnings.warn_about_files(lookups, |path| receiver.is_output(path)),
+        Arrival::Lookups(lookups) => {
+            warnings.warn_about_files(lookups, |path| receiver.is_output(path))
+        }
     }
     arrival
 }
 
-/// Writes the output files of `outcomes`. Large archives of files are removed from `arrays`, so that workers can delete them.
+/// Writes the output files of `outcomes`. Large archives of files are removed from `arrays`, so
+/// that workers can delete them.
 fn write_output_files(
     receiver: &mut OutputReceiver,
     first: TaskId,

@@ -1,4 +1,5 @@
-//! Tracks how many tasks a program expects to submit in total, and how the program exits. Both appear in the job's status.
+//! Tracks how many tasks a program expects to submit in total, and how the program exits. Both
+//! appear in the job's status.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -14,13 +15,15 @@ pub(super) struct PlanTotals {
     expected_tasks: u128,
     /// The number of plans of unknown size.
     unknown_size_plans: usize,
-    /// Increases with each new job of the session, so that older plans are ignored. A session gets a new job after its lease expires.
+    /// Increases with each new job of the session, so that older plans are ignored. A session gets
+    /// a new job after its lease expires.
     generation: u32,
     /// The number of single calls that were submitted in earlier jobs.
     calls_in_earlier_jobs: u64,
 }
 
-/// The expected number of tasks from one source of calls, such as a `Parallel`. A known number stays in the job's total after the plan is dropped.
+/// The expected number of tasks from one source of calls, such as a `Parallel`. A known number
+/// stays in the job's total after the plan is dropped.
 #[derive(Debug)]
 pub struct Plan {
     session: Arc<Session>,
@@ -74,17 +77,26 @@ impl Session {
 
     /// Creates a plan with zero tasks.
     pub fn plan(self: &Arc<Self>) -> Plan {
-        Plan { session: Arc::clone(self), generation: self.plans().generation, expected_tasks: Some(0) }
+        Plan {
+            session: Arc::clone(self),
+            generation: self.plans().generation,
+            expected_tasks: Some(0),
+        }
     }
 
     /// Resets the plans for a new job.
     pub(super) fn reset_plans(&self) {
         let calls_in_earlier_jobs = self.submits.total_calls();
         let mut plans = self.plans();
-        *plans = PlanTotals { generation: plans.generation + 1, calls_in_earlier_jobs, ..PlanTotals::default() };
+        *plans = PlanTotals {
+            generation: plans.generation + 1,
+            calls_in_earlier_jobs,
+            ..PlanTotals::default()
+        };
     }
 
-    /// The job's expected total: the tasks of all plans, plus the calls that were submitted one by one. Returns `None` while any plan's size is unknown.
+    /// The job's expected total: the tasks of all plans, plus the calls that were submitted one by
+    /// one. Returns `None` while any plan's size is unknown.
     pub(super) fn planned_tasks(&self) -> Option<u64> {
         let submitted = self.submits.total_calls();
         let plans = self.plans();

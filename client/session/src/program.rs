@@ -1,6 +1,8 @@
-//! Describes the user's executable to the cluster, and reads its bytes when a coordinator requests them.
+//! Describes the user's executable to the cluster, and reads its bytes when a coordinator requests
+//! them.
 //!
-//! The file is opened only once, so rebuilding the program while it runs has no effect: the hash and the uploaded bytes always match the running process.
+//! The file is opened only once, so rebuilding the program while it runs has no effect: the hash
+//! and the uploaded bytes always match the running process.
 
 use std::fs::File;
 use std::io::{self, Seek, Write};
@@ -19,7 +21,8 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::libraries;
 
-/// A launcher script that is sent instead of the executable when an interpreter, such as Python, has loaded this library.
+/// A launcher script that is sent instead of the executable when an interpreter, such as Python,
+/// has loaded this library.
 #[derive(Debug)]
 pub struct Script {
     /// The program's display name.
@@ -28,11 +31,13 @@ pub struct Script {
     pub text: String,
     /// The interpreter that an embedded cluster starts to run tasks.
     pub interpreter: PathBuf,
-    /// Whether the script needs no native code from this machine, and so runs on any CPU architecture.
+    /// Whether the script needs no native code from this machine, and so runs on any CPU
+    /// architecture.
     pub is_portable: bool,
 }
 
-/// The launcher script. If this process is an interpreter, the script is set before the first session starts.
+/// The launcher script. If this process is an interpreter, the script is set before the first
+/// session starts.
 pub static SCRIPT: OnceLock<Script> = OnceLock::new();
 
 /// The name of a session's own job, if a script has chosen one.
@@ -42,7 +47,8 @@ pub static JOB_NAME: Mutex<Option<String>> = Mutex::new(None);
 #[derive(Debug)]
 pub struct Executable {
     file: File,
-    /// The list of the file's chunk hashes. It is `None` for an embedded cluster, which does not fetch the file.
+    /// The list of the file's chunk hashes. It is `None` for an embedded cluster, which does not
+    /// fetch the file.
     manifest: Option<Manifest>,
     pub program: Program,
 }
@@ -72,7 +78,9 @@ impl Executable {
         Ok(Self { file, manifest: Some(manifest), program })
     }
 
-    /// Opens the executable for the embedded cluster, which starts the running file directly. The program's id is derived from the file's metadata, so the file need not be read before the first task.
+    /// Opens the executable for the embedded cluster, which starts the running file directly. The
+    /// program's id is derived from the file's metadata, so the file need not be read before the
+    /// first task.
     ///
     /// # Errors
     /// The file or its metadata cannot be read.
@@ -102,7 +110,8 @@ impl Executable {
             Piece::Manifest => encode_manifest(manifest),
             Piece::Chunk(chunk) => read_chunk(&self.file, chunk),
             Piece::Compressed { chunk, base } => {
-                // If the base (an earlier build) is unavailable, compress without it. The coordinator can still decompress the chunk using the base.
+                // If the base (an earlier build) is unavailable, compress without it. The
+                // coordinator can still decompress the chunk using the base.
                 let base = base.and_then(|base| builds.open(base).ok());
                 compress(&self.file, chunk, base.as_ref())
                     .or_else(|_| compress(&self.file, chunk, None))
@@ -110,13 +119,15 @@ impl Executable {
         }
     }
 
-    /// Saves a copy of the executable, so that the next build can be uploaded as a delta against it. This blocks.
+    /// Saves a copy of the executable, so that the next build can be uploaded as a delta against
+    /// it. This blocks.
     pub(crate) fn save_copy(&self, builds: &Builds) -> io::Result<()> {
         builds.save_copy(self.program.id, &self.file)
     }
 }
 
-/// Returns an id for this build. It is the executable's content hash, combined with the hashes of the program's shared libraries, if any. The files are read only once.
+/// Returns an id for this build. It is the executable's content hash, combined with the hashes of
+/// the program's shared libraries, if any. The files are read only once.
 pub fn own_build_id() -> Option<ProgramId> {
     static ID: LazyLock<Option<ProgramId>> = LazyLock::new(|| {
         let of_file = |path: &Path| Some(id_of(&manifest_of(&File::open(path).ok()?).ok()?));

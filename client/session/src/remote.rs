@@ -1,4 +1,5 @@
-//! This process's handle on an array that a task has produced, and that is stored on a remote worker.
+//! This process's handle on an array that a task has produced, and that is stored on a remote
+//! worker.
 //!
 //! While a [`RemoteArray`] exists, the leader makes workers keep the array. Chunks are fetched only
 //! when they are read, and then stay in this process's store for later reads.
@@ -25,7 +26,8 @@ use crate::lineage::{Lineage, NO_LINEAGE_MESSAGE};
 pub struct RemoteArray {
     reference: BlobRef,
     producer: Producer,
-    /// What is needed to rerun the task if the array is lost. It is `None` if the task cannot be rerun.
+    /// What is needed to rerun the task if the array is lost. It is `None` if the task cannot be
+    /// rerun.
     lineage: Option<Arc<Lineage>>,
     /// Why a rerun failed to restore the array.
     rerun_error: OnceLock<String>,
@@ -44,7 +46,8 @@ pub struct Producer {
 }
 
 impl RemoteArray {
-    /// The caller must already have reserved a pin for the array in the session. Dropping the `RemoteArray` releases that pin.
+    /// The caller must already have reserved a pin for the array in the session. Dropping the
+    /// `RemoteArray` releases that pin.
     pub fn new(
         reference: BlobRef,
         producer: Producer,
@@ -130,7 +133,9 @@ impl RemoteArray {
         };
         let name = self.data_plane.session().worker_names().name(worker);
         let name = name.unwrap_or_else(|| worker.to_string());
-        format!("the array ({bytes} bytes) that execution {batch}:{task_index} stored on worker {name}")
+        format!(
+            "the array ({bytes} bytes) that execution {batch}:{task_index} stored on worker {name}"
+        )
     }
 }
 
@@ -169,7 +174,8 @@ fn with_remote_array<R>(
     remote.downcast_ref().map(inspect)
 }
 
-/// Returns the lineage of the array `id`, or the reason why its task cannot be rerun. Returns `None` if this process has no handle on the array.
+/// Returns the lineage of the array `id`, or the reason why its task cannot be rerun. Returns
+/// `None` if this process has no handle on the array.
 pub(super) fn lineage_for(cluster: ClusterId, id: &BlobId) -> Option<Result<Arc<Lineage>, String>> {
     with_remote_array(cluster, id, |remote| remote.lineage().cloned())
 }

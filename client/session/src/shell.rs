@@ -46,7 +46,8 @@ use crate::direct::LinkRequest;
 use crate::notice::notice;
 use crate::outputs::Arrival;
 
-/// How often partly filled segments of calls are checked. A segment is sent at its second check, so calls wait at most 5 ms, below what a user would notice.
+/// How often partly filled segments of calls are checked. A segment is sent at its second check, so
+/// calls wait at most 5 ms, below what a user would notice.
 const FLUSH_INTERVAL: Duration = Duration::from_micros(2_500);
 
 /// The deadline when no timer is due.
@@ -136,7 +137,8 @@ pub async fn run(session: Arc<Session>, parameters: LoopParameters) {
                 armed = NEVER;
             }
         }
-        // The timer is only ever moved earlier. If it fires too early, it is simply set again, so postponing a deadline costs nothing.
+        // The timer is only ever moved earlier. If it fires too early, it is simply set again, so
+        // postponing a deadline costs nothing.
         let next = shell.next_alarm();
         if next < armed {
             shell.set_alarm(alarm.as_mut(), next);
@@ -149,9 +151,13 @@ impl Drop for Shell {
     /// Wakes every waiter, whether or not the loop ended normally.
     fn drop(&mut self) {
         let mut state = self.session.state();
-        let end = state.end_reason.insert(self.end_reason.take().unwrap_or(BatchEnd::Closed)).clone();
+        let end =
+            state.end_reason.insert(self.end_reason.take().unwrap_or(BatchEnd::Closed)).clone();
         let notes = std::mem::take(&mut state.changed_outboxes);
-        let unseen = (std::mem::take(&mut state.recompute_requests), std::mem::take(&mut state.written_arrivals));
+        let unseen = (
+            std::mem::take(&mut state.recompute_requests),
+            std::mem::take(&mut state.written_arrivals),
+        );
         drop(state);
         drop(unseen);
         self.session.attach_changed.notify_all();
@@ -173,7 +179,8 @@ impl Shell {
         session: Arc<Session>,
         parameters: LoopParameters,
     ) -> (Self, UnboundedReceiver<LinkEvent>) {
-        let LoopParameters { config, executable, blobs, coordinator_count, link_events } = parameters;
+        let LoopParameters { config, executable, blobs, coordinator_count, link_events } =
+            parameters;
         {
             let mut state = session.state();
             state.link_errors = vec![None; coordinator_count];
@@ -265,7 +272,9 @@ impl Shell {
             let blobs: Vec<Offer> = some.iter().filter_map(|(_, offer)| offer.clone()).collect();
             self.events.push(match blobs.is_empty() {
                 false => Event::OfferBlobs { blobs },
-                true => Event::WithdrawBlobs { blobs: some.iter().map(|(blob, _)| *blob).collect() },
+                true => {
+                    Event::WithdrawBlobs { blobs: some.iter().map(|(blob, _)| *blob).collect() }
+                }
             });
         }
         self.events.extend(wants);
@@ -294,7 +303,9 @@ impl Shell {
         }
     }
 
-    /// Takes the events of individually submitted calls, and puts them before all other events. Call this after taking the outboxes' changes: their tasks may depend on calls that were submitted a moment ago, which must reach the cluster first.
+    /// Takes the events of individually submitted calls, and puts them before all other events.
+    /// Call this after taking the outboxes' changes: their tasks may depend on calls that were
+    /// submitted a moment ago, which must reach the cluster first.
     fn prepend_submit_events(&mut self) {
         let submits = self.session.take_submit_events(self.now());
         self.events.splice(..0, submits);
@@ -319,8 +330,12 @@ impl Shell {
         }
         match (self.resubmitted_batches_of(&outbox), outbox.destination()) {
             (Some(batches), _) => self.apply_outbox_changes(&outbox, &batches, taken),
-            (None, Some(Destination::OwnBatch(batch))) => self.apply_outbox_changes(&outbox, &[batch], taken),
-            (None, Some(Destination::SharedBatch(batch, task))) if taken.cancel_reason.is_some() => {
+            (None, Some(Destination::OwnBatch(batch))) => {
+                self.apply_outbox_changes(&outbox, &[batch], taken)
+            }
+            (None, Some(Destination::SharedBatch(batch, task)))
+                if taken.cancel_reason.is_some() =>
+            {
                 self.cancel_single_call(batch, task);
             }
             (None, Some(Destination::SharedBatch(..)) | None) => {}
@@ -374,7 +389,9 @@ impl Shell {
                 self.set_link_error(peer, Some(why));
                 self.events.push(Event::LinkDown { peer });
             }
-            LinkEvent::EmbeddedClusterEnded { cause } => self.end_reason = Some(BatchEnd::EmbeddedClusterStopped(cause)),
+            LinkEvent::EmbeddedClusterEnded { cause } => {
+                self.end_reason = Some(BatchEnd::EmbeddedClusterStopped(cause))
+            }
             LinkEvent::CoordinatorCount(coordinators) => {
                 self.session.state().coordinator_count = coordinators;
             }
@@ -409,8 +426,13 @@ impl Shell {
                 }
                 Action::Committed { batch, tasks } => {
                     match self.batches.get(&batch) {
-                        Some(ActiveBatch::Parallel(ParallelBatch { outbox, first_task, .. })) => {
-                            outbox.inbox.mark_committed(outbox.part_index, tasks.saturating_add(*first_task));
+                        Some(ActiveBatch::Parallel(ParallelBatch {
+                            outbox, first_task, ..
+                        })) => {
+                            outbox.inbox.mark_committed(
+                                outbox.part_index,
+                                tasks.saturating_add(*first_task),
+                            );
                         }
                         // Commits only matter for backpressure, which a call of one task does not
                         // need.
@@ -418,9 +440,15 @@ impl Shell {
                         None => self.session.on_submits_committed(batch, tasks),
                     }
                 }
-                Action::EndBatch { batch, end: BatchEnd::Leaderless { waited, coordinator_reached, .. } } => {
+                Action::EndBatch {
+                    batch,
+                    end: BatchEnd::Leaderless { waited, coordinator_reached, .. },
+                } => {
                     let fatal_error = self.session.fatal_error();
-                    self.end_after_deliveries(batch, BatchEnd::Leaderless { waited, coordinator_reached, fatal_error });
+                    self.end_after_deliveries(
+                        batch,
+                        BatchEnd::Leaderless { waited, coordinator_reached, fatal_error },
+                    );
                 }
                 // `SessionReplaced` follows, and its handler resubmits or ends the batch.
                 Action::EndBatch { batch, end: BatchEnd::Expired }
@@ -508,7 +536,8 @@ impl Shell {
         }
         self.session.close_batch(batch);
         match self.remove_batch(&batch) {
-            Some(ActiveBatch::Parallel(call)) if !self.record_batch_end(&call.outbox, batch, &end) => {}
+            Some(ActiveBatch::Parallel(call))
+                if !self.record_batch_end(&call.outbox, batch, &end) => {}
             Some(opened) => opened.end(&end),
             None => {
                 self.session.detached_job.push_end(batch, &end);
@@ -519,7 +548,8 @@ impl Shell {
 }
 
 impl ActiveBatch {
-    /// Delivers outcomes to the batch's callers. If delivered outcomes are acknowledged at once, returns the new total of consumed segments.
+    /// Delivers outcomes to the batch's callers. If delivered outcomes are acknowledged at once,
+    /// returns the new total of consumed segments.
     fn deliver(
         &mut self,
         range: TaskRange,

@@ -1,11 +1,15 @@
-//! Calls that are submitted one by one. Each call becomes a task of a *kept* batch: the cluster keeps the batch's outcomes until this process has dropped all `Execution` handles on its tasks.
+//! Calls that are submitted one by one. Each call becomes a task of a *kept* batch: the cluster
+//! keeps the batch's outcomes until this process has dropped all `Execution` handles on its tasks.
 //!
 //! ```text
 //! caller ── submit ──► the open batch of its specification ── events ──► the session's loop
 //!   ▲                                                                        │
 //!   └─── promise ◄──── deliver, given ◄──────────────────────────────────────┘
 //! ```
-//! The calling thread picks the task's id, and writes the arguments into the batch's current segment, under a single lock that is rarely contended. The session's loop is woken once for many calls. It finishes the current segments, and takes the queued events in order. The module `open_batches` decides which batch a call joins.
+//! The calling thread picks the task's id, and writes the arguments into the batch's current
+//! segment, under a single lock that is rarely contended. The session's loop is woken once for many
+//! calls. It finishes the current segments, and takes the queued events in order. The module
+//! `open_batches` decides which batch a call joins.
 
 mod batch;
 mod open_batches;
@@ -68,7 +72,8 @@ struct SubmitTable {
     open_batches: Vec<OpenBatch>,
     /// Events that the loop has not seen, in order.
     events: Vec<Event>,
-    /// Whether callers can skip waking the loop, because it was already woken or will poll at `next_poll_at`.
+    /// Whether callers can skip waking the loop, because it was already woken or will poll at
+    /// `next_poll_at`.
     is_loop_notified: bool,
     next_poll_at: Option<allhands_common::time::Instant>,
     /// Outcomes that were requested individually.
@@ -174,7 +179,8 @@ impl SubmittedCalls {
 }
 
 impl SubmitTable {
-    /// Whether a call of `bytes` bytes can be accepted. A call larger than [`UNCOMMITTED_SUBMIT_BYTES_MAX`] is accepted only when no other call is uncommitted.
+    /// Whether a call of `bytes` bytes can be accepted. A call larger than
+    /// [`UNCOMMITTED_SUBMIT_BYTES_MAX`] is accepted only when no other call is uncommitted.
     const fn has_room(&self, bytes: usize) -> bool {
         let alone = self.uncommitted_calls == 0;
         let fits = self.uncommitted_bytes + bytes <= UNCOMMITTED_SUBMIT_BYTES_MAX
@@ -188,7 +194,8 @@ impl SubmitTable {
         self.running_calls == 0 && self.completion_waiters > 0 || self.cache_hit_waiters > 0
     }
 
-    /// Lets the cluster delete a sealed batch's outcomes once all its promises are dropped. The batch is removed from the table when it has also ended.
+    /// Lets the cluster delete a sealed batch's outcomes once all its promises are dropped. The
+    /// batch is removed from the table when it has also ended.
     fn release_if_unused(&mut self, id: BatchId) {
         let Some(batch) = self.batches.get_mut(&id) else { return };
         if batch.is_open || batch.live_promises > 0 {
@@ -255,7 +262,8 @@ impl Session {
         }
     }
 
-    /// Sets the cluster and session ids from which batch ids are derived. This must happen before anything is submitted. Repeating it has no effect.
+    /// Sets the cluster and session ids from which batch ids are derived. This must happen before
+    /// anything is submitted. Repeating it has no effect.
     pub(super) fn init_batch_ids(&self, cluster: ClusterId, session: SessionId) {
         self.submits
             .table()
@@ -309,7 +317,8 @@ impl Session {
         Ok(promise)
     }
 
-    /// Returns the arguments of a submitted task that has no outcome yet, if they are still in memory.
+    /// Returns the arguments of a submitted task that has no outcome yet, if they are still in
+    /// memory.
     pub(super) fn submitted_arguments(&self, task: TaskId) -> Option<TaskArguments> {
         self.submits.table().batches.get(&task.batch)?.arguments_of(task.index)
     }
@@ -327,14 +336,16 @@ impl Session {
         table.uncommitted_calls -= committed.call_count;
         table.uncommitted_bytes -= committed.argument_bytes;
         self.submits.notify_if_room(table);
-        // Drop this only after unlocking: it may hold the last reference to a promise, whose drop takes the table's lock.
+        // Drop this only after unlocking: it may hold the last reference to a promise, whose drop
+        // takes the table's lock.
         drop(committed);
     }
 
     /// Settles promises with cached outcomes, before their tasks are committed.
     pub(super) fn settle_cache_hits(&self, id: BatchId, range: TaskRange, segment: Bytes) {
         let Ok(segment) = Segment::parse(segment) else { return };
-        // Cache hits with output files are not delivered early, because the files are written only when the committed outcomes arrive.
+        // Cache hits with output files are not delivered early, because the files are written only
+        // when the committed outcomes arrive.
         if Outputs::of_all_rows(&segment).next().is_some() {
             return;
         }
@@ -393,7 +404,8 @@ impl Session {
         table.remove_open_batch(id);
         let Some(batch) = table.batches.get_mut(&id) else { return };
         let first = !batch.has_ended;
-        let without_outcome = if first { (batch.task_count - batch.ended_tasks) as usize } else { 0 };
+        let without_outcome =
+            if first { (batch.task_count - batch.ended_tasks) as usize } else { 0 };
         let ended = batch.end();
         table.unfinished_batches -= usize::from(first);
         table.uncommitted_calls -= ended.committed.call_count;
@@ -419,7 +431,9 @@ impl Session {
             names.set_session(session);
         }
         // Drop all other queued events, because their batch ids belong to the expired session.
-        table.events.retain(|event| matches!(event, Event::AwaitOutcomes(_) | Event::StopAwaiting(_)));
+        table
+            .events
+            .retain(|event| matches!(event, Event::AwaitOutcomes(_) | Event::StopAwaiting(_)));
         let open = table.batches.iter().filter(|(_, batch)| !batch.has_ended);
         let open: Vec<BatchId> = open.map(|(id, _)| *id).collect();
         drop(table);
@@ -451,7 +465,8 @@ impl Session {
         }
     }
 
-    /// Records that a promise for `task` was dropped, which releases one reference to the task's batch.
+    /// Records that a promise for `task` was dropped, which releases one reference to the task's
+    /// batch.
     pub fn release_promise(&self, task: TaskId) {
         let mut table = self.submits.table();
         if let Some(batch) = table.batches.get_mut(&task.batch) {
@@ -485,7 +500,8 @@ impl Session {
             table.batches.iter().filter(|(_, batch)| batch.group.as_deref() == Some(group));
         let theirs: Vec<BatchId> = theirs.map(|(id, _)| *id).collect();
         for id in theirs {
-            // Cancelling the group misses calls that the cluster has not received yet, so also cancel this batch's tasks explicitly.
+            // Cancelling the group misses calls that the cluster has not received yet, so also
+            // cancel this batch's tasks explicitly.
             table.flush_segment(id);
             let Some(batch) = table.batches.get_mut(&id) else { continue };
             batch.mark_all_cancelled();
@@ -496,7 +512,9 @@ impl Session {
         self.notify_loop(table);
     }
 
-    /// Returns the existing promise for the awaited outcome. If there is none, the caller must create one. `Err(true)` means that the new promise was already counted as a reference to its batch, and must be released later.
+    /// Returns the existing promise for the awaited outcome. If there is none, the caller must
+    /// create one. `Err(true)` means that the new promise was already counted as a reference to its
+    /// batch, and must be released later.
     pub fn find_promise(&self, awaited: Awaited) -> Result<Arc<Promise>, bool> {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&awaited.task.batch) else { return Err(false) };

@@ -29,10 +29,12 @@ use crate::notice::notice;
 /// enough for a waiting user.
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long ending a session waits for the session's thread to disconnect and to stop any embedded executors.
+/// How long ending a session waits for the session's thread to disconnect and to stop any embedded
+/// executors.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The shutdown timeout of a Python program. It is longer, because Python executors also run exit handlers.
+/// The shutdown timeout of a Python program. It is longer, because Python executors also run exit
+/// handlers.
 #[cfg(feature = "embedded")]
 const SCRIPT_SHUTDOWN_TIMEOUT: Duration =
     allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_secs(1));
@@ -83,7 +85,8 @@ pub struct RunningSession {
     /// Stores and fetches the session's arrays and other large values.
     pub data: SessionBlobs,
     pub timeouts: SessionTimeouts,
-    /// A separate session for named runs, which a later program can resume. It lives as long as the main session, because arrays in the runs' results depend on it.
+    /// A separate session for named runs, which a later program can resume. It lives as long as the
+    /// main session, because arrays in the runs' results depend on it.
     named_runs: Mutex<Option<Arc<Self>>>,
     /// Closed when the thread has ended.
     ended: Mutex<mpsc::Receiver<()>>,
@@ -109,7 +112,8 @@ pub fn has_sessions() -> bool {
 /// This process's session with the cluster `id`. A zero id matches if all sessions are with one
 /// cluster.
 pub fn session_with(id: ClusterId) -> Option<Arc<RunningSession>> {
-    // Release the lock before searching: the search may drop the last handle of a session, which must not happen under the lock.
+    // Release the lock before searching: the search may drop the last handle of a session, which
+    // must not happen under the lock.
     let all: Vec<Arc<RunningSession>> = all_sessions().iter().filter_map(Weak::upgrade).collect();
     if id == ClusterId::default() {
         // A task does not know its cluster's id. If there is only one cluster, it must be that one.
@@ -246,13 +250,15 @@ async fn run_remote(
     timeouts: SessionTimeouts,
     started: &mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
-    let prepared = session_config(identity.subject().cluster, job, timeouts, Executable::for_remote())
-        .and_then(|prepared| {
-            let data_plane = DataPlane::new(Arc::clone(&session), identity.clone(), addresses.clone());
-            let data = SessionBlobs::remote(data_plane);
-            let bound = Endpoint::bind_to_dial(identity, &addresses);
-            Ok((prepared, data, bound.map_err(|error| Error::socket(chain(&error)))?))
-        });
+    let prepared =
+        session_config(identity.subject().cluster, job, timeouts, Executable::for_remote())
+            .and_then(|prepared| {
+                let data_plane =
+                    DataPlane::new(Arc::clone(&session), identity.clone(), addresses.clone());
+                let data = SessionBlobs::remote(data_plane);
+                let bound = Endpoint::bind_to_dial(identity, &addresses);
+                Ok((prepared, data, bound.map_err(|error| Error::socket(chain(&error)))?))
+            });
     let ((config, executable), blobs, endpoint) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {
@@ -266,7 +272,8 @@ async fn run_remote(
     let dialled = link::Links::start(endpoint.clone(), addresses, events);
     session.init_batch_ids(config.cluster, config.session);
     _ = started.send(Ok(blobs.clone()));
-    run(session, LoopParameters { config, executable, blobs, coordinator_count, link_events }).await;
+    run(session, LoopParameters { config, executable, blobs, coordinator_count, link_events })
+        .await;
     dialled.wait_closed().await;
     _ = tokio::time::timeout(
         Duration::from_millis(500),
@@ -302,7 +309,8 @@ async fn embedded(
     cluster.shut_down().await;
 }
 
-/// Runs the session against a coordinator on this thread. The coordinator sets `fatal_error` before it ends unexpectedly.
+/// Runs the session against a coordinator on this thread. The coordinator sets `fatal_error` before
+/// it ends unexpectedly.
 #[cfg(any(feature = "embedded", test, feature = "played"))]
 async fn run_over_channel(
     session: Arc<Session>,
@@ -314,12 +322,15 @@ async fn run_over_channel(
 ) {
     let (events, link_events) = unbounded_channel();
     tokio::task::spawn_local(async move {
-        if let Some(link_ended) = link::serve_channel(allhands_protocol::Peer(0), client, &events).await {
+        if let Some(link_ended) =
+            link::serve_channel(allhands_protocol::Peer(0), client, &events).await
+        {
             let cause = fatal_error.get().cloned().unwrap_or(link_ended);
             _ = events.send(link::LinkEvent::EmbeddedClusterEnded { cause });
         }
     });
-    run(session, LoopParameters { config, executable, blobs, coordinator_count: 1, link_events }).await;
+    run(session, LoopParameters { config, executable, blobs, coordinator_count: 1, link_events })
+        .await;
 }
 
 /// Starts a session against a fake coordinator, for tests.
@@ -341,9 +352,11 @@ pub fn start_with_fake<F: Future<Output = ()> + 'static>(
             tokio::task::spawn_local(coordinator(theirs));
             let executable = Executable::for_remote();
             let (config, executable) =
-                session_config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), executable).unwrap();
+                session_config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), executable)
+                    .unwrap();
             let data = SessionBlobs::local(cluster, NoWorker);
-            run_over_channel(thread_session, config, executable, data, client, Default::default()).await;
+            run_over_channel(thread_session, config, executable, data, client, Default::default())
+                .await;
         })
         .unwrap();
         drop(alive);
@@ -380,7 +393,15 @@ pub(super) fn session_config(
     let job_name = name.unwrap_or_else(program_name);
     let batches_max = BATCHES_MAX;
     let SessionTimeouts { leader_timeout, lease } = timeouts;
-    let config =
-        Config { cluster, session, program, job_name, job_kind, leader_timeout, lease, batches_max };
+    let config = Config {
+        cluster,
+        session,
+        program,
+        job_name,
+        job_kind,
+        leader_timeout,
+        lease,
+        batches_max,
+    };
     Ok((config, executable))
 }

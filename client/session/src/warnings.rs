@@ -1,4 +1,5 @@
-//! Warnings about files and environment variables that tasks lack. A Rust program prints the warnings. Python collects them on a user thread, and reports them itself.
+//! Warnings about files and environment variables that tasks lack. A Rust program prints the
+//! warnings. Python collects them on a user thread, and reports them itself.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::lookups::{Kind, Lookup};
 
-use crate::lookups::{file_warning, env_variable_warning};
+use crate::lookups::{env_variable_warning, file_warning};
 use crate::notice::notice;
 use crate::program::SCRIPT;
 
@@ -30,7 +31,8 @@ pub(crate) struct Warnings {
 #[derive(Debug)]
 enum PendingWarning {
     Warning(String),
-    /// A task found this environment variable unset. Only the Python thread may check whether the program has it, because Python sets environment variables without Rust's lock.
+    /// A task found this environment variable unset. Only the Python thread may check whether the
+    /// program has it, because Python sets environment variables without Rust's lock.
     UnsetVariable(String),
 }
 
@@ -42,7 +44,8 @@ impl Warnings {
         }
     }
 
-    /// Parses an executor's list of the files and environment variables that its tasks tried to read. Schedules a check of each variable, and returns the files.
+    /// Parses an executor's list of the files and environment variables that its tasks tried to
+    /// read. Schedules a check of each variable, and returns the files.
     pub(crate) fn split_lookups(&self, note: &str) -> Vec<Lookup> {
         let mut all: Vec<_> = note.lines().filter_map(Lookup::decode).collect();
         for variable in all.extract_if(.., |lookup| lookup.kind == Kind::UnsetVariable) {
@@ -54,7 +57,8 @@ impl Warnings {
         all
     }
 
-    /// Warns about files that tasks tried to read, but that only this program has. `is_output` tells whether a path is a declared output. Blocks on the file system.
+    /// Warns about files that tasks tried to read, but that only this program has. `is_output`
+    /// tells whether a path is a declared output. Blocks on the file system.
     pub(crate) fn warn_about_files(&self, lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
         let warnings = lookups.iter().filter_map(|lookup| file_warning(lookup, &is_output));
         for (about, text) in warnings {
@@ -88,10 +92,12 @@ fn print_or_queue(pending: PendingWarning) {
     HAS_PENDING_WARNINGS.store(true, Ordering::Release);
 }
 
-/// Takes the warnings that were queued since the last call. A task's warnings arrive before its outcome.
+/// Takes the warnings that were queued since the last call. A task's warnings arrive before its
+/// outcome.
 pub fn take_pending() -> Vec<String> {
-    let waiting =
-        HAS_PENDING_WARNINGS.swap(false, Ordering::Acquire).then(|| std::mem::take(&mut *lock(&PENDING_WARNINGS)));
+    let waiting = HAS_PENDING_WARNINGS
+        .swap(false, Ordering::Acquire)
+        .then(|| std::mem::take(&mut *lock(&PENDING_WARNINGS)));
     waiting.into_iter().flatten().filter_map(PendingWarning::into_text).collect()
 }
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use allhands_common::id::WorkerId;
 
-/// The maximum number of stored names, including those of workers that have left. No cluster is this large, and the names take at most 10 MiB at 64 bytes each. Further workers are shown by id.
+/// The maximum number of stored names, including those of workers that have left. No cluster is
+/// this large, and the names take at most 10 MiB at 64 bytes each. Further workers are shown by id.
 const WORKERS_MAX: usize = 1 << 16;
 
 /// Maps worker ids to names, and tracks which names are ambiguous.

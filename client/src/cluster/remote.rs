@@ -60,11 +60,14 @@ impl RemoteBuilder {
         let least = self.lease.map_or(LEADER_TIMEOUT, |lease| lease.max(LEADER_TIMEOUT));
         let timeouts =
             SessionTimeouts { leader_timeout: self.patience.unwrap_or(least), lease: self.lease };
-        let running =
-            start(ClusterLocation::Remote { identity, addresses, job: JobSpec::ORDINARY }, timeouts)?;
+        let running = start(
+            ClusterLocation::Remote { identity, addresses, job: JobSpec::ORDINARY },
+            timeouts,
+        )?;
         let login = if has_gateways { LOGIN_TIMEOUT } else { Duration::ZERO };
         running.session.wait_attached(CONNECT_TIMEOUT + login).map_err(|causes| {
-            // There may be more errors than addresses, because followers may name coordinators that the user did not list.
+            // There may be more errors than addresses, because followers may name coordinators that
+            // the user did not list.
             let others = std::iter::repeat_with(|| "another coordinator".to_owned());
             let causes = names.into_iter().chain(others).zip(causes).collect();
             Error::new(ErrorKind::NoCluster { causes })

@@ -101,7 +101,9 @@ impl RunError {
     /// The error of the first failed task, if failed tasks ended the call.
     pub fn task(&self) -> Option<&TaskError> {
         match &self.0.reason {
-            RunFailure::Task(error) | RunFailure::TooManyFailures { first: error, .. } => Some(error),
+            RunFailure::Task(error) | RunFailure::TooManyFailures { first: error, .. } => {
+                Some(error)
+            }
             RunFailure::Cluster(_)
             | RunFailure::Argument { .. }
             | RunFailure::Context { .. }

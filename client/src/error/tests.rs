@@ -122,8 +122,10 @@ fn debug_output_of_an_error_ends_with_its_cause() {
 #[test]
 fn size_limit_error_states_the_limit() {
     let what = "the arguments of task 3, app::heavy".to_owned();
-    let error =
-        RunError::new(RunFailure::TooLarge { what, bytes: 9, limit: 8 }, PartialOutcomes::default());
+    let error = RunError::new(
+        RunFailure::TooLarge { what, bytes: 9, limit: 8 },
+        PartialOutcomes::default(),
+    );
     assert!(
         error.to_string().starts_with(
             "cannot send the arguments of task 3, app::heavy: 9 bytes, the limit is 8"

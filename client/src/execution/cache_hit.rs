@@ -1,6 +1,9 @@
 //! Calls whose results this process finds in the cache itself, without sending anything.
 //!
-//! The execution of such a call has no task until its id is needed. At that point, a trivial task is submitted that returns the value already read, even if the cache has changed. If the value is large or holds arrays, the original call is submitted instead, and the cluster finds its cached result.
+//! The execution of such a call has no task until its id is needed. At that point, a trivial task
+//! is submitted that returns the value already read, even if the cache has changed. If the value is
+//! large or holds arrays, the original call is submitted instead, and the cluster finds its cached
+//! result.
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
@@ -88,7 +91,8 @@ fn drop_call(call: Call) {
     }
 }
 
-/// Returns the values of `promises` if all are local cache hits. The caller can then pass values instead of handles.
+/// Returns the values of `promises` if all are local cache hits. The caller can then pass values
+/// instead of handles.
 pub(super) fn cached_values<'a, T: DeserializeOwned>(
     promises: impl Iterator<Item = &'a Arc<Promise>>,
 ) -> Option<Vec<T>> {
@@ -97,7 +101,8 @@ pub(super) fn cached_values<'a, T: DeserializeOwned>(
     values.filter(|values| !values.is_empty())
 }
 
-/// Searches this process's cache for the result of `call`. On a miss, returns the call as `Err`, so that it can be sent.
+/// Searches this process's cache for the result of `call`. On a miss, returns the call as `Err`, so
+/// that it can be sent.
 #[expect(clippy::result_large_err, reason = "it is no error, and is sent at once")]
 pub(super) fn find_cached(call: Call, cluster: &Cluster) -> Result<UntypedExecution, Call> {
     let key = call.arguments.cache_key();

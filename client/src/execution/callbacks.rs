@@ -1,4 +1,6 @@
-//! The thread that runs `on_done` callbacks. Callbacks are user code and may block, so they need their own thread. On the thread that delivers outcomes, a callback that waited for another outcome would deadlock.
+//! The thread that runs `on_done` callbacks. Callbacks are user code and may block, so they need
+//! their own thread. On the thread that delivers outcomes, a callback that waited for another
+//! outcome would deadlock.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::LazyLock;
@@ -20,7 +22,8 @@ static CALLBACK_QUEUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
     allhands_os::own_threads::spawn(thread, run).ok().map(|_| sender)
 });
 
-/// Runs `callback` on the callback thread, or on the current thread if the callback thread could not start.
+/// Runs `callback` on the callback thread, or on the current thread if the callback thread could
+/// not start.
 pub(super) fn schedule(callback: Callback) {
     match CALLBACK_QUEUE.as_ref() {
         // Sending cannot fail, because the callback thread lives as long as the process.

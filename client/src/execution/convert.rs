@@ -1,6 +1,11 @@
-//! Passes executions as arguments. A parameter of type `T` accepts an `Execution<T>`, an `Execution<Result<T, E>>` or an `Execution<Execution<T>>`. A `Vec` or slice parameter accepts several executions.
+//! Passes executions as arguments. A parameter of type `T` accepts an `Execution<T>`, an
+//! `Execution<Result<T, E>>` or an `Execution<Execution<T>>`. A `Vec` or slice parameter accepts
+//! several executions.
 //!
-//! If the parameter is a plain value, the call carries a placeholder (a stand-in) for it. The cluster starts the task once the execution has ended, and the executor replaces the placeholder by applying a [`Conversion`] to the outcome. If the parameter is itself an `Execution`, the call carries the handle, and the task starts without waiting.
+//! If the parameter is a plain value, the call carries a placeholder (a stand-in) for it. The
+//! cluster starts the task once the execution has ended, and the executor replaces the placeholder
+//! by applying a [`Conversion`] to the outcome. If the parameter is itself an `Execution`, the call
+//! carries the handle, and the task starts without waiting.
 
 use std::any::type_name;
 use std::marker::PhantomData;
@@ -8,7 +13,7 @@ use std::sync::Arc;
 
 use allhands_calls::promise::Promise;
 use allhands_calls::promise::referenced;
-use allhands_common::execution::{DependencyKind, ArgumentRecipe};
+use allhands_common::execution::{ArgumentRecipe, DependencyKind};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +25,8 @@ use crate::function::into_arg::IntoArg;
 use crate::payload::{ArgWriter, EncodeError};
 use crate::task_ref::Slice;
 
-/// Builds an argument from the outcomes of other tasks. Executors find each conversion through its [`Entry`], as they find user functions.
+/// Builds an argument from the outcomes of other tasks. Executors find each conversion through its
+/// [`Entry`], as they find user functions.
 pub(crate) trait Conversion: 'static {
     /// The type of each outcome.
     type Reads: Serialize + DeserializeOwned + 'static;
@@ -121,9 +127,11 @@ fn put<'a, C: Conversion>(
     let refused = |cause: &str| EncodeError::new(type_name::<C::Writes>(), &cause);
     match type_probe::classify::<C::Reads>() {
         TypeKind::Value => {}
-        // The task returns another execution, and the parameter takes that inner execution. Pass a handle that resolves to it later, so that nothing waits now.
+        // The task returns another execution, and the parameter takes that inner execution. Pass a
+        // handle that resolves to it later, so that nothing waits now.
         TypeKind::Execution => {
-            let handle = |promise| Execution::from_untyped(UntypedExecution::for_final_outcome(promise));
+            let handle =
+                |promise| Execution::from_untyped(UntypedExecution::for_final_outcome(promise));
             let handles: Vec<Execution<()>> = promises.map(handle).collect();
             return match &handles[..] {
                 [only] if C::PLAIN => writer.put(only),

@@ -20,7 +20,8 @@ use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
 use crate::init_check;
 
-/// The source of outcomes for a handle that was decoded while this process had no session with the handle's cluster. Each use checks again whether such a session exists.
+/// The source of outcomes for a handle that was decoded while this process had no session with the
+/// handle's cluster. Each use checks again whether such a session exists.
 #[derive(Debug)]
 struct SessionlessSource;
 
@@ -93,7 +94,8 @@ pub(super) fn in_task_error(error: TaskCallError) -> Error {
     Error::new(ErrorKind::InTask(error.to_string()))
 }
 
-/// Blocks until `signal` is set, which happens when an outcome that `awaited` lists arrives. Returns `false` if `deadline` passes first.
+/// Blocks until `signal` is set, which happens when an outcome that `awaited` lists arrives.
+/// Returns `false` if `deadline` passes first.
 ///
 /// # Errors
 /// The task of this thread cannot wait, or was cancelled.
@@ -120,7 +122,8 @@ pub(super) fn register_await<'a>(
     let awaited_by = |promise: &'a Arc<Promise>| {
         promise.flattened_parent().into_iter().chain([promise]).map(|promise| promise.awaited())
     };
-    executor::is_executor().then(|| tasks::mark_awaited(promises.flat_map(awaited_by).collect::<Vec<_>>()))
+    executor::is_executor()
+        .then(|| tasks::mark_awaited(promises.flat_map(awaited_by).collect::<Vec<_>>()))
 }
 
 /// Whether a pending future on this thread is polled again when its outcome arrives. If not, the
@@ -141,7 +144,8 @@ pub(super) fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
     }
 }
 
-/// In a task, asks the cluster whether the outcome of `promise` is ready. Call this before a non-blocking check, because a task receives only the outcomes that it requests.
+/// In a task, asks the cluster whether the outcome of `promise` is ready. Call this before a
+/// non-blocking check, because a task receives only the outcomes that it requests.
 pub(super) fn poll_cluster(promise: &Arc<Promise>) {
     if executor::is_executor() {
         calls::poll_outcome(promise);

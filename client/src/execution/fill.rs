@@ -1,10 +1,11 @@
-//! Builds a call's arguments from the outcomes of other tasks, by applying a [`Conversion`]. This runs in an executor or, with `n_jobs(1)`, on the caller's thread.
+//! Builds a call's arguments from the outcomes of other tasks, by applying a [`Conversion`]. This
+//! runs in an executor or, with `n_jobs(1)`, on the caller's thread.
 
 use std::borrow::Cow;
 
 use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, DependencyKind, ArgumentRecipe, StandIn};
+use allhands_common::execution::{ArgumentRecipe, Awaited, DependencyKind, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{DONE, ERROR, FAILED};
 
@@ -14,7 +15,8 @@ use crate::function::call::Call;
 use crate::function::entry::{CallStatus, Entry};
 use crate::payload::{Codec, decode_checked, encode};
 
-/// Encodes the argument that `C` builds from outcomes. Each element of `strings` is one outcome: a codec byte, then the value.
+/// Encodes the argument that `C` builds from outcomes. Each element of `strings` is one outcome: a
+/// codec byte, then the value.
 pub(crate) fn convert_outcomes<C: Conversion>(
     codec: Codec,
     strings: &[&[u8]],
@@ -53,7 +55,8 @@ pub(crate) fn convert_outcomes<C: Conversion>(
     }
 }
 
-/// Waits for the outcomes that a call depends on, and returns the call's arguments with each placeholder replaced by its value.
+/// Waits for the outcomes that a call depends on, and returns the call's arguments with each
+/// placeholder replaced by its value.
 ///
 /// # Errors
 /// A dependency failed, or its value cannot be converted. The call must not run.
@@ -63,7 +66,11 @@ pub(crate) fn resolve_arguments<'a>(call: &'a Call) -> Result<Vec<Cow<'a, [u8]>>
         0 => Ok(string.into()),
         _ => resolve_stand_in(string, call.codec(), call.dependencies(), place).map(Cow::from),
     };
-    for dependency in call.dependencies().iter().filter(|dependency| dependency.dependency_kind == DependencyKind::Completion) {
+    for dependency in call
+        .dependencies()
+        .iter()
+        .filter(|dependency| dependency.dependency_kind == DependencyKind::Completion)
+    {
         UntypedExecution::from_promise(&dependency.promise).wait_end(None);
     }
     call.arguments.iter().take(call.arguments.arity()).enumerate().map(fill).collect()
@@ -80,7 +87,8 @@ fn resolve_stand_in(
              allhands"
             .into(),
     };
-    let Some(StandIn::Outcomes(ArgumentRecipe { builder, tasks, .. })) = StandIn::from_bytes(string)
+    let Some(StandIn::Outcomes(ArgumentRecipe { builder, tasks, .. })) =
+        StandIn::from_bytes(string)
     else {
         return Err(damaged());
     };

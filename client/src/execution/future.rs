@@ -49,7 +49,8 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
         if result.is_some() {
             *awaiting = None;
         } else if before != Arc::as_ptr(of.untyped.promise()) {
-            // The cached result was stale and the call was submitted again, so await the new outcome.
+            // The cached result was stale and the call was submitted again, so await the new
+            // outcome.
             *awaiting = None;
             return self.poll(context);
         } else if awaiting.is_none() {

@@ -1,4 +1,5 @@
-//! Serialises an execution as a [handle](crate::payload::handle): the ids of its task and its cluster.
+//! Serialises an execution as a [handle](crate::payload::handle): the ids of its task and its
+//! cluster.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -28,14 +29,17 @@ impl<R> Serialize for Execution<R> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let promise = self.untyped.dependency_promise();
         referenced::record_handle(promise);
-        serializer
-            .serialize_newtype_struct(NEWTYPE_NAME, &ByteString(&encode_handle(promise.awaited(), promise.cluster())))
+        serializer.serialize_newtype_struct(
+            NEWTYPE_NAME,
+            &ByteString(&encode_handle(promise.awaited(), promise.cluster())),
+        )
     }
 }
 
 impl<'de, R> Deserialize<'de> for Execution<R> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (awaited, cluster) = deserializer.deserialize_newtype_struct(NEWTYPE_NAME, HandleVisitor)?;
+        let (awaited, cluster) =
+            deserializer.deserialize_newtype_struct(NEWTYPE_NAME, HandleVisitor)?;
         let (promise, keep_alive) = promise_for_handle(awaited, cluster);
         Ok(Self::from_untyped(UntypedExecution::new(promise, keep_alive)))
     }
@@ -114,13 +118,18 @@ impl Drop for OuterExecutionGuard {
 fn promise_for_handle(awaited: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterKeepAlive) {
     referenced::enable();
     let origin = OUTER_EXECUTION.with_borrow(Clone::clone);
-    // A zero cluster id matches any cluster. It means that the process that encoded the handle did not know the id.
+    // A zero cluster id matches any cluster. It means that the process that encoded the handle did
+    // not know the id.
     let is_same_cluster = |origin: &OuterExecution| {
         let outer_cluster = origin.promise.cluster();
-        cluster == outer_cluster || cluster == ClusterId::default() || outer_cluster == ClusterId::default()
+        cluster == outer_cluster
+            || cluster == ClusterId::default()
+            || outer_cluster == ClusterId::default()
     };
     let (home, keep_alive, parent) = match origin.filter(is_same_cluster) {
-        Some(OuterExecution { promise, keep_alive }) => (promise.source().clone(), keep_alive, Some(promise)),
+        Some(OuterExecution { promise, keep_alive }) => {
+            (promise.source().clone(), keep_alive, Some(promise))
+        }
         None => {
             let (home, keep_alive) = delivery::source_for_handle(cluster);
             (home, keep_alive, None)

@@ -1,4 +1,5 @@
-//! Works with several executions at once: waits for some or all, yields results as they finish, and submits calls lazily as results are consumed.
+//! Works with several executions at once: waits for some or all, yields results as they finish, and
+//! submits calls lazily as results are consumed.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -40,7 +41,8 @@ pub enum Until {
 pub struct Waited {
     /// The ended executions, in the order of the list.
     ///
-    /// Waiting is impossible in a cancelled task, and on a thread that a task has started. In those cases all executions are listed here, and their `result` returns at once.
+    /// Waiting is impossible in a cancelled task, and on a thread that a task has started. In those
+    /// cases all executions are listed here, and their `result` returns at once.
     pub done: Vec<usize>,
     /// The executions that have not ended.
     pub open: Vec<usize>,
@@ -82,9 +84,12 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
     }
     match until {
         Until::All => {
-            // Wait for each execution in turn. Each wait also requests the next few outcomes, so that they arrive together.
+            // Wait for each execution in turn. Each wait also requests the next few outcomes, so
+            // that they arrive together.
             for at in 0..executions.len() {
-                let near = || pending_outcomes(&executions[at..executions.len().min(at + OUTCOMES_PER_WAIT)]);
+                let near = || {
+                    pending_outcomes(&executions[at..executions.len().min(at + OUTCOMES_PER_WAIT)])
+                };
                 let ended =
                     |waker: &Waker| executions[at].untyped.promise().poll(waker).map(|_| ());
                 match block_until(near, deadline, ended) {
@@ -123,7 +128,9 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
     Waited { done, open }
 }
 
-/// Chooses which outcomes a task requests when it waits for any one of many executions. The first wait lists all unfinished executions. Later waits list at most [`BLOCKED_ON_OUTCOMES_MAX`], because a task that lists that many is also notified of the unlisted ones.
+/// Chooses which outcomes a task requests when it waits for any one of many executions. The first
+/// wait lists all unfinished executions. Later waits list at most [`BLOCKED_ON_OUTCOMES_MAX`],
+/// because a task that lists that many is also notified of the unlisted ones.
 #[derive(Debug, Default)]
 struct WaitCursor {
     has_named_all: bool,
@@ -139,7 +146,8 @@ impl WaitCursor {
         let is_open = |execution: &&Execution<R>| execution.untyped.promise().settled().is_none();
         self.first_open +=
             executions[self.first_open..].iter().take_while(|one| !is_open(one)).count();
-        let open = executions[self.first_open..].iter().filter(is_open).take(BLOCKED_ON_OUTCOMES_MAX);
+        let open =
+            executions[self.first_open..].iter().filter(is_open).take(BLOCKED_ON_OUTCOMES_MAX);
         open.map(|execution| execution.untyped.promise().awaited()).collect()
     }
 }
@@ -228,10 +236,12 @@ pub struct AsCompleted<R> {
     executions: Arc<[Execution<R>]>,
     ended: EndedQueue,
     remaining: Remaining,
-    /// The index of the next execution to yield. It has ended, but a large result may still be in transit.
+    /// The index of the next execution to yield. It has ended, but a large result may still be in
+    /// transit.
     next: Option<usize>,
     cursor: WaitCursor,
-    /// Inside a task, this guard marks the task as waiting. It is set when a poll first returns `Pending`.
+    /// Inside a task, this guard marks the task as waiting. It is set when a poll first returns
+    /// `Pending`.
     awaiting: Option<AwaitGuard>,
     /// Why the task on this thread cannot wait, once a wait has failed.
     wait_error: Option<TaskCallError>,
@@ -319,8 +329,12 @@ impl<R: DeserializeOwned> AsCompleted<R> {
         Some(Some((place, result)))
     }
 
-    /// Yields the next remaining execution when the current task cannot wait. If that execution is unfinished, its result is `error`.
-    fn next_without_waiting(&mut self, error: TaskCallError) -> Option<(usize, Result<R, TaskError>)> {
+    /// Yields the next remaining execution when the current task cannot wait. If that execution is
+    /// unfinished, its result is `error`.
+    fn next_without_waiting(
+        &mut self,
+        error: TaskCallError,
+    ) -> Option<(usize, Result<R, TaskError>)> {
         self.wait_error = Some(error);
         let place = self.remaining.first()?;
         self.remaining.mark_yielded(place);

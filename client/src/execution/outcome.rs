@@ -51,7 +51,8 @@ impl OutcomeBytes {
 /// The prefix of the type name of an `Execution`.
 const EXECUTION_TYPE_PREFIX: &str = "allhands::execution::Execution<";
 
-/// The timeout for fetching a resident value, which is held in the memory of two workers. It leaves time for both direct connections to fail, and then for a fetch through the leader.
+/// The timeout for fetching a resident value, which is held in the memory of two workers. It leaves
+/// time for both direct connections to fail, and then for a fetch through the leader.
 const RESIDENT_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An outcome's tag, codec and bytes.
@@ -61,9 +62,14 @@ fn undecodable_error(message: impl std::fmt::Display) -> TaskErrorKind {
     TaskErrorKind::Undecodable { message: message.to_string() }
 }
 
-/// Returns the outcome once all its bytes are in this process, and registers `waker` otherwise. A large value is first fetched from a worker, and is then returned with the tag [`DONE`].
-fn poll_raw_outcome(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
-    // For a flattened handle, check the outer execution first. If it returned `Err`, no inner execution exists, and the error must not be decoded as the inner result.
+/// Returns the outcome once all its bytes are in this process, and registers `waker` otherwise. A
+/// large value is first fetched from a worker, and is then returned with the tag [`DONE`].
+fn poll_raw_outcome(
+    promise: &Arc<Promise>,
+    waker: &Waker,
+) -> Option<Result<RawOutcome, TaskErrorKind>> {
+    // For a flattened handle, check the outer execution first. If it returned `Err`, no inner
+    // execution exists, and the error must not be decoded as the inner result.
     if let Some(outer) = promise.flattened_parent()
         && let Settled::Outcome(Outcome { tag: FAILED, codec, bytes, .. }) = outer.poll(waker)?
     {
@@ -106,7 +112,8 @@ fn poll_raw_outcome(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawO
     Some(value.map(|value| (DONE, *codec, value)).map_err(lost))
 }
 
-/// The outcome that [`poll_raw_outcome`] is still waiting for. A task must request that outcome explicitly to receive it.
+/// The outcome that [`poll_raw_outcome`] is still waiting for. A task must request that outcome
+/// explicitly to receive it.
 pub(super) fn pending_outcome(promise: &Arc<Promise>) -> Option<Awaited> {
     let mut needed = promise.flattened_parent().into_iter().chain([promise]);
     needed.find(|promise| promise.settled().is_none()).map(|promise| promise.awaited())
@@ -183,7 +190,9 @@ pub(super) fn pending_outcomes<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
     open.map(|execution| execution.untyped.promise().awaited()).collect()
 }
 
-/// Whether two type names certainly denote different types. Only names from the standard library prove this, because a program may read another program's result into an equivalent type with another name.
+/// Whether two type names certainly denote different types. Only names from the standard library
+/// prove this, because a program may read another program's result into an equivalent type with
+/// another name.
 fn types_certainly_differ(one: &str, other: &str) -> bool {
     let is_std = |name: &str| {
         let mut paths = name.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == ':'));
@@ -195,7 +204,8 @@ fn types_certainly_differ(one: &str, other: &str) -> bool {
     one != other && is_std(one) && is_std(other)
 }
 
-/// Describes how a function's return type differs from the `expected` type. Returns `None` unless the types certainly differ.
+/// Describes how a function's return type differs from the `expected` type. Returns `None` unless
+/// the types certainly differ.
 fn type_mismatch(
     ReturnType { name, shape_hash }: &ReturnType,
     expected: &ExpectedType,
@@ -204,7 +214,8 @@ fn type_mismatch(
     if types_certainly_differ(name, wanted) {
         return Some(format!("the task returns `{name}`, but its result is read as `{wanted}`"));
     }
-    // If the function returns an execution, the outcome is that of the inner execution, so the function's return type says nothing about it.
+    // If the function returns an execution, the outcome is that of the inner execution, so the
+    // function's return type says nothing about it.
     let is_known = *shape_hash != 0 && !name.contains(EXECUTION_TYPE_PREFIX);
     (is_known && (expected.shape)().digest.to_u64() != *shape_hash).then(|| {
         format!(
@@ -235,10 +246,13 @@ impl<R: DeserializeOwned> Execution<R> {
     }
 
     /// Decodes a raw outcome into the function's result, or into the task's error.
-    pub(super) fn decode_outcome(&self, read: Result<RawOutcome, TaskErrorKind>) -> Result<R, TaskError> {
+    pub(super) fn decode_outcome(
+        &self,
+        read: Result<RawOutcome, TaskErrorKind>,
+    ) -> Result<R, TaskError> {
         let expected = ExpectedType::of::<R>();
-        let (read, value) =
-            Decoder::new().with_decode_callback(|decode| self.untyped.decode_outcome(read, &expected, decode));
+        let (read, value) = Decoder::new()
+            .with_decode_callback(|decode| self.untyped.decode_outcome(read, &expected, decode));
         decoded_result(read, value)
     }
 }
@@ -248,7 +262,9 @@ impl UntypedExecution {
     fn poll_outcome(&self, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
         let promise = self.promise();
         match poll_raw_outcome(promise, waker)? {
-            Ok(read) if Arc::ptr_eq(promise, &self.original_promise) && self.repeat_if_stale(&read) => {
+            Ok(read)
+                if Arc::ptr_eq(promise, &self.original_promise) && self.repeat_if_stale(&read) =>
+            {
                 poll_raw_outcome(self.promise(), waker)
             }
             read => Some(read),
@@ -269,14 +285,19 @@ impl UntypedExecution {
         self.wait_outcome_until(deadline).or_else(|| self.wait_resident_value())
     }
 
-    /// If the execution has ended but its value is still in the memory of workers (resident), waits briefly for the fetch. Programs expect such a medium-sized result to be readable as soon as the execution is done.
+    /// If the execution has ended but its value is still in the memory of workers (resident), waits
+    /// briefly for the fetch. Programs expect such a medium-sized result to be readable as soon as
+    /// the execution is done.
     pub(super) fn wait_resident_value(&self) -> Option<Result<RawOutcome, TaskErrorKind>> {
         self.promise()
             .resident_location()
             .and_then(|_| self.wait_outcome_until(Some(Instant::now() + RESIDENT_FETCH_TIMEOUT)))
     }
 
-    fn wait_outcome_until(&self, deadline: Option<Instant>) -> Option<Result<RawOutcome, TaskErrorKind>> {
+    fn wait_outcome_until(
+        &self,
+        deadline: Option<Instant>,
+    ) -> Option<Result<RawOutcome, TaskErrorKind>> {
         let open = || pending_outcome(self.promise()).into_iter().collect();
         let read = block_until(open, deadline, |waker| self.poll_outcome(waker));
         read.unwrap_or_else(|error| Some(Err(wait_error_kind(error))))
@@ -309,7 +330,8 @@ impl UntypedExecution {
         decode: DecodeFn<'_>,
     ) -> Result<(), TaskError> {
         let (tag, codec, value) = read.map_err(|kind| self.task_error(kind))?;
-        // This handle resolves through a chain of returned executions, and a task in the middle of the chain may have returned `Err`.
+        // This handle resolves through a chain of returned executions, and a task in the middle of
+        // the chain may have returned `Err`.
         if tag == FAILED && self.promise().awaited().follow && !(expected.is_result)() {
             return Err(self.task_error(function_error(codec, value.bytes())));
         }
@@ -334,7 +356,8 @@ impl UntypedExecution {
         read.map_err(|message| self.task_error(undecodable_error(message)))
     }
 
-    /// The message for a result that does not decode as the type `wanted`. The message names the function's return type, if that is known.
+    /// The message for a result that does not decode as the type `wanted`. The message names the
+    /// function's return type, if that is known.
     fn decode_error_message(&self, wanted: &str, error: &dyn std::fmt::Display) -> String {
         match self.promise().return_type_name() {
             Some(returns) if returns != wanted => {
@@ -357,11 +380,10 @@ impl UntypedExecution {
         match tag {
             ERROR => match codec::decode::<Failed>(bytes) {
                 Ok(Failed { cause, worker, attempt, tries }) => {
-                    let name = self
-                        .keep_alive
-                        .cluster()
-                        .zip(worker)
-                        .and_then(|(cluster, worker)| cluster.session().worker_names().name(worker));
+                    let name =
+                        self.keep_alive.cluster().zip(worker).and_then(|(cluster, worker)| {
+                            cluster.session().worker_names().name(worker)
+                        });
                     let stack = match self.promise().settled() {
                         Some(Settled::Outcome(outcome)) => outcome.error_text.clone(),
                         _ => None,
@@ -404,7 +426,11 @@ impl UntypedExecution {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(*row, &mut strings)?;
         let (_, stand_ins) = allhands_common::segment::split_argument_tag(tag);
-        Some(entry::for_promise(self.promise())?.arguments_text(codec, &strings[..arity], stand_ins))
+        Some(entry::for_promise(self.promise())?.arguments_text(
+            codec,
+            &strings[..arity],
+            stand_ins,
+        ))
     }
 }
 
@@ -482,7 +508,8 @@ mod tests {
     fn result_type_check_accepts_different_names_if_either_type_is_user_defined() {
         let vec = "alloc::vec::Vec<u64>";
         assert!(
-            types_certainly_differ("u64", "f64") && types_certainly_differ(vec, "alloc::vec::Vec<(u32, i8)>")
+            types_certainly_differ("u64", "f64")
+                && types_certainly_differ(vec, "alloc::vec::Vec<(u32, i8)>")
         );
         assert!(!types_certainly_differ(vec, vec));
         assert!(!types_certainly_differ("theirs::Point", "ours::Point"), "they may be the same");

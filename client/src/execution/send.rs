@@ -13,15 +13,19 @@ use allhands_os::env_snapshot::SnapshotId;
 use allhands_protocol::JobKind;
 
 use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind, PartialOutcomes, RunFailure, Result, RunError, batch_end_error};
+use crate::error::{
+    Error, ErrorKind, PartialOutcomes, Result, RunError, RunFailure, batch_end_error,
+};
 use crate::function::call::{Call, CallOverrides};
 use crate::function::entry::Entry;
 use crate::prepare::{Offloader, PreparedCall, caller_of};
 
-/// An argument above this size is stored as a blob instead of being sent inline. `Parallel` has the same default.
+/// An argument above this size is stored as a blob instead of being sent inline. `Parallel` has the
+/// same default.
 const OFFLOADED_BYTES_MIN: usize = 1 << 20;
 
-/// Submitted calls share a batch if they have the same function, options, environment variables and working directory.
+/// Submitted calls share a batch if they have the same function, options, environment variables and
+/// working directory.
 #[derive(Debug, Clone)]
 struct BatchKey {
     entry: &'static Entry,
@@ -41,7 +45,8 @@ impl BatchingKey for BatchKey {
 
     fn group(&self) -> Option<&str> {
         let requested = self.overrides.as_ref().and_then(|patch| patch.options.group.as_deref());
-        let of_parallel = || self.overrides.as_ref()?.parallel_options.as_ref()?.call_options.group.as_deref();
+        let of_parallel =
+            || self.overrides.as_ref()?.parallel_options.as_ref()?.call_options.group.as_deref();
         requested.or_else(|| self.entry.task()?.options.group.as_deref()).or_else(of_parallel)
     }
 
@@ -67,8 +72,9 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
         return Err(Error::new(ErrorKind::ForeignJob { job }));
     }
     call.check_options().map_err(|wrong| into_error(RunFailure::InvalidOption(wrong)))?;
-    let name =
-        call.function_name().map_err(|source| into_error(RunFailure::Function { index: 0, source }))?;
+    let name = call
+        .function_name()
+        .map_err(|source| into_error(RunFailure::Function { index: 0, source }))?;
     let offloader = &mut Offloader::new(Some(OFFLOADED_BYTES_MIN));
     let mut prepared = PreparedCall::new(call, cluster, offloader, &KeepAlives::default(), None)
         .map_err(into_error)?;

@@ -1,6 +1,8 @@
 //! Computes a cached result again if its type has changed since it was stored.
 //!
-//! The cache key contains a digest of the result type, but for some types the digest misses changes. For those types the call is retained until its outcome has been checked against the current type, so that the call can be repeated.
+//! The cache key contains a digest of the result type, but for some types the digest misses
+//! changes. For those types the call is retained until its outcome has been checked against the
+//! current type, so that the call can be repeated.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -29,7 +31,10 @@ pub(super) struct StaleCheck {
 
 impl StaleCheck {
     pub(super) fn for_call(call: &Call) -> Option<Arc<Self>> {
-        let new = || Self { unchecked_call: Mutex::new(Some(call.clone())), repeated_promise: OnceLock::new() };
+        let new = || Self {
+            unchecked_call: Mutex::new(Some(call.clone())),
+            repeated_promise: OnceLock::new(),
+        };
         call.may_be_stale().then(new).map(Arc::new)
     }
 }
@@ -42,12 +47,17 @@ pub(crate) fn recompute(mut call: Call, cluster: Option<&Cluster>) -> Result<Unt
 }
 
 impl UntypedExecution {
-    /// The promise in which the outcome arrives. If the call was repeated, this is the promise of the repetition.
+    /// The promise in which the outcome arrives. If the call was repeated, this is the promise of
+    /// the repetition.
     pub(crate) fn promise(&self) -> &Arc<Promise> {
-        self.stale_check.as_ref().and_then(|recheck| recheck.repeated_promise.get()).unwrap_or(&self.original_promise)
+        self.stale_check
+            .as_ref()
+            .and_then(|recheck| recheck.repeated_promise.get())
+            .unwrap_or(&self.original_promise)
     }
 
-    /// Where a repeated call goes: to a cluster or, for `Some(None)`, to the worker of this thread's task. Returns `None` if the session has ended.
+    /// Where a repeated call goes: to a cluster or, for `Some(None)`, to the worker of this
+    /// thread's task. Returns `None` if the session has ended.
     fn resubmit_destination(&self) -> Option<Option<Cluster>> {
         if executor::is_executor() {
             Some(None)
@@ -56,7 +66,8 @@ impl UntypedExecution {
         }
     }
 
-    /// Repeats the call if its first outcome no longer matches the result type. Returns whether the call was repeated, now or earlier.
+    /// Repeats the call if its first outcome no longer matches the result type. Returns whether the
+    /// call was repeated, now or earlier.
     pub(super) fn repeat_if_stale(&self, (tag, codec, value): &RawOutcome) -> bool {
         let Some(recheck) = &self.stale_check else { return false };
         // The lock is held to the end, so that no other thread reads the stale result meanwhile.
@@ -69,24 +80,29 @@ impl UntypedExecution {
             let again = self
                 .resubmit_destination()
                 .and_then(|destination| recompute(call, destination.as_ref()).ok());
-            _ = recheck
-                .repeated_promise
-                .set(again.map_or_else(|| self.no_session_promise(), |again| again.original_promise));
+            _ = recheck.repeated_promise.set(
+                again.map_or_else(|| self.no_session_promise(), |again| again.original_promise),
+            );
         }
         recheck.repeated_promise.get().is_some()
     }
 
-    /// Returns the promise to use when this execution is an argument of another task. The dependent task cannot detect a stale result, so a cached outcome is awaited and checked here first.
+    /// Returns the promise to use when this execution is an argument of another task. The dependent
+    /// task cannot detect a stale result, so a cached outcome is awaited and checked here first.
     pub(super) fn dependency_promise(&self) -> &Arc<Promise> {
         let Some(recheck) = &self.stale_check else { return &self.original_promise };
         let unchecked = || recheck.unchecked_call.lock().unwrap_or_else(PoisonError::into_inner);
         let lookup = unchecked().as_ref().and_then(Call::to_cache_lookup);
         match lookup {
-            Some(lookup) if self.original_promise.settled().is_none() && self.is_cache_miss(&lookup) => {
+            Some(lookup)
+                if self.original_promise.settled().is_none() && self.is_cache_miss(&lookup) =>
+            {
                 unchecked().take();
             }
             Some(_) => {
-                if let Some(Ok(read)) = Self::from_promise(&self.original_promise).wait_outcome(None) {
+                if let Some(Ok(read)) =
+                    Self::from_promise(&self.original_promise).wait_outcome(None)
+                {
                     self.repeat_if_stale(&read);
                 }
             }
@@ -95,7 +111,8 @@ impl UntypedExecution {
         self.promise()
     }
 
-    /// Whether `lookup` finds nothing in the cache. The current build then computes the result, which cannot be stale.
+    /// Whether `lookup` finds nothing in the cache. The current build then computes the result,
+    /// which cannot be stale.
     fn is_cache_miss(&self, lookup: &Call) -> bool {
         let Some(Ok(found)) =
             self.resubmit_destination().map(|destination| send(lookup, destination.as_ref()))

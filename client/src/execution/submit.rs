@@ -11,7 +11,7 @@ use super::stale::StaleCheck;
 use super::{Execution, UntypedExecution, cache_hit};
 use crate::cluster::Cluster;
 use crate::env_settings;
-use crate::error::{RunFailure, Result, job_request_error};
+use crate::error::{Result, RunFailure, job_request_error};
 use crate::function::call::{Call, inherited_inputs};
 use crate::function::delayed::Delayed;
 use crate::payload::Codec;
@@ -106,7 +106,8 @@ impl Cluster {
     }
 }
 
-/// Submits `call` to the cluster `on`. Without `on`, uses the cluster that the call is bound to, or else the default cluster.
+/// Submits `call` to the cluster `on`. Without `on`, uses the cluster that the call is bound to, or
+/// else the default cluster.
 pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<UntypedExecution> {
     if let Some(source) = call.take_error() {
         return Err(into_error(RunFailure::Argument { index: 0, source }));
@@ -114,7 +115,8 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<UntypedExec
     let bound_cluster = call.take_cluster();
     let on = on.or(bound_cluster.as_ref());
     let settings = env_settings::at_startup();
-    if !settings.is_empty() && call.overrides().is_none_or(|patch| patch.parallel_options.is_none()) {
+    if !settings.is_empty() && call.overrides().is_none_or(|patch| patch.parallel_options.is_none())
+    {
         let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
         let base = settings.for_single_call(&cluster, call.arguments.cache_key().is_some())?;
         call.overrides_mut().parallel_options = Some(Arc::new(base));
@@ -136,7 +138,9 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<UntypedExec
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
     let submitted = match cache_hit::find_cached(call, &cluster) {
         Ok(hit) => hit,
-        Err(call) => UntypedExecution::new(send(&call, Some(&cluster))?, ClusterKeepAlive::new(cluster)),
+        Err(call) => {
+            UntypedExecution::new(send(&call, Some(&cluster))?, ClusterKeepAlive::new(cluster))
+        }
     };
     Ok(UntypedExecution { stale_check, ..submitted })
 }

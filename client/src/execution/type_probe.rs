@@ -1,6 +1,8 @@
 //! Detects, from a type alone, whether it is `Execution<_>` or `Result<Execution<_>, _>`.
 //!
-//! When a task returns an execution, the cluster gives dependent tasks the inner execution's final value. So an argument of these types cannot be built from an outcome, and must be passed as a handle.
+//! When a task returns an execution, the cluster gives dependent tasks the inner execution's final
+//! value. So an argument of these types cannot be built from an outcome, and must be passed as a
+//! handle.
 
 use std::fmt;
 
@@ -67,7 +69,8 @@ struct TypeKindProbe {
     is_inside_result: bool,
 }
 
-/// The kind of type that a probe has detected. The probe returns it as an error, to stop the deserialisation.
+/// The kind of type that a probe has detected. The probe returns it as an error, to stop the
+/// deserialisation.
 #[derive(Debug)]
 struct DetectedKind(TypeKind);
 

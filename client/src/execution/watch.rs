@@ -12,7 +12,8 @@ use super::outcome::block_until;
 use super::{Execution, delivery};
 use crate::error::Result;
 
-/// A set of executions, each identified by a number that the caller chooses. Any thread may change the set, but only one thread may wait at a time.
+/// A set of executions, each identified by a number that the caller chooses. Any thread may change
+/// the set, but only one thread may wait at a time.
 #[derive(Debug, Clone, Default)]
 pub struct Watch(Arc<Mutex<State>>);
 

@@ -10,8 +10,8 @@ mod validation;
 
 pub(crate) use key::{InputsDigest, inherited_inputs};
 pub use options::{CallOptions, CallResources, TaskResources};
-pub(crate) use options::{check_group_name, ceil_millis};
-pub(crate) use patch::{ParallelOptions, CallOverrides};
+pub(crate) use options::{ceil_millis, check_group_name};
+pub(crate) use patch::{CallOverrides, ParallelOptions};
 pub(crate) use validation::{CacheValidator, find_cached_results, validate_cached_results};
 
 use std::fmt::Display;
@@ -69,7 +69,8 @@ struct RareFields {
     cache_validator: Option<CacheValidator>,
 }
 
-/// The cache settings that a `Memory` (the user's handle on the result cache) applies to the calls of one function.
+/// The cache settings that a `Memory` (the user's handle on the result cache) applies to the calls
+/// of one function.
 #[derive(Debug)]
 pub(crate) struct MemoryCacheSettings {
     pub(crate) cluster: Cluster,
@@ -102,9 +103,11 @@ impl Call {
         call
     }
 
-    /// Appends an argument that contains handles on arrays and executions. `stored_bytes` is the size of the arrays that were stored just for this call.
+    /// Appends an argument that contains handles on arrays and executions. `stored_bytes` is the
+    /// size of the arrays that were stored just for this call.
     pub(crate) fn put_handles(&mut self, put: EncodeArguments<'_>, stored_bytes: usize) {
-        let (written, needs) = referenced::collect_executions(|| put(&mut ArgWriter::new(&mut self.arguments)));
+        let (written, needs) =
+            referenced::collect_executions(|| put(&mut ArgWriter::new(&mut self.arguments)));
         self.set_references(handles::take(), needs);
         self.rare_fields.get_or_insert_default().stored_array_bytes = stored_bytes;
         written.unwrap_or_else(|error| self.set_encode_error(&error));
@@ -116,33 +119,44 @@ impl Call {
         self.rare_fields.get_or_insert_default().encode_error = Some(error);
     }
 
-    /// Encodes the arguments directly into the call. Encoding them elsewhere and then copying them would stall the processor on the recent writes.
+    /// Encodes the arguments directly into the call. Encoding them elsewhere and then copying them
+    /// would stall the processor on the recent writes.
     #[inline(always)]
     pub(super) fn encode_arguments(
         &mut self,
         put: impl Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>,
         is_owned: bool,
     ) {
-        let ((), needs) = referenced::collect_executions(|| match state_of(self.entry).cache_settings() {
-            Some(cached) => self.encode_with_cache_key(cached, &put, is_owned),
-            None => {
-                if let Err(error) = put(&mut ArgWriter::new(&mut self.arguments)) {
-                    self.set_encode_error(&error);
+        let ((), needs) =
+            referenced::collect_executions(|| match state_of(self.entry).cache_settings() {
+                Some(cached) => self.encode_with_cache_key(cached, &put, is_owned),
+                None => {
+                    if let Err(error) = put(&mut ArgWriter::new(&mut self.arguments)) {
+                        self.set_encode_error(&error);
+                    }
                 }
-            }
-        });
+            });
         let arrays = handles::take();
         if !needs.is_empty() || !arrays.is_empty() {
             self.set_references(arrays, needs);
         }
     }
 
-    /// Encodes the arguments, and appends their cache key. With `is_owned`, the encoding of large arguments may be postponed.
+    /// Encodes the arguments, and appends their cache key. With `is_owned`, the encoding of large
+    /// arguments may be postponed.
     #[cold]
-    fn encode_with_cache_key(&mut self, cached: &CacheSettings, put: EncodeArguments<'_>, is_owned: bool) {
+    fn encode_with_cache_key(
+        &mut self,
+        cached: &CacheSettings,
+        put: EncodeArguments<'_>,
+        is_owned: bool,
+    ) {
         let arguments = &mut self.arguments;
-        let mut writer =
-            if is_owned { ArgWriter::with_deferred_encoding(arguments) } else { ArgWriter::new(arguments) };
+        let mut writer = if is_owned {
+            ArgWriter::with_deferred_encoding(arguments)
+        } else {
+            ArgWriter::new(arguments)
+        };
         if let Err(error) = put(&mut writer) {
             return self.set_encode_error(&error);
         }
@@ -166,8 +180,13 @@ impl Call {
         extra.dependencies = apply_wait_mask(needs, waits);
     }
 
-    /// Enables caching with the settings in `memory`. `put` encodes the arguments again, to compute the cache key.
-    pub(super) fn enable_caching(&mut self, memory: &MemoryCacheSettings, put: EncodeArguments<'_>) {
+    /// Enables caching with the settings in `memory`. `put` encodes the arguments again, to compute
+    /// the cache key.
+    pub(super) fn enable_caching(
+        &mut self,
+        memory: &MemoryCacheSettings,
+        put: EncodeArguments<'_>,
+    ) {
         let extra = self.rare_fields.get_or_insert_default();
         extra.cluster = Some(memory.cluster.clone());
         extra.cache_validator = memory.cache_validator.clone();
@@ -180,12 +199,16 @@ impl Call {
         extra.overrides.cache_settings = Some(Arc::clone(cached));
     }
 
-    /// Sets a digest from which [`derive_cache_key`](Self::derive_cache_key) computes the key, instead of hashing the arguments.
+    /// Sets a digest from which [`derive_cache_key`](Self::derive_cache_key) computes the key,
+    /// instead of hashing the arguments.
     pub(crate) fn set_key_digest(&mut self, digest: CacheKey) {
-        self.arguments.set_cache_key(Some(digest)).unwrap_or_else(|error| self.set_encode_error(&error));
+        self.arguments
+            .set_cache_key(Some(digest))
+            .unwrap_or_else(|error| self.set_encode_error(&error));
     }
 
-    /// Enables caching for a call whose arguments are already encoded. The cache key is computed as usual, and then passed through `change`.
+    /// Enables caching for a call whose arguments are already encoded. The cache key is computed as
+    /// usual, and then passed through `change`.
     pub(crate) fn derive_cache_key(
         &mut self,
         cached: Arc<CacheSettings>,
@@ -203,7 +226,8 @@ impl Call {
             .map_err(|error| argument_error(self.entry, 0, &error))
     }
 
-    /// Mixes the digest of the call's other inputs, such as files and environment variables, into its cache key.
+    /// Mixes the digest of the call's other inputs, such as files and environment variables, into
+    /// its cache key.
     pub(crate) fn add_to_cache_key(&mut self, inputs: &InputsDigest) {
         if let Some(key) = self.arguments.cache_key() {
             self.set_key_digest(inputs.mix_into(key));
@@ -211,7 +235,8 @@ impl Call {
     }
 
     fn cache_settings(&self) -> Option<&CacheSettings> {
-        let at_call = self.rare_fields.as_ref().and_then(|extra| extra.overrides.cache_settings.as_deref());
+        let at_call =
+            self.rare_fields.as_ref().and_then(|extra| extra.overrides.cache_settings.as_deref());
         at_call.or_else(|| state_of(self.entry).cache_settings())
     }
 
@@ -220,14 +245,16 @@ impl Call {
         self.cache_settings().map(|cached| &cached.caching)
     }
 
-    /// Whether the call may get a cached result that was stored for an older version of its result type.
+    /// Whether the call may get a cached result that was stored for an older version of its result
+    /// type.
     pub(crate) fn may_be_stale(&self) -> bool {
         self.arguments.cache_key().is_some()
             && self.cache_read_settings().is_some()
             && self.cache_settings().is_some_and(|cached| cached.may_be_stale)
     }
 
-    /// Builds a call that only queries the cache, and needs no worker. Its value is the cached result of `self`, or is empty on a miss.
+    /// Builds a call that only queries the cache, and needs no worker. Its value is the cached
+    /// result of `self`, or is empty on a miss.
     pub(crate) fn to_cache_lookup(&self) -> Option<Self> {
         let mut lookup = Self::with_arguments(
             entry::identity(),
@@ -237,11 +264,13 @@ impl Call {
         let options = BatchOptions { cache_step: Some(CacheStep::Find), ..BatchOptions::default() };
         let patch = lookup.overrides_mut();
         patch.cache_settings = self.cache_settings().cloned().map(Arc::new);
-        patch.parallel_options = Some(Arc::new(ParallelOptions::new(CallOptions::UNSET, options, None)));
+        patch.parallel_options =
+            Some(Arc::new(ParallelOptions::new(CallOptions::UNSET, options, None)));
         Some(lookup)
     }
 
-    /// The cache settings, if the call may use a cached result. Calls with `refresh` and recurrent calls never do.
+    /// The cache settings, if the call may use a cached result. Calls with `refresh` and recurrent
+    /// calls never do.
     pub(crate) fn cache_read_settings(&self) -> Option<&Caching> {
         let patch = self.rare_fields.as_ref().map(|extra| &extra.overrides);
         let anew = patch.is_some_and(|patch| patch.refresh || patch.options.recurs.is_some());
@@ -294,7 +323,8 @@ impl Call {
         &mut self.rare_fields.get_or_insert_default().overrides
     }
 
-    /// The options that the call runs with. Options on the call override those of the `#[task]` attribute, which override `defaults`.
+    /// The options that the call runs with. Options on the call override those of the `#[task]`
+    /// attribute, which override `defaults`.
     pub(crate) fn effective_options(&self, defaults: &CallOptions) -> CallOptions {
         let mut options = defaults.clone();
         if let Some(task) = state_of(self.entry).task() {
@@ -320,7 +350,8 @@ impl Call {
         options: CallOptions,
         batch: BatchOptions,
     ) -> (Policy, BatchOptions) {
-        // A recurrent call is not cached, because its result type differs from its function's return type.
+        // A recurrent call is not cached, because its result type differs from its function's
+        // return type.
         let mut caching = self.caching().filter(|_| options.recurs.is_none()).cloned();
         if let Some(caching) = &mut caching {
             caching.refresh |= self.overrides().is_some_and(|patch| patch.refresh);
@@ -346,7 +377,8 @@ impl Call {
         self.entry.name()
     }
 
-    /// The batch specification for a call that is submitted alone. The environment variables in `env` are listed first, so the call's own variables override them.
+    /// The batch specification for a call that is submitted alone. The environment variables in
+    /// `env` are listed first, so the call's own variables override them.
     pub(crate) fn batch_spec(&self, name: FunctionName, env: Vec<(String, String)>) -> BatchSpec {
         let base = self.overrides().and_then(|patch| patch.parallel_options.as_deref());
         let call_options =
@@ -377,7 +409,9 @@ pub(super) fn apply_wait_mask(
     waits: u8,
 ) -> Vec<ReferencedExecution> {
     for dependency in &mut needs {
-        if dependency.dependency_kind == DependencyKind::Handle && waits & 1 << dependency.argument_index != 0 {
+        if dependency.dependency_kind == DependencyKind::Handle
+            && waits & 1 << dependency.argument_index != 0
+        {
             dependency.dependency_kind = DependencyKind::Completion;
         }
     }

@@ -13,7 +13,7 @@ use allhands_common::caching::CacheKey;
 use allhands_common::policy::Policy;
 use serde::de::DeserializeOwned;
 
-use crate::function::call::{Call, CallOptions, CallSource, MemoryCacheSettings, CallOverrides};
+use crate::function::call::{Call, CallOptions, CallOverrides, CallSource, MemoryCacheSettings};
 use crate::function::entry::{self, Entry, Marker, NotATask};
 use crate::function::into_arg::IntoArgs;
 use crate::function::registry::state_of;
@@ -40,7 +40,9 @@ use crate::payload::{ArgWriter, Codec, DecodeError, Decoder, EncodeError};
 /// Closures must not capture. `cargo build` reports it, but `cargo check` misses references and
 /// `Copy` values.
 ///
-/// The check cannot detect a captured value of size zero. Do not capture zero-sized tokens that vouch for something, such as a CPU feature or an initialisation: the token would be re-created in another process, where the guarantee may not hold.
+/// The check cannot detect a captured value of size zero. Do not capture zero-sized tokens that
+/// vouch for something, such as a CPU feature or an initialisation: the token would be re-created
+/// in another process, where the guarantee may not hold.
 #[inline]
 #[track_caller]
 pub fn delayed<F, A, K>(f: F) -> F::Call<<F::Ret as Ret<K>>::Value>
@@ -125,7 +127,8 @@ impl<R: DeserializeOwned> Delayed<R> {
         delayed
     }
 
-    /// Builds a call that owns `args`. `put` encodes the arguments, but may postpone large ones until the call is sent. `give` then moves the postponed arguments into the call.
+    /// Builds a call that owns `args`. `put` encodes the arguments, but may postpone large ones
+    /// until the call is sent. `give` then moves the postponed arguments into the call.
     #[inline]
     pub(crate) fn from_owned<X>(
         entry: &'static Entry,
@@ -182,7 +185,8 @@ impl<R, I: Iterator<Item = Delayed<R>>> TypedCallSource<R, I> {
         Self { calls: calls.fuse().peekable(), decoder: None }
     }
 
-    /// The decoder of the results. The decoder comes from a call, so this method may peek at the iterator's first call.
+    /// The decoder of the results. The decoder comes from a call, so this method may peek at the
+    /// iterator's first call.
     #[inline]
     pub(crate) fn decoder(&mut self) -> Decoder<R> {
         if self.decoder.is_none() {

@@ -5,7 +5,9 @@
 //! of its module, so it is the same in every process that runs the same executable. A code address
 //! would not work as a name: a release build merges functions with equal code.
 //!
-//! An offset from another process is trusted only after four checks: it lies in a readable segment of the executable, it is aligned, the record there starts with the magic bytes, and the record's function pointer points into executable code.
+//! An offset from another process is trusted only after four checks: it lies in a readable segment
+//! of the executable, it is aligned, the record there starts with the magic bytes, and the record's
+//! function pointer points into executable code.
 //!
 //! This file holds the crate's `unsafe`: reading the process's own ELF headers and records, and
 //! re-creating a function of size zero.
@@ -55,7 +57,8 @@ pub type TextFn = fn(codec: Codec, args: &[&[u8]], parameter_names: &[&str]) -> 
 /// The first bytes of every entry. Checked before an offset is trusted.
 const MAGIC: [u8; 16] = *b"\x7fallhands-entry\x01";
 
-/// The static record of one function: its type information, and how to call it with encoded arguments.
+/// The static record of one function: its type information, and how to call it with encoded
+/// arguments.
 #[repr(C)]
 pub struct Entry {
     magic: [u8; 16],
@@ -74,7 +77,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns the trampoline, which decodes the arguments, calls the function and encodes the result.
+    /// Returns the trampoline, which decodes the arguments, calls the function and encodes the
+    /// result.
     pub const fn call(&self) -> CallFn {
         self.trampoline
     }
@@ -110,7 +114,8 @@ impl Entry {
         (self.type_id)()
     }
 
-    /// The `#[task]` that generated this entry. It is `None` for an entry that `delayed` created, whose task is in the [`registry`](crate::function::registry).
+    /// The `#[task]` that generated this entry. It is `None` for an entry that `delayed` created,
+    /// whose task is in the [`registry`](crate::function::registry).
     pub(crate) const fn generating_task(&self) -> Option<&'static Task> {
         self.task
     }
@@ -157,7 +162,9 @@ impl Entry {
     ///
     /// This program has no function with that name.
     pub fn resolve(name: FunctionName) -> Result<&'static Self, UnknownFunction> {
-        extension::find(name).or_else(|| Self::find_in_executable(name)).ok_or(UnknownFunction { name })
+        extension::find(name)
+            .or_else(|| Self::find_in_executable(name))
+            .ok_or(UnknownFunction { name })
     }
 
     fn find_in_executable(name: FunctionName) -> Option<&'static Self> {
@@ -173,14 +180,18 @@ impl Entry {
         // SAFETY: `address` is aligned, and a whole entry at it lies in a readable segment of the
         // program, which is mapped for as long as the process lives.
         let magic = unsafe { record.cast::<[u8; 16]>().read_volatile() };
-        let call = std::ptr::with_exposed_provenance::<usize>(address + offset_of!(Self, trampoline));
-        // SAFETY: this field lies inside the same aligned, readable record. It is read as an integer, because it is not yet known to be a function pointer.
+        let call =
+            std::ptr::with_exposed_provenance::<usize>(address + offset_of!(Self, trampoline));
+        // SAFETY: this field lies inside the same aligned, readable record. It is read as an
+        // integer, because it is not yet known to be a function pointer.
         let call = unsafe { call.read_volatile() };
         let code = call.wrapping_sub(program.header_address) as u64;
         if magic != MAGIC || !program.contains(code, 1, SegmentPermission::Execute) {
             return None;
         }
-        // SAFETY: the record is aligned, lies in this program, and has the magic bytes followed by a pointer into code. Only a static `Entry` has this content, and static entries are never written.
+        // SAFETY: the record is aligned, lies in this program, and has the magic bytes followed by
+        // a pointer into code. Only a static `Entry` has this content, and static entries are never
+        // written.
         Some(unsafe { &*record })
     }
 }
@@ -202,7 +213,8 @@ impl Entry {
         }
     }
 
-    /// Formats encoded arguments in parentheses, without the cache key. `stand_ins` has a bit for each argument that is only a placeholder for its value.
+    /// Formats encoded arguments in parentheses, without the cache key. `stand_ins` has a bit for
+    /// each argument that is only a placeholder for its value.
     pub(crate) fn arguments_text(&self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
         let args = &args[..args.len().min(usize::from(self.arity()))];
         match stand_ins {
@@ -269,14 +281,16 @@ pub trait Marker {
     const TASK: Option<&'static Task>;
     /// The names of the function's parameters.
     const PARAMETERS: &'static [&'static str];
-    /// If `#[task]` wraps the user's function in a closure, the type id and the name of the wrapped function.
+    /// If `#[task]` wraps the user's function in a closure, the type id and the name of the wrapped
+    /// function.
     const WRAPS: Option<WrappedFunction> = None;
 }
 
 /// Functions that return the type id and the name of a wrapped function.
 pub(crate) type WrappedFunction = (fn() -> TypeId, fn() -> &'static str);
 
-/// The marker for a function that was passed to `delayed`, where no `#[task]` information is known at compile time.
+/// The marker for a function that was passed to `delayed`, where no `#[task]` information is known
+/// at compile time.
 #[derive(Debug)]
 pub(crate) enum NotATask {}
 
@@ -323,14 +337,21 @@ where
                 return CallStatus::BadArgument { position, message };
             }
         };
-        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null pointer to it is valid. `F` is inhabited, because this code is reached only through `of` and `Function::into_call`, which take a value. `F` is `Copy + Send + Sync`, so creating a value here equals copying one. `delayed` documents the exception: zero-sized tokens that vouch for another process.
+        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null pointer to it is
+        // valid. `F` is inhabited, because this code is reached only through `of` and
+        // `Function::into_call`, which take a value. `F` is `Copy + Send + Sync`, so creating a
+        // value here equals copying one. `delayed` documents the exception: zero-sized tokens that
+        // vouch for another process.
         let function: &F = unsafe { NonNull::dangling().as_ref() };
         let value = function.invoke(args).into_value();
         result::write(has_key.then_some(Self::ENTRY), codec, &value, out)
     }
 }
 
-/// Lets `#[task]` detect whether the future of an `async fn` is `Send`. For a `Send` future, `begin` resolves to the inherent method, and otherwise to [`Stays`]. A trait bound would not work for a recursive `async fn`, because the compiler would check the bound before it knows the future's type.
+/// Lets `#[task]` detect whether the future of an `async fn` is `Send`. For a `Send` future,
+/// `begin` resolves to the inherent method, and otherwise to [`Stays`]. A trait bound would not
+/// work for a recursive `async fn`, because the compiler would check the bound before it knows the
+/// future's type.
 #[derive(Debug)]
 pub struct Begins<F, A, K>(PhantomData<(F, A, K)>);
 
@@ -376,7 +397,9 @@ where
                 return Box::pin(std::future::ready((refused, Vec::new())));
             }
         };
-        // SAFETY: `F` has size 0 (asserted by `begin`, the only way to this code), so any aligned non-null pointer to it is valid. `F` is inhabited, because `of` was given a value. `F` is `Copy + Send + Sync + 'static`, so creating a value here equals copying one.
+        // SAFETY: `F` has size 0 (asserted by `begin`, the only way to this code), so any aligned
+        // non-null pointer to it is valid. `F` is inhabited, because `of` was given a value. `F` is
+        // `Copy + Send + Sync + 'static`, so creating a value here equals copying one.
         let function: &F = unsafe { NonNull::dangling().as_ref() };
         let future = function.invoke(args);
         Box::pin(async move {
@@ -415,7 +438,10 @@ impl<R, K, F: RetryWhen<R, K>> PredicateEntry<F, R, K> {
 
     /// Returns `Done` to retry, `Failed` not to.
     fn call(codec: Codec, strings: &[&[u8]], _: &mut Vec<u8>) -> CallStatus {
-        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null pointer to it is valid. `F` is inhabited, because this code is reached only through `for_predicate`, which takes a value. `F` is `Copy + Send + Sync + 'static`, so creating a value here equals copying one.
+        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null pointer to it is
+        // valid. `F` is inhabited, because this code is reached only through `for_predicate`, which
+        // takes a value. `F` is `Copy + Send + Sync + 'static`, so creating a value here equals
+        // copying one.
         let predicate: &F = unsafe { NonNull::dangling().as_ref() };
         let should_retry =
             predicate::parse_failure(strings).and_then(|judged| predicate.judge(codec, judged));
@@ -432,7 +458,8 @@ pub(crate) const fn for_predicate<R, F: RetryWhen<R, K>, K>(_predicate: &F) -> P
     Predicate(PredicateEntry::<F, R, K>::ENTRY)
 }
 
-/// Returns the entry of a retry predicate. `#[task]` uses this form, because it knows only the function's declared return type `O`.
+/// Returns the entry of a retry predicate. `#[task]` uses this form, because it knows only the
+/// function's declared return type `O`.
 pub const fn judge_of_output<O: Ret<L>, L, F: RetryWhen<O::Value, K>, K>(
     predicate: &F,
 ) -> Predicate {
@@ -505,7 +532,8 @@ const ELF_HEADER_BYTES: usize = 64;
 const PROGRAM_HEADER_BYTES: usize = 56;
 
 impl ElfImage {
-    /// The image of the running executable, or `None` if this code was linked into a shared library.
+    /// The image of the running executable, or `None` if this code was linked into a shared
+    /// library.
     fn current() -> Option<&'static Self> {
         static PROGRAM: LazyLock<Option<ElfImage>> = LazyLock::new(ElfImage::read);
         PROGRAM.as_ref()
@@ -532,7 +560,8 @@ impl ElfImage {
             .chunks_exact(PROGRAM_HEADER_BYTES)
             .filter(|entry| u32_at(entry, 0) == Some(PT_LOAD))
             .collect();
-        // The ELF header is at the start of the file, so the segment with file offset 0 gives the header's virtual address.
+        // The ELF header is at the start of the file, so the segment with file offset 0 gives the
+        // header's virtual address.
         let first = loads.iter().find(|load| u64_at(load, 8) == Some(0))?;
         let origin = u64_at(first, 16)?;
         let segments = loads.iter().map(|load| {
@@ -545,7 +574,8 @@ impl ElfImage {
         Some(Self { header_address, segments: segments.collect::<Option<_>>()? })
     }
 
-    /// Whether the range of length `bytes` at `offset` lies within one segment that permits `access`.
+    /// Whether the range of length `bytes` at `offset` lies within one segment that permits
+    /// `access`.
     fn contains(&self, offset: u64, bytes: usize, access: SegmentPermission) -> bool {
         self.segments.iter().any(|segment| {
             let inside = offset.checked_sub(segment.start);

@@ -1,6 +1,8 @@
 //! Conversions from a caller's values to the parameters of a `#[task]` function.
 //!
-//! To keep type inference working, conversions start from references and arrays. A conversion between two owned `Vec` types would make `vec![]` ambiguous for every `Vec` parameter, and a conversion such as `u32` into `u64` would make every integer literal ambiguous.
+//! To keep type inference working, conversions start from references and arrays. A conversion
+//! between two owned `Vec` types would make `vec![]` ambiguous for every `Vec` parameter, and a
+//! conversion such as `u32` into `u64` would make every integer literal ambiguous.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +14,9 @@ use crate::task_ref::Slice;
 
 /// A value that can be passed for a parameter of type `T`.
 ///
-/// The argument is encoded directly from the borrow: a slice is not copied into a `Vec` first. `put` takes a reference because the arguments of a cached call are encoded a second time, for the cache key.
+/// The argument is encoded directly from the borrow: a slice is not copied into a `Vec` first.
+/// `put` takes a reference because the arguments of a cached call are encoded a second time, for
+/// the cache key.
 #[diagnostic::on_unimplemented(
     message = "cannot pass `{Self}` as a task argument of type `{T}`",
     label = "expected `{T}`, or an `&Execution<{T}>`",
@@ -22,7 +26,8 @@ use crate::task_ref::Slice;
          would copy the array into each call"
 )]
 pub trait IntoArg<T> {
-    /// Whether [`give`](Self::give) moves the value into the call, which allows `put` to postpone the encoding.
+    /// Whether [`give`](Self::give) moves the value into the call, which allows `put` to postpone
+    /// the encoding.
     #[doc(hidden)]
     const GIVES: bool = false;
 

@@ -1,4 +1,5 @@
-//! The input items of `map` and similar methods: owned values, or references that [`borrowed`] has wrapped.
+//! The input items of `map` and similar methods: owned values, or references that [`borrowed`] has
+//! wrapped.
 //!
 //! The wrapper is needed because `&str` implements `Deserialize` for some lifetimes, and the
 //! compiler ignores lifetimes when it chooses between implementations. So no trait can take both
@@ -18,7 +19,9 @@ use super::registry::{Task, state_of};
 use super::{Arg, Args, CapturesNothing, Ret};
 use crate::payload::{ArgWriter, EncodeError};
 
-/// Lets [`map`](crate::Parallel::map) and similar methods take references. Each item is encoded directly from its reference, so nothing needs `Clone`. The function gets a reference to the task's own copy.
+/// Lets [`map`](crate::Parallel::map) and similar methods take references. Each item is encoded
+/// directly from its reference, so nothing needs `Clone`. The function gets a reference to the
+/// task's own copy.
 ///
 /// An item may be `&T`, `&str`, `&[T]` or `&Path`, a pair of these, or a pair from `enumerate`.
 ///
@@ -39,7 +42,9 @@ pub fn borrowed<I: IntoIterator<Item: Lendable>>(items: I) -> Borrowed<I::IntoIt
 pub struct Borrowed<I>(I);
 
 impl<I: Iterator<Item: Lendable>> Borrowed<I> {
-    /// Builds one call of `f` for each item. Pass the calls to [`run_iter`](crate::Parallel::run_iter), [`reduce`](crate::Parallel::reduce) or another method that takes calls.
+    /// Builds one call of `f` for each item. Pass the calls to
+    /// [`run_iter`](crate::Parallel::run_iter), [`reduce`](crate::Parallel::reduce) or another
+    /// method that takes calls.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -59,7 +64,8 @@ impl<I: Iterator<Item: Lendable>> Borrowed<I> {
     }
 }
 
-/// The input of [`map`](crate::Parallel::map) and similar methods: anything that yields owned serde values, or [`borrowed`] references.
+/// The input of [`map`](crate::Parallel::map) and similar methods: anything that yields owned serde
+/// values, or [`borrowed`] references.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` does not yield items for tasks",
     label = "not an iterator of owned serde values",
@@ -263,14 +269,16 @@ impl<T: Referent + ?Sized, U: Referent + ?Sized> Form for (ByReference<T>, ByRef
 /// `#[task]` of `F`.
 pub(crate) struct ForwardsTo<F>(PhantomData<F>);
 
-/// Marks a closure that wraps `F` and takes over only the name of `F`. The closure must not share cached results with `F`, because the cache keys of `F` cover only the arguments of `F`.
+/// Marks a closure that wraps `F` and takes over only the name of `F`. The closure must not share
+/// cached results with `F`, because the cache keys of `F` cover only the arguments of `F`.
 pub(crate) struct WrapperOf<F>(PhantomData<F>);
 
 impl<F: CapturesNothing> Marker for ForwardsTo<F> {
     const TASK: Option<&'static Task> = None;
     const PARAMETERS: &'static [&'static str] = &[];
     const WRAPS: Option<WrappedFunction> = {
-        // Check `F` for captures before the wrapping closure is checked, so that the compiler reports the error only once.
+        // Check `F` for captures before the wrapping closure is checked, so that the compiler
+        // reports the error only once.
         let () = F::CHECKED;
         Some((typeid::of::<F>, type_name::<F>))
     };

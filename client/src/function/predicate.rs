@@ -1,7 +1,9 @@
 //! Predicates on a task's outcome: whether a failure is retried ([`RetryWhen`]), and whether a
 //! recurrent task has finished ([`Recurs`]).
 //!
-//! The predicates run in the executor right after the task, because only there are the types known. The cluster sees only the verdict. An executor finds a predicate by name, as it finds a task's function.
+//! The predicates run in the executor right after the task, because only there are the types known.
+//! The cluster sees only the verdict. An executor finds a predicate by name, as it finds a task's
+//! function.
 
 use std::fmt::Display;
 use std::hash::{Hash, Hasher};
@@ -135,7 +137,8 @@ pub(crate) fn parse_failure<'a>(strings: &[&'a [u8]]) -> Option<EncodedFailure<'
     }
 }
 
-/// Decodes the result of one round of a recurrent task. Encodes the final value into `out`, or returns `Again` if there is none yet.
+/// Decodes the result of one round of a recurrent task. Encodes the final value into `out`, or
+/// returns `Again` if there is none yet.
 pub(crate) fn unwrap_recurrent_result<R: Recurs>(
     codec: Codec,
     strings: &[&[u8]],

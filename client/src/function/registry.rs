@@ -1,6 +1,8 @@
 //! The program's `#[task]` functions, and this process's state for each function that it calls.
 //!
-//! `#[task]` puts a [`Task`] into a slice that the linker collects. `delayed(f)` searches that slice by the type of `f` for the attribute's name and policy. What it finds is cached in a `FunctionState`, so consecutive calls of one function cost one pointer comparison each.
+//! `#[task]` puts a [`Task`] into a slice that the linker collects. `delayed(f)` searches that
+//! slice by the type of `f` for the attribute's name and policy. What it finds is cached in a
+//! `FunctionState`, so consecutive calls of one function cost one pointer comparison each.
 
 mod cached;
 mod state;
@@ -29,7 +31,8 @@ pub struct Task {
     pub digest: Digest,
     /// The options in the attribute.
     pub options: CallOptions,
-    /// The settings from `cache` or `cache(...)` in the attribute. `None` if results are not cached.
+    /// The settings from `cache` or `cache(...)` in the attribute. `None` if results are not
+    /// cached.
     pub caching: Option<TaskCaching>,
     /// A bit for each argument whose executions must end before the task starts.
     pub wait: u8,

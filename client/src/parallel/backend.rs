@@ -1,4 +1,5 @@
-//! Connects a `Parallel` to the cluster: through this process's session or, inside a task, through the worker. All other code is the same in both cases.
+//! Connects a `Parallel` to the cluster: through this process's session or, inside a task, through
+//! the worker. All other code is the same in both cases.
 
 use std::future::poll_fn;
 use std::sync::{Arc, MutexGuard};
@@ -18,10 +19,12 @@ use crate::cluster::Cluster;
 use crate::error::{PartialOutcomes, RunError};
 use crate::prepare::caller_of;
 
-/// The cluster size to assume inside a task, where the real number of slots is unknown. It determines how many calls may be in flight.
+/// The cluster size to assume inside a task, where the real number of slots is unknown. It
+/// determines how many calls may be in flight.
 const ASSUMED_SLOTS: u32 = 256;
 
-/// How long a task gives up its slot when it checks whether the calls that it submitted have ended. Those calls may need the slot to run.
+/// How long a task gives up its slot when it checks whether the calls that it submitted have ended.
+/// Those calls may need the slot to run.
 const END_CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The connection through which a `Parallel` sends its tasks, and the cluster that runs them.
@@ -60,7 +63,8 @@ impl Backend {
         self.cluster.as_ref()
     }
 
-    /// The store for arrays and large arguments. It is `None` inside a task, where the worker stores them.
+    /// The store for arrays and large arguments. It is `None` inside a task, where the worker
+    /// stores them.
     pub(super) fn blobs(&self) -> Option<&SessionBlobs> {
         self.cluster.as_ref().map(Cluster::blobs)
     }
@@ -87,7 +91,8 @@ impl Backend {
 }
 
 impl Run {
-    /// Whether the run is over. Inside a task, this waits briefly first, because a task receives outcomes only while it waits.
+    /// Whether the run is over. Inside a task, this waits briefly first, because a task receives
+    /// outcomes only while it waits.
     pub(crate) fn has_ended(&self) -> bool {
         if self.backend.is_inside_task() && !self.is_over() {
             drop(self.wait(WaitCondition::End, Some(END_CHECK_TIMEOUT)));
@@ -104,7 +109,8 @@ impl Run {
         Arc::clone(&self.backend.transport).wait(&self.inbox, wanted, timeout)
     }
 
-    /// Registers `waker` to be woken when the condition `wanted` is met. Returns `false` if the condition is already met.
+    /// Registers `waker` to be woken when the condition `wanted` is met. Returns `false` if the
+    /// condition is already met.
     pub(crate) fn wake_when(&self, wanted: WaitCondition, waker: &Waker) -> bool {
         Arc::clone(&self.backend.transport).register_waker(&self.inbox, wanted, waker)
     }

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use allhands_calls::inbox::WaitCondition;
 use futures_util::Stream;
 
-use crate::error::{PartialOutcomes, RunFailure, RunError, TaskError};
+use crate::error::{PartialOutcomes, RunError, RunFailure, TaskError};
 use crate::parallel::gather::deliver_outcomes;
 use crate::parallel::sink::{Collector, OutcomeSink};
 use crate::parallel::stream::OutcomeStream;

@@ -1,4 +1,5 @@
-//! Handles the cached calls of a `Parallel`: mixes the run's files, environment and initializer into each cache key, and recomputes stale results.
+//! Handles the cached calls of a `Parallel`: mixes the run's files, environment and initializer
+//! into each cache key, and recomputes stale results.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,7 +12,7 @@ use allhands_common::segment::{DONE, STORED};
 
 use super::Options;
 use super::run::Run;
-use crate::error::{PartialOutcomes, RunFailure, Result, RunError, TaskErrorKind};
+use crate::error::{PartialOutcomes, Result, RunError, RunFailure, TaskErrorKind};
 use crate::execution::UntypedExecution;
 use crate::execution::stale::recompute;
 use crate::function::call::{Call, InputsDigest, ParallelOptions};
@@ -68,9 +69,11 @@ impl CachedCalls {
         }
     }
 
-    /// The environment variable that passes the settings digest to tasks, for the cache keys of the calls that they submit. `None` if tasks do not need it.
+    /// The environment variable that passes the settings digest to tasks, for the cache keys of the
+    /// calls that they submit. `None` if tasks do not need it.
     pub(super) fn digest_env_variable(&mut self) -> Result<Option<(String, String)>> {
-        let digest = if InputsDigest::is_needed_by_tasks() { self.settings_digest()? } else { None };
+        let digest =
+            if InputsDigest::is_needed_by_tasks() { self.settings_digest()? } else { None };
         Ok(digest.as_ref().map(InputsDigest::to_env_variable))
     }
 
@@ -115,7 +118,8 @@ impl CachedCalls {
 }
 
 impl Run {
-    /// Checks the cached results that have arrived for `range` of one batch. Resubmits each stale call without waiting, so that they are recomputed in parallel.
+    /// Checks the cached results that have arrived for `range` of one batch. Resubmits each stale
+    /// call without waiting, so that they are recomputed in parallel.
     pub(super) fn recompute_stale(&self, part: u32, range: TaskRange, outcomes: &Outcomes) {
         if !self.cached_calls.has_stale_checks {
             return;
@@ -152,17 +156,20 @@ impl Run {
         }
     }
 
-    /// If the call with this `index` was resubmitted, waits for its new value and passes the value to `decode`. Otherwise returns `None`.
+    /// If the call with this `index` was resubmitted, waits for its new value and passes the value
+    /// to `decode`. Otherwise returns `None`.
     #[cold]
     pub(super) fn read_resubmitted(
         &self,
         index: usize,
         decode: DecodeFn<'_>,
     ) -> Option<Result<(), TaskErrorKind>> {
-        let StaleCheck::Resubmitted(again) = self.cached_calls.stale_checks().remove(&index)? else {
+        let StaleCheck::Resubmitted(again) = self.cached_calls.stale_checks().remove(&index)?
+        else {
             return None;
         };
-        let not_sent = |error| RunError::new(RunFailure::Cluster(error), PartialOutcomes::default());
+        let not_sent =
+            |error| RunError::new(RunFailure::Cluster(error), PartialOutcomes::default());
         Some(match again {
             Ok(again) => again.wait_and_decode(decode).map_err(|error| error.kind().clone()),
             Err(error) => Err(TaskErrorKind::Call(Arc::new(not_sent(error)))),

@@ -1,4 +1,5 @@
-//! `feed` reads a source of calls on a separate thread, so that a blocking source never delays results.
+//! `feed` reads a source of calls on a separate thread, so that a blocking source never delays
+//! results.
 
 use std::panic::resume_unwind;
 use std::pin::Pin;
@@ -35,7 +36,9 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// The thread reads up to two calls more than [`pre_dispatch`](Self::pre_dispatch) allows. After the results are dropped, the thread ends when the source yields its next call. A panic on the thread is propagated to the reader of the results.
+    /// The thread reads up to two calls more than [`pre_dispatch`](Self::pre_dispatch) allows.
+    /// After the results are dropped, the thread ends when the source yields its next call. A panic
+    /// on the thread is propagated to the reader of the results.
     pub fn feed<R, I>(&self, calls: impl FnOnce() -> I + Send + 'static) -> Feed<R, M>
     where
         R: 'static,
@@ -46,7 +49,8 @@ impl<M: OnError> Parallel<M> {
         let gate = Arc::new(FeedGate::default());
         let open = OpenGateOnDrop(Arc::clone(&gate));
         let thread = thread::spawn(move || {
-            // These two locals are dropped in reverse order, even on a panic. So the channel is closed before the reader is woken.
+            // These two locals are dropped in reverse order, even on a panic. So the channel is
+            // closed before the reader is woken.
             let open = &{ open };
             let send = send;
             for (index, call) in calls().into_iter().enumerate() {
@@ -99,7 +103,8 @@ impl<R, M: OnError> Feed<R, M> {
     }
 }
 
-/// The outcomes of a [`Feed`]. The run is opened only when the first call arrives, because that call determines where the tasks run and how results are decoded.
+/// The outcomes of a [`Feed`]. The run is opened only when the first call arrives, because that
+/// call determines where the tasks run and how results are decoded.
 struct FeedResults<R, M> {
     unopened_feed: Option<Box<Feed<R, M>>>,
     results: Option<Results<R, ReceivedCalls<R>>>,
@@ -114,7 +119,8 @@ impl<R, M: OnError> FeedResults<R, M> {
             }
         }
         if let Some(Feed { parallel, gate, calls }) = self.unopened_feed.take().map(|feed| *feed) {
-            self.results = Some(Results::new(parallel.run_config(), calls, self.ordered).with_gate(gate));
+            self.results =
+                Some(Results::new(parallel.run_config(), calls, self.ordered).with_gate(gate));
         }
         self.results.as_mut().map_or(Poll::Ready(None), |results| results.poll(waker))
     }

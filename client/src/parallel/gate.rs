@@ -1,4 +1,5 @@
-//! Tells the reader of a [`Feed`](super::Feed) whether the feeding thread has produced the next call, so that the reader never blocks on the source.
+//! Tells the reader of a [`Feed`](super::Feed) whether the feeding thread has produced the next
+//! call, so that the reader never blocks on the source.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,7 +28,10 @@ impl FeedGate {
         self.waker.wake();
     }
 
-    /// Waits until the call with this index is ready, or another event happens. `register_other` registers a waker for that event, and returns `false` if the event has already happened. Given a `waker`, this method does not block, and returns `true` if the caller should wait to be woken.
+    /// Waits until the call with this index is ready, or another event happens. `register_other`
+    /// registers a waker for that event, and returns `false` if the event has already happened.
+    /// Given a `waker`, this method does not block, and returns `true` if the caller should wait to
+    /// be woken.
     pub(super) fn wait(
         &self,
         index: usize,

@@ -1,24 +1,29 @@
 //! `run`: sends all calls, keeps all outcomes, and decodes them in order at the end.
 //!
-//! The caller is woken only when more calls may be sent, when a failure ends the run, and at the end. `run_async` differs only in how it waits, and `start` hands the outcomes to a [`Batch`](super::batch::Batch).
+//! The caller is woken only when more calls may be sent, when a failure ends the run, and at the
+//! end. `run_async` differs only in how it waits, and `start` hands the outcomes to a
+//! [`Batch`](super::batch::Batch).
 
 use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
 
-use super::inline::{PartialOutcomesBuilder, InlineRunner};
+use super::inline::{InlineRunner, PartialOutcomesBuilder};
 use super::intake::CallReader;
-use super::run::{AppendStatus, RunConfig, Run};
+use super::run::{AppendStatus, Run, RunConfig};
 use super::run_error;
 use super::sink::OutcomeSink;
 use super::stream::OutcomeStream;
-use crate::error::{RunFailure, RunError, TaskError};
+use crate::error::{RunError, RunFailure, TaskError};
 use crate::function::call::CallSource;
 use crate::indices::IndexSpan;
 use crate::progress::ProgressDisplay;
 
-/// The limit on argument bytes in flight for one run. It equals a session's limit on uncommitted bytes, so one run can use the whole connection. For the smallest tasks, this is half a second of work.
+/// The limit on argument bytes in flight for one run. It equals a session's limit on uncommitted
+/// bytes, so one run can use the whole connection. For the smallest tasks, this is half a second of
+/// work.
 pub(super) const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 
-/// After the limit on bytes in flight is reached, sending resumes only when this much is free. One wake-up then sends many segments.
+/// After the limit on bytes in flight is reached, sending resumes only when this much is free. One
+/// wake-up then sends many segments.
 const FREE_BYTES_TO_RESUME: usize = IN_FLIGHT_BYTES_MAX / 4;
 
 /// Runs all calls, and gives their outcomes to `sink`.
@@ -85,7 +90,13 @@ impl CollectingRun {
         };
         let window =
             SendWindow { max_tasks: options.pre_dispatch.filter(|_| hold), frees_on_commit: !hold };
-        Ok(Self { target, calls, window, display: options.progress_display(total), send_error: None })
+        Ok(Self {
+            target,
+            calls,
+            window,
+            display: options.progress_display(total),
+            send_error: None,
+        })
     }
 
     /// Sends all calls, blocking whenever too much is in flight. Returns early if the run is over.
@@ -97,7 +108,8 @@ impl CollectingRun {
         }
     }
 
-    /// Sends calls until sending must pause. Returns `None` when all calls are sent, or the run is over.
+    /// Sends calls until sending must pause. Returns `None` when all calls are sent, or the run is
+    /// over.
     pub(super) fn send_until_pause(&mut self, source: &mut dyn CallSource) -> Option<SendPause> {
         let RunTarget::Cluster(run) = &mut self.target else { return None };
         let sent = send_until_pause(run, &mut self.calls, source, self.window);
@@ -124,7 +136,9 @@ impl CollectingRun {
     /// Completes when sending can go on.
     pub(super) async fn wait_to_resume(&mut self, pause: SendPause) {
         match (pause, &self.target) {
-            (SendPause::WindowFull(wanted), RunTarget::Cluster(run)) => run.wait_async(wanted).await,
+            (SendPause::WindowFull(wanted), RunTarget::Cluster(run)) => {
+                run.wait_async(wanted).await
+            }
             _ => tokio::task::yield_now().await,
         }
     }
@@ -155,7 +169,8 @@ impl CollectingRun {
         }
     }
 
-    /// Gives all outcomes to `sink`. If the run ends because a function returned `Err`, that `Err` is the last value that `sink` gets.
+    /// Gives all outcomes to `sink`. If the run ends because a function returned `Err`, that `Err`
+    /// is the last value that `sink` gets.
     pub(super) fn finish(
         mut self,
         source: &mut dyn CallSource,
@@ -209,7 +224,8 @@ impl CollectingRun {
     }
 }
 
-/// Sends calls until sending must pause. Returns `None` when all calls are sent, or the run is over.
+/// Sends calls until sending must pause. Returns `None` when all calls are sent, or the run is
+/// over.
 fn send_until_pause(
     run: &mut Run,
     calls: &mut CallReader,
@@ -265,7 +281,8 @@ fn has_too_few_in_flight(run: &Run) -> bool {
 struct SendWindow {
     /// The maximum number of tasks in flight. With `None`, bytes are limited instead.
     max_tasks: Option<usize>,
-    /// Whether arguments stop counting once the cluster has committed them, instead of once their tasks finish. `start` needs this, because it reads no outcomes while it sends.
+    /// Whether arguments stop counting once the cluster has committed them, instead of once their
+    /// tasks finish. `start` needs this, because it reads no outcomes while it sends.
     frees_on_commit: bool,
 }
 
@@ -278,9 +295,11 @@ impl SendWindow {
             // bytes.
             Some(tasks) => {
                 let ahead = tasks - (tasks / 4).max(1);
-                // With a fixed `batch_size`, the cluster starts only full ranges. Do not wait for the tasks of a partial range, which would never finish.
+                // With a fixed `batch_size`, the cluster starts only full ranges. Do not wait for
+                // the tasks of a partial range, which would never finish.
                 let ahead = ahead.max(run.min_in_flight().saturating_sub(1));
-                let wanted = WaitCondition::Finished(run.appended_count.saturating_sub(ahead) as u64);
+                let wanted =
+                    WaitCondition::Finished(run.appended_count.saturating_sub(ahead) as u64);
                 (wanted, wanted)
             }
             None if self.frees_on_commit => (
@@ -296,7 +315,8 @@ impl SendWindow {
     }
 }
 
-/// The error for a run that failed tasks have stopped. `at_first` means that a single failure was enough.
+/// The error for a run that failed tasks have stopped. `at_first` means that a single failure was
+/// enough.
 fn stop_reason(at_first: bool, failures: u64, first: TaskError) -> RunFailure {
     if at_first { RunFailure::Task(first) } else { RunFailure::TooManyFailures { failures, first } }
 }
@@ -315,7 +335,8 @@ pub(super) fn deliver_outcomes(
     let reason = if let Some(error) = run.cluster_error() {
         RunFailure::Cluster(error)
     } else if is_stopped && let Some((error, at, row)) = run.first_failure(&arrived) {
-        _ = run.read_value(at, row, error.index(), &mut |codec, bytes| sink.push_value(codec, bytes));
+        _ = run
+            .read_value(at, row, error.index(), &mut |codec, bytes| sink.push_value(codec, bytes));
         stop_reason(run.inbox.rules().failure_limit == Some(1), failures, error)
     } else {
         for segment in &arrived {
@@ -341,7 +362,8 @@ enum OutcomeLocation<'a> {
     },
 }
 
-/// Reads all outcomes in the order in which the calls were given. `arrived` must be sorted by part and range.
+/// Reads all outcomes in the order in which the calls were given. `arrived` must be sorted by part
+/// and range.
 fn read_in_order(
     run: &Run,
     arrived: &[ArrivedSegment],
@@ -353,7 +375,8 @@ fn read_in_order(
         let mut task = 0;
         loop {
             let next = arrived.next_if(|arrived| arrived.part == part);
-            let gap = task..next.map_or_else(|| batch.call_indices.task_count(), |next| next.range.start);
+            let gap =
+                task..next.map_or_else(|| batch.call_indices.task_count(), |next| next.range.start);
             if !gap.is_empty() {
                 pieces.extend(
                     batch
@@ -380,7 +403,9 @@ fn read_in_order(
         for (row, index) in rows.indexed_rows() {
             let read = match place {
                 OutcomeLocation::Segment(arrived) => {
-                    run.read_value(arrived, row, index, &mut |codec, bytes| sink.push_value(codec, bytes))
+                    run.read_value(arrived, row, index, &mut |codec, bytes| {
+                        sink.push_value(codec, bytes)
+                    })
                 }
                 OutcomeLocation::Missing { part, task } => {
                     Err(run.missing_outcome_error(part, task + row))

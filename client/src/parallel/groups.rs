@@ -1,6 +1,9 @@
 //! Cuts the calls that a task makes into groups, each of which is sent together.
 //!
-//! A task that is retried must submit the same batches as before, or the cluster could not reuse their results. So group boundaries depend only on the number of calls, never on timing or back pressure. Early groups are small, so that work starts soon. Later groups are larger, to reduce overhead.
+//! A task that is retried must submit the same batches as before, or the cluster could not reuse
+//! their results. So group boundaries depend only on the number of calls, never on timing or back
+//! pressure. Early groups are small, so that work starts soon. Later groups are larger, to reduce
+//! overhead.
 
 use allhands_common::limit::SEGMENT_TASKS_MAX;
 
@@ -9,7 +12,8 @@ use super::Options;
 /// The size of the first group. Fewer calls would not justify the overhead of a batch.
 const FIRST_GROUP_SIZE: usize = 16;
 
-/// The maximum group size if results are consumed while calls are still being sent. It is a quarter of the calls in flight.
+/// The maximum group size if results are consumed while calls are still being sent. It is a quarter
+/// of the calls in flight.
 const STREAMING_GROUP_SIZE_MAX: usize = 1024;
 
 /// The boundaries between the groups of a task's calls.
@@ -26,9 +30,11 @@ pub(super) struct CallGroups {
 
 impl CallGroups {
     /// Disables grouping. This is used outside tasks, where the session decides when to send.
-    pub(super) const DISABLED: Self = Self { current_end: usize::MAX, current_size: 0, max_size: 0, multiple_of: 1 };
+    pub(super) const DISABLED: Self =
+        Self { current_end: usize::MAX, current_size: 0, max_size: 0, multiple_of: 1 };
 
-    /// Starts the first group. `hold` means that results are read only at the end of the run, which allows larger groups.
+    /// Starts the first group. `hold` means that results are read only at the end of the run, which
+    /// allows larger groups.
     pub(super) fn new(options: &Options, hold: bool) -> Self {
         let max_size = match options.pre_dispatch {
             Some(tasks) => (tasks / 4).max(1),

@@ -21,7 +21,8 @@ use crate::function::{Args, Function, NoCapture, Ret};
 use crate::payload::{ArgWriter, Arguments, compact_form_is_lossy};
 use crate::shared::put::store_bytes;
 
-/// Arguments above this size are stored as a blob instead of in an environment variable, because the environment is sent again with every batch.
+/// Arguments above this size are stored as a blob instead of in an environment variable, because
+/// the environment is sent again with every batch.
 const INLINE_ARGUMENT_BYTES_MAX: usize = 1 << 10;
 
 /// The maximum length of the initializer's name in error messages.
@@ -30,7 +31,8 @@ const LABEL_BYTES_MAX: usize = 200;
 /// The call of an initializer, encoded.
 #[derive(Debug)]
 pub(crate) struct Initializer {
-    /// A digest of the function's name and of the arguments in canonical form. It goes into cache keys, because an initializer can affect results.
+    /// A digest of the function's name and of the arguments in canonical form. It goes into cache
+    /// keys, because an initializer can affect results.
     pub(crate) digest: [u8; 32],
     name: FunctionName,
     label: String,
@@ -40,7 +42,8 @@ pub(crate) struct Initializer {
 }
 
 impl<M: OnError> Parallel<M> {
-    /// Makes each executor process call `f` once, before its first task of this `Parallel`. Use this to initialise statics, because executors do not run the body of `main`.
+    /// Makes each executor process call `f` once, before its first task of this `Parallel`. Use
+    /// this to initialise statics, because executors do not run the body of `main`.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -51,9 +54,13 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// `arguments` is a tuple, as for [`call`], and may have any size. Tasks share a process only if their initializers and initializer arguments are equal, so they run on the cluster even with `n_jobs(1)`. Calls that a task submits inherit the initializer, unless they set their own.
+    /// `arguments` is a tuple, as for [`call`], and may have any size. Tasks share a process only
+    /// if their initializers and initializer arguments are equal, so they run on the cluster even
+    /// with `n_jobs(1)`. Calls that a task submits inherit the initializer, unless they set their
+    /// own.
     ///
-    /// If `f` panics or returns an `Err`, the tasks fail with that error. The time spent in `f` does not count towards a [`timeout`](Self::timeout).
+    /// If `f` panics or returns an `Err`, the tasks fail with that error. The time spent in `f`
+    /// does not count towards a [`timeout`](Self::timeout).
     #[track_caller]
     pub fn initializer<F, A, K, X>(mut self, f: F, arguments: X) -> Self
     where
@@ -92,7 +99,9 @@ impl Initializer {
         let mut digest = blake3::Hasher::new_derive_key("allhands 2026 initializer");
         digest.update(path.as_bytes()).update(&[0]).update(&offset.to_le_bytes());
         digest.update(canonical.canonical_bytes());
-        for (place, (bytes, echo)) in (0..).zip(call.arguments.iter().zip(call.entry.argument_round_trips)) {
+        for (place, (bytes, echo)) in
+            (0..).zip(call.arguments.iter().zip(call.entry.argument_round_trips))
+        {
             if compact_form_is_lossy(bytes, *echo) {
                 digest.update(&[place]).update(blake3::hash(bytes).as_bytes());
             }
@@ -100,10 +109,17 @@ impl Initializer {
         let digest = digest.finalize().into();
         let mut segment = SegmentBuilder::new(call.codec().byte());
         segment.push(0, call.arguments.iter().take(call.arguments.arity()));
-        Ok(Self { digest, name, label, encoded_arguments: segment.finish(), arrays: call.arrays().to_vec() })
+        Ok(Self {
+            digest,
+            name,
+            label,
+            encoded_arguments: segment.finish(),
+            arrays: call.arrays().to_vec(),
+        })
     }
 
-    /// Returns the environment variable that passes the initializer to executors. `cluster` is `None` inside a task. Appends the arrays that the initializer needs to `arrays`.
+    /// Returns the environment variable that passes the initializer to executors. `cluster` is
+    /// `None` inside a task. Appends the arrays that the initializer needs to `arrays`.
     pub(super) fn to_env_variable(
         &self,
         cluster: Option<&Cluster>,
@@ -127,7 +143,8 @@ impl Initializer {
     }
 }
 
-/// Identifies this run of the program. A later run must not reuse this run's executors, since the initializer may have read files that have changed.
+/// Identifies this run of the program. A later run must not reuse this run's executors, since the
+/// initializer may have read files that have changed.
 fn program_run_id() -> String {
     static RUN_ID: LazyLock<[u8; 16]> = LazyLock::new(|| random_id().unwrap_or_default());
     match is_executor() {

@@ -1,4 +1,6 @@
-//! Implements `n_jobs(1)`, which runs tasks on the caller's thread, for debugging. Arguments and results are still encoded and decoded, so serialisation bugs show up here too. A call goes to the cluster if one of its options cannot be enforced on the caller's thread.
+//! Implements `n_jobs(1)`, which runs tasks on the caller's thread, for debugging. Arguments and
+//! results are still encoded and decoded, so serialisation bugs show up here too. A call goes to
+//! the cluster if one of its options cannot be enforced on the caller's thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use allhands_executor::{panics, predicates};
 use bytes::Bytes;
 
 use super::Options;
-use super::run::{MapContext, RunConfig, Run, check_in_parallel};
+use super::run::{MapContext, Run, RunConfig, check_in_parallel};
 use crate::error::{PartialOutcomes, RunFailure, TaskError, TaskErrorKind};
 use crate::execution::fill;
 use crate::function::call::Call;
@@ -34,7 +36,8 @@ pub(super) struct InlineRunner {
     map_context: MapContext,
     /// Whether a function's own `Err` counts as a failure.
     err_is_failure: bool,
-    /// A synthetic batch id. The decoded `map_with` context is cached by batch id, so it is decoded only once.
+    /// A synthetic batch id. The decoded `map_with` context is cached by batch id, so it is decoded
+    /// only once.
     batch: BatchId,
     /// The number of tasks that were started so far.
     pub(super) started_count: usize,
@@ -48,7 +51,9 @@ pub(super) struct InlineRunner {
 type TaskResult = Result<(), TaskError>;
 
 impl InlineRunner {
-    pub(super) fn new(RunConfig { options, err_is_failure, map_context, .. }: RunConfig<'_>) -> Self {
+    pub(super) fn new(
+        RunConfig { options, err_is_failure, map_context, .. }: RunConfig<'_>,
+    ) -> Self {
         panics::install();
         let batch = context::inline_batch_id();
         Self {
@@ -62,8 +67,13 @@ impl InlineRunner {
         }
     }
 
-    /// Runs a task, with the retries that its policy allows. `decode` receives the task's result, even an `Err` that counts as a failure.
-    pub(super) fn run(&mut self, mut call: Call, decode: DecodeFn<'_>) -> Result<TaskResult, RunFailure> {
+    /// Runs a task, with the retries that its policy allows. `decode` receives the task's result,
+    /// even an `Err` that counts as a failure.
+    pub(super) fn run(
+        &mut self,
+        mut call: Call,
+        decode: DecodeFn<'_>,
+    ) -> Result<TaskResult, RunFailure> {
         let index = self.started_count;
         self.started_count += 1;
         if let Some(source) = call.take_error() {
@@ -94,12 +104,13 @@ impl InlineRunner {
                     failures = 0;
                     back_off(Duration::from_millis(policy.round_wait_ms()));
                 }
-                // If an inline task returns an execution, the handle itself is the value. Only a cluster resolves such a handle to its result.
+                // If an inline task returns an execution, the handle itself is the value. Only a
+                // cluster resolves such a handle to its result.
                 Ok(status @ (CallStatus::Done | CallStatus::Failed | CallStatus::Forwarded(_))) => {
                     let failed = self.err_is_failure && status == CallStatus::Failed;
-                    return Ok(self.decode_last_result(call.codec(), failed, decode).map_err(|kind| {
-                        self.task_error(&call, index, kind).with_attempt(None, None, tries)
-                    }));
+                    return Ok(self.decode_last_result(call.codec(), failed, decode).map_err(
+                        |kind| self.task_error(&call, index, kind).with_attempt(None, None, tries),
+                    ));
                 }
                 Ok(CallStatus::Stored) => unreachable!("an interpreter runs no call inline"),
                 Ok(CallStatus::BadArgument { position, message }) => {
@@ -131,12 +142,18 @@ impl InlineRunner {
         index: usize,
         decode: DecodeFn<'_>,
     ) -> Result<TaskResult, RunFailure> {
-        let Self { options, map_context, err_is_failure, last_result, last_result_arrays, .. } = self;
+        let Self { options, map_context, err_is_failure, last_result, last_result_arrays, .. } =
+            self;
         call.validate_cached_result(options.cluster.as_ref());
-        let plan =
-            RunConfig { options, failure_limit: None, err_is_failure: *err_is_failure, map_context: map_context.clone() };
+        let plan = RunConfig {
+            options,
+            failure_limit: None,
+            err_is_failure: *err_is_failure,
+            map_context: map_context.clone(),
+        };
         let mut run = Run::open(plan, true).map_err(|error| RunFailure::Cluster(error.into()))?;
-        // Set the counter to `index` only while appending, so that errors show the call's original index. Afterwards the run must count just one task.
+        // Set the counter to `index` only while appending, so that errors show the call's original
+        // index. Afterwards the run must count just one task.
         run.appended_count = index;
         let append_result = run.append(&mut call, true);
         run.appended_count = 1;
@@ -157,7 +174,8 @@ impl InlineRunner {
             bytes.clone_into(last_result);
             decode(codec, bytes)
         });
-        let is_failure = *err_is_failure && matches!(arrived.outcomes.tag_and_value(0), Some((FAILED, _)));
+        let is_failure =
+            *err_is_failure && matches!(arrived.outcomes.tag_and_value(0), Some((FAILED, _)));
         Ok(if is_failure { Err(run.decode_failure(arrived, 0, index)) } else { read })
     }
 
@@ -179,7 +197,8 @@ impl InlineRunner {
         let outer = context::swap(Some((self.map_context.context.clone(), self.batch)));
         let run = call.entry.call();
         drop(handles::take());
-        // Discard the list of executions that the result refers to, because the result does not leave this process.
+        // Discard the list of executions that the result refers to, because the result does not
+        // leave this process.
         let (status, _) = referenced::collect_executions(|| {
             task::run(
                 Vec::new(),
@@ -217,8 +236,14 @@ impl InlineRunner {
     }
 
     /// Reads the result of the last task.
-    fn decode_last_result(&self, codec: Codec, failed: bool, decode: DecodeFn<'_>) -> Result<(), TaskErrorKind> {
-        match mapping::with_preferred(&self.last_result_arrays, || decode(codec, &self.last_result)) {
+    fn decode_last_result(
+        &self,
+        codec: Codec,
+        failed: bool,
+        decode: DecodeFn<'_>,
+    ) -> Result<(), TaskErrorKind> {
+        match mapping::with_preferred(&self.last_result_arrays, || decode(codec, &self.last_result))
+        {
             Ok(()) if failed => {
                 Err(TaskErrorKind::failed(Bytes::copy_from_slice(&self.last_result), codec))
             }
@@ -228,7 +253,9 @@ impl InlineRunner {
     }
 
     fn fail_with_cause(&self, call: &Call, index: usize, cause: Cause, tries: u32) -> TaskResult {
-        Err(self.task_error(call, index, TaskErrorKind::Ended(cause)).with_attempt(None, None, tries))
+        Err(self
+            .task_error(call, index, TaskErrorKind::Ended(cause))
+            .with_attempt(None, None, tries))
     }
 
     fn task_error(&self, call: &Call, index: usize, kind: TaskErrorKind) -> TaskError {
@@ -256,7 +283,13 @@ pub(super) struct PartialOutcomesBuilder {
 impl PartialOutcomesBuilder {
     pub(super) fn new() -> Self {
         let open_segment = SegmentBuilder::new(Codec::Described.byte());
-        Self { open_segment, first_index: 0, task_count: 0, arrays: Vec::new(), segments: Vec::new() }
+        Self {
+            open_segment,
+            first_index: 0,
+            task_count: 0,
+            arrays: Vec::new(),
+            segments: Vec::new(),
+        }
     }
 
     /// Appends a task's value.
@@ -281,7 +314,8 @@ impl PartialOutcomesBuilder {
     fn close_segment(&mut self) {
         let task_count = self.open_segment.task_count();
         if let Ok(segment) = Segment::parse(self.open_segment.finish()) {
-            let rows = vec![IndexSpan { first_row: 0, task_count, first_call_index: self.first_index }];
+            let rows =
+                vec![IndexSpan { first_row: 0, task_count, first_call_index: self.first_index }];
             let named = std::mem::take(&mut self.arrays);
             self.segments.push((rows, Outcomes::from_segment(segment).with_arrays(named)));
         }

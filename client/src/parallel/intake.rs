@@ -1,11 +1,13 @@
-//! Reads the calls of a `Parallel` from their source. Each call is handed on before the next is read, because the source may block.
+//! Reads the calls of a `Parallel` from their source. Each call is handed on before the next is
+//! read, because the source may block.
 
 use std::sync::Arc;
 
 use super::gate::FeedGate;
 use crate::function::call::{Call, CallOptions, CallSource};
 
-/// Tracks the position in a source of calls. Each method takes the source as a parameter, because storing it here would make the futures and iterators that users get `!Send`.
+/// Tracks the position in a source of calls. Each method takes the source as a parameter, because
+/// storing it here would make the futures and iterators that users get `!Send`.
 #[derive(Debug)]
 pub(super) struct CallReader {
     /// The first call, if it was read ahead to decide whether the calls can run inline.
@@ -19,7 +21,8 @@ pub(super) struct CallReader {
 }
 
 impl CallReader {
-    /// `inline` asks to run the calls on this thread, and is ignored if the first call needs a cluster.
+    /// `inline` asks to run the calls on this thread, and is ignored if the first call needs a
+    /// cluster.
     pub(super) fn new(source: &mut dyn CallSource, inline: bool) -> Self {
         let peeked_call = if inline { source.next() } else { None };
         let is_inline = inline

@@ -1,4 +1,6 @@
-//! Implements `run_iter` and `run_unordered`: an iterator or stream of results that keeps a bounded number of calls in flight. Dropping it cancels the unfinished calls. The source may block, so the next call is read only while no result is ready.
+//! Implements `run_iter` and `run_unordered`: an iterator or stream of results that keeps a bounded
+//! number of calls in flight. Dropping it cancels the unfinished calls. The source may block, so
+//! the next call is read only while no result is ready.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,23 +13,25 @@ use futures_util::Stream;
 use super::gate::FeedGate;
 use super::inline::InlineRunner;
 use super::intake::CallReader;
-use super::run::{AppendStatus, RunConfig, Run};
+use super::run::{AppendStatus, Run, RunConfig};
 use super::run_error;
 use super::stream::{IndexedOutcome, ReadOutcome, run_failed_error};
 use super::untyped::UntypedRun;
 use super::window::ReadAhead;
-use crate::error::{RunFailure, RunError, TaskError};
+use crate::error::{RunError, RunFailure, TaskError};
 use crate::function::call::CallSource;
-use crate::function::delayed::{TypedCallSource, Delayed};
+use crate::function::delayed::{Delayed, TypedCallSource};
 use crate::payload::{DecodeFn, decoded_result};
 use crate::progress::ProgressDisplay;
 
-/// How often a task checks its [`FeedGate`] for new calls while it waits for an outcome. The task must poll, because only outcomes can wake it.
+/// How often a task checks its [`FeedGate`] for new calls while it waits for an outcome. The task
+/// must poll, because only outcomes can wake it.
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Yields the results of a `Parallel` run one by one, as an iterator or a stream.
 pub(super) struct Results<R, I: Iterator> {
-    /// Declared before `source` so that it is dropped first. The calls are then cancelled promptly even if dropping the source is slow.
+    /// Declared before `source` so that it is dropped first. The calls are then cancelled promptly
+    /// even if dropping the source is slow.
     reader: Box<OutcomeReader>,
     source: TypedCallSource<R, I>,
 }
@@ -59,8 +63,8 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
         waker: Option<&Waker>,
     ) -> Poll<Option<(usize, Result<R, TaskError>)>> {
         let decoder = self.source.decoder();
-        let (next, value) =
-            decoder.with_decode_callback(|decode| self.reader.poll(&mut self.source, decode, waker));
+        let (next, value) = decoder
+            .with_decode_callback(|decode| self.reader.poll(&mut self.source, decode, waker));
         next.map(|next| next.map(|(index, read)| (index, decoded_result(read, value))))
     }
 }
@@ -108,7 +112,8 @@ pub(super) struct ClusterEngine {
     pub(super) run: UntypedRun,
     /// Why a call could not be sent. This error is yielded last.
     send_error: Option<RunFailure>,
-    /// The number of calls that were read from the iterator, but not sent because the run had ended.
+    /// The number of calls that were read from the iterator, but not sent because the run had
+    /// ended.
     unsent_count: usize,
     /// The number of unsent calls whose errors were yielded.
     unsent_errors_yielded: usize,
@@ -147,7 +152,8 @@ impl OutcomeReader {
         Poll::Ready(None)
     }
 
-    /// Blocks until an outcome or a new call may be ready. Given a `waker`, registers it instead, and returns `true` if the caller should wait to be woken.
+    /// Blocks until an outcome or a new call may be ready. Given a `waker`, registers it instead,
+    /// and returns `true` if the caller should wait to be woken.
     fn wait(&mut self, waker: Option<&Waker>) -> bool {
         let mut run = match &mut self.engine {
             RunEngine::Cluster(cluster) => Some(&mut cluster.run),
@@ -196,7 +202,9 @@ impl OutcomeReader {
             RunEngine::Cluster(cluster) if self.is_finished => {
                 cluster.run.outcomes.run.finish_progress(self.display.take());
             }
-            RunEngine::Cluster(cluster) => cluster.run.outcomes.run.show_progress(&mut self.display),
+            RunEngine::Cluster(cluster) => {
+                cluster.run.outcomes.run.show_progress(&mut self.display)
+            }
         }
     }
 
@@ -207,7 +215,9 @@ impl OutcomeReader {
         decode: DecodeFn<'_>,
     ) -> Poll<Option<IndexedOutcome>> {
         Poll::Ready(match &mut self.engine {
-            RunEngine::FailedToOpen(error) => error.take().map(|error| (0, Err(run_failed_error(0, *error)))),
+            RunEngine::FailedToOpen(error) => {
+                error.take().map(|error| (0, Err(run_failed_error(0, *error))))
+            }
             RunEngine::Inline(_) if !self.calls.is_ready() => return Poll::Pending,
             RunEngine::Inline(inline) => self.calls.next(source).map(|call| {
                 let index = inline.started_count;
@@ -309,13 +319,18 @@ impl ClusterEngine {
             return Poll::Ready(Some((index, Err(run.unsent_error(index)))));
         }
         let refused = self.send_error.take();
-        Poll::Ready(
-            refused.map(|reason| (run.appended_count, Err(run_failed_error(run.appended_count, run_error(reason))))),
-        )
+        Poll::Ready(refused.map(|reason| {
+            (run.appended_count, Err(run_failed_error(run.appended_count, run_error(reason))))
+        }))
     }
 
-    /// Sends calls until the limit on calls in flight is reached. Returns `true` if it stopped early because outcomes have arrived.
-    pub(super) fn fill_window(&mut self, calls: &mut CallReader, source: &mut dyn CallSource) -> bool {
+    /// Sends calls until the limit on calls in flight is reached. Returns `true` if it stopped
+    /// early because outcomes have arrived.
+    pub(super) fn fill_window(
+        &mut self,
+        calls: &mut CallReader,
+        source: &mut dyn CallSource,
+    ) -> bool {
         if calls.is_closed() {
             return false;
         }
@@ -344,7 +359,8 @@ impl ClusterEngine {
             };
             match unsent {
                 Ok(unsent) => self.unsent_count += unsent,
-                // Report this error last, after the outcomes of the calls that are already in flight.
+                // Report this error last, after the outcomes of the calls that are already in
+                // flight.
                 Err(reason) => {
                     self.send_error = Some(reason);
                     calls.close();

@@ -1,6 +1,9 @@
-//! Sends the calls that need a cache lookup first: calls with `cache_validation`, and calls of a resumed run that has earlier results.
+//! Sends the calls that need a cache lookup first: calls with `cache_validation`, and calls of a
+//! resumed run that has earlier results.
 //!
-//! A lookup costs a round trip, so it should cover many calls. But waiting to collect calls could delay them indefinitely, because the source may block. So a second thread queries the cache for the calls read so far and sends them, while the caller's thread keeps reading.
+//! A lookup costs a round trip, so it should cover many calls. But waiting to collect calls could
+//! delay them indefinitely, because the source may block. So a second thread queries the cache for
+//! the calls read so far and sends them, while the caller's thread keeps reading.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, mpsc};
@@ -29,7 +32,8 @@ impl Run {
             || keys.is_some_and(|(keys, cluster)| keys.previous_results.may_have_results(cluster))
     }
 
-    /// Sends `call` without waiting for a cache lookup. In a resumed run, a later lookup counts whether the call had an earlier result.
+    /// Sends `call` without waiting for a cache lookup. In a resumed run, a later lookup counts
+    /// whether the call had an earlier result.
     #[inline]
     pub(super) fn append_without_lookup(
         &mut self,
@@ -42,7 +46,9 @@ impl Run {
         self.append_keyed(call, false)
     }
 
-    /// Queries the cache for `first` and for further calls from `more`, and sends them. Stops after `room` calls, or when the condition `wanted` is met. Returns how many calls could not be sent because the run was over.
+    /// Queries the cache for `first` and for further calls from `more`, and sends them. Stops after
+    /// `room` calls, or when the condition `wanted` is met. Returns how many calls could not be
+    /// sent because the run was over.
     #[cold]
     pub(super) fn append_after_lookup(
         &mut self,
@@ -51,7 +57,8 @@ impl Run {
         wanted: WaitCondition,
         more: &mut dyn FnMut() -> Option<Call>,
     ) -> Result<usize, RunFailure> {
-        // Inside a task, a second thread is of no use: a task cannot query the cache, and must send calls from its own thread.
+        // Inside a task, a second thread is of no use: a task cannot query the cache, and must send
+        // calls from its own thread.
         if self.backend.is_inside_task() || room <= 1 {
             return self.query_cache_and_send(vec![first]);
         }
@@ -81,7 +88,8 @@ impl Run {
         })
     }
 
-    /// Queries the cache for `calls`, and sends them. Returns how many calls could not be sent because the run was over.
+    /// Queries the cache for `calls`, and sends them. Returns how many calls could not be sent
+    /// because the run was over.
     fn query_cache_and_send(&mut self, mut calls: Vec<Call>) -> Result<usize, RunFailure> {
         let mut keyed = Vec::new();
         let mut ready = 0;
@@ -105,7 +113,8 @@ impl Run {
             ready += 1;
             Ok(())
         });
-        // A stale call is resubmitted on its own, without the `map_with` context. So only runs without a context can repeat calls.
+        // A stale call is resubmitted on its own, without the `map_with` context. So only runs
+        // without a context can repeat calls.
         let may_repeat = self.defaults().map_context.context.is_empty();
         if let (Some(keys), Some(cluster)) = (&mut self.resume_keys, self.backend.cluster()) {
             keys.previous_results.find_reusable(keyed, cluster, &mut |reused| {

@@ -10,11 +10,15 @@ use super::{OnError, Parallel};
 use crate::error::{RunError, TryError};
 use crate::function::delayed::Delayed;
 use crate::function::entry::Marker;
-use crate::function::items::{DecodedItem, Form, Items, ItemParameter, ForwardsTo, calls_for_items, wrapper_entry};
+use crate::function::items::{
+    DecodedItem, Form, ForwardsTo, ItemParameter, Items, calls_for_items, wrapper_entry,
+};
 use crate::function::{Arg, CapturesNothing, Ret};
 
 impl<M: OnError> Parallel<M> {
-    /// Runs `f` on each item, and returns the results in order. If the items are references, wrap them in [`borrowed`](crate::borrowed). `f` cannot capture variables, so pass shared values through [`with`](Self::with).
+    /// Runs `f` on each item, and returns the results in order. If the items are references, wrap
+    /// them in [`borrowed`](crate::borrowed). `f` cannot capture variables, so pass shared values
+    /// through [`with`](Self::with).
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -37,7 +41,8 @@ impl<M: OnError> Parallel<M> {
         self.run(calls_for_items::<I, ForwardsTo<F>, F, R, K>(items, f))
     }
 
-    /// Runs `f` on each item, and passes it a reference to `context`. This is short for [`with(&context)`](Self::with)`.map(items, f)`.
+    /// Runs `f` on each item, and passes it a reference to `context`. This is short for
+    /// [`with(&context)`](Self::with)`.map(items, f)`.
     ///
     /// Unlike in rayon's `map_with`, `f` gets `&C` and not `&mut C`. Each process has its own copy,
     /// so changes would never reach the caller.
@@ -90,9 +95,11 @@ impl<M: OnError> Parallel<M> {
     }
 }
 
-/// These methods always stop at the first failure, because their return types cannot report individual failed tasks.
+/// These methods always stop at the first failure, because their return types cannot report
+/// individual failed tasks.
 impl Parallel {
-    /// Runs `f` on each item, for its effects on files or services. Items are read as tasks end, so memory use does not grow with the number of items.
+    /// Runs `f` on each item, for its effects on files or services. Items are read as tasks end, so
+    /// memory use does not grow with the number of items.
     ///
     /// # Errors
     /// A task failed, or the cluster is unavailable.
@@ -104,7 +111,10 @@ impl Parallel {
         R: Ret<K, Value = ()>,
     {
         let () = F::CHECKED;
-        self.run_discarding_results(calls_for_items::<I, ForwardsTo<F>, F, R, K>(items, f), MapContext::default())
+        self.run_discarding_results(
+            calls_for_items::<I, ForwardsTo<F>, F, R, K>(items, f),
+            MapContext::default(),
+        )
     }
 
     /// Runs `f` on each item, and returns the `Some` values in order.
@@ -148,7 +158,8 @@ impl Parallel {
         calls: impl Iterator<Item = Delayed<()>>,
         map_context: MapContext,
     ) -> Result<(), RunError> {
-        let mut results = Results::new(RunConfig { map_context, ..self.run_config() }, calls, false);
+        let mut results =
+            Results::new(RunConfig { map_context, ..self.run_config() }, calls, false);
         results.try_for_each(|(_, result)| result).map_err(|error| results.fail(error))
     }
 
@@ -167,14 +178,16 @@ impl Parallel {
     {
         let test = move |item: DecodedItem<I>| I::Form::lend(item, |item| f(&item));
         let entry = wrapper_entry::<W, _, _, bool, _>(test);
-        // Keep each original item until its task ends, so that the match can be returned even if it is a reference.
+        // Keep each original item until its task ends, so that the match can be returned even if it
+        // is a reference.
         let pending = RefCell::new(BTreeMap::new());
         let calls = items.into_items().enumerate().map(|(index, item)| {
             let call = Delayed::<bool>::new(entry, |writer| I::put(&item, writer));
             pending.borrow_mut().insert(index, item);
             call
         });
-        let mut results = Results::new(RunConfig { map_context, ..self.run_config() }, calls, false);
+        let mut results =
+            Results::new(RunConfig { map_context, ..self.run_config() }, calls, false);
         while let Some((index, result)) = results.next() {
             let item = pending.borrow_mut().remove(&index);
             match result {

@@ -20,16 +20,17 @@ use bytes::Bytes;
 use super::run::MapContext;
 use super::{Options, run_error};
 use crate::cluster::Cluster;
-use crate::error::{Error, RunFailure, RunError};
+use crate::error::{Error, RunError, RunFailure};
 use crate::function::Arg;
 use crate::function::items::Referent;
 use crate::payload::{
-    Codec, DecodeError, EncodeFn, EncodeError, decode_argument, encode, encoder, locks,
+    Codec, DecodeError, EncodeError, EncodeFn, decode_argument, encode, encoder, locks,
 };
 use crate::shared::put::with_inline_cluster;
 use crate::shared::{Shared, put};
 
-/// The first byte of an encoded context is normally its codec. This value instead means that the context is stored as a blob, and that a handle follows.
+/// The first byte of an encoded context is normally its codec. This value instead means that the
+/// context is stored as a blob, and that a handle follows.
 const STORED_CONTEXT_TAG: u8 = u8::MAX;
 
 /// Encodes `context`, so that the calls of a `Parallel` with `options` can borrow it.
@@ -38,7 +39,8 @@ pub(super) fn prepare_context<C: Referent + ?Sized>(
     context: &C,
 ) -> Result<MapContext, RunError> {
     let canonical = canonical_form(options, &encoder(context))?;
-    let bytes = encode_context(context).map_err(|source| run_error(RunFailure::Context { source }))?;
+    let bytes =
+        encode_context(context).map_err(|source| run_error(RunFailure::Context { source }))?;
     store_if_large(options, bytes, canonical)
 }
 
@@ -64,11 +66,14 @@ pub(super) fn with_task_context<C: Referent + ?Sized, R>(f: impl FnOnce(&C) -> R
 /// Encodes a context: a codec byte, then the value.
 fn encode_context<C: Referent + ?Sized>(context: &C) -> Result<Bytes, EncodeError> {
     let mut bytes = vec![Codec::Described.byte()];
-    handles::recording(|| locks::with_mutability_warning(|| encode(Codec::Described, context, &mut bytes)))?;
+    handles::recording(|| {
+        locks::with_mutability_warning(|| encode(Codec::Described, context, &mut bytes))
+    })?;
     Ok(bytes.into())
 }
 
-/// Encodes a context in canonical form, for the cache keys of a named run. Returns no bytes for other runs.
+/// Encodes a context in canonical form, for the cache keys of a named run. Returns no bytes for
+/// other runs.
 fn canonical_form(options: &Options, context: EncodeFn<'_>) -> Result<Vec<u8>, RunError> {
     let mut bytes = Vec::new();
     if options.run_name().is_some() {
@@ -102,7 +107,8 @@ struct DecodedContext {
     file_arrays: Vec<Arc<Mapping>>,
 }
 
-/// Returns the running task's context. The decoded value is cached for the next task on this thread.
+/// Returns the running task's context. The decoded value is cached for the next task on this
+/// thread.
 ///
 /// # Panics
 /// No task runs on this thread, or the context cannot be read. That fails the task.
@@ -142,7 +148,8 @@ fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
     match decode_context(bytes) {
         Some(Ok(context)) => context,
         Some(Err(error)) => {
-            // If decoding failed because an array is missing, report that as the task's failure instead of the panic.
+            // If decoding failed because an array is missing, report that as the task's failure
+            // instead of the panic.
             task::force_failure(None);
             panic!("cannot decode the context of `map_with`: {error}")
         }

@@ -18,7 +18,9 @@ use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
 use crate::env_settings;
 use crate::error::RunFailure;
-use crate::function::call::{CallOptions, CallResources, InputsDigest, check_group_name, ceil_millis};
+use crate::function::call::{
+    CallOptions, CallResources, InputsDigest, ceil_millis, check_group_name,
+};
 use crate::progress::{Callback, Progress, ProgressDisplay};
 
 /// How many tasks an executor gets at a time.
@@ -37,10 +39,12 @@ impl From<u32> for BatchSize {
     }
 }
 
-/// The default of `max_nbytes`. As in joblib, a larger argument is stored once instead of being sent with each task.
+/// The default of `max_nbytes`. As in joblib, a larger argument is stored once instead of being
+/// sent with each task.
 const DEFAULT_MAX_NBYTES: usize = 1 << 20;
 
-/// How long the results of a named run stay usable by default: a week, so that they survive a weekend.
+/// How long the results of a named run stay usable by default: a week, so that they survive a
+/// weekend.
 const DEFAULT_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
 /// All options except the `OnError` mode.
@@ -51,14 +55,17 @@ pub(crate) struct Options {
     pub(crate) env: Vec<(String, String)>,
     pub(crate) files: Vec<PathBuf>,
     pub(crate) outputs: Vec<PathBuf>,
-    /// The call that each executor process makes before its first task, or the reason why that call cannot be sent.
+    /// The call that each executor process makes before its first task, or the reason why that call
+    /// cannot be sent.
     pub(super) initializer: Option<Result<Arc<Initializer>, String>>,
-    /// Whether a Rust program has chosen `Prefer::Threads`, which raises the executors' thread limit. Python never sets this, because its executors need the lower limit.
+    /// Whether a Rust program has chosen `Prefer::Threads`, which raises the executors' thread
+    /// limit. Python never sets this, because its executors need the lower limit.
     pub(super) raises_thread_limit: bool,
     pub(crate) name: Option<String>,
     /// The name under which a later program can resume these calls.
     pub(crate) resume_name: Option<String>,
-    /// Whether a resumed run may use results from other builds of the program. `None` if the program has not chosen.
+    /// Whether a resumed run may use results from other builds of the program. `None` if the
+    /// program has not chosen.
     pub(crate) resume_any_build: Option<bool>,
     pub(crate) retention_ms: u64,
     pub(crate) pre_dispatch: Option<usize>,
@@ -98,7 +105,12 @@ impl Options {
         let settings = env_settings::at_startup();
         let env = settings.env.clone();
         let outputs = settings.outputs.clone();
-        Self { env, files: settings.existing_files(), outputs, ..Self::from_call_options(call_options) }
+        Self {
+            env,
+            files: settings.existing_files(),
+            outputs,
+            ..Self::from_call_options(call_options)
+        }
     }
 
     /// The digest of the settings that go into the keys of cached calls. Computing it reads the
@@ -107,7 +119,9 @@ impl Options {
         InputsDigest::compute(&self.env, &self.files, &self.outputs, self.initializer_digest())
     }
 
-    /// Builds the batch options for `cluster`: the environment, the files and the initializer. Appends the initializer's arrays to `arrays`, which the caller must keep alive until the tasks have ended.
+    /// Builds the batch options for `cluster`: the environment, the files and the initializer.
+    /// Appends the initializer's arrays to `arrays`, which the caller must keep alive until the
+    /// tasks have ended.
     pub(super) fn batch_options(
         &self,
         cluster: Option<&Cluster>,
@@ -125,7 +139,8 @@ impl Options {
         Ok(options)
     }
 
-    /// A digest of the initializer's name and arguments, for cache keys. `None` if there is no initializer.
+    /// A digest of the initializer's name and arguments, for cache keys. `None` if there is no
+    /// initializer.
     pub(crate) fn initializer_digest(&self) -> Option<&[u8; 32]> {
         Some(&self.initializer.as_ref()?.as_ref().ok()?.digest)
     }
@@ -185,7 +200,8 @@ impl Options {
         self.resume_name.as_deref().filter(|_| !executor::is_executor())
     }
 
-    /// Validates the options when the run starts, so that the builder's setters never have to panic.
+    /// Validates the options when the run starts, so that the builder's setters never have to
+    /// panic.
     pub(crate) fn validate(&self, stop_after: Option<u32>) -> Result<(), RunFailure> {
         let Self { call_options, pre_dispatch, .. } = self;
         if self.is_n_jobs_invalid {
@@ -312,7 +328,9 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Chooses between processes (the default) and threads in one process. Threads suit tasks that wait more than they compute. With threads, [`n_jobs`](Self::n_jobs) may exceed the number of slots, up to 4,096 tasks on each worker.
+    /// Chooses between processes (the default) and threads in one process. Threads suit tasks that
+    /// wait more than they compute. With threads, [`n_jobs`](Self::n_jobs) may exceed the number of
+    /// slots, up to 4,096 tasks on each worker.
     pub fn prefer(mut self, prefer: Prefer) -> Self {
         self.options.call_options.prefer = Some(prefer);
         self.options.raises_thread_limit = prefer == Prefer::Threads;
@@ -400,7 +418,8 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Sets the priority. Among the calls of one user identity, those with a higher priority start first. The default is 0.
+    /// Sets the priority. Among the calls of one user identity, those with a higher priority start
+    /// first. The default is 0.
     pub fn priority(mut self, priority: i16) -> Self {
         self.options.call_options.priority = Some(priority);
         self
@@ -424,7 +443,9 @@ impl<M: OnError> Parallel<M> {
     /// Sets whether a call that takes far longer than its peers starts again on an idle worker. The
     /// default is `false`.
     ///
-    /// The first result counts, and the other copy is cancelled. Both copies run at once, so their side effects overlap. This option cannot be combined with [`idempotent(false)`](Self::idempotent).
+    /// The first result counts, and the other copy is cancelled. Both copies run at once, so their
+    /// side effects overlap. This option cannot be combined with
+    /// [`idempotent(false)`](Self::idempotent).
     pub fn speculate(mut self, speculate: bool) -> Self {
         self.options.call_options.speculate = Some(speculate);
         self
@@ -443,15 +464,19 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Adds files or directories that the tasks read. At the start of each run on a cluster, their current contents are sent to the workers that lack them. Tasks open the files by their usual paths.
+    /// Adds files or directories that the tasks read. At the start of each run on a cluster, their
+    /// current contents are sent to the workers that lack them. Tasks open the files by their usual
+    /// paths.
     ///
-    /// The copies on workers are read-only. Credentials, `.env` and `.git` inside a directory are not sent.
+    /// The copies on workers are read-only. Credentials, `.env` and `.git` inside a directory are
+    /// not sent.
     pub fn files(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
         self.options.files.extend(paths.into_iter().map(Into::into));
         self
     }
 
-    /// Adds files or directories that the tasks write. A task's output files reach this program before the task's result does, even if the worker does not share this program's file system.
+    /// Adds files or directories that the tasks write. A task's output files reach this program
+    /// before the task's result does, even if the worker does not share this program's file system.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -462,7 +487,9 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// On a worker without the shared file system, the output directories exist, but contain only the files that are also listed in [`files`](Self::files). Two tasks must not write different contents to one path.
+    /// On a worker without the shared file system, the output directories exist, but contain only
+    /// the files that are also listed in [`files`](Self::files). Two tasks must not write different
+    /// contents to one path.
     pub fn outputs(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
         self.options.outputs.extend(paths.into_iter().map(Into::into));
         self
@@ -476,7 +503,9 @@ impl<M: OnError> Parallel<M> {
 
     /// Makes this a named run, which the program resumes when it is started again.
     ///
-    /// The restarted program gets the finished results, waits for the calls that are still running, and runs only the missing or failed calls. On a cluster, calls that were already sent keep running after the program exits.
+    /// The restarted program gets the finished results, waits for the calls that are still running,
+    /// and runs only the missing or failed calls. On a cluster, calls that were already sent keep
+    /// running after the program exits.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -485,7 +514,11 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// A result is reused only if all of these are unchanged: the build of the program, the arguments, the context, the working directory, [`env`](Self::env), [`outputs`](Self::outputs) and the contents of [`files`](Self::files). Equal calls within one program each get their own result. With `n_jobs(1)` the calls run on the cluster, one at a time. Inside a task, this option only prints a warning.
+    /// A result is reused only if all of these are unchanged: the build of the program, the
+    /// arguments, the context, the working directory, [`env`](Self::env),
+    /// [`outputs`](Self::outputs) and the contents of [`files`](Self::files). Equal calls within
+    /// one program each get their own result. With `n_jobs(1)` the calls run on the cluster, one at
+    /// a time. Inside a task, this option only prints a warning.
     ///
     /// The run reports on standard error how many results it has reused, and how many results of
     /// [other builds](Self::resume_any_build) it has ignored.
@@ -495,7 +528,9 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Sets how long the results of a [named run](Self::resume) stay usable after they were computed. The default is a week. The results are stored in the result cache, which may evict them sooner when it is full.
+    /// Sets how long the results of a [named run](Self::resume) stay usable after they were
+    /// computed. The default is a week. The results are stored in the result cache, which may evict
+    /// them sooner when it is full.
     pub fn keep(mut self, time: Duration) -> Self {
         self.options.retention_ms = ceil_millis(time);
         self

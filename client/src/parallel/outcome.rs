@@ -1,4 +1,5 @@
-//! Decodes outcomes into values and errors. A successful task costs only its decoding: details such as arguments and worker names are gathered only for failures.
+//! Decodes outcomes into values and errors. A successful task costs only its decoding: details such
+//! as arguments and worker names are gathered only for failures.
 
 use allhands_calls::arrays::mapping::map_encoded_reference;
 use allhands_calls::inbox::{ArrivedSegment, PendingSegment};
@@ -18,7 +19,8 @@ use crate::error::{Error, TaskError, TaskErrorKind, batch_end_error};
 use crate::payload::{Codec, DecodeFn};
 
 impl Run {
-    /// Passes the value in `row` of a segment to `decode`. `index` is the task's index in the whole run.
+    /// Passes the value in `row` of a segment to `decode`. `index` is the task's index in the whole
+    /// run.
     #[inline]
     pub(super) fn read_value(
         &self,
@@ -35,7 +37,8 @@ impl Run {
         self.read_segment_value(arrived, row, index, decode)
     }
 
-    /// Like [`read_value`](Self::read_value), but always reads the value in the segment, even if it is stale and its call was resubmitted.
+    /// Like [`read_value`](Self::read_value), but always reads the value in the segment, even if it
+    /// is stale and its call was resubmitted.
     #[inline]
     pub(super) fn read_segment_value(
         &self,
@@ -61,7 +64,8 @@ impl Run {
         read.map_err(|kind| self.row_error(arrived, row, index, kind))
     }
 
-    /// Maps the large result that is stored in the blob `reference`, and passes its bytes to `decode`.
+    /// Maps the large result that is stored in the blob `reference`, and passes its bytes to
+    /// `decode`.
     #[cold]
     fn read_blob_value(
         &self,
@@ -81,13 +85,19 @@ impl Run {
                 map_encoded_reference(reference).map_err(TaskErrorKind::Ended)?.mapped_bytes(),
             );
         }
-        decode(&arrived.outcomes.map_large_result(reference).map_err(|error| undecodable_error(&error))?)
+        decode(
+            &arrived
+                .outcomes
+                .map_large_result(reference)
+                .map_err(|error| undecodable_error(&error))?,
+        )
     }
 
     /// Maps the large result in `row` copy-on-write. `None` if the result is not in a store, or
     /// cannot be mapped.
     pub(super) fn map_blob_value(&self, arrived: &ArrivedSegment, row: u32) -> Option<PrivateMap> {
-        let (_, reference) = arrived.outcomes.tag_and_value(row).filter(|(tag, _)| *tag == STORED)?;
+        let (_, reference) =
+            arrived.outcomes.tag_and_value(row).filter(|(tag, _)| *tag == STORED)?;
         if self.backend.is_inside_task() {
             let lent = map_encoded_reference(reference).ok()?;
             return lent.map_private(&(0..lent.mapped_len())).ok();
@@ -95,9 +105,15 @@ impl Run {
         arrived.outcomes.large_result_file(reference).ok()?.map_private().ok()
     }
 
-    /// Decodes the error of the task in `row`. The task either has no value, or returned an `Err` that counts as a failure.
+    /// Decodes the error of the task in `row`. The task either has no value, or returned an `Err`
+    /// that counts as a failure.
     #[cold]
-    pub(super) fn decode_failure(&self, arrived: &ArrivedSegment, row: u32, index: usize) -> TaskError {
+    pub(super) fn decode_failure(
+        &self,
+        arrived: &ArrivedSegment,
+        row: u32,
+        index: usize,
+    ) -> TaskError {
         let codec = Codec::from_byte(arrived.outcomes.codec());
         match (arrived.outcomes.tag_and_value(row), codec) {
             (Some((ERROR, bytes)), _) => match codec::decode::<Failed>(bytes) {
@@ -120,7 +136,8 @@ impl Run {
         }
     }
 
-    /// Finds the failed task with the lowest index among `arrived`. Returns its error, its segment and its row.
+    /// Finds the failed task with the lowest index among `arrived`. Returns its error, its segment
+    /// and its row.
     pub(super) fn first_failure<'a>(
         &self,
         arrived: impl IntoIterator<Item = &'a ArrivedSegment>,
@@ -157,8 +174,15 @@ impl Run {
     #[cold]
     pub(super) fn missing_outcome_error(&self, part: u32, task: u32) -> TaskError {
         let inbox_state = self.inbox.lock_state();
-        let end = inbox_state.ended_parts.iter().find(|(ended, _)| *ended == part).map(|(_, end)| end.clone());
-        let pending = inbox_state.pending_arguments.get(part as usize).and_then(|pending| pending.segment_of(task));
+        let end = inbox_state
+            .ended_parts
+            .iter()
+            .find(|(ended, _)| *ended == part)
+            .map(|(_, end)| end.clone());
+        let pending = inbox_state
+            .pending_arguments
+            .get(part as usize)
+            .and_then(|pending| pending.segment_of(task));
         drop(inbox_state);
         let index = self.parts[part as usize].call_indices.call_index(task);
         let failed = match end {
@@ -170,7 +194,8 @@ impl Run {
             }
         };
         let Failed { cause, worker, attempt, tries } = failed;
-        // Report the deadline that the user set. A batch that was opened later was given only the remaining time.
+        // Report the deadline that the user set. A batch that was opened later was given only the
+        // remaining time.
         let cause = match (cause, self.deadline_ms()) {
             (Cause::DeadlinePassed { .. }, Some(limit_ms)) => Cause::DeadlinePassed { limit_ms },
             (cause, _) => cause,
@@ -196,11 +221,16 @@ impl Run {
             let (tag, arity) = segment.row(task - pending.range.start, &mut strings)?;
             let (function, stand_ins) = split_argument_tag(tag);
             let entry = *functions.get(usize::from(function))?;
-            Some((defaults.map_context.label(entry), entry.arguments_text(codec, &strings[..arity], stand_ins)))
+            Some((
+                defaults.map_context.label(entry),
+                entry.arguments_text(codec, &strings[..arity], stand_ins),
+            ))
         });
         let (function, arguments) = found.unwrap_or_else(|| {
-            let label =
-                functions.first().map(|entry| defaults.map_context.label(entry)).unwrap_or_default();
+            let label = functions
+                .first()
+                .map(|entry| defaults.map_context.label(entry))
+                .unwrap_or_default();
             (label, "(arguments no longer available)".into())
         });
         TaskError::new(index, function, arguments, kind)

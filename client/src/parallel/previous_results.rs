@@ -1,6 +1,9 @@
-//! Finds the cached results that earlier starts of the program left for a named run. Counts the reused results for the user and, on request, also reuses results from other builds.
+//! Finds the cached results that earlier starts of the program left for a named run. Counts the
+//! reused results for the user and, on request, also reuses results from other builds.
 //!
-//! The cache lists each function with a version that identifies its build. That is enough to compute the key that a call would have had in that build. If a result exists under that key, the call adopts the key.
+//! The cache lists each function with a version that identifies its build. That is enough to
+//! compute the key that a call would have had in that build. If a result exists under that key, the
+//! call adopts the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -64,9 +67,12 @@ pub(super) struct PreviousResults {
 struct OtherBuildFunction {
     listing: CachedFunction,
     cache_settings: Arc<CacheSettings>,
-    /// Whether this is the only function in its build with this name and rank. The rank numbers closures that share a name. Release 0.1.1 recorded no ranks, so its closures may be ambiguous.
+    /// Whether this is the only function in its build with this name and rank. The rank numbers
+    /// closures that share a name. Release 0.1.1 recorded no ranks, so its closures may be
+    /// ambiguous.
     is_unique: bool,
-    /// Whether all the function's results are too old to use, so that the user need not be told about them.
+    /// Whether all the function's results are too old to use, so that the user need not be told
+    /// about them.
     is_expired: bool,
     /// The number of calls that reuse a result of this function.
     reused_count: u64,
@@ -77,7 +83,8 @@ pub(super) struct KeyedCall<'a> {
     pub(super) call: &'a mut Call,
     /// The call's index in the run.
     pub(super) index: usize,
-    /// A copy of the arguments from before the key was added. It is made only if other builds have results.
+    /// A copy of the arguments from before the key was added. It is made only if other builds have
+    /// results.
     pub(super) arguments: Option<Arguments>,
     /// How many equal calls came before this call.
     pub(super) occurrence: u32,
@@ -92,7 +99,8 @@ pub(super) fn strip_location(label: &str) -> &str {
     label.rsplit_once(" (").filter(|_| has_location).map_or(label, |(name, _)| name)
 }
 
-/// Identifies a function across builds, by its name and its rank. The rank numbers the closures that share a name.
+/// Identifies a function across builds, by its name and its rank. The rank numbers the closures
+/// that share a name.
 fn cross_build_identity<'a>(function: &'a str, version: &'a str) -> (&'a str, Option<&'a str>) {
     (strip_location(function), version.split_once('#').map(|(_, rank)| rank))
 }
@@ -103,7 +111,8 @@ fn build_id(listed: &CachedFunction) -> Option<&str> {
 }
 
 impl PreviousResults {
-    /// `shared` is the digest of the inputs that all calls have in common, such as files and environment variables.
+    /// `shared` is the digest of the inputs that all calls have in common, such as files and
+    /// environment variables.
     pub(super) fn new(run: &str, options: &Options, shared: &str) -> Self {
         Self {
             run_name: run.to_owned(),
@@ -142,13 +151,15 @@ impl PreviousResults {
         let namespace = format!("{RUN_PREFIX}{}", self.run_name);
         functions.retain(|it| it.namespace == namespace && it.results > 0);
         let own_build_id = program::own_build_id().map(|id| id.to_string());
-        let is_other =
-            |it: &&CachedFunction| build_id(it).is_some() && build_id(it) != own_build_id.as_deref();
+        let is_other = |it: &&CachedFunction| {
+            build_id(it).is_some() && build_id(it) != own_build_id.as_deref()
+        };
         for listed in functions.iter().filter(is_other) {
             let CachedFunction { function, version, .. } = listed;
             let is_alike = |it: &&CachedFunction| {
                 build_id(it) == build_id(listed)
-                    && cross_build_identity(&it.function, &it.version) == cross_build_identity(function, version)
+                    && cross_build_identity(&it.function, &it.version)
+                        == cross_build_identity(function, version)
             };
             let is_unique = functions.iter().filter(is_alike).count() == 1;
             let version = version.split('#').next().unwrap_or_default().to_owned();
@@ -175,7 +186,8 @@ impl PreviousResults {
         more > 0 || !functions.is_empty()
     }
 
-    /// Whether to use other builds' results. `None` if neither the program nor `ALLHANDS_RESUME` has chosen.
+    /// Whether to use other builds' results. `None` if neither the program nor `ALLHANDS_RESUME`
+    /// has chosen.
     fn any_build_setting(&self) -> Result<Option<bool>, RunFailure> {
         let variable = std::env::var_os(RESUME_VARIABLE).filter(|it| !it.is_empty());
         match variable.filter(|_| self.resume_any_build.is_none()) {
@@ -189,14 +201,21 @@ impl PreviousResults {
         }
     }
 
-    /// Returns the age in milliseconds of the result under each key, or `None` where the result is missing or too old.
-    fn result_ages(&self, keys: Vec<CacheKey>, cluster: &Cluster) -> Result<Vec<Option<u64>>, RunFailure> {
+    /// Returns the age in milliseconds of the result under each key, or `None` where the result is
+    /// missing or too old.
+    fn result_ages(
+        &self,
+        keys: Vec<CacheKey>,
+        cluster: &Cluster,
+    ) -> Result<Vec<Option<u64>>, RunFailure> {
         let found = find_cached_results(keys, Some(cluster)).map_err(RunFailure::Cluster)?;
         let ages = found.into_iter().map(|found| found.map(|it| it.age_ms));
         Ok(ages.map(|age| age.filter(|age| *age <= self.retention_ms)).collect())
     }
 
-    /// Counts the calls that have a cached result from this build. If other builds are allowed, redirects each remaining call to a matching result from another build, by replacing its key. `on_reuse` is called before each replacement.
+    /// Counts the calls that have a cached result from this build. If other builds are allowed,
+    /// redirects each remaining call to a matching result from another build, by replacing its key.
+    /// `on_reuse` is called before each replacement.
     ///
     /// # Errors
     /// The cache does not answer.
@@ -216,7 +235,8 @@ impl PreviousResults {
         calls.retain(|_| ages.next().flatten().is_none());
         self.reused_count += (all - calls.len()) as u64;
 
-        // For each call, choose the best result from other builds: prefer functions that are identified unambiguously, and then the newest result.
+        // For each call, choose the best result from other builds: prefer functions that are
+        // identified unambiguously, and then the newest result.
         let mut best = BTreeMap::new();
         for (number, other) in
             self.other_builds.iter().enumerate().filter(|_| any_build == Some(true))
@@ -245,7 +265,8 @@ impl PreviousResults {
         Ok(())
     }
 
-    /// Remembers the key of a call that is sent without [`find_reusable`](Self::find_reusable). A later lookup checks many such keys at once, to count the reused results.
+    /// Remembers the key of a call that is sent without [`find_reusable`](Self::find_reusable). A
+    /// later lookup checks many such keys at once, to count the reused results.
     #[cold]
     pub(super) fn defer_reuse_count(&mut self, call: &Call, cluster: &Cluster) {
         if self.may_have_results(cluster) && call.cache_read_settings().is_some() {
@@ -257,18 +278,21 @@ impl PreviousResults {
         }
     }
 
-    /// Queries the keys from `defer_reuse_count`, and adds the reused results to the count. A result that is newer than the start of this run was computed now, and does not count.
+    /// Queries the keys from `defer_reuse_count`, and adds the reused results to the count. A
+    /// result that is newer than the start of this run was computed now, and does not count.
     pub(super) fn update_reuse_count(&mut self, cluster: &Cluster) {
         let Some((keys, begun)) = &mut self.uncounted_keys else { return };
         let found = find_cached_results(std::mem::take(keys), Some(cluster)).unwrap_or_default();
         let run_ms = begun.elapsed().as_millis() as u64;
-        // Leave a margin of 2 ms, because the result's age and the run's age are both rounded to milliseconds.
+        // Leave a margin of 2 ms, because the result's age and the run's age are both rounded to
+        // milliseconds.
         let earlier = run_ms + 2..=run_ms.saturating_add(self.retention_ms);
         self.reused_count +=
             found.iter().flatten().filter(|it| earlier.contains(&it.age_ms)).count() as u64;
     }
 
-    /// Counts a call without a cached result. At the first such call, tells the user if other builds have results.
+    /// Counts a call without a cached result. At the first such call, tells the user if other
+    /// builds have results.
     fn record_missing(&mut self, any_build: Option<bool>) {
         // Notify once for each name, because a program may use one name for many `Parallel` calls.
         static NOTIFIED_RUNS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -293,7 +317,9 @@ impl PreviousResults {
     /// Returns a text such as "12 results of another build of this program".
     fn describe_other_builds(&self, which: impl Fn(&OtherBuildFunction) -> bool) -> String {
         let mut builds = BTreeMap::<_, u64>::new();
-        for OtherBuildFunction { listing, .. } in self.other_builds.iter().filter(|other| which(other)) {
+        for OtherBuildFunction { listing, .. } in
+            self.other_builds.iter().filter(|other| which(other))
+        {
             *builds.entry(build_id(listing)).or_default() += listing.results;
         }
         let results: u64 = builds.values().sum();
@@ -348,10 +374,13 @@ impl PreviousResults {
 }
 
 impl OtherBuildFunction {
-    /// The cache key that `keyed` would have had in the other build, or `None` if it calls a different function.
+    /// The cache key that `keyed` would have had in the other build, or `None` if it calls a
+    /// different function.
     fn cache_key_for(&self, keyed: &KeyedCall<'_>) -> Option<CacheKey> {
         let Caching { function, version, .. } = keyed.call.caching()?;
-        if cross_build_identity(function, version) != cross_build_identity(&self.listing.function, &self.listing.version) {
+        if cross_build_identity(function, version)
+            != cross_build_identity(&self.listing.function, &self.listing.version)
+        {
             return None;
         }
         let mut call = Call::with_arguments(keyed.call.entry, keyed.arguments.clone()?);

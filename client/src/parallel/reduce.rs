@@ -1,6 +1,9 @@
 //! `reduce` and `fold`: a tree of tasks combines neighbouring results on the workers.
 //!
-//! The user's calls run as in `run_unordered`, and their results are buffered in groups. Whenever enough groups are complete, a *round* of tasks combines each group into one result for the next level of the tree. The tree's shape depends only on the number of calls, not on the timing of the rounds. A large result stays on its worker, and only its handle is sent to the program.
+//! The user's calls run as in `run_unordered`, and their results are buffered in groups. Whenever
+//! enough groups are complete, a *round* of tasks combines each group into one result for the next
+//! level of the tree. The tree's shape depends only on the number of calls, not on the timing of
+//! the rounds. A large result stays on its worker, and only its handle is sent to the program.
 //!
 //! `tree` schedules the rounds, `level_run` runs the calls of one level, and a `piece` is a result
 //! or its handle. `merged` handles the calls that must be submitted one by one.
@@ -47,7 +50,9 @@ impl<M: OnError> Parallel<M> {
     /// Calls are read as tasks end. Results above 1 MiB stay on the workers. Smaller ones pass
     /// through this program, which holds only some of them at a time.
     ///
-    /// All options apply to `calls`. The options also apply to the tasks that run `f`, except for `batch_size`, `pre_dispatch`, `resume` and the progress display. `n_jobs(1)` runs one task at a time on the cluster.
+    /// All options apply to `calls`. The options also apply to the tasks that run `f`, except for
+    /// `batch_size`, `pre_dispatch`, `resume` and the progress display. `n_jobs(1)` runs one task
+    /// at a time on the cluster.
     ///
     /// # Errors
     /// A call failed, or the cluster is unavailable. A failure does not cancel the other calls,
@@ -67,7 +72,9 @@ impl<M: OnError> Parallel<M> {
     /// Runs all calls, and folds their results on the workers. Returns `identity` if there are no
     /// calls.
     ///
-    /// Each group of consecutive results is folded with `f`, starting from a clone of `identity`. The partial values are then merged with `combine`. `identity` is used many times, so it must be a neutral element, such as 0 for a sum.
+    /// Each group of consecutive results is folded with `f`, starting from a clone of `identity`.
+    /// The partial values are then merged with `combine`. `identity` is used many times, so it must
+    /// be a neutral element, such as 0 for a sum.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;

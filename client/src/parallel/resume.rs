@@ -1,10 +1,12 @@
-//! Cache keys for named runs, which a restarted program can resume. Each call gets a key that is unique to that call and that run.
+//! Cache keys for named runs, which a restarted program can resume. Each call gets a key that is
+//! unique to that call and that run.
 //!
 //! ```text
 //! call = the cache's key of the arguments, with the run's name, its variables, directory, files and context, and the build of the program
 //! key  = blake3-derive-key("allhands 2026 call of a run", call | how many equal calls came before, u32 LE)
 //! ```
-//! The result cache does the rest: it holds the finished results, and makes a call wait if a call with the same key is still running.
+//! The result cache does the rest: it holds the finished results, and makes a call wait if a call
+//! with the same key is still running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr;
@@ -23,10 +25,12 @@ use crate::function::call::Call;
 use crate::function::entry::Entry;
 use crate::function::registry::CacheSettings;
 
-/// The first 16 bytes of a call's key, and the number of equal calls that this process made before it.
+/// The first 16 bytes of a call's key, and the number of equal calls that this process made before
+/// it.
 type Occurrence = ([u8; 16], u32);
 
-/// The calls that this process has made in named runs. A repeated call gets a new key, even in another `Parallel`, because the function may be non-deterministic.
+/// The calls that this process has made in named runs. A repeated call gets a new key, even in
+/// another `Parallel`, because the function may be non-deterministic.
 static OCCURRENCES: Mutex<BTreeSet<Occurrence>> = Mutex::new(BTreeSet::new());
 
 fn lock_occurrences() -> MutexGuard<'static, BTreeSet<Occurrence>> {
@@ -61,20 +65,24 @@ pub(super) fn occurrence_key(call: CacheKey, number: u32) -> CacheKey {
 pub(super) struct NamedRunKeys {
     name: String,
     retention_ms: u64,
-    /// A digest of the inputs that all calls have in common, such as files and environment variables.
+    /// A digest of the inputs that all calls have in common, such as files and environment
+    /// variables.
     shared_inputs_digest: String,
-    /// The function, label and cache settings of the previous call. The next call usually reuses the settings.
+    /// The function, label and cache settings of the previous call. The next call usually reuses
+    /// the settings.
     last_settings: Option<(&'static Entry, Option<String>, Arc<CacheSettings>)>,
     occurrences: Vec<Occurrence>,
     pub(super) previous_results: PreviousResults,
 }
 
 impl NamedRunKeys {
-    /// Returns `None` unless `options` make the run resumable. `context` is the `map_with` context in canonical form.
+    /// Returns `None` unless `options` make the run resumable. `context` is the `map_with` context
+    /// in canonical form.
     pub(super) fn new(options: &Options, context: &[u8]) -> crate::Result<Option<Self>> {
         let Some(name) = options.run_name().map(str::to_owned) else { return Ok(None) };
         let mut shared = blake3::Hasher::new();
-        // Include the working directory, because it determines what relative paths in the arguments mean.
+        // Include the working directory, because it determines what relative paths in the arguments
+        // mean.
         let directory = std::env::current_dir().ok();
         shared.update(format!("{:?}", (&options.env, directory)).as_bytes()).update(context);
         if let Some(digest) = options.initializer_digest() {
@@ -86,7 +94,8 @@ impl NamedRunKeys {
         if !options.outputs.is_empty() {
             shared.update(format!("{:?}", options.outputs).as_bytes());
         }
-        // Include the environment variables that the program has set. Python includes them in its own keys already.
+        // Include the environment variables that the program has set. Python includes them in its
+        // own keys already.
         if program::SCRIPT.get().is_none() {
             let assigned = BTreeSet::from_iter(variables::assigned());
             for variable in &assigned {
@@ -138,7 +147,8 @@ impl NamedRunKeys {
                 let function = label.clone().unwrap_or_else(|| entry.label());
                 let name = entry.name().map_err(|source| RunFailure::Function { index, source })?;
                 let (version, rank) = match call.arguments.cache_key() {
-                    // A call from Python already has a digest that covers its function, so it needs no version.
+                    // A call from Python already has a digest that covers its function, so it needs
+                    // no version.
                     Some(_) => Default::default(),
                     None => {
                         let build = program::own_build_id().ok_or(RunFailure::InvalidOption(

@@ -1,4 +1,5 @@
-//! Sends the calls of one `Parallel` to a cluster, in *parts*: one batch for each distinct policy. Dropping the [`Run`] cancels its unfinished tasks.
+//! Sends the calls of one `Parallel` to a cluster, in *parts*: one batch for each distinct policy.
+//! Dropping the [`Run`] cancels its unfinished tasks.
 //!
 //! The caller's thread pulls the iterator and writes arguments straight into the open segment of
 //! the part; nothing else is done per task, and no clock is read.
@@ -29,7 +30,7 @@ use super::backend::Backend;
 use super::cached::CachedCalls;
 use super::groups::CallGroups;
 use super::resume::NamedRunKeys;
-use crate::error::{PartialOutcomes, RunFailure, RunError};
+use crate::error::{PartialOutcomes, RunError, RunFailure};
 use crate::function::call::{Call, CallOptions, CallOverrides};
 use crate::function::entry::Entry;
 use crate::function::registry::function_spec;
@@ -38,7 +39,8 @@ use crate::payload::Codec;
 use crate::prepare::{Offloader, PreparedCall};
 use crate::progress::ProgressDisplay;
 
-/// The maximum number of tasks in one part: half the range of a batch's `u32` counters. The limit is small in tests, so that a test can exceed it.
+/// The maximum number of tasks in one part: half the range of a batch's `u32` counters. The limit
+/// is small in tests, so that a test can exceed it.
 pub(super) const PART_TASKS_MAX: u32 = if cfg!(test) { 20_000 } else { 1 << 31 };
 
 /// A running `Parallel` call.
@@ -46,7 +48,8 @@ pub(crate) struct Run {
     pub(super) backend: Backend,
     pub(super) inbox: Arc<Inbox>,
     pub(super) parts: Vec<OpenBatch>,
-    /// Where the most recent task without its own options went. This avoids a search for the next task.
+    /// Where the most recent task without its own options went. This avoids a search for the next
+    /// task.
     last_default_target: Option<AppendTarget>,
     /// Where the most recent task with its own options went, together with those options.
     last_override_target: Option<(CallOverrides, AppendTarget)>,
@@ -60,14 +63,17 @@ pub(crate) struct Run {
     /// Keeps alive the arrays and executions that unfinished tasks refer to.
     pub(super) keep_alives: KeepAlives,
     offloader: Offloader,
-    /// The number of outcome segments in the inbox whose tasks have already been removed from `keep_alives`.
+    /// The number of outcome segments in the inbox whose tasks have already been removed from
+    /// `keep_alives`.
     released_segments: usize,
     /// Whether segments were sent since the last call of [`take_sent_flag`](Self::take_sent_flag).
     has_sent_segments: bool,
     groups: CallGroups,
-    /// The number of threads that `n_jobs` requests. This many calls must be in flight regardless of their size, because they may wait for each other.
+    /// The number of threads that `n_jobs` requests. This many calls must be in flight regardless
+    /// of their size, because they may wait for each other.
     requested_threads: usize,
-    /// Tells the job's progress display how many tasks this run will have. `None` inside a task, and after all tasks are appended.
+    /// Tells the job's progress display how many tasks this run will have. `None` inside a task,
+    /// and after all tasks are appended.
     expected_total: Option<plan::Plan>,
     /// The cache keys of a named run. `None` for other runs.
     pub(super) resume_keys: Option<Box<NamedRunKeys>>,
@@ -84,7 +90,8 @@ pub(super) struct RunConfig<'a> {
     pub(super) map_context: MapContext,
 }
 
-/// The default settings of a part (one batch of the run). Individual calls may override them. Calls with different defaults never share a part.
+/// The default settings of a part (one batch of the run). Individual calls may override them. Calls
+/// with different defaults never share a part.
 #[derive(Debug, Clone)]
 pub(super) struct PartDefaults {
     pub(super) call_options: CallOptions,
@@ -101,7 +108,8 @@ pub(super) struct MapContext {
     pub(super) context: Bytes,
     /// Arrays that the context refers to.
     pub(super) arrays: Vec<handles::ReferencedArray>,
-    /// The display name of a Python function. The `Entry` cannot supply it, because Python functions share one entry.
+    /// The display name of a Python function. The `Entry` cannot supply it, because Python
+    /// functions share one entry.
     pub(super) label: Option<String>,
     /// The context in canonical form, for cache keys. Empty unless the run is resumable.
     pub(super) canonical_context: Vec<u8>,
@@ -117,7 +125,8 @@ impl MapContext {
 /// One part of the call: a batch of tasks with one policy.
 pub(super) struct OpenBatch {
     pub(super) outbox: Arc<Outbox>,
-    /// The encoded options of the part's calls, without the environment variables and files in `defaults`.
+    /// The encoded options of the part's calls, without the environment variables and files in
+    /// `defaults`.
     encoded_options: (Policy, BatchOptions),
     pub(super) defaults: Arc<PartDefaults>,
     /// The part's functions, indexed by their number.
@@ -146,13 +155,18 @@ pub(super) enum AppendStatus {
 }
 
 impl Run {
-    /// Opens a run that has no tasks yet. With `holds_all_outcomes`, outcomes are buffered until the end instead of being read one by one.
+    /// Opens a run that has no tasks yet. With `holds_all_outcomes`, outcomes are buffered until
+    /// the end instead of being read one by one.
     pub(super) fn open(plan: RunConfig<'_>, holds_all_outcomes: bool) -> Result<Self, RunError> {
         let RunConfig { options, failure_limit, err_is_failure, mut map_context } = plan;
         let mut call_options = options.call_options.clone();
-        let unreadable = |error| RunError::new(RunFailure::Cluster(error), PartialOutcomes::default());
-        let resume_keys = NamedRunKeys::new(options, &map_context.canonical_context).map_err(unreadable)?.map(Box::new);
-        // For a named run, only the program enforces the failure limit. The cluster must keep running the tasks after the program has exited.
+        let unreadable =
+            |error| RunError::new(RunFailure::Cluster(error), PartialOutcomes::default());
+        let resume_keys = NamedRunKeys::new(options, &map_context.canonical_context)
+            .map_err(unreadable)?
+            .map(Box::new);
+        // For a named run, only the program enforces the failure limit. The cluster must keep
+        // running the tasks after the program has exited.
         call_options.fail_after = failure_limit.filter(|_| resume_keys.is_none());
         call_options.errors_count = Some(err_is_failure);
         let failure_limit = failure_limit.map(u64::from);
@@ -169,13 +183,13 @@ impl Run {
             inbox.lock_state().slots_to_fill = backend.slots();
         }
         let mut cached_calls = CachedCalls::new(options);
-        let mut batch_options =
-            options.batch_options(backend.cluster(), &mut map_context.arrays).map_err(unreadable)?;
+        let mut batch_options = options
+            .batch_options(backend.cluster(), &mut map_context.arrays)
+            .map_err(unreadable)?;
         batch_options.env.extend(cached_calls.digest_env_variable().map_err(unreadable)?);
         batch_options.env.splice(..0, environment::executor_variables(is_remote));
         let name = options.name.clone();
-        let defaults =
-            Arc::new(PartDefaults { call_options, batch_options: batch_options, name, map_context });
+        let defaults = Arc::new(PartDefaults { call_options, batch_options, name, map_context });
         let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());
         for planned in &mut expected_total {
             planned.set(None);
@@ -257,14 +271,23 @@ impl Run {
 
     /// Adds a task to the run. `last` says that no other task follows.
     #[inline]
-    pub(super) fn append(&mut self, call: &mut Call, last: bool) -> Result<AppendStatus, RunFailure> {
+    pub(super) fn append(
+        &mut self,
+        call: &mut Call,
+        last: bool,
+    ) -> Result<AppendStatus, RunFailure> {
         self.finalize_cache_key(call, self.appended_count)?;
         self.append_keyed(call, last)
     }
 
-    /// Computes the final cache key of the call with this `index`, if the call needs one. Call this only once for each call.
+    /// Computes the final cache key of the call with this `index`, if the call needs one. Call this
+    /// only once for each call.
     #[inline]
-    pub(super) fn finalize_cache_key(&mut self, call: &mut Call, index: usize) -> Result<(), RunFailure> {
+    pub(super) fn finalize_cache_key(
+        &mut self,
+        call: &mut Call,
+        index: usize,
+    ) -> Result<(), RunFailure> {
         if call.arguments.has_cache_key() {
             self.cached_calls.prepare_call(call, index, &self.inbox)?;
         }
@@ -279,7 +302,8 @@ impl Run {
         Ok(())
     }
 
-    /// Like [`append`](Self::append), for a call that has already passed through [`finalize_cache_key`](Self::finalize_cache_key).
+    /// Like [`append`](Self::append), for a call that has already passed through
+    /// [`finalize_cache_key`](Self::finalize_cache_key).
     #[inline]
     pub(super) fn append_keyed(
         &mut self,
@@ -287,7 +311,9 @@ impl Run {
         last: bool,
     ) -> Result<AppendStatus, RunFailure> {
         let target = match self.last_default_target {
-            Some(target) if ptr::eq(target.entry, call.entry) && call.overrides().is_none() => target,
+            Some(target) if ptr::eq(target.entry, call.entry) && call.overrides().is_none() => {
+                target
+            }
             _ => self.find_target(call)?,
         };
         if let Some(source) = call.take_error() {
@@ -301,18 +327,32 @@ impl Run {
             return self.append_with_references(call, target, last);
         }
         let tag = argument_tag(target.function_number, 0);
-        Ok(self.push_to_outbox(call.codec(), target, tag, (bytes, 0), (call.arguments.iter(), &[]), last))
+        Ok(self.push_to_outbox(
+            call.codec(),
+            target,
+            tag,
+            (bytes, 0),
+            (call.arguments.iter(), &[]),
+            last,
+        ))
     }
 
-    /// A fast path that adds a task whose only argument is the encoded `string`, without building a [`Call`]. Returns `None` if a `Call` is needed: the argument is large, the run is resumable, or the function differs from the previous task's.
+    /// A fast path that adds a task whose only argument is the encoded `string`, without building a
+    /// [`Call`]. Returns `None` if a `Call` is needed: the argument is large, the run is resumable,
+    /// or the function differs from the previous task's.
     #[inline]
-    pub(super) fn try_append_encoded(&mut self, entry: &Entry, string: &[u8]) -> Option<AppendStatus> {
+    pub(super) fn try_append_encoded(
+        &mut self,
+        entry: &Entry,
+        string: &[u8],
+    ) -> Option<AppendStatus> {
         let target = self.last_default_target.filter(|target| ptr::eq(target.entry, entry))?;
         let is_small = string.len() <= self.offloader.threshold().min(CALL_BYTES_MAX);
         let tag = argument_tag(target.function_number, 0);
         let strings = ([string].into_iter(), &[][..]);
-        (is_small && self.resume_keys.is_none())
-            .then(|| self.push_to_outbox(Codec::Bincode, target, tag, (string.len(), 0), strings, false))
+        (is_small && self.resume_keys.is_none()).then(|| {
+            self.push_to_outbox(Codec::Bincode, target, tag, (string.len(), 0), strings, false)
+        })
     }
 
     /// Adds a task that has large arguments, or refers to arrays or executions.
@@ -325,7 +365,8 @@ impl Run {
     ) -> Result<AppendStatus, RunFailure> {
         let cluster = self.backend.cluster();
         let index = Some(self.appended_count);
-        // Consecutive calls often use slices of the same array. `keep_alives` shows which arrays are already available to workers, so each is offered only once.
+        // Consecutive calls often use slices of the same array. `keep_alives` shows which arrays
+        // are already available to workers, so each is offered only once.
         let mut prepared =
             PreparedCall::new(call, cluster, &mut self.offloader, &self.keep_alives, index)?;
         let mut held = std::mem::take(&mut prepared.keep_alives);
@@ -339,8 +380,10 @@ impl Run {
             self.keep_alives.keep(self.appended_count, held);
         }
         let tag = argument_tag(target.function_number, prepared.stand_in_mask());
-        let bytes =
-            (prepared.encoded_bytes, prepared.weighted_stored_bytes() + call.stored_array_bytes() / STORED_WEIGHT_DIVISOR);
+        let bytes = (
+            prepared.encoded_bytes,
+            prepared.weighted_stored_bytes() + call.stored_array_bytes() / STORED_WEIGHT_DIVISOR,
+        );
         Ok(self.push_to_outbox(
             call.codec(),
             target,
@@ -390,17 +433,20 @@ impl Run {
         self.has_sent_segments = true;
     }
 
-    /// Sends the partly filled segments of all parts. Unlike `flush`, this also does so inside a task.
+    /// Sends the partly filled segments of all parts. Unlike `flush`, this also does so inside a
+    /// task.
     pub(super) fn send_open_segments(&self) {
         for part in &self.parts {
             self.backend.notify(part.outbox.flush(), &part.outbox);
         }
     }
 
-    /// Finds or creates the part and the function number for a task whose function or options differ from the previous task's.
+    /// Finds or creates the part and the function number for a task whose function or options
+    /// differ from the previous task's.
     #[cold]
     fn find_target(&mut self, call: &Call) -> Result<AppendTarget, RunFailure> {
-        if let (Some((last_patch, target)), Some(patch)) = (&self.last_override_target, call.overrides())
+        if let (Some((last_patch, target)), Some(patch)) =
+            (&self.last_override_target, call.overrides())
             && ptr::eq(target.entry, call.entry)
             && last_patch == patch
         {
@@ -412,7 +458,8 @@ impl Run {
         check_in_parallel(call)?;
         let mut call_options = call.effective_options(&self.defaults.call_options);
         call_options.validate().map_err(RunFailure::InvalidOption)?;
-        // Ignore `memo` and `defer` from `#[task]`. They apply only to calls that are submitted one by one.
+        // Ignore `memo` and `defer` from `#[task]`. They apply only to calls that are submitted one
+        // by one.
         call_options.equal_calls = None;
         // Compare options in encoded form, where an explicit default equals an unset option.
         let encoded_options = call.encode_options(call_options.clone(), BatchOptions::default());
@@ -426,7 +473,9 @@ impl Run {
             }
             let number = match part.functions.iter().position(|other| ptr::eq(*other, entry)) {
                 Some(number) => u8::try_from(number).ok(),
-                None => part.outbox.add_function(function()).inspect(|_| part.functions.push(entry)),
+                None => {
+                    part.outbox.add_function(function()).inspect(|_| part.functions.push(entry))
+                }
             };
             if let Some(number) = number {
                 return Ok(self.cache_target(call, place, number));
@@ -437,9 +486,14 @@ impl Run {
         let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
         call_options.deadline_ms =
             call_options.deadline_ms.map(|limit| limit.saturating_sub(passed));
-        let (policy, options) = call.encode_options(call_options, self.defaults.batch_options.clone());
+        let (policy, options) =
+            call.encode_options(call_options, self.defaults.batch_options.clone());
         let spec = BatchSpec {
-            name: self.defaults.name.clone().unwrap_or_else(|| self.defaults.map_context.label(entry)),
+            name: self
+                .defaults
+                .name
+                .clone()
+                .unwrap_or_else(|| self.defaults.map_context.label(entry)),
             functions: vec![function()],
             policy,
             options,
@@ -463,11 +517,16 @@ impl Run {
         }
         let data_plane = data.and_then(SessionBlobs::data_plane);
         if let Some(data_plane) = data_plane {
-            data_plane.session().persist_blobs(context_arrays, (&[], &[])).map_err(cluster_reason)?;
+            data_plane
+                .session()
+                .persist_blobs(context_arrays, (&[], &[]))
+                .map_err(cluster_reason)?;
         }
         if data_plane.is_some() || data.is_none() {
-            let keep_alives =
-                context_arrays.iter().map(|named| Arc::clone(&named.mapping) as KeepAlive).collect();
+            let keep_alives = context_arrays
+                .iter()
+                .map(|named| Arc::clone(&named.mapping) as KeepAlive)
+                .collect();
             outbox.set_common_needs(ChunkNeeds::from_arguments(context_arrays, []), keep_alives);
         }
         let outbox = Arc::new(outbox);
@@ -485,9 +544,15 @@ impl Run {
         Ok(self.cache_target(call, place, 0))
     }
 
-    fn cache_target(&mut self, call: &Call, part_index: usize, function_number: u8) -> AppendTarget {
+    fn cache_target(
+        &mut self,
+        call: &Call,
+        part_index: usize,
+        function_number: u8,
+    ) -> AppendTarget {
         let target = AppendTarget { entry: call.entry, part_index, function_number };
-        // Remember the two cases separately, so that a task without its own options never reuses the target of a task with them.
+        // Remember the two cases separately, so that a task without its own options never reuses
+        // the target of a task with them.
         match call.overrides() {
             None => self.last_default_target = Some(target),
             Some(patch) => self.last_override_target = Some((patch.clone(), target)),
@@ -529,19 +594,27 @@ impl Run {
         inbox_state.is_over() || inbox_state.has_reached_failure_limit(self.inbox.rules())
     }
 
-    /// The minimum number of tasks that must be in flight before the caller may block. With a fixed `batch_size`, each part needs one full range, because the cluster does not start a partial range, and blocking would deadlock. Inside a task, at least one group of calls is needed.
+    /// The minimum number of tasks that must be in flight before the caller may block. With a fixed
+    /// `batch_size`, each part needs one full range, because the cluster does not start a partial
+    /// range, and blocking would deadlock. Inside a task, at least one group of calls is needed.
     pub(super) fn min_in_flight(&self) -> usize {
         let size = self.defaults.call_options.batch_size.map_or(0, |size| size as usize);
-        size.saturating_mul(self.parts.len().max(1)).max(self.groups.current_size + self.requested_threads)
+        size.saturating_mul(self.parts.len().max(1))
+            .max(self.groups.current_size + self.requested_threads)
     }
 
-    /// Prevents a deadlock before the caller blocks. With several parts and a fixed `batch_size`, a part may end in a partial range, which the cluster does not start. If only such ranges remain, seals their parts so that they run. Otherwise returns the number of finished tasks at which to call this method again. Inside a task this is unnecessary, because whole groups are sent.
+    /// Prevents a deadlock before the caller blocks. With several parts and a fixed `batch_size`, a
+    /// part may end in a partial range, which the cluster does not start. If only such ranges
+    /// remain, seals their parts so that they run. Otherwise returns the number of finished tasks
+    /// at which to call this method again. Inside a task this is unnecessary, because whole groups
+    /// are sent.
     pub(super) fn seal_stalled_parts(&mut self) -> Option<u64> {
         let size = self.defaults.call_options.batch_size?;
         if self.parts.len() < 2 || self.groups.current_size > 0 {
             return None;
         }
-        let tail = |part: &OpenBatch| if part.sealed { 0 } else { part.call_indices.task_count() % size };
+        let tail =
+            |part: &OpenBatch| if part.sealed { 0 } else { part.call_indices.task_count() % size };
         let tails: u64 = self.parts.iter().map(|part| u64::from(tail(part))).sum();
         let others_end = (self.appended_count as u64).saturating_sub(tails);
         if tails == 0 || self.inbox.lock_state().finished_tasks < others_end {
@@ -560,7 +633,8 @@ impl Run {
         self.is_over()
     }
 
-    /// Releases the arguments' arrays and executions for finished tasks whose outcomes are still buffered in the inbox.
+    /// Releases the arguments' arrays and executions for finished tasks whose outcomes are still
+    /// buffered in the inbox.
     fn release_finished_tasks(&mut self) {
         if self.keep_alives.is_empty() && !self.cached_calls.has_stale_checks() {
             return;
@@ -573,7 +647,8 @@ impl Run {
         for (part, range, outcomes) in arrived {
             self.recompute_stale(part, range, &outcomes);
             let indices = &self.parts[part as usize].call_indices;
-            for (_, index) in indices.spans_in(range.start..range.end).iter().flat_map(|run| run.indexed_rows())
+            for (_, index) in
+                indices.spans_in(range.start..range.end).iter().flat_map(|run| run.indexed_rows())
             {
                 self.keep_alives.release(index);
             }
@@ -601,13 +676,15 @@ impl Run {
         (inbox_state.finished_tasks, inbox_state.failures)
     }
 
-    /// Returns whether segments were sent since this method was last called. If so, the caller should check how much is in flight.
+    /// Returns whether segments were sent since this method was last called. If so, the caller
+    /// should check how much is in flight.
     #[inline]
     pub(super) const fn take_sent_flag(&mut self) -> bool {
         std::mem::replace(&mut self.has_sent_segments, false)
     }
 
-    /// Collects the outcomes that have arrived, so that a `RunError` can offer them as partial results.
+    /// Collects the outcomes that have arrived, so that a `RunError` can offer them as partial
+    /// results.
     pub(super) fn partial_results(
         &self,
         arrived: impl IntoIterator<Item = ArrivedSegment>,
@@ -630,7 +707,8 @@ impl Drop for Run {
         let inbox_state = self.inbox.lock_state();
         let hold = self.inbox.rules().holds_all_outcomes;
         let over = |outbox: &Outbox| {
-            let ended = || inbox_state.ended_parts.iter().any(|(ended, _)| *ended == outbox.part_index);
+            let ended =
+                || inbox_state.ended_parts.iter().any(|(ended, _)| *ended == outbox.part_index);
             (hold || outbox.shares_batch()) && ended()
         };
         let left: Vec<&OpenBatch> = self.parts.iter().filter(|part| !over(&part.outbox)).collect();

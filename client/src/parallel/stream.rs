@@ -1,4 +1,6 @@
-//! Yields outcomes one by one, in input order or in order of arrival. `run_iter`, `run_unordered` and `Batch` are built on this. The cluster sends more outcomes only as earlier ones are consumed, so memory use stays bounded however large the results are in total.
+//! Yields outcomes one by one, in input order or in order of arrival. `run_iter`, `run_unordered`
+//! and `Batch` are built on this. The cluster sends more outcomes only as earlier ones are
+//! consumed, so memory use stays bounded however large the results are in total.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,14 +12,15 @@ use allhands_common::limit::UNACKED_OUTCOME_BYTES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 
 use super::run::Run;
-use crate::error::{RunFailure, RunError, TaskError, TaskErrorKind};
+use crate::error::{RunError, RunFailure, TaskError, TaskErrorKind};
 use crate::indices::IndexSpan;
 use crate::payload::DecodeFn;
 
 /// A task's index in the run, with `Ok` if its value was decoded, or else its error.
 pub(super) type IndexedOutcome = (usize, Result<(), TaskError>);
 
-/// A closure that reads one outcome, given its segment, its row in the segment, and its task's index in the run.
+/// A closure that reads one outcome, given its segment, its row in the segment, and its task's
+/// index in the run.
 pub(super) trait ReadOutcome:
     FnMut(&Run, &ArrivedSegment, u32, usize) -> Result<(), TaskError>
 {
@@ -29,7 +32,8 @@ impl<F: FnMut(&Run, &ArrivedSegment, u32, usize) -> Result<(), TaskError>> ReadO
 pub(crate) struct OutcomeStream {
     pub(crate) run: Run,
     ordered: bool,
-    /// The buffered spans of outcomes. The key is the index of a span's first task or, if unordered, its arrival number.
+    /// The buffered spans of outcomes. The key is the index of a span's first task or, if
+    /// unordered, its arrival number.
     spans: BTreeMap<usize, OutcomeSpan>,
     current_span: Option<OutcomeSpan>,
     /// Tasks whose outcome has arrived, for each part.
@@ -43,11 +47,13 @@ pub(crate) struct OutcomeStream {
     pub(super) buffered_bytes: usize,
     /// The size of the largest result so far, in bytes.
     pub(super) largest_result_bytes: u64,
-    /// The tasks that never got an outcome, as (part, task), in reverse order. `None` until the run is over.
+    /// The tasks that never got an outcome, as (part, task), in reverse order. `None` until the run
+    /// is over.
     missing_tasks: Option<Vec<(u32, u32)>>,
     /// Whether the run is over and all its outcomes have been moved out of the inbox.
     is_over: bool,
-    /// Whether all outcomes are buffered until the end. If so, each segment is acknowledged as soon as it arrives.
+    /// Whether all outcomes are buffered until the end. If so, each segment is acknowledged as soon
+    /// as it arrives.
     buffers_until_end: bool,
 }
 
@@ -96,7 +102,8 @@ impl OutcomeStream {
         self.buffers_until_end = true;
     }
 
-    /// Moves newly arrived outcomes from the inbox into the buffer. Returns whether the run is over.
+    /// Moves newly arrived outcomes from the inbox into the buffer. Returns whether the run is
+    /// over.
     pub(crate) fn receive_outcomes(&mut self) -> bool {
         self.drain_inbox();
         self.run.is_over()
@@ -130,8 +137,8 @@ impl OutcomeStream {
     fn start_next_span(&mut self, read: &mut impl ReadOutcome) -> Option<IndexedOutcome> {
         self.finish_span();
         self.drain_inbox();
-        let due =
-            !self.ordered || self.spans.first_key_value().is_some_and(|(at, _)| *at == self.taken_count);
+        let due = !self.ordered
+            || self.spans.first_key_value().is_some_and(|(at, _)| *at == self.taken_count);
         if due && let Some((_, piece)) = self.spans.pop_first() {
             self.current_span = Some(piece);
             return self.next_with(read);
@@ -160,7 +167,9 @@ impl OutcomeStream {
         }
     }
 
-    /// Acknowledges all buffered segments, even those that the caller has not taken. Otherwise flow control could hold back the very outcome that is due next. The limit on calls in flight still bounds the buffer.
+    /// Acknowledges all buffered segments, even those that the caller has not taken. Otherwise flow
+    /// control could hold back the very outcome that is due next. The limit on calls in flight
+    /// still bounds the buffer.
     pub(super) fn acknowledge_buffered(&mut self) {
         for part in 0..self.segment_counts.len() {
             self.acknowledge(part, self.segment_counts[part].received, UNACKED_OUTCOME_BYTES_MAX);
@@ -171,7 +180,8 @@ impl OutcomeStream {
     fn drain_inbox(&mut self) {
         let received = {
             let mut inbox_state = self.run.inbox.lock_state();
-            // Check for the end under the same lock that takes the outcomes, so that the last outcomes are not missed.
+            // Check for the end under the same lock that takes the outcomes, so that the last
+            // outcomes are not missed.
             self.is_over = inbox_state.is_over() && inbox_state.sealed;
             inbox_state.unread_bytes = 0;
             std::mem::take(&mut inbox_state.unread_segments)
@@ -185,10 +195,15 @@ impl OutcomeStream {
             }
             self.received_tasks[part].insert(arrived.range);
             self.buffered_bytes += arrived.outcomes.weighted_bytes();
-            self.largest_result_bytes = self.largest_result_bytes.max(arrived.outcomes.largest_result_bytes());
+            self.largest_result_bytes =
+                self.largest_result_bytes.max(arrived.outcomes.largest_result_bytes());
             self.segment_counts[part].received += 1;
             if self.buffers_until_end {
-                self.acknowledge(part, self.segment_counts[part].received, arrived.outcomes.bytes().len());
+                self.acknowledge(
+                    part,
+                    self.segment_counts[part].received,
+                    arrived.outcomes.bytes().len(),
+                );
             }
             let arrived = Arc::new(arrived);
             let range = arrived.range.start..arrived.range.end;
@@ -253,7 +268,8 @@ impl OutcomeStream {
         self.current_span = None;
         self.drain_inbox();
         let pieces = std::mem::take(&mut self.spans);
-        // Several spans may share a segment. `Arc::into_inner` returns the segment only for the last of them.
+        // Several spans may share a segment. `Arc::into_inner` returns the segment only for the
+        // last of them.
         let arrived = pieces.into_values().filter_map(|piece| Arc::into_inner(piece.segment));
         (self.run, arrived.collect())
     }
@@ -262,7 +278,8 @@ impl OutcomeStream {
 impl Run {
     /// The error for a task, if a cluster error ended the whole call.
     fn cluster_failure(&self, index: usize) -> Option<TaskError> {
-        let run = RunError::new(RunFailure::Cluster(self.cluster_error()?), self.partial_results([]));
+        let run =
+            RunError::new(RunFailure::Cluster(self.cluster_error()?), self.partial_results([]));
         Some(run_failed_error(index, run))
     }
 
@@ -273,12 +290,17 @@ impl Run {
                 matches!(
                     end,
                     BatchEnd::Complete {
-                        remaining_tasks_error: Some(Failed { cause: Cause::DeadlinePassed { .. }, .. })
+                        remaining_tasks_error: Some(Failed {
+                            cause: Cause::DeadlinePassed { .. },
+                            ..
+                        })
                     }
                 )
             };
             let cause = match self.deadline_ms() {
-                Some(limit_ms) if self.inbox.lock_state().ended_parts.iter().any(|(_, end)| is_late(end)) => {
+                Some(limit_ms)
+                    if self.inbox.lock_state().ended_parts.iter().any(|(_, end)| is_late(end)) =>
+                {
                     Cause::DeadlinePassed { limit_ms }
                 }
                 Some(_) | None => Cause::Cancelled {

@@ -1,4 +1,5 @@
-//! A `Parallel` run that works on encoded calls and results. The caller opens the run, appends calls while there is room, and reads outcomes. Dropping the run cancels its unfinished calls.
+//! A `Parallel` run that works on encoded calls and results. The caller opens the run, appends
+//! calls while there is room, and reads outcomes. Dropping the run cancels its unfinished calls.
 //!
 //! The iterators and streams of `Parallel` are built on this, and so is the Python extension.
 //! Nothing here is generic over the user's types.
@@ -15,11 +16,11 @@ use allhands_session::blobs::SessionBlobs;
 use serde::Serialize;
 
 use super::gather::IN_FLIGHT_BYTES_MAX;
-use super::run::{AppendStatus, MapContext, PartDefaults, RunConfig, Run};
+use super::run::{AppendStatus, MapContext, PartDefaults, Run, RunConfig};
 use super::stream::OutcomeStream;
 use super::window::ReadAheadWindow;
 use super::{Options, run_error};
-use crate::error::{RunFailure, RunError, TaskError};
+use crate::error::{RunError, RunFailure, TaskError};
 use crate::function::call::Call;
 use crate::function::entry::Entry;
 use crate::payload::{Codec, encode};
@@ -34,11 +35,13 @@ pub struct UntypedRun {
     /// The defaults of all parts, from the run's options.
     base_defaults: Arc<PartDefaults>,
     is_sealed: bool,
-    /// Counts the calls that were appended after the run had stopped. `end` is their number, and `start` is how many of their errors were read.
+    /// Counts the calls that were appended after the run had stopped. `end` is their number, and
+    /// `start` is how many of their errors were read.
     refused_calls: Range<usize>,
 }
 
-/// A function, together with the context and settings that all its calls share. The calls of one part form one batch.
+/// A function, together with the context and settings that all its calls share. The calls of one
+/// part form one batch.
 #[derive(Debug, Clone)]
 pub struct Part {
     entry: &'static Entry,
@@ -52,11 +55,13 @@ pub struct UntypedCall {
     part: Part,
 }
 
-/// A callback that returns a copy-on-write memory map of the current value, or `None` if the value is not in a file.
+/// A callback that returns a copy-on-write memory map of the current value, or `None` if the value
+/// is not in a file.
 pub type MapValue<'a> = &'a dyn Fn() -> Option<SharedMut<[u8]>>;
 
 impl UntypedRun {
-    /// Opens a run whose outcomes are read in order of arrival. A failure does not cancel the other calls: the reader decides when to stop.
+    /// Opens a run whose outcomes are read in order of arrival. A failure does not cancel the other
+    /// calls: the reader decides when to stop.
     pub(crate) fn open(options: &Options, ahead: ReadAhead) -> Result<Self, RunError> {
         options.validate(None).map_err(run_error)?;
         let map_context = MapContext::default();
@@ -84,7 +89,8 @@ impl UntypedRun {
         })
     }
 
-    /// Creates a part whose tasks run `entry`. The tasks are displayed as `label`, and get `context` and the additional environment variables `env`.
+    /// Creates a part whose tasks run `entry`. The tasks are displayed as `label`, and get
+    /// `context` and the additional environment variables `env`.
     pub(crate) fn new_part(
         &self,
         entry: &'static Entry,
@@ -96,18 +102,21 @@ impl UntypedRun {
         let written = handles::recording(|| encode(Codec::Bincode, context, &mut bytes));
         let context = bytes.into();
         let arrays = handles::take();
-        let shared = MapContext { context, arrays, label: Some(label), canonical_context: Vec::new() };
+        let shared =
+            MapContext { context, arrays, label: Some(label), canonical_context: Vec::new() };
         written.map_err(|source| run_error(RunFailure::Context { source }))?;
         let mut defaults = PartDefaults::clone(&self.base_defaults);
         let plane = self.outcomes.run.backend.blobs().and_then(SessionBlobs::data_plane);
         defaults.batch_options.extend(env);
-        let persisted = plane.map(|plane| plane.prepare_batch_trees(&mut defaults.batch_options.trees));
+        let persisted =
+            plane.map(|plane| plane.prepare_batch_trees(&mut defaults.batch_options.trees));
         persisted.transpose().map_err(|error| run_error(RunFailure::Cluster(error.into())))?;
         defaults.map_context = shared;
         Ok(Part { entry, defaults: Arc::new(defaults) })
     }
 
-    /// Cancels the remaining calls because the run has failed. If the run is resumable, this process may resume it later.
+    /// Cancels the remaining calls because the run has failed. If the run is resumable, this
+    /// process may resume it later.
     pub fn fail(self) {
         self.outcomes.run.mark_failed();
     }
@@ -167,14 +176,16 @@ impl UntypedRun {
         Ok(())
     }
 
-    /// Sends a call of `part` whose only argument is the encoded `string`. This is faster than [`Part::call`] followed by [`Self::append`].
+    /// Sends a call of `part` whose only argument is the encoded `string`. This is faster than
+    /// [`Part::call`] followed by [`Self::append`].
     ///
     /// # Errors
     /// As [`Self::append`].
     pub fn append_string(&mut self, part: &Part, string: &[u8]) -> Result<(), RunError> {
         let run = &mut self.outcomes.run;
         run.set_defaults(&part.defaults);
-        if !self.is_sealed && run.try_append_encoded(part.entry, string) == Some(AppendStatus::Accepted)
+        if !self.is_sealed
+            && run.try_append_encoded(part.entry, string) == Some(AppendStatus::Accepted)
         {
             self.after_append(AppendStatus::Accepted);
             return Ok(());
@@ -201,7 +212,8 @@ impl UntypedRun {
         self.outcomes.run.append_without_lookup(call).inspect(|added| self.after_append(*added))
     }
 
-    /// Like [`Run::append_after_lookup`]. Stops when the limit on calls in flight is reached, or an outcome arrives.
+    /// Like [`Run::append_after_lookup`]. Stops when the limit on calls in flight is reached, or an
+    /// outcome arrives.
     pub(super) fn append_after_lookup(
         &mut self,
         first: Call,
@@ -224,7 +236,8 @@ impl UntypedRun {
     fn after_append(&mut self, added: AppendStatus) {
         let run = &mut self.outcomes.run;
         if run.take_sent_flag() {
-            self.window.is_at_byte_limit |= run.inbox.lock_state().pending_bytes() >= IN_FLIGHT_BYTES_MAX;
+            self.window.is_at_byte_limit |=
+                run.inbox.lock_state().pending_bytes() >= IN_FLIGHT_BYTES_MAX;
         }
         if added == AppendStatus::Stopped {
             self.seal();
@@ -242,7 +255,8 @@ impl UntypedRun {
         self.outcomes.run.seal();
     }
 
-    /// Passes the next available value to `take`. Returns the task's index, with an error if the task failed. Returns `None` if no outcome is ready.
+    /// Passes the next available value to `take`. Returns the task's index, with an error if the
+    /// task failed. Returns `None` if no outcome is ready.
     #[inline]
     pub fn read(
         &mut self,
@@ -264,7 +278,8 @@ impl UntypedRun {
     #[cold]
     fn next_refused_error(&mut self) -> Option<(usize, Result<(), TaskError>)> {
         let run = &self.outcomes.run;
-        let index = run.appended_count + self.outcomes.is_done().then(|| self.refused_calls.next())??;
+        let index =
+            run.appended_count + self.outcomes.is_done().then(|| self.refused_calls.next())??;
         Some((index, Err(run.unsent_error(index))))
     }
 
@@ -282,7 +297,8 @@ impl UntypedRun {
             .can_stop_waiting(WaitCondition::Outcome, run.inbox.rules())
     }
 
-    /// Registers `waker` to be woken when an outcome can be read. Returns `false` if an outcome is already available.
+    /// Registers `waker` to be woken when an outcome can be read. Returns `false` if an outcome is
+    /// already available.
     pub fn wake_at_outcome(&mut self, waker: &Waker) -> bool {
         self.prepare_wait();
         self.outcomes.run.wake_when(WaitCondition::Outcome, waker)
@@ -310,7 +326,8 @@ impl Part {
 }
 
 impl UntypedCall {
-    /// Sets a digest of the function and the arguments. A named run needs the digest for the call's cache key. The digest is sent after the arguments.
+    /// Sets a digest of the function and the arguments. A named run needs the digest for the call's
+    /// cache key. The digest is sent after the arguments.
     #[must_use]
     pub fn with_digest(mut self, digest: Option<[u8; 32]>) -> Self {
         if let Some(digest) = digest {
@@ -319,7 +336,9 @@ impl UntypedCall {
         self
     }
 
-    /// Appends `handles` as a further argument, so that the cluster keeps their arrays and executions alive for the task. `stored_bytes` is the size of the arrays that were stored just for this call.
+    /// Appends `handles` as a further argument, so that the cluster keeps their arrays and
+    /// executions alive for the task. `stored_bytes` is the size of the arrays that were stored
+    /// just for this call.
     #[must_use]
     pub fn with_handles(mut self, handles: &impl Serialize, stored_bytes: usize) -> Self {
         self.call.put_handles(&|writer| writer.put(handles), stored_bytes);

@@ -1,4 +1,5 @@
-//! The window of a streaming `Parallel`: how many calls may be sent before their outcomes are consumed.
+//! The window of a streaming `Parallel`: how many calls may be sent before their outcomes are
+//! consumed.
 
 use std::time::{Duration, Instant};
 
@@ -10,13 +11,17 @@ use super::Options;
 use super::gather::IN_FLIGHT_BYTES_MAX;
 use super::stream::OutcomeStream;
 
-/// The maximum number of tasks in flight. The byte limit alone is not enough, because a task may have no argument bytes.
+/// The maximum number of tasks in flight. The byte limit alone is not enough, because a task may
+/// have no argument bytes.
 const WINDOW_TASKS_MAX: usize = 1 << 20;
 
-/// If less disk space than this is available for results, the window starts small, because the size of the results is not known yet.
+/// If less disk space than this is available for results, the window starts small, because the size
+/// of the results is not known yet.
 const LOW_DISK_BYTES: u64 = 1 << 30;
 
-/// A *lap* is the time that one full window of calls takes to finish. The window grows after a fast lap: one that is shorter than this many times the scheduler's target duration for a range, plus `FAST_LAP_ROUND_TRIPS` round trips.
+/// A *lap* is the time that one full window of calls takes to finish. The window grows after a fast
+/// lap: one that is shorter than this many times the scheduler's target duration for a range, plus
+/// `FAST_LAP_ROUND_TRIPS` round trips.
 const FAST_LAP_RANGES: u64 = 5;
 const FAST_LAP_ROUND_TRIPS: u32 = 3;
 
@@ -47,7 +52,8 @@ pub(super) struct ReadAheadWindow {
     policy: Policy,
     /// The current limit on tasks in flight.
     pub(super) max_tasks: usize,
-    /// Whether the window has grown because calls finish quickly, rather than just because the cluster is large.
+    /// Whether the window has grown because calls finish quickly, rather than just because the
+    /// cluster is large.
     pub(super) has_grown: bool,
     /// This many tasks are sent regardless of their size, so that every slot has work.
     min_tasks: usize,
@@ -106,14 +112,16 @@ impl ReadAheadWindow {
         self.max_tasks = self.max_tasks.max(initial);
         if grows {
             self.grow(outcomes.taken_count, usable as u32, run.backend.round_trip());
-            let fitting_results = usize::try_from(self.disk_budget / outcomes.largest_result_bytes.max(1))
-                .unwrap_or(usize::MAX);
+            let fitting_results =
+                usize::try_from(self.disk_budget / outcomes.largest_result_bytes.max(1))
+                    .unwrap_or(usize::MAX);
             self.max_tasks = self.max_tasks.min(fitting_results.max(1));
         }
         self.min_tasks = if run.backend.is_inside_task() { 1 } else { usable + 1 };
         let inbox_state = run.inbox.lock_state();
         self.is_at_byte_limit =
-            outcomes.buffered_bytes + inbox_state.unread_bytes + inbox_state.pending_bytes() >= IN_FLIGHT_BYTES_MAX;
+            outcomes.buffered_bytes + inbox_state.unread_bytes + inbox_state.pending_bytes()
+                >= IN_FLIGHT_BYTES_MAX;
     }
 
     /// Widens the window if the last lap was fast and the caller had to wait. Reads the clock once
@@ -122,20 +130,27 @@ impl ReadAheadWindow {
         if taken < self.lap_end_count {
             return;
         }
-        let lap_of =
-            |range| Duration::from_millis(FAST_LAP_RANGES * range) + FAST_LAP_ROUND_TRIPS * round_trip;
+        let lap_of = |range| {
+            Duration::from_millis(FAST_LAP_RANGES * range) + FAST_LAP_ROUND_TRIPS * round_trip
+        };
         let now = Instant::now();
         let fast = lap_of(range_target_ms(slots));
-        if let Some(lap) = self.lap_started_at.map(|begun| now - begun).filter(|_| self.has_caller_waited) {
+        if let Some(lap) =
+            self.lap_started_at.map(|begun| now - begun).filter(|_| self.has_caller_waited)
+        {
             let factor = match lap {
                 lap if lap < fast / 16 => 8,
-                // A lap this short means that the calls hardly waited for a slot, so the cluster can take many more.
+                // A lap this short means that the calls hardly waited for a slot, so the cluster
+                // can take many more.
                 lap if lap < fast / 3 => 4,
                 lap if lap < fast => 2,
                 _ => 1,
             };
-            // On a large cluster, even slow calls make the window grow. Attribute the growth to quick calls only if a lap with two calls per slot would also meet a small cluster's stricter threshold.
-            self.has_grown |= factor > 1 && lap * 2 * slots < lap_of(RANGE_TARGET_MS) * self.max_tasks as u32;
+            // On a large cluster, even slow calls make the window grow. Attribute the growth to
+            // quick calls only if a lap with two calls per slot would also meet a small cluster's
+            // stricter threshold.
+            self.has_grown |=
+                factor > 1 && lap * 2 * slots < lap_of(RANGE_TARGET_MS) * self.max_tasks as u32;
             self.max_tasks = (factor * self.max_tasks).min(WINDOW_TASKS_MAX);
         }
         self.lap_started_at = Some(now);

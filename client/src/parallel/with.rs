@@ -1,24 +1,30 @@
-//! Variants of `map` and similar methods whose function receives a shared context. The context replaces the variables that a closure would capture with rayon.
+//! Variants of `map` and similar methods whose function receives a shared context. The context
+//! replaces the variables that a closure would capture with rayon.
 
 use std::iter;
 
-use super::map::{with_task_context, prepare_context};
+use super::map::{prepare_context, with_task_context};
 use super::reduce::{ReductionTree, combiner_entry};
 use super::run::MapContext;
 use super::{FailFast, OnError, Parallel};
 use crate::error::{Result, RunError, TryError};
 use crate::function::delayed::Delayed;
-use crate::function::items::{DecodedItem, Form, Items, ItemParameter, Referent, WrapperOf, calls_for_items, wrapper_entry};
+use crate::function::items::{
+    DecodedItem, Form, ItemParameter, Items, Referent, WrapperOf, calls_for_items, wrapper_entry,
+};
 use crate::function::{Arg, CapturesNothing, Ret, Value};
 
-/// Each `fold` task gets the number of items read so far, divided by this constant. A small input thus still makes many tasks, and a large input makes relatively few.
+/// Each `fold` task gets the number of items read so far, divided by this constant. A small input
+/// thus still makes many tasks, and a large input makes relatively few.
 const FOLD_SIZE_DIVISOR: usize = 64;
 
-/// The maximum number of items in one `fold` task. Larger tasks would save little overhead, and would delay the end of the run.
+/// The maximum number of items in one `fold` task. Larger tasks would save little overhead, and
+/// would delay the end of the run.
 const FOLD_TASK_ITEMS_MAX: usize = 1024;
 
 impl<M: OnError> Parallel<M> {
-    /// Shares `context` with all tasks. Each function that you pass to a method of [`With`] receives the context as its first argument. For several values, pass a tuple or a struct.
+    /// Shares `context` with all tasks. Each function that you pass to a method of [`With`]
+    /// receives the context as its first argument. For several values, pass a tuple or a struct.
     ///
     /// The context is sent once for each method that you call. It may have any size: a context
     /// above [`max_nbytes`](Self::max_nbytes) is stored, and each machine fetches it once.
@@ -52,7 +58,9 @@ where
     F: for<'a> Fn(&C, ItemParameter<'a, I>) -> R + CapturesNothing,
     R: Ret<K>,
 {
-    calls_for_items::<I, WrapperOf<F>, _, R, K>(items, move |item| with_task_context(|context| f(context, item)))
+    calls_for_items::<I, WrapperOf<F>, _, R, K>(items, move |item| {
+        with_task_context(|context| f(context, item))
+    })
 }
 
 impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
@@ -65,7 +73,10 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         R: Ret<K>,
     {
         let () = F::CHECKED;
-        self.parallel.run_with_context(calls_with_context::<C, I, F, R, K>(items, f), self.prepare_context()?)
+        self.parallel.run_with_context(
+            calls_with_context::<C, I, F, R, K>(items, f),
+            self.prepare_context()?,
+        )
     }
 
     /// Like [`Parallel::try_map`], but `f` also receives the context.
@@ -77,7 +88,10 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         R: Ret<K, Value = Result<T, E>>,
     {
         let () = F::CHECKED;
-        self.parallel.try_run_with_context(calls_with_context::<C, I, F, R, K>(items, f), self.prepare_context()?)
+        self.parallel.try_run_with_context(
+            calls_with_context::<C, I, F, R, K>(items, f),
+            self.prepare_context()?,
+        )
     }
 
     /// Runs `f` on each item, and combines the results as [`Parallel::reduce`] does.
@@ -102,9 +116,11 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         self.reduce_calls(calls_with_context::<C, I, F, R, Value>(items, f), combine)
     }
 
-    /// Folds groups of consecutive items with `f`, each starting from a clone of `identity`, and combines the values as [`Parallel::reduce`] does. Returns `identity` if there are no items.
+    /// Folds groups of consecutive items with `f`, each starting from a clone of `identity`, and
+    /// combines the values as [`Parallel::reduce`] does. Returns `identity` if there are no items.
     ///
-    /// Each group is one task. The first groups have one item, and later groups grow to 1,024. The grouping depends only on the number of items, so floating-point sums are reproducible.
+    /// Each group is one task. The first groups have one item, and later groups grow to 1,024. The
+    /// grouping depends only on the number of items, so floating-point sums are reproducible.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -127,12 +143,14 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
     {
         let () = F::CHECKED;
         let () = G::CHECKED;
-        let entry = wrapper_entry::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<DecodedItem<I>>)| {
-            let step = |context: &C, all, item| I::Form::lend(item, |item| f(context, all, item));
-            with_task_context(|context| {
-                run.1.into_iter().fold(run.0, |all, item| step(context, all, item))
-            })
-        });
+        let entry =
+            wrapper_entry::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<DecodedItem<I>>)| {
+                let step =
+                    |context: &C, all, item| I::Form::lend(item, |item| f(context, all, item));
+                with_task_context(|context| {
+                    run.1.into_iter().fold(run.0, |all, item| step(context, all, item))
+                })
+            });
         let mut items = items.into_items().fuse();
         let mut taken = 0;
         let calls = iter::from_fn(|| {
@@ -145,7 +163,11 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
     }
 
     #[track_caller]
-    fn reduce_calls<R: Arg, G>(&self, calls: impl Iterator<Item = Delayed<R>>, g: G) -> Result<Option<R>>
+    fn reduce_calls<R: Arg, G>(
+        &self,
+        calls: impl Iterator<Item = Delayed<R>>,
+        g: G,
+    ) -> Result<Option<R>>
     where
         G: Fn(&C, R, R) -> R + CapturesNothing,
     {
@@ -170,7 +192,10 @@ impl<C: Referent + ?Sized> With<'_, C> {
         R: Ret<K, Value = ()>,
     {
         let () = F::CHECKED;
-        self.parallel.run_discarding_results(calls_with_context::<C, I, F, R, K>(items, f), self.prepare_context()?)
+        self.parallel.run_discarding_results(
+            calls_with_context::<C, I, F, R, K>(items, f),
+            self.prepare_context()?,
+        )
     }
 
     /// Like [`Parallel::filter_map`], but `f` also receives the context.
@@ -194,6 +219,10 @@ impl<C: Referent + ?Sized> With<'_, C> {
     {
         let () = F::CHECKED;
         let shared = self.prepare_context()?;
-        self.parallel.find_any_with_context::<I, WrapperOf<F>, _>(items, move |it| with_task_context(|c| f(c, it)), shared)
+        self.parallel.find_any_with_context::<I, WrapperOf<F>, _>(
+            items,
+            move |it| with_task_context(|c| f(c, it)),
+            shared,
+        )
     }
 }

@@ -1,6 +1,8 @@
 //! Large values behind an [`Arc`] are encoded once and decoded once, however many calls carry them.
 //!
-//! This applies only to arrays of numbers and to strings, which can be large and cannot change while the `Arc` is held. This module also holds a large [vector of numbers](rows) that was moved into a call, until the vector is encoded.
+//! This applies only to arrays of numbers and to strings, which can be large and cannot change
+//! while the `Arc` is held. This module also holds a large [vector of numbers](rows) that was moved
+//! into a call, until the vector is encoded.
 
 use std::any::{Any, TypeId};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -12,9 +14,10 @@ use allhands_common::id::ClusterId;
 use allhands_os::buffer::allocate_buffer;
 
 use super::described::rows::{self, NumberRow};
-use super::{Arg, Codec, DecodeError, EncodeFn, EncodeError, decode_argument};
+use super::{Arg, Codec, DecodeError, EncodeError, EncodeFn, decode_argument};
 
-/// Values below this size are encoded each time, because that is as fast as finding them in the cache.
+/// Values below this size are encoded each time, because that is as fast as finding them in the
+/// cache.
 const CACHED_BYTES_MIN: usize = 64 << 10;
 
 /// How many recently decoded values an executor keeps.
@@ -27,7 +30,8 @@ pub(crate) struct LargeArgument {
     encoded_len: usize,
     /// The canonical form, once a cache key has needed it.
     canonical_form: OnceLock<Vec<u8>>,
-    /// The hash of the encoded value. It is computed when a named run first needs it for a cache key.
+    /// The hash of the encoded value. It is computed when a named run first needs it for a cache
+    /// key.
     digest: OnceLock<[u8; 32]>,
     /// The blob that holds the encoded value, while that blob is in use.
     stored_blob: Mutex<Option<Weak<StoredBlob>>>,
@@ -48,7 +52,14 @@ impl LargeArgument {
         let encoded = OnceLock::new();
         let canonical_form = OnceLock::new();
         let digest = OnceLock::new();
-        Self { encoded, encoded_len, canonical_form, digest, stored_blob: Mutex::default(), value: OnceLock::new() }
+        Self {
+            encoded,
+            encoded_len,
+            canonical_form,
+            digest,
+            stored_blob: Mutex::default(),
+            value: OnceLock::new(),
+        }
     }
 
     /// Fills the placeholder with the numbers of `vector`.
@@ -70,7 +81,8 @@ impl LargeArgument {
         })
     }
 
-    /// The hash of the encoded value. Equal values have equal hashes, because numbers and strings have only one encoding.
+    /// The hash of the encoded value. Equal values have equal hashes, because numbers and strings
+    /// have only one encoding.
     pub(crate) fn digest(&self) -> &[u8; 32] {
         self.digest.get_or_init(|| blake3::hash(self.encoded()).into())
     }
@@ -101,7 +113,8 @@ impl LargeArgument {
         Ok(())
     }
 
-    /// Returns the blob that holds the value on `cluster`, and whether the blob is new. Calls `store` to create the blob if it does not exist.
+    /// Returns the blob that holds the value on `cluster`, and whether the blob is new. Calls
+    /// `store` to create the blob if it does not exist.
     pub(crate) fn get_or_store<E>(
         &self,
         cluster: ClusterId,
@@ -160,7 +173,9 @@ type EncodingKey = (usize, TypeId, Codec);
 /// The cache of encodings. An entry is usable for as long as some call holds its argument.
 static ENCODED_CACHE: Mutex<Vec<(EncodingKey, Weak<LargeArgument>)>> = Mutex::new(Vec::new());
 
-/// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is small or is not a supported `Arc`. With the canonical codec, nothing is created, and an existing entry of any codec is returned.
+/// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is
+/// small or is not a supported `Arc`. With the canonical codec, nothing is created, and an existing
+/// entry of any codec is returned.
 pub(super) fn get_or_encode(
     codec: Codec,
     value: &dyn Any,
@@ -231,7 +246,11 @@ pub(crate) fn read<T: Arg>(codec: Codec, bytes: &[u8]) -> Result<T, DecodeError>
 }
 
 #[cold]
-fn decode_blob_cached<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
+fn decode_blob_cached<T: Arg>(
+    content: Content,
+    codec: Codec,
+    bytes: &[u8],
+) -> Result<T, DecodeError> {
     if let Some(value) =
         find_decoded(content, codec, TypeId::of::<T>()).and_then(|it| it.downcast().ok())
     {
@@ -242,7 +261,8 @@ fn decode_blob_cached<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> R
     Ok(value)
 }
 
-/// Returns a clone of the cached `Arc` of type `kind` that was decoded from `content`, if there is one.
+/// Returns a clone of the cached `Arc` of type `kind` that was decoded from `content`, if there is
+/// one.
 fn find_decoded(
     content: Content,
     codec: Codec,
@@ -271,7 +291,8 @@ fn cache_decoded(content: Content, codec: Codec, value: &dyn Any) {
 
 /// Drops the decoded values at the end of a batch: they are unlikely to be needed again.
 pub(crate) fn clear_decoded() {
-    let forgotten = std::mem::take(&mut *DECODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner));
+    let forgotten =
+        std::mem::take(&mut *DECODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner));
     drop(forgotten);
 }
 

@@ -26,7 +26,9 @@ impl<
 {
 }
 
-/// An alias of `Deserialize` whose name is a message to the user. For a parameter such as `&str`, the compiler reports a lifetime error that no attribute can reword, but the error does print this trait's name.
+/// An alias of `Deserialize` whose name is a message to the user. For a parameter such as `&str`,
+/// the compiler reports a lifetime error that no attribute can reword, but the error does print
+/// this trait's name.
 #[doc(hidden)]
 #[expect(non_camel_case_types, reason = "it is read as a sentence")]
 pub trait to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task<'de>:

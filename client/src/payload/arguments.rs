@@ -1,4 +1,5 @@
-//! The encoded arguments of one call: one byte string each, followed by the cache key if the call is cached. Small arguments need no heap allocation.
+//! The encoded arguments of one call: one byte string each, followed by the cache key if the call
+//! is cached. Small arguments need no heap allocation.
 
 use std::any::{Any, type_name};
 use std::cell::Cell;
@@ -17,21 +18,26 @@ use serde::Serialize;
 use super::Arg;
 use super::arc_cache::{self, LargeArgument};
 use super::described::rows::{self, NumberRow};
-use super::{Codec, EncodeFn, EncodeError, canonical, encoder, locks};
+use super::{Codec, EncodeError, EncodeFn, canonical, encoder, locks};
 
 /// The most arguments that a function may have.
 const ARGUMENTS_MAX: usize = 8;
 
-/// The size of the inline buffer, which fits seven numbers, a short string or a small struct. The whole buffer is copied whenever a call is moved, so a larger one would slow down even the smallest calls.
+/// The size of the inline buffer, which fits seven numbers, a short string or a small struct. The
+/// whole buffer is copied whenever a call is moved, so a larger one would slow down even the
+/// smallest calls.
 const INLINE_BYTES_MAX: usize = 64;
 
-/// From this size on, the call takes over the scratch buffer instead of copying the argument out of it. Allocating a new scratch buffer is then cheaper than the copy.
+/// From this size on, the call takes over the scratch buffer instead of copying the argument out of
+/// it. Allocating a new scratch buffer is then cheaper than the copy.
 const TAKE_SCRATCH_BYTES_MIN: usize = 4 << 10;
 
-/// From this size on, an argument's buffer is allocated at its full size in advance, to avoid the copies that growing would cause.
+/// From this size on, an argument's buffer is allocated at its full size in advance, to avoid the
+/// copies that growing would cause.
 const PREALLOCATE_BYTES_MIN: usize = 1 << 20;
 
-/// Spare capacity after a large argument, so that a few small arguments and the cache key fit without a reallocation.
+/// Spare capacity after a large argument, so that a few small arguments and the cache key fit
+/// without a reallocation.
 const SPARE_CAPACITY_BYTES: usize = 256;
 
 /// The largest scratch buffer that a thread keeps for its next argument.
@@ -49,7 +55,8 @@ pub(crate) struct Arguments {
     /// A bit for each argument that is a placeholder for the outcomes of executions. In canonical
     /// form, the bits mark ignored arguments instead.
     stand_in_mask: u8,
-    /// Large arguments that are held outside `buffer`, because many calls share their encoding, or because they are encoded only when the call is sent. Each has an empty string in `buffer`.
+    /// Large arguments that are held outside `buffer`, because many calls share their encoding, or
+    /// because they are encoded only when the call is sent. Each has an empty string in `buffer`.
     large_arguments: Option<Box<[Option<Arc<LargeArgument>>; ARGUMENTS_MAX]>>,
 }
 
@@ -122,12 +129,15 @@ fn encode_in_scratch(
     size: usize,
     buffer: &mut SmallBuffer,
 ) -> Result<(), EncodeError> {
-    // A user's `Serialize` may build another call. That nested call finds `SCRATCH` empty, and allocates its own buffer.
+    // A user's `Serialize` may build another call. That nested call finds `SCRATCH` empty, and
+    // allocates its own buffer.
     let mut scratch = SCRATCH.take();
     scratch.clear();
     preallocate(&mut scratch, size);
     handles::recording(|| {
-        referenced::recording(place, || locks::with_mutability_warning(|| encode(codec, &mut scratch)))
+        referenced::recording(place, || {
+            locks::with_mutability_warning(|| encode(codec, &mut scratch))
+        })
     })?;
     if scratch.len() >= TAKE_SCRATCH_BYTES_MIN && buffer.bytes().is_empty() {
         scratch.shrink_to(scratch.len() + SPARE_CAPACITY_BYTES);
@@ -147,7 +157,15 @@ impl Arguments {
     pub(crate) const fn new(codec: Codec) -> Self {
         let buffer = SmallBuffer { inline: [0; INLINE_BYTES_MAX], inline_len: 0, heap: Vec::new() };
         let end_offsets = [0; ARITY_MAX];
-        Self { buffer, end_offsets, string_count: 0, has_cache_key: false, codec, stand_in_mask: 0, large_arguments: None }
+        Self {
+            buffer,
+            end_offsets,
+            string_count: 0,
+            has_cache_key: false,
+            codec,
+            stand_in_mask: 0,
+            large_arguments: None,
+        }
     }
 
     /// A list of one argument that is already encoded.
@@ -157,7 +175,8 @@ impl Arguments {
         Ok(arguments)
     }
 
-    /// An empty list that collects the canonical form of arguments, for a cache key. `ignored` has a bit for each argument that is left out of the key.
+    /// An empty list that collects the canonical form of arguments, for a cache key. `ignored` has
+    /// a bit for each argument that is left out of the key.
     pub(crate) const fn for_cache_key(ignored: u8) -> Self {
         let mut arguments = Self::new(Codec::Canonical);
         arguments.stand_in_mask = ignored;
@@ -174,7 +193,9 @@ impl Arguments {
     pub(crate) fn set_cache_key(&mut self, key: Option<CacheKey>) -> Result<(), EncodeError> {
         if self.has_cache_key {
             self.string_count -= 1;
-            let end = usize::from(self.string_count).checked_sub(1).map_or(0, |last| self.end_offsets[last]);
+            let end = usize::from(self.string_count)
+                .checked_sub(1)
+                .map_or(0, |last| self.end_offsets[last]);
             self.buffer.truncate(end as usize);
         }
         self.has_cache_key = true;
@@ -190,7 +211,8 @@ impl Arguments {
 
     /// The call's cache key. `None` if the call is not cached, or its key is empty.
     pub(crate) fn cache_key(&self) -> Option<CacheKey> {
-        let last = self.string_at(self.string_count().checked_sub(1).filter(|_| self.has_cache_key)?);
+        let last =
+            self.string_at(self.string_count().checked_sub(1).filter(|_| self.has_cache_key)?);
         Some(CacheKey(last.try_into().ok()?))
     }
 
@@ -214,7 +236,8 @@ impl Arguments {
         self.string_count as usize - self.has_cache_key as usize
     }
 
-    /// Yields the byte strings as they are sent: one for each argument, then the cache key if there is one.
+    /// Yields the byte strings as they are sent: one for each argument, then the cache key if there
+    /// is one.
     #[inline]
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         (0..self.string_count()).map(|place| self.string_at(place))
@@ -272,7 +295,8 @@ impl fmt::Debug for Arguments {
 #[derive(Debug)]
 pub struct ArgWriter<'a> {
     arguments: &'a mut Arguments,
-    /// Whether the encoding of large arguments may be postponed, because the caller will move them into the call afterwards.
+    /// Whether the encoding of large arguments may be postponed, because the caller will move them
+    /// into the call afterwards.
     is_moved: bool,
     /// Whether the next argument is owned, and so can be moved into the call.
     is_next_moved: bool,
@@ -384,11 +408,14 @@ impl<'a> ArgWriter<'a> {
         let row = NumberRow::from_any(value).filter(|row| row.bytes.len() >= PREALLOCATE_BYTES_MIN);
         match (row, self.arguments.codec) {
             (Some(row), Codec::Canonical) => {
-                return self.put_canonical(|out| canonical::encode_number_array(row.number, row.bytes, out));
+                return self.put_canonical(|out| {
+                    canonical::encode_number_array(row.number, row.bytes, out)
+                });
             }
             (Some(row), Codec::Described) if self.is_moved && self.is_next_moved => {
-                return self
-                    .put_large_argument(Arc::new(LargeArgument::placeholder(row.encoded_length())));
+                return self.put_large_argument(Arc::new(LargeArgument::placeholder(
+                    row.encoded_length(),
+                )));
             }
             _ => {}
         }
@@ -420,14 +447,16 @@ impl<'a> ArgWriter<'a> {
         self.end_argument(type_name::<()>())
     }
 
-    /// Appends a placeholder as the next argument. `filling` tells the executor how to build the real argument from the outcomes of other tasks.
+    /// Appends a placeholder as the next argument. `filling` tells the executor how to build the
+    /// real argument from the outcomes of other tasks.
     ///
     /// # Errors
     ///
     /// As [`put`](Self::put).
     pub(crate) fn put_stand_in(&mut self, filling: ArgumentRecipe) -> Result<(), EncodeError> {
         if self.arguments.codec == Codec::Canonical {
-            // The cache must be ignoring this argument. Otherwise a call that depends on other tasks' outcomes would get no key at all.
+            // The cache must be ignoring this argument. Otherwise a call that depends on other
+            // tasks' outcomes would get no key at all.
             return self.put_ignored();
         }
         self.arguments.stand_in_mask |= 1 << self.arguments.string_count;

@@ -1,7 +1,10 @@
 //! The canonical form of a value: an encoding that is independent of the codec, from which cache
 //! keys are computed.
 //!
-//! The canonical form is never decoded. Each value starts with a tag for its kind, so that equal values of different types differ. Numbers are little-endian, and floats are written as their bits. Names of types, fields and variants are included, so that a changed type gives different keys. The entries of unordered maps and sets are sorted by their bytes.
+//! The canonical form is never decoded. Each value starts with a tag for its kind, so that equal
+//! values of different types differ. Numbers are little-endian, and floats are written as their
+//! bits. Names of types, fields and variants are included, so that a changed type gives different
+//! keys. The entries of unordered maps and sets are sorted by their bytes.
 //!
 //! The form stays small for any value. Arrays of numbers ([`array`]) and texts above 1 KiB are
 //! replaced by the id that they would have as a [blob](allhands_common::blob). In other sequences,
@@ -9,7 +12,9 @@
 //!
 //! # The key
 //!
-//! The client computes the key, because only the client knows the types. The key has 32 bytes, and is sent after the call's arguments. The key is empty if an argument is or contains an execution, whose value is not known yet.
+//! The client computes the key, because only the client knows the types. The key has 32 bytes, and
+//! is sent after the call's arguments. The key is empty if an argument is or contains an execution,
+//! whose value is not known yet.
 //!
 //! ```text
 //! function = blake3-derive-key("allhands 2026 cached function",
@@ -28,7 +33,9 @@
 //! | shape of the result | the [digest](super::released::shape) that releases up to 0.1.1 have put there, so that their results are found; and the byte `01` where those cannot be trusted |
 //! | value | each argument, as below; one that `ignore` names is the byte `00` |
 //!
-//! The key does not depend on the call's codec, the iteration order of a `HashMap`, the machine or the compiler. The exception is *instance*, a type name that the compiler formats. So a generic task may be recomputed after a change of compiler.
+//! The key does not depend on the call's codec, the iteration order of a `HashMap`, the machine or
+//! the compiler. The exception is *instance*, a type name that the compiler formats. So a generic
+//! task may be recomputed after a change of compiler.
 //!
 //! # Values
 //!
@@ -133,11 +140,13 @@ enum Kind {
 }
 
 thread_local! {
-    /// How many more levels of nesting the stack can hold. It is `None` unless a canonical form is being written, and negative once a value has exceeded the limit.
+    /// How many more levels of nesting the stack can hold. It is `None` unless a canonical form is
+    /// being written, and negative once a value has exceeded the limit.
     static DEPTH_LEFT: Cell<Option<i64>> = const { Cell::new(None) };
 }
 
-/// Whether this thread is writing a canonical form. If so, a handle on a shared array serialises the identity of its content instead of its location.
+/// Whether this thread is writing a canonical form. If so, a handle on a shared array serialises
+/// the identity of its content instead of its location.
 pub(crate) fn is_encoding_canonical() -> bool {
     DEPTH_LEFT.get().is_some()
 }
@@ -451,7 +460,8 @@ impl<'a> Serializer for CanonicalSerializer<'a> {
         Ok(())
     }
 
-    /// Asks types for their compact representation. If the compact form omits data, `function/call/key.rs` also mixes the human-readable form into the key.
+    /// Asks types for their compact representation. If the compact form omits data,
+    /// `function/call/key.rs` also mixes the human-readable form into the key.
     fn is_human_readable(&self) -> bool {
         false
     }
@@ -483,7 +493,8 @@ impl Compound<'_> {
     }
 }
 
-/// If at least `HASHED_PAGE_BYTES` follow the offset `page`, replaces them by their hash. Returns the offset at which the unhashed bytes begin.
+/// If at least `HASHED_PAGE_BYTES` follow the offset `page`, replaces them by their hash. Returns
+/// the offset at which the unhashed bytes begin.
 fn hash_full_page(out: &mut Vec<u8>, page: usize) -> usize {
     if out.len() - page < HASHED_PAGE_BYTES {
         return page;

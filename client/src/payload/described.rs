@@ -1,4 +1,5 @@
-//! The encoding of users' values. The format is self-describing, covers all of serde's data model, and identifies fields and variants by name.
+//! The encoding of users' values. The format is self-describing, covers all of serde's data model,
+//! and identifies fields and variants by name.
 //!
 //! ```text
 //! encoding  value | table, if the value has a struct or a variant other than `Ok` and `Err`
@@ -7,11 +8,15 @@
 //! layout    kind u8 | count of fields, or index of the variant | count of bytes | name...
 //! name      count of bytes | UTF-8
 //! ```
-//! Numbers are little-endian, and counts are LEB128. A newtype is written as its content. A *layout* holds the field names of a struct or the name of a variant. The tag of a struct or variant refers to its layout in the table, so each name is written once. Cached results are stored in this format, so tags may be added but never changed.
+//! Numbers are little-endian, and counts are LEB128. A newtype is written as its content. A
+//! *layout* holds the field names of a struct or the name of a variant. The tag of a struct or
+//! variant refers to its layout in the table, so each name is written once. Cached results are
+//! stored in this format, so tags may be added but never changed.
 //!
 //! * `write` and `read` are the serializer and the deserializer. `names` builds the table, and
 //!   `parse` takes bytes apart.
-//! * `rows` copies vectors of numbers in bulk. `depth` provides a larger stack for deeply nested values.
+//! * `rows` copies vectors of numbers in bulk. `depth` provides a larger stack for deeply nested
+//!   values.
 //! * `fallback` decides how to read a type whose `Serialize` and `Deserialize` are not symmetric.
 //!   It uses `compare`, `transcode` and `positional`.
 //!
@@ -37,7 +42,8 @@ pub(crate) use fallback::{
 pub(super) use positional::decode as decode_bincode;
 pub(super) use write::encode;
 
-/// The tag that precedes a value. An encoded tag has one byte. Larger tags exist only in memory, for layouts with high numbers and for the reader's internal use.
+/// The tag that precedes a value. An encoded tag has one byte. Larger tags exist only in memory,
+/// for layouts with high numbers and for the reader's internal use.
 type Tag = u32;
 
 const UNIT: Tag = 0x00;
@@ -82,12 +88,14 @@ const I128: Tag = 0x19;
 const F32: Tag = 0x1a;
 const F64: Tag = 0x1b;
 
-/// A *row* is a packed sequence of numbers of one type. Its tag is the number type's tag plus this offset. A count and the untagged numbers follow the tag.
+/// A *row* is a packed sequence of numbers of one type. Its tag is the number type's tag plus this
+/// offset. A count and the untagged numbers follow the tag.
 const ROW_TAG_OFFSET: Tag = 0x10;
 /// Like `ROW_TAG_OFFSET`, for a tuple or a fixed-size array.
 const TUPLE_ROW_TAG_OFFSET: Tag = 0x20;
 
-/// The tag of a struct or variant is this value plus the number of its layout. The fields or the content follow the tag.
+/// The tag of a struct or variant is this value plus the number of its layout. The fields or the
+/// content follow the tag.
 const FIRST_LAYOUT_TAG: Tag = 0x40;
 
 /// This and the next three constants are the values of a layout's `kind` byte.
@@ -96,7 +104,8 @@ const STRUCT_WITH_GAPS: u8 = 1;
 const UNIT_VARIANT: u8 = 2;
 const DATA_VARIANT: u8 = 3;
 
-/// The maximum length of a field or variant name. A one-byte tag can refer to a name, so this limit bounds how much a value can expand when it is decoded.
+/// The maximum length of a field or variant name. A one-byte tag can refer to a name, so this limit
+/// bounds how much a value can expand when it is decoded.
 const NAME_BYTES_MAX: usize = 1 << 10;
 
 /// The size in bytes of the number type with this tag, or `None` for any other tag.

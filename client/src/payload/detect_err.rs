@@ -51,7 +51,8 @@ pub(crate) fn forwarded_task<T: Serialize + ?Sized>(value: &T) -> Option<TaskId>
     }
 }
 
-/// A serializer that classifies a value instead of encoding it. The variant says which level of the value is being inspected.
+/// A serializer that classifies a value instead of encoding it. The variant says which level of the
+/// value is being inspected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ResultKindProbe {
     /// The whole result.
@@ -140,7 +141,9 @@ impl Serializer for ResultKindProbe {
     #[inline(always)]
     fn serialize_bytes(self, bytes: &[u8]) -> ProbeResult {
         match self {
-            Self::InsideExecution => handle::decode_task_id(bytes).map(ResultKind::Forwarded).ok_or(No),
+            Self::InsideExecution => {
+                handle::decode_task_id(bytes).map(ResultKind::Forwarded).ok_or(No)
+            }
             Self::TopLevel | Self::InsideOk => Err(No),
         }
     }
@@ -152,7 +155,9 @@ impl Serializer for ResultKindProbe {
         value: &T,
     ) -> ProbeResult {
         match self {
-            Self::TopLevel | Self::InsideOk if name == handle::NEWTYPE_NAME => value.serialize(Self::InsideExecution),
+            Self::TopLevel | Self::InsideOk if name == handle::NEWTYPE_NAME => {
+                value.serialize(Self::InsideExecution)
+            }
             Self::TopLevel | Self::InsideOk | Self::InsideExecution => Err(No),
         }
     }

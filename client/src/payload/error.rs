@@ -38,7 +38,8 @@ impl DecodeError {
     }
 }
 
-/// An argument of a call could not be encoded. The `Delayed` holds this error, which is reported when the call is run.
+/// An argument of a call could not be encoded. The `Delayed` holds this error, which is reported
+/// when the call is run.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("cannot send argument {} of `{function}`: {cause}", position + 1)]
 pub struct ArgumentError {

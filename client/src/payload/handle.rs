@@ -3,7 +3,8 @@
 //! ```text
 //! version u8 | flags u8 | task 20 bytes | cluster 16 bytes
 //! ```
-//! A handle is serialised as one byte string in a newtype named [`NEWTYPE_NAME`]. By that name, [`detect_err`](super::detect_err) recognises that a task has returned an execution.
+//! A handle is serialised as one byte string in a newtype named [`NEWTYPE_NAME`]. By that name,
+//! [`detect_err`](super::detect_err) recognises that a task has returned an execution.
 
 use allhands_common::execution::{Awaited, TASK_ID_BYTES};
 use allhands_common::id::{ClusterId, TaskId};
@@ -12,7 +13,8 @@ use allhands_common::id::{ClusterId, TaskId};
 pub(crate) const NEWTYPE_NAME: &str = "allhands::Execution";
 
 const FORMAT_VERSION: u8 = 1;
-/// If this flag is set and the task returns another execution, the handle resolves to that execution's outcome.
+/// If this flag is set and the task returns another execution, the handle resolves to that
+/// execution's outcome.
 const FOLLOW_FLAG: u8 = 1;
 /// The length of a handle.
 pub(crate) const HANDLE_BYTES: usize = 2 + TASK_ID_BYTES + 16;

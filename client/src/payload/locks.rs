@@ -1,4 +1,5 @@
-//! Warns once if a lock, a cell or an atomic is sent to tasks. serde writes only the contained value, so each task would change its own copy.
+//! Warns once if a lock, a cell or an atomic is sent to tasks. serde writes only the contained
+//! value, so each task would change its own copy.
 
 use std::cell::Cell;
 use std::sync::Once;
@@ -21,7 +22,8 @@ const MUTABLE_TYPE_MODULES: [&str; 11] = [
     "spin::",
 ];
 
-/// The name prefixes of pointer types that serde serialises transparently. The serializer sees only the pointer's type name, so these prefixes are stripped to find the pointee.
+/// The name prefixes of pointer types that serde serialises transparently. The serializer sees only
+/// the pointer's type name, so these prefixes are stripped to find the pointee.
 const POINTER_TYPE_PREFIXES: [&str; 7] = [
     "&mut ",
     "&",
@@ -39,7 +41,8 @@ thread_local! {
     static IS_ENCODING_ARGUMENT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `write`, which encodes an argument or a context, with the warning about interior mutability enabled.
+/// Runs `write`, which encodes an argument or a context, with the warning about interior mutability
+/// enabled.
 #[inline]
 pub(crate) fn with_mutability_warning<R>(write: impl FnOnce() -> R) -> R {
     /// Restores the flag, even if a user's `Serialize` panics.
@@ -53,12 +56,14 @@ pub(crate) fn with_mutability_warning<R>(write: impl FnOnce() -> R) -> R {
     write()
 }
 
-/// Checks the type of a value for interior mutability. This runs for every field that is written, so a type that was checked before costs only one comparison.
+/// Checks the type of a value for interior mutability. This runs for every field that is written,
+/// so a type that was checked before costs only one comparison.
 #[inline]
 pub(super) fn check_mutability(type_name: &'static str) {
     // Skip the primitive types, whose names are short as they have no module path.
     if type_name.len() > "usize".len() {
-        // Identify the name by address and length, because a string may share its address with a longer string that starts the same.
+        // Identify the name by address and length, because a string may share its address with a
+        // longer string that starts the same.
         let mark = type_name.as_ptr().addr() ^ type_name.len() << 48;
         let slot = &CHECKED_TYPES[mark.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55];
         if slot.load(Ordering::Relaxed) != mark && warn_if_mutable(type_name) {
@@ -67,7 +72,8 @@ pub(super) fn check_mutability(type_name: &'static str) {
     }
 }
 
-/// Prints the warning if the type has interior mutability and is being sent to a task. Returns `true` if the type never needs to be checked again.
+/// Prints the warning if the type has interior mutability and is being sent to a task. Returns
+/// `true` if the type never needs to be checked again.
 #[cold]
 fn warn_if_mutable(type_name: &str) -> bool {
     static WARNING: Once = Once::new();
@@ -87,7 +93,9 @@ fn warn_if_mutable(type_name: &str) -> bool {
 }
 
 fn has_interior_mutability(mut name: &str) -> bool {
-    while let Some(inner) = POINTER_TYPE_PREFIXES.iter().find_map(|pointer| name.strip_prefix(pointer)) {
+    while let Some(inner) =
+        POINTER_TYPE_PREFIXES.iter().find_map(|pointer| name.strip_prefix(pointer))
+    {
         name = inner;
     }
     MUTABLE_TYPE_MODULES.iter().any(|module| name.starts_with(module))

@@ -1,4 +1,6 @@
-//! The codecs of releases up to 0.1.1: bincode, and CBOR for values that bincode cannot represent. They are needed to read the cached results and detached jobs of those releases. The Python extension also still uses bincode for its few types.
+//! The codecs of releases up to 0.1.1: bincode, and CBOR for values that bincode cannot represent.
+//! They are needed to read the cached results and detached jobs of those releases. The Python
+//! extension also still uses bincode for its few types.
 
 pub(crate) mod shape;
 
@@ -56,8 +58,12 @@ pub(super) fn decode_bincode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Dec
     described::decode_bincode(bytes).map_err(|cause| DecodeError::new(type_name::<T>(), &cause))
 }
 
-/// Whether decoding the value and encoding it again gives the same bytes. The order of the bytes is ignored, because a `HashMap` has a different order each time it is decoded.
-pub(super) fn decodes_losslessly<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
+/// Whether decoding the value and encoding it again gives the same bytes. The order of the bytes is
+/// ignored, because a `HashMap` has a different order each time it is decoded.
+pub(super) fn decodes_losslessly<T: Serialize + DeserializeOwned>(
+    codec: Codec,
+    bytes: &[u8],
+) -> bool {
     let Ok(value) = decode::<T>(codec, bytes) else { return false };
     let mut again = Vec::new();
     let is_written = match codec {
@@ -75,7 +81,8 @@ fn byte_histogram(bytes: &[u8]) -> [usize; 256] {
     counts
 }
 
-// bincode and ciborium display their errors in `Debug` format, so these functions extract the plain message.
+// bincode and ciborium display their errors in `Debug` format, so these functions extract the plain
+// message.
 
 #[cold]
 fn bincode_encode_error(

@@ -37,7 +37,11 @@ fn stored_value_fits_its_own_type_and_no_type_with_a_new_field() {
     for codec in CODECS {
         let bytes = stored(codec, &value);
         assert_eq!(decode::<Before>(codec, &bytes).as_ref(), Ok(&value));
-        assert!(decodes_losslessly::<Before>(codec, &bytes) && !decodes_losslessly::<After>(codec, &bytes), "{codec:?}");
+        assert!(
+            decodes_losslessly::<Before>(codec, &bytes)
+                && !decodes_losslessly::<After>(codec, &bytes),
+            "{codec:?}"
+        );
     }
 }
 
@@ -56,7 +60,10 @@ fn variant_whose_number_bincode_has_shifted_does_not_fit() {
         Passed,
         Failed,
     }
-    assert!(!decodes_losslessly::<Verdict>(Codec::Bincode, &stored(Codec::Bincode, &Verdict::Passed)));
+    assert!(!decodes_losslessly::<Verdict>(
+        Codec::Bincode,
+        &stored(Codec::Bincode, &Verdict::Passed)
+    ));
 }
 
 #[test]

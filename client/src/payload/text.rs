@@ -44,7 +44,8 @@ pub(crate) fn value_text<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) 
     })
 }
 
-/// Calls `format`, which decodes and formats `bytes`. Falls back to the array's shape if `bytes` hold a shared array, or to hex if decoding fails.
+/// Calls `format`, which decodes and formats `bytes`. Falls back to the array's shape if `bytes`
+/// hold a shared array, or to hex if decoding fails.
 fn format_or_fallback(bytes: &[u8], format: &dyn Fn() -> Option<String>) -> String {
     ARRAY_TEXT.set(allhands_executor::is_executor().then(String::new));
     let text = catch_unwind(AssertUnwindSafe(format)).ok().flatten();
@@ -67,7 +68,8 @@ thread_local! {
     static IS_FORMATTING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether this thread decodes an argument only to format it, in which case arrays must not be fetched. If so, records the element type and shape as the argument's text.
+/// Whether this thread decodes an argument only to format it, in which case arrays must not be
+/// fetched. If so, records the element type and shape as the argument's text.
 pub(crate) fn is_decoded_for_display(element: &str, shape: &[u64]) -> bool {
     ARRAY_TEXT.with_borrow_mut(|array| {
         for text in array.iter_mut() {
@@ -77,7 +79,8 @@ pub(crate) fn is_decoded_for_display(element: &str, shape: &[u64]) -> bool {
     })
 }
 
-/// Describes an array by element type and shape, if this thread serialises it only for display. The serialised handle would mean nothing to a user.
+/// Describes an array by element type and shape, if this thread serialises it only for display. The
+/// serialised handle would mean nothing to a user.
 pub(crate) fn array_display_text(element: &str, shape: &[u64]) -> Option<String> {
     IS_FORMATTING.get().then(|| array_text(element, shape))
 }
@@ -104,7 +107,8 @@ fn format_err_payload(codec: Codec, result: &dyn fmt::Debug, bytes: &[u8]) -> St
 
 fn format_truncated(text: fmt::Arguments<'_>) -> String {
     let mut short = TruncatingWriter { text: String::new(), is_full: false };
-    // The flag must be reset even if the user's `Serialize` panics. Otherwise later arrays would be encoded as text.
+    // The flag must be reset even if the user's `Serialize` panics. Otherwise later arrays would be
+    // encoded as text.
     IS_FORMATTING.set(true);
     // The only error is that the text is full. The formatter may go on writing after it.
     let written = catch_unwind(AssertUnwindSafe(|| _ = short.write_fmt(text)));

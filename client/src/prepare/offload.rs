@@ -1,4 +1,5 @@
-//! Moves large arguments (above `max_nbytes`) into the blob store. The call then carries a stand-in for each: a reference of 41 bytes.
+//! Moves large arguments (above `max_nbytes`) into the blob store. The call then carries a stand-in
+//! for each: a reference of 41 bytes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -46,13 +47,19 @@ impl<'a> OffloadedArguments<'a> {
     /// Wraps the arguments without offloading any.
     pub(super) fn unchanged(arguments: &'a Arguments) -> Self {
         let row_strings = arguments.iter().map(Cow::from).collect();
-        Self { row_strings, stand_in_mask: arguments.stand_in_mask(), stored_bytes: 0, keep_alives: Vec::new() }
+        Self {
+            row_strings,
+            stand_in_mask: arguments.stand_in_mask(),
+            stored_bytes: 0,
+            keep_alives: Vec::new(),
+        }
     }
 
     /// The blobs that the stand-ins refer to.
     pub(super) fn blob_refs(&self) -> impl Iterator<Item = BlobRef> + '_ {
         let offloaded = |place: usize| u16::from(self.stand_in_mask) & 1 << place != 0;
-        let strings = self.row_strings.iter().enumerate().filter(move |(place, _)| offloaded(*place));
+        let strings =
+            self.row_strings.iter().enumerate().filter(move |(place, _)| offloaded(*place));
         strings.filter_map(|(_, string)| match StandIn::from_bytes(string)? {
             StandIn::Blob(reference) => Some(reference),
             StandIn::Outcomes(_) => None,
@@ -120,7 +127,8 @@ impl Offloader {
 
     /// Counts an argument that was passed by value. Returns whether it is new.
     fn count_repeat(&mut self, reference: &BlobRef, entry: &'static Entry) -> bool {
-        if self.repeat_counts.len() >= TRACKED_ARGUMENTS_MAX && !self.repeat_counts.contains_key(&reference.id)
+        if self.repeat_counts.len() >= TRACKED_ARGUMENTS_MAX
+            && !self.repeat_counts.contains_key(&reference.id)
         {
             return true;
         }

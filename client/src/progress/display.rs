@@ -151,7 +151,10 @@ mod tests {
     fn progress_line_shows_only_the_numbers_that_are_known() {
         let mut progress =
             Progress { done: 30, failed: 0, total: Some(90), elapsed: Duration::from_secs(3) };
-        assert_eq!(ProgressLine(&progress).to_string(), "30 of 90 tasks, 3.0 s, 10 tasks/s, 6 s left");
+        assert_eq!(
+            ProgressLine(&progress).to_string(),
+            "30 of 90 tasks, 3.0 s, 10 tasks/s, 6 s left"
+        );
         progress = Progress { total: None, failed: 2, ..progress };
         assert_eq!(ProgressLine(&progress).to_string(), "30 tasks, 2 failed, 3.0 s, 10 tasks/s");
     }

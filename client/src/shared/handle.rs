@@ -76,7 +76,8 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
     }
 }
 
-/// Computes and validates the byte range of an array of `shape` that begins at byte `offset` of `content`.
+/// Computes and validates the byte range of an array of `shape` that begins at byte `offset` of
+/// `content`.
 pub(super) fn byte_range<T: Pod>(
     offset: u64,
     shape: &[u64],

@@ -9,12 +9,15 @@ use serde::{Serialize, Serializer};
 use super::Shared;
 use crate::payload::canonical::array::{ArrayDigest, BlobIdBytes, NumberType};
 
-/// Writes the canonical form. A one-dimensional array of numbers that covers its whole blob has the same form as a `Vec` of those numbers. Any other array is written as its blob id, offset and shape. A file that is used in place is hashed once to get a blob id.
+/// Writes the canonical form. A one-dimensional array of numbers that covers its whole blob has the
+/// same form as a `Vec` of those numbers. Any other array is written as its blob id, offset and
+/// shape. A file that is used in place is hashed once to get a blob id.
 pub(super) fn write_canonical<T: Pod, S: Serializer>(
     shared: &Shared<[T]>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let BlobRef { id: blob_id, bytes: byte_len } = shared.mapping.to_blob_ref().map_err(S::Error::custom)?;
+    let BlobRef { id: blob_id, bytes: byte_len } =
+        shared.mapping.to_blob_ref().map_err(S::Error::custom)?;
     let number = NumberType::from_type_name(std::any::type_name::<T>());
     match number {
         Some(element_type) if shared.byte_range == (0..byte_len) && shared.shape.len() == 1 => {

@@ -164,7 +164,8 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
         }
         let mut transposed = ArrayWriter::of_rows(row)?;
         let length: usize = row.iter().product();
-        let at_once = (TRANSPOSE_BUFFER_BYTES / (length * size_of::<T>()).max(1)).clamp(1, (*rows).max(1));
+        let at_once =
+            (TRANSPOSE_BUFFER_BYTES / (length * size_of::<T>()).max(1)).clamp(1, (*rows).max(1));
         let mut buffer = vec![T::zeroed(); at_once * length];
         for first in (0..*rows).step_by(at_once) {
             let row_count = at_once.min(rows - first);

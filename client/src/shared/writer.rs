@@ -157,16 +157,18 @@ impl<T: Pod> ArrayWriter<T> {
             ))));
         }
         let mapping = match sink.ok_or_else(earlier_write_failed)? {
-            Sink::Worker(stream) => {
-                stream.finish().and_then(mapping::map_new_array).map_err(Error::from_blob_failure)?
-            }
+            Sink::Worker(stream) => stream
+                .finish()
+                .and_then(mapping::map_new_array)
+                .map_err(Error::from_blob_failure)?,
             Sink::Local { pieces, store_thread } => {
                 // If this fails, the storing thread reports the cause.
                 _ = pieces.finish();
                 Mapping::from_stored_blob(join_store_thread(store_thread)?)?
             }
         };
-        let shape: Vec<u64> = std::iter::once(elements_written / row_length).chain(row_shape).collect();
+        let shape: Vec<u64> =
+            std::iter::once(elements_written / row_length).chain(row_shape).collect();
         Shared::new(mapping, 0, &shape)
     }
 }

@@ -1,4 +1,6 @@
-//! The interface through which `Parallel` and `submit` send encoded calls, in Rust and in Python. In a program, the cluster session implements it. Inside a task, the connection to the worker does. Calls work the same in both places.
+//! The interface through which `Parallel` and `submit` send encoded calls, in Rust and in Python.
+//! In a program, the cluster session implements it. Inside a task, the connection to the worker
+//! does. Calls work the same in both places.
 //!
 //! | to | many calls, each outcome read once | one call, whose outcome can be passed on |
 //! |---|---|---|
@@ -26,7 +28,8 @@ pub trait Caller: OutcomeSource {
     /// Starts a run: the calls of one `Parallel`, whose outcomes arrive in `inbox`.
     fn open(self: Arc<Self>, inbox: &Arc<Inbox>) -> Arc<dyn Carrier>;
 
-    /// Submits a single call. `spec` is called only if a new batch must be opened. Blocks while too many calls are in flight.
+    /// Submits a single call. `spec` is called only if a new batch must be opened. Blocks while too
+    /// many calls are in flight.
     ///
     /// # Errors
     /// The session has ended, or the task cannot make calls.
@@ -39,7 +42,8 @@ pub trait Caller: OutcomeSource {
 
 /// Sends the calls in a run's outboxes to the cluster, and delivers their outcomes to its inbox.
 pub trait Carrier: Debug + Send + Sync {
-    /// Picks up the changes in `outbox`: new tasks, the end of the input, consumed outcomes, or a cancellation.
+    /// Picks up the changes in `outbox`: new tasks, the end of the input, consumed outcomes, or a
+    /// cancellation.
     fn collect_changes(&self, outbox: &Arc<Outbox>);
 
     /// Waits until `inbox` meets the condition `wanted`, or `timeout` has passed. May return early.
@@ -50,8 +54,10 @@ pub trait Carrier: Debug + Send + Sync {
         timeout: Option<Duration>,
     ) -> MutexGuard<'a, InboxState>;
 
-    /// Registers `waker` to be woken when `inbox` meets `wanted`. Returns `false` if the condition is already met.
-    fn register_waker(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool;
+    /// Registers `waker` to be woken when `inbox` meets `wanted`. Returns `false` if the condition
+    /// is already met.
+    fn register_waker(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker)
+    -> bool;
 }
 
 impl dyn Carrier {

@@ -91,7 +91,8 @@ pub enum Kind {
     Uncommitted { job: JobId, calls: usize },
     /// The calls of a detached job refer to too many arrays and large arguments.
     TooManyPersisted,
-    /// The process left a detached job before the arrays and large arguments of the job's calls were copied to workers.
+    /// The process left a detached job before the arrays and large arguments of the job's calls
+    /// were copied to workers.
     Unplaced { job: JobId, blobs: Vec<(BlobId, Placement)> },
     /// A call was submitted to a job of another process.
     ForeignJob { job: JobId },

@@ -1,6 +1,9 @@
-//! The inbox collects the outcomes of one parallel call. A call has one or more *parts*, each a batch of tasks. The inbox also records how each part ended.
+//! The inbox collects the outcomes of one parallel call. A call has one or more *parts*, each a
+//! batch of tasks. The inbox also records how each part ended.
 //!
-//! The session's thread writes, and one calling thread reads. The reader states a condition to wait for, so that it is not woken for every segment. It waits on a condition variable or, in async code, registers a waker.
+//! The session's thread writes, and one calling thread reads. The reader states a condition to wait
+//! for, so that it is not woken for every segment. It waits on a condition variable or, in async
+//! code, registers a waker.
 
 mod arguments;
 
@@ -25,12 +28,14 @@ pub struct Inbox {
     condvar: Condvar,
     rules: OutcomeRules,
     call_number: CallNumber,
-    /// Whether outcomes have arrived since the caller last checked. The caller checks once for each task, so this flag is outside the lock.
+    /// Whether outcomes have arrived since the caller last checked. The caller checks once for each
+    /// task, so this flag is outside the lock.
     has_new_outcomes: AtomicBool,
     defers_large_results: AtomicBool,
 }
 
-/// Identifies a call by the sequence number of its first batch. All batches with the same call number share one `n_jobs` limit.
+/// Identifies a call by the sequence number of its first batch. All batches with the same call
+/// number share one `n_jobs` limit.
 pub type CallNumber = Arc<OnceLock<u32>>;
 
 /// How a call treats its outcomes.
@@ -57,7 +62,8 @@ pub struct InboxState {
     pub pending_arguments: Vec<PendingArguments>,
     /// The number of tasks that have ended, in all parts.
     pub finished_tasks: u64,
-    /// The number of failed tasks. An `Err` that the user's function returns counts only with `err_is_failure`.
+    /// The number of failed tasks. An `Err` that the user's function returns counts only with
+    /// `err_is_failure`.
     pub failures: u64,
     /// The total size of `unread_segments`.
     pub unread_bytes: usize,
@@ -81,7 +87,8 @@ pub struct ArrivedSegment {
     pub arguments: Vec<PendingSegment>,
 }
 
-/// The condition that a caller waits for. The caller is also woken when the call is over or reaches its failure limit.
+/// The condition that a caller waits for. The caller is also woken when the call is over or reaches
+/// its failure limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitCondition {
     /// At least one unread outcome has arrived.
@@ -116,7 +123,8 @@ impl Inbox {
             && self.has_new_outcomes.swap(false, Ordering::Relaxed)
     }
 
-    /// Sets whether large results stay on their workers instead of being fetched on arrival. This suits a caller that only passes them to other tasks.
+    /// Sets whether large results stay on their workers instead of being fetched on arrival. This
+    /// suits a caller that only passes them to other tasks.
     pub fn set_defer_large_results(&self, leaves: bool) {
         self.defers_large_results.store(leaves, Ordering::Relaxed);
     }
@@ -125,7 +133,8 @@ impl Inbox {
         self.defers_large_results.load(Ordering::Relaxed)
     }
 
-    /// The number that identifies this call. Other calls that are given the same number share this call's `n_jobs` limit.
+    /// The number that identifies this call. Other calls that are given the same number share this
+    /// call's `n_jobs` limit.
     pub fn call_number(&self) -> CallNumber {
         self.call_number.clone()
     }
@@ -166,7 +175,8 @@ impl Inbox {
         state
     }
 
-    /// Registers `waker` to be woken when `wanted` is met. Returns `false` if there is no need to wait.
+    /// Registers `waker` to be woken when `wanted` is met. Returns `false` if there is no need to
+    /// wait.
     pub fn register_waker(&self, wanted: WaitCondition, waker: &Waker) -> bool {
         let mut state = self.lock_state();
         if state.can_stop_waiting(wanted, self.rules) {
@@ -182,7 +192,8 @@ impl Inbox {
         state.sealed && state.part_count == 1
     }
 
-    /// Keeps a finished argument segment until its tasks have ended. `stored` is the number of bytes charged for its arguments in the blob store.
+    /// Keeps a finished argument segment until its tasks have ended. `stored` is the number of
+    /// bytes charged for its arguments in the blob store.
     pub fn add_pending(&self, part: u32, tasks: u32, arguments: Bytes, stored: usize) {
         self.lock_state().pending_arguments_mut(part).push(tasks, arguments, stored);
     }
@@ -301,12 +312,14 @@ impl InboxState {
         self.is_over() || self.has_reached_failure_limit(rules) || self.is_met(wanted)
     }
 
-    /// The factor by which the flow-control window (the argument bytes in flight) grows on a large cluster. The window holds 1 MiB for each slot, up to 256 slots.
+    /// The factor by which the flow-control window (the argument bytes in flight) grows on a large
+    /// cluster. The window holds 1 MiB for each slot, up to 256 slots.
     fn window_scale(&self) -> usize {
         (self.slots_to_fill as usize / 16).clamp(1, 16)
     }
 
-    /// The size of the unfinished tasks' arguments, scaled for comparison with the flow-control window.
+    /// The size of the unfinished tasks' arguments, scaled for comparison with the flow-control
+    /// window.
     pub fn pending_bytes(&self) -> usize {
         self.pending_arguments.iter().map(|pending| pending.scaled_bytes(self.window_scale())).sum()
     }

@@ -1,4 +1,5 @@
-//! Keeps the arrays and other values that a call refers to alive until the call's outcome is read. An array must still exist when the task runs, even if the program has dropped its handle.
+//! Keeps the arrays and other values that a call refers to alive until the call's outcome is read.
+//! An array must still exist when the task runs, even if the program has dropped its handle.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -10,7 +11,8 @@ use crate::arrays::mapping::Mapping;
 /// A value that is held only to keep it alive.
 pub type KeepAlive = Arc<dyn Any + Send + Sync>;
 
-/// The values to keep alive, by call index. Consecutive calls that refer to the same values share an entry.
+/// The values to keep alive, by call index. Consecutive calls that refer to the same values share
+/// an entry.
 #[derive(Debug, Default)]
 pub struct KeepAlives(VecDeque<CallRange>);
 
@@ -41,7 +43,8 @@ impl KeepAlives {
         }
     }
 
-    /// Whether the most recently added call refers to `mapping`. If so, the array has already been made available to the workers.
+    /// Whether the most recently added call refers to `mapping`. If so, the array has already been
+    /// made available to the workers.
     pub fn last_call_uses(&self, mapping: &Arc<Mapping>) -> bool {
         let address = Arc::as_ptr(mapping).cast::<()>();
         let last = self.0.back();
@@ -75,7 +78,8 @@ impl KeepAlives {
             return Vec::new();
         };
         run.unreleased_calls = run.unreleased_calls.saturating_sub(1);
-        let gone = if run.unreleased_calls == 0 { std::mem::take(&mut run.values) } else { Vec::new() };
+        let gone =
+            if run.unreleased_calls == 0 { std::mem::take(&mut run.values) } else { Vec::new() };
         while self.0.front().is_some_and(|run| run.unreleased_calls == 0) {
             self.0.pop_front();
         }
@@ -92,7 +96,8 @@ mod tests {
     fn array(length: usize) -> (tempfile::NamedTempFile, Arc<Mapping>) {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), vec![1u8; length]).unwrap();
-        let mapping = Mapping::from_file_in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
+        let mapping =
+            Mapping::from_file_in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
         (file, mapping)
     }
 

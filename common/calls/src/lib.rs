@@ -4,7 +4,8 @@
 //! * [`outbox`], [`inbox`]: the arguments of a batch go out, and its outcomes come in.
 //! * [`submission`], [`promise`]: the arguments and the outcome of a single call.
 //! * [`arrays`]: the mappings behind array handles.
-//! * [`outputs`]: the files that tasks send back. [`lookups`]: the files that tasks have tried to access.
+//! * [`outputs`]: the files that tasks send back. [`lookups`]: the files that tasks have tried to
+//!   access.
 //!
 //! This crate knows no type of the user's program: functions are names, arguments and results are
 //! byte strings.

@@ -1,4 +1,6 @@
-//! The files and environment variables that tasks on other machines have tried to access. The executor reports each such *lookup* to the program, which warns if the result would differ on the program's own machine.
+//! The files and environment variables that tasks on other machines have tried to access. The
+//! executor reports each such *lookup* to the program, which warns if the result would differ on
+//! the program's own machine.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs;
@@ -25,7 +27,8 @@ pub struct Lookup {
 pub enum Kind {
     /// The task has tried to access a file that does not exist on the worker.
     Missing,
-    /// The task has used a path inside the program's directory, but got the worker's own file instead of the program's.
+    /// The task has used a path inside the program's directory, but got the worker's own file
+    /// instead of the program's.
     WorkerLocalFile,
     /// The program's file has a different path on the worker. `detail` says why.
     Relocated,
@@ -38,7 +41,8 @@ pub enum Kind {
     Unobservable,
     /// The task has opened a shared library by name, but did not get the file at this path.
     LibraryMismatch,
-    /// The task has read an environment variable that is not set. `path` is the variable's name, or `*` if the task has read the whole environment.
+    /// The task has read an environment variable that is not set. `path` is the variable's name, or
+    /// `*` if the task has read the whole environment.
     UnsetVariable,
     /// Tasks have looked up too many files in this directory to report each one. This is treated as
     /// a search.
@@ -77,7 +81,8 @@ impl Lookup {
     }
 }
 
-/// Whether `path` is a file that Python's import system uses. Such files are sent to workers even if the `files` option does not list them.
+/// Whether `path` is a file that Python's import system uses. Such files are sent to workers even
+/// if the `files` option does not list them.
 pub fn is_code_file(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().as_bytes();
     let directories = ["__pycache__", "site-packages", "dist-packages", ".git"];
@@ -154,7 +159,8 @@ mod tests {
     fn lookup_round_trips_with_any_path() {
         for kind in Kind::ALL {
             let path = OsStr::from_bytes(b"/caf\xe9 \n").into();
-            let lookup = Lookup { kind, path, found_on_worker: "boot 1 2".into(), detail: "a b".into() };
+            let lookup =
+                Lookup { kind, path, found_on_worker: "boot 1 2".into(), detail: "a b".into() };
             assert_eq!(Lookup::decode(&lookup.encode()), Some(lookup));
         }
     }

@@ -1,4 +1,6 @@
-//! Collects which blob chunks each task needs, for the leader's placement (`common::wire::needs`). The needs are run-length encoded while a segment is written. If there are too many runs, neighbouring runs are merged.
+//! Collects which blob chunks each task needs, for the leader's placement (`common::wire::needs`).
+//! The needs are run-length encoded while a segment is written. If there are too many runs,
+//! neighbouring runs are merged.
 
 use std::ops::Range;
 
@@ -6,7 +8,7 @@ use allhands_common::blob::{BlobRef, chunks_covering};
 use allhands_common::id::BlobId;
 use allhands_common::wire::data::ChunkRange;
 use allhands_common::wire::needs::{
-    BLOB_BYTES_MIN, BlobPart, BLOB_PARTS_MAX, TASK_RUNS_MAX, TaskRun, SegmentNeeds,
+    BLOB_BYTES_MIN, BLOB_PARTS_MAX, BlobPart, SegmentNeeds, TASK_RUNS_MAX, TaskRun,
 };
 
 use crate::arrays::handles::ReferencedArray;
@@ -16,8 +18,12 @@ use crate::arrays::handles::ReferencedArray;
 pub struct ChunkNeeds(Vec<(BlobId, ChunkRange)>);
 
 impl ChunkNeeds {
-    /// The chunks needed for a call's `arrays`, and for its arguments that were `offloaded` to blobs.
-    pub fn from_arguments(arrays: &[ReferencedArray], offloaded: impl IntoIterator<Item = BlobRef>) -> Self {
+    /// The chunks needed for a call's `arrays`, and for its arguments that were `offloaded` to
+    /// blobs.
+    pub fn from_arguments(
+        arrays: &[ReferencedArray],
+        offloaded: impl IntoIterator<Item = BlobRef>,
+    ) -> Self {
         let mut parts = Self::default();
         for ReferencedArray { mapping, byte_range } in arrays {
             if let Some(blob) = mapping.known_blob_id() {
@@ -72,13 +78,15 @@ impl ChunkNeeds {
 /// Collects which chunks the tasks of one segment need.
 #[derive(Debug, Default)]
 pub struct NeedsBuilder {
-    /// The needs in task order, run-length encoded: a number of consecutive tasks, and the chunks that each of them needs.
+    /// The needs in task order, run-length encoded: a number of consecutive tasks, and the chunks
+    /// that each of them needs.
     run_length_needs: Vec<(u32, ChunkNeeds)>,
     task_count: u32,
 }
 
 impl NeedsBuilder {
-    /// Records the chunks needed by the task at index `task`. Tasks whose indices were skipped need no chunks.
+    /// Records the chunks needed by the task at index `task`. Tasks whose indices were skipped need
+    /// no chunks.
     pub fn add(&mut self, task: u32, parts: ChunkNeeds) {
         let gap = task.saturating_sub(self.task_count);
         if gap > 0 {
@@ -94,7 +102,8 @@ impl NeedsBuilder {
         }
     }
 
-    /// Returns the needs for a segment whose task count is `tasks`, and resets the builder. Every task also needs `common`. Returns `None` if no task needs any chunk.
+    /// Returns the needs for a segment whose task count is `tasks`, and resets the builder. Every
+    /// task also needs `common`. Returns `None` if no task needs any chunk.
     pub fn take(&mut self, tasks: u32, common: &ChunkNeeds) -> Option<Box<SegmentNeeds>> {
         let Self { run_length_needs, task_count: named } = std::mem::take(self);
         let mut rest = Self { run_length_needs, task_count: named };
@@ -123,7 +132,8 @@ impl NeedsBuilder {
         (!needs.is_empty()).then(|| Box::new(needs))
     }
 
-    /// Halves the number of runs by merging neighbours. A merged chunk range also covers any gap between the two original ranges.
+    /// Halves the number of runs by merging neighbours. A merged chunk range also covers any gap
+    /// between the two original ranges.
     fn merge_pairs(&mut self) {
         let pairs = self.run_length_needs.chunks(2).map(|pair| {
             let tasks = pair.iter().map(|(tasks, _)| tasks).sum();
@@ -152,7 +162,11 @@ mod tests {
         let part = |part: &BlobPart| {
             (needs.blobs[usize::from(part.blob)].0[0], part.chunks.start, part.chunks.end)
         };
-        needs.task_runs.iter().map(|run| (run.tasks, run.parts.iter().map(part).collect())).collect()
+        needs
+            .task_runs
+            .iter()
+            .map(|run| (run.tasks, run.parts.iter().map(part).collect()))
+            .collect()
     }
 
     #[test]

@@ -1,6 +1,10 @@
 //! The outbox passes one batch from the calling thread to the session's thread.
 //!
-//! The caller writes tasks into the open segment. The segment is *cut* (closed and queued for sending) when the caller asks, when it is full, or when it has been open for one tick of the session's timer. The timer keeps a blocking iterator from holding back earlier tasks, but requires a lock on the open segment. That lock is nearly always free, and costs about ten nanoseconds a task.
+//! The caller writes tasks into the open segment. The segment is *cut* (closed and queued for
+//! sending) when the caller asks, when it is full, or when it has been open for one tick of the
+//! session's timer. The timer keeps a blocking iterator from holding back earlier tasks, but
+//! requires a lock on the open segment. That lock is nearly always free, and costs about ten
+//! nanoseconds a task.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -8,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::id::BatchId;
-use allhands_common::limit::{UNACKED_OUTCOME_BYTES_MAX, ENTRY_BYTES_MAX, SEGMENT_BYTES_MAX};
+use allhands_common::limit::{ENTRY_BYTES_MAX, SEGMENT_BYTES_MAX, UNACKED_OUTCOME_BYTES_MAX};
 use allhands_common::policy::{BatchSpec, Function};
 use allhands_common::range::TaskRange;
 use bytes::Bytes;
@@ -33,7 +37,8 @@ pub struct Outbox {
     replicas: u8,
     /// Set when the session first picks up this outbox.
     destination: OnceLock<Destination>,
-    /// Whether the session will poll this outbox at its next timer tick. Only the session's thread uses this flag.
+    /// Whether the session will poll this outbox at its next timer tick. Only the session's thread
+    /// uses this flag.
     is_poll_scheduled: AtomicBool,
 }
 
@@ -59,7 +64,8 @@ struct OutboxState {
     /// Values kept alive for all tasks.
     batch_keep_alives: Vec<KeepAlive>,
     ready_segments: Vec<CallSegment>,
-    /// How many segments have been cut. If this is unchanged between two timer ticks, the open segment is due.
+    /// How many segments have been cut. If this is unchanged between two timer ticks, the open
+    /// segment is due.
     segments_cut: u64,
     /// The value of `segments_cut` at the last timer tick.
     segments_cut_at_last_tick: u64,
@@ -114,7 +120,8 @@ pub enum Notify {
 
 impl Outbox {
     pub fn new(spec: BatchSpec, context: Bytes, inbox: Arc<Inbox>, part_index: u32) -> Self {
-        // A task that is not idempotent cannot be rerun, so two workers keep the arrays that it returns.
+        // A task that is not idempotent cannot be rerun, so two workers keep the arrays that it
+        // returns.
         let least = if spec.policy.idempotent { 1 } else { 2 };
         let replicas = inbox.rules().replicas.unwrap_or(least);
         let state = OutboxState {
@@ -137,7 +144,14 @@ impl Outbox {
         };
         let destination = OnceLock::new();
         let is_poll_scheduled = AtomicBool::new(false);
-        Self { state: Mutex::new(state), inbox, part_index, replicas, destination, is_poll_scheduled }
+        Self {
+            state: Mutex::new(state),
+            inbox,
+            part_index,
+            replicas,
+            destination,
+            is_poll_scheduled,
+        }
     }
 
     #[inline]
@@ -174,7 +188,8 @@ impl Outbox {
         self.is_poll_scheduled.store(polled, Ordering::Relaxed);
     }
 
-    /// Adds a function to the batch's specification, and returns the function's index. Returns `None` if the session has already taken the specification, or if there is no room in it.
+    /// Adds a function to the batch's specification, and returns the function's index. Returns
+    /// `None` if the session has already taken the specification, or if there is no room in it.
     pub fn add_function(&self, function: Function) -> Option<u8> {
         let mut state = self.lock_state();
         let (spec, _) = state.spec.as_mut()?;
@@ -187,7 +202,8 @@ impl Outbox {
         Some(tag)
     }
 
-    /// Sets the blob chunks that every task needs, and the values to keep alive for the whole batch.
+    /// Sets the blob chunks that every task needs, and the values to keep alive for the whole
+    /// batch.
     pub fn set_common_needs(&self, parts: ChunkNeeds, keep_alives: Vec<KeepAlive>) {
         let mut state = self.lock_state();
         state.writer.set_common_needs(parts);
@@ -206,7 +222,8 @@ impl Outbox {
 
     /// The arguments of an unfinished task, if this process still keeps them.
     pub fn arguments_of(&self, task: u32) -> Option<TaskArguments> {
-        let arguments = self.inbox.lock_state().pending_arguments_mut(self.part_index).segment_of(task)?;
+        let arguments =
+            self.inbox.lock_state().pending_arguments_mut(self.part_index).segment_of(task)?;
         let row = task - arguments.range.start;
         let state = self.lock_state();
         let keep_alives = state
@@ -231,7 +248,8 @@ impl Outbox {
         handles::blob_refs(&mappings.collect::<Vec<_>>())
     }
 
-    /// Drops the values that were kept alive for `tasks`. A program does this when the outcomes are delivered. A task does it once its worker has the calls.
+    /// Drops the values that were kept alive for `tasks`. A program does this when the outcomes are
+    /// delivered. A task does it once its worker has the calls.
     pub fn release_keep_alives(&self, tasks: TaskRange) {
         let mut state = self.lock_state();
         if state.keep_alives.is_empty() {
@@ -244,7 +262,8 @@ impl Outbox {
         drop(gone);
     }
 
-    /// Adds a task. `stored` is the number of bytes charged for its arguments in the blob store. `last` means that no other task follows.
+    /// Adds a task. `stored` is the number of bytes charged for its arguments in the blob store.
+    /// `last` means that no other task follows.
     #[inline]
     pub fn push<'a>(
         &self,
@@ -289,7 +308,8 @@ impl Outbox {
         state.mark_notified()
     }
 
-    /// Records that the caller has read more outcome segments. The session is notified only after `NOTIFY_CONSUMED_BYTES`. Smaller amounts are reported with the next change.
+    /// Records that the caller has read more outcome segments. The session is notified only after
+    /// `NOTIFY_CONSUMED_BYTES`. Smaller amounts are reported with the next change.
     pub fn record_consumed(&self, segments: u32, bytes: usize) -> Notify {
         let mut state = self.lock_state();
         state.consumed_segments += segments;
@@ -330,7 +350,8 @@ impl Outbox {
         state.take_changes()
     }
 
-    /// Takes the changes at a timer tick. Cuts the open segment if none was cut since the previous tick.
+    /// Takes the changes at a timer tick. Cuts the open segment if none was cut since the previous
+    /// tick.
     pub fn take_changes_on_tick(&self) -> OutboxChanges {
         let mut state = self.lock_state();
         if state.writer.open_segment_tasks() == 0 {
@@ -342,17 +363,24 @@ impl Outbox {
         state.take_changes()
     }
 
-    /// Closes the open segment and queues it for sending. The inbox also keeps the segment until the tasks have ended, to measure how much is in flight.
+    /// Closes the open segment and queues it for sending. The inbox also keeps the segment until
+    /// the tasks have ended, to measure how much is in flight.
     fn cut_segment(&self, state: &mut OutboxState) {
         if let Some(cut) = state.writer.cut() {
-            self.inbox.add_pending(self.part_index, cut.task_count, cut.segment.clone(), cut.offloaded_bytes);
+            self.inbox.add_pending(
+                self.part_index,
+                cut.task_count,
+                cut.segment.clone(),
+                cut.offloaded_bytes,
+            );
             state.ready_segments.push(cut);
             state.segments_cut += 1;
         }
     }
 }
 
-/// The session is notified once the caller has read this many bytes of outcomes: an eighth of what the leader may deliver without acknowledgement.
+/// The session is notified once the caller has read this many bytes of outcomes: an eighth of what
+/// the leader may deliver without acknowledgement.
 const NOTIFY_CONSUMED_BYTES: usize = UNACKED_OUTCOME_BYTES_MAX / 8;
 
 /// The maximum encoded size of a batch's specification. It shares one log entry with the context

@@ -20,7 +20,8 @@ use crate::arrays::mapping::{self, Mapping};
 #[derive(Debug, Clone)]
 pub struct Outcomes {
     segment: Segment,
-    /// Holding the large results keeps them in the blob store. There are few, as each is above 1 MiB.
+    /// Holding the large results keeps them in the blob store. There are few, as each is above
+    /// 1 MiB.
     large_results: Vec<LargeResult>,
     /// The shared arrays that the results in `segment` refer to.
     arrays: Vec<Arc<Mapping>>,
@@ -35,7 +36,8 @@ pub enum LargeResult {
     Fetched(Arc<dyn FetchedBlob>),
 }
 
-/// A guard on a result that is fetched from another machine. The local blob store keeps the result while the guard lives.
+/// A guard on a result that is fetched from another machine. The local blob store keeps the result
+/// while the guard lives.
 pub trait FetchedBlob: Debug + Send + Sync {
     /// The result, if all of it has arrived.
     fn blob(&self) -> Option<&Blob>;
@@ -76,26 +78,30 @@ impl Outcomes {
         Self { arrays, ..self }
     }
 
-    /// The mapping of the large result in `row`, if the result was left on its worker instead of being fetched.
+    /// The mapping of the large result in `row`, if the result was left on its worker instead of
+    /// being fetched.
     pub fn result_on_worker(&self, row: u32) -> Option<&Arc<Mapping>> {
         let content = large_result_of(&self.segment, row)?.content();
         self.arrays.iter().find(|mapping| mapping.content() == content)
     }
 
-    /// Runs `read`, which decodes results from this segment. Array handles in the results resolve to `self.arrays`.
+    /// Runs `read`, which decodes results from this segment. Array handles in the results resolve
+    /// to `self.arrays`.
     #[inline]
     pub fn with_arrays_in_scope<R>(&self, read: impl FnOnce() -> R) -> R {
         mapping::with_preferred(&self.arrays, read)
     }
 
-    /// Estimates the size of the largest result. For the results inside the segment, this uses their average size.
+    /// Estimates the size of the largest result. For the results inside the segment, this uses
+    /// their average size.
     pub fn largest_result_bytes(&self) -> u64 {
         let stored = self.large_results.iter().filter_map(LargeResult::blob);
         let stored = stored.map(|blob| blob.manifest().bytes()).max().unwrap_or(0);
         stored.max(self.segment.bytes().len() as u64 / u64::from(self.segment.task_count()).max(1))
     }
 
-    /// The size for flow control: the bytes in memory, plus a fraction of the bytes in the blob store.
+    /// The size for flow control: the bytes in memory, plus a fraction of the bytes in the blob
+    /// store.
     pub fn weighted_bytes(&self) -> usize {
         let stored = self.large_results.iter().filter_map(LargeResult::blob);
         let stored: u64 = stored.map(|blob| blob.manifest().bytes()).sum();
@@ -103,8 +109,12 @@ impl Outcomes {
             + usize::try_from(stored).unwrap_or(usize::MAX) / STORED_WEIGHT_DIVISOR
     }
 
-    /// Wraps a segment from the embedded cluster. `claim` obtains each large result from the local worker.
-    pub fn with_local_results(segment: Segment, claim: impl Fn(u32, &BlobId) -> Option<Blob>) -> Self {
+    /// Wraps a segment from the embedded cluster. `claim` obtains each large result from the local
+    /// worker.
+    pub fn with_local_results(
+        segment: Segment,
+        claim: impl Fn(u32, &BlobId) -> Option<Blob>,
+    ) -> Self {
         let claimed =
             large_result_rows(&segment).filter_map(|(row, reference)| claim(row, &reference.id));
         let large_results = claimed.map(LargeResult::Local).collect();
@@ -169,7 +179,8 @@ impl Outcomes {
         let id = named.and_then(|(_, string)| BlobRef::from_bytes(string)).map(|named| named.id);
         let is_named = |stored: &&LargeResult| id.is_some_and(|id| stored.has_id(&id));
         let large_results = self.large_results.iter().filter(is_named).cloned().collect();
-        // This also keeps the other rows' arrays alive, because finding this row's arrays would require decoding the result.
+        // This also keeps the other rows' arrays alive, because finding this row's arrays would
+        // require decoding the result.
         Ok(Self { segment, large_results, arrays: self.arrays.clone() })
     }
 }
@@ -236,7 +247,8 @@ pub fn mark_lost(
     )
 }
 
-/// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause. In the other rows, `keep` trims the encoded list of the result's arrays and output files.
+/// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause.
+/// In the other rows, `keep` trims the encoded list of the result's arrays and output files.
 #[cold]
 pub(crate) fn rewrite_rows(
     segment: &Segment,
@@ -246,12 +258,14 @@ pub(crate) fn rewrite_rows(
     let mut builder = SegmentBuilder::new(segment.codec());
     for row in 0..segment.task_count() {
         let mut strings = [&[][..]; ARITY_MAX];
-        let (tag, arity) = segment.row(row, &mut strings).ok_or(SegmentError::InvalidField("row"))?;
+        let (tag, arity) =
+            segment.row(row, &mut strings).ok_or(SegmentError::InvalidField("row"))?;
         match why(row, tag, strings[0]) {
             Some(cause) => {
                 let failed = Failed { cause, worker: None, attempt: None, tries: 1 };
                 let mut string = Vec::new();
-                // Encoding cannot fail here. If it did, readers would report the empty string as corrupt instead of taking it for a result.
+                // Encoding cannot fail here. If it did, readers would report the empty string as
+                // corrupt instead of taking it for a result.
                 if codec::encode(&failed, &mut string).is_err() {
                     string.clear();
                 }

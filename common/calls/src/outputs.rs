@@ -1,4 +1,6 @@
-//! Extracts the [output files](allhands_common::outputs) from task outcomes, and writes the files to disk before the caller sees the outcomes. A task that makes calls also receives their files, and passes them on as its own outputs.
+//! Extracts the [output files](allhands_common::outputs) from task outcomes, and writes the files
+//! to disk before the caller sees the outcomes. A task that makes calls also receives their files,
+//! and passes them on as its own outputs.
 //!
 //! Two calls that overlap in time must not write different contents to one path: the result would
 //! depend on their order. A call that was made after the file had arrived may replace it.
@@ -19,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::outputs::{OutputFileInfo, Entry, Outputs};
+use allhands_common::outputs::{Entry, OutputFileInfo, Outputs};
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
 
@@ -31,15 +33,19 @@ use destination::Destination;
 /// Conflicts nearly always occur among the first tasks.
 const ORIGINAL_FILES_MAX: usize = 256;
 
-/// At most this many directories that tasks have created are watched for removal. An executor keeps far fewer directories.
+/// At most this many directories that tasks have created are watched for removal. An executor keeps
+/// far fewer directories.
 const WATCHED_DIRECTORIES_MAX: usize = 1024;
 
-/// The directories that this program has received from its tasks, and the counter that [`poll_removal_count`] returns.
+/// The directories that this program has received from its tasks, and the counter that
+/// [`poll_removal_count`] returns.
 static WATCHED_DIRECTORIES: Mutex<(BTreeSet<PathBuf>, u64)> = Mutex::new((BTreeSet::new(), 0));
 
-/// Checks whether the program has removed any directory that a task created. Returns how many such checks have found a removal so far. Blocks on the file system.
+/// Checks whether the program has removed any directory that a task created. Returns how many such
+/// checks have found a removal so far. Blocks on the file system.
 pub fn poll_removal_count() -> u64 {
-    let (directories, removals) = &mut *WATCHED_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
+    let (directories, removals) =
+        &mut *WATCHED_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
     let before = directories.len();
     directories.retain(|directory| directory.is_dir());
     *removals += u64::from(directories.len() < before);
@@ -53,7 +59,8 @@ fn hash_path(path: &Path) -> [u8; 16] {
 /// Writes the output files of tasks, and tracks which task has written each.
 #[derive(Debug, Default)]
 pub struct OutputReceiver {
-    /// The directory below which absolute paths are written. A program leaves it empty, and writes to the real paths.
+    /// The directory below which absolute paths are written. A program leaves it empty, and writes
+    /// to the real paths.
     root: PathBuf,
     /// The paths that were declared as outputs. Nothing is written elsewhere.
     allowed_paths: BTreeSet<PathBuf>,
@@ -90,7 +97,8 @@ impl OutputReceiver {
         self.declared_output_of(path).is_ok()
     }
 
-    /// Records the logical time at which `batch` starts. Its tasks may overwrite files that arrived earlier.
+    /// Records the logical time at which `batch` starts. Its tasks may overwrite files that arrived
+    /// earlier.
     pub fn on_batch_opened(&mut self, batch: BatchId) {
         if self.open_batches.is_empty() {
             self.written_files.clear();
@@ -106,7 +114,10 @@ impl OutputReceiver {
         }
     }
 
-    /// Writes the output files in `outcomes` to disk, which blocks. Returns the outcomes with the files stripped, since a caller may keep outcomes for a long time. A task whose files cannot be written gets an error. `first` is the task of the first row, and `find` maps an archive that is stored as a blob.
+    /// Writes the output files in `outcomes` to disk, which blocks. Returns the outcomes with the
+    /// files stripped, since a caller may keep outcomes for a long time. A task whose files cannot
+    /// be written gets an error. `first` is the task of the first row, and `find` maps an archive
+    /// that is stored as a blob.
     ///
     /// # Errors
     /// The rewritten segment is invalid.
@@ -168,17 +179,26 @@ impl OutputReceiver {
 
     /// Fails if a concurrent task has written different contents to `path`. The program's original
     /// file is then restored.
-    fn check_conflict(&mut self, task: TaskId, path: &Path, contents: OutputFileInfo) -> io::Result<()> {
-        // A batch that a task has opened is unknown here, but began no earlier than its parent task, so the newest batch's time is used.
+    fn check_conflict(
+        &mut self,
+        task: TaskId,
+        path: &Path,
+        contents: OutputFileInfo,
+    ) -> io::Result<()> {
+        // A batch that a task has opened is unknown here, but began no earlier than its parent
+        // task, so the newest batch's time is used.
         let called = self.open_batches.get(&task.batch).copied().unwrap_or(self.last_opened_at);
-        let Some(&WrittenFile { digest, written_at, written_by }) = self.written_files.get(&hash_path(path)) else {
+        let Some(&WrittenFile { digest, written_at, written_by }) =
+            self.written_files.get(&hash_path(path))
+        else {
             return Ok(());
         };
         if written_at <= called || written_by == task || digest == contents.digest {
             return Ok(());
         }
         let restore = |mut original: File| {
-            Destination::open(&self.root, self.declared_output_of(path)?, path)?.write(&mut original, None)
+            Destination::open(&self.root, self.declared_output_of(path)?, path)?
+                .write(&mut original, None)
         };
         let original = self.original_files.get(&hash_path(path)).map(File::try_clone);
         let has = match original.map(|original| original.and_then(rewound).and_then(restore)) {
@@ -202,16 +222,23 @@ impl OutputReceiver {
         let destination = Destination::open(&self.root, self.declared_output_of(path)?, path)?;
         let Some(contents) = entry.file else {
             destination.make_directory()?;
-            let (directories, _) = &mut *WATCHED_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
-            directories.extend((directories.len() < WATCHED_DIRECTORIES_MAX).then(|| path.to_owned()));
+            let (directories, _) =
+                &mut *WATCHED_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
+            directories
+                .extend((directories.len() < WATCHED_DIRECTORIES_MAX).then(|| path.to_owned()));
             return Ok(());
         };
         let key = hash_path(path);
         let original = destination.existing_file();
         destination.write(&mut archive.take(contents.bytes), Some(contents))?;
-        let written = WrittenFile { digest: contents.digest, written_at: self.logical_clock, written_by };
-        let called = self.open_batches.get(&written_by.batch).copied().unwrap_or(self.last_opened_at);
-        let is_first = self.written_files.insert(key, written).is_none_or(|earlier| earlier.written_at <= called);
+        let written =
+            WrittenFile { digest: contents.digest, written_at: self.logical_clock, written_by };
+        let called =
+            self.open_batches.get(&written_by.batch).copied().unwrap_or(self.last_opened_at);
+        let is_first = self
+            .written_files
+            .insert(key, written)
+            .is_none_or(|earlier| earlier.written_at <= called);
         if is_first {
             self.original_files.remove(&key);
             let has_room = self.original_files.len() < ORIGINAL_FILES_MAX;
@@ -222,7 +249,8 @@ impl OutputReceiver {
 }
 
 fn without_outputs(names: &[u8]) -> &[u8] {
-    ResultRefs::decode_with_outputs(names).map_or(names, |(_, outputs)| &names[..names.len() - outputs.len()])
+    ResultRefs::decode_with_outputs(names)
+        .map_or(names, |(_, outputs)| &names[..names.len() - outputs.len()])
 }
 
 fn rewound(mut file: File) -> io::Result<File> {

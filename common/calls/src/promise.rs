@@ -1,6 +1,8 @@
 //! [`Promise`]: the cell in which one task's outcome arrives, however many handles wait for it.
 //!
-//! A promise is settled once, by its [`OutcomeSource`]. Waiting registers a [`Waiter`]; nothing polls. All handles of this process on one task share a promise, or at least one request for the outcome. Dropping the last handle drops the promise, which notifies the source.
+//! A promise is settled once, by its [`OutcomeSource`]. Waiting registers a [`Waiter`]; nothing
+//! polls. All handles of this process on one task share a promise, or at least one request for the
+//! outcome. Dropping the last handle drops the promise, which notifies the source.
 
 pub mod referenced;
 pub mod signal;
@@ -25,13 +27,15 @@ use self::wait_cell::{WaitCell, Waiter};
 use crate::arrays::mapping::Mapping;
 use crate::keep_alive::KeepAlive;
 
-/// Delivers outcomes to promises. In a program this is the cluster session, and in an executor it is the connection to the worker.
+/// Delivers outcomes to promises. In a program this is the cluster session, and in an executor it
+/// is the connection to the worker.
 pub trait OutcomeSource: fmt::Debug + Send + Sync {
     /// Requests the outcome of `promise`, and settles it on arrival. Called at most once per
     /// promise.
     fn request_outcome(&self, promise: &Arc<Promise>);
 
-    /// Returns the task's existing promise. If there is none, the error holds the `is_ref_counted` flag for a new promise.
+    /// Returns the task's existing promise. If there is none, the error holds the `is_ref_counted`
+    /// flag for a new promise.
     fn find_promise(&self, awaited: Awaited) -> Result<Arc<Promise>, bool>;
 
     /// Called when a promise is dropped while its request for the outcome is still pending.
@@ -66,22 +70,27 @@ pub struct Promise {
     /// The id of the task's cluster, or zero if that is unknown.
     cluster: ClusterId,
     source: Arc<dyn OutcomeSource>,
-    /// Whether `source` counts the promises of this task, and so must be told when this one is dropped. A source does that for the tasks that were submitted through it.
+    /// Whether `source` counts the promises of this task, and so must be told when this one is
+    /// dropped. A source does that for the tasks that were submitted through it.
     is_ref_counted: bool,
     /// The function, if this process made the call.
     function: Option<&'static dyn Function>,
     /// The function's return type, if the cluster reported it.
     return_type: Option<ReturnType>,
-    /// The promise whose result contained the handle on this task. It is held because the cluster drops this task's outcome along with that result.
+    /// The promise whose result contained the handle on this task. It is held because the cluster
+    /// drops this task's outcome along with that result.
     parent: Option<Arc<Self>>,
-    /// Whether the parent task returns this task's handle inside an `Ok`. If the parent returns an `Err` instead, that error does not have this task's result type.
+    /// Whether the parent task returns this task's handle inside an `Ok`. If the parent returns an
+    /// `Err` instead, that error does not have this task's result type.
     flattens_parent_result: bool,
     /// Whether the outcome will arrive without a further request.
     is_outcome_expected: AtomicBool,
-    /// Whether a handle on this task was passed to another call. If so, the result is fetched only when this process reads it.
+    /// Whether a handle on this task was passed to another call. If so, the result is fetched only
+    /// when this process reads it.
     is_passed_to_call: AtomicBool,
     final_state: WaitCell<Settled>,
-    /// Receives a result that is too large to be part of the outcome. Created when that result is first requested.
+    /// Receives a result that is too large to be part of the outcome. Created when that result is
+    /// first requested.
     large_result: OnceLock<Box<WaitCell<FetchResult>>>,
 }
 
@@ -92,7 +101,8 @@ enum PromisedCall {
     Unsent(Box<dyn UnsentCall>),
 }
 
-/// Where to fetch a result that is too large for its outcome: from a blob, or from a worker's memory.
+/// Where to fetch a result that is too large for its outcome: from a blob, or from a worker's
+/// memory.
 #[derive(Debug, Clone, Copy)]
 pub enum ResultReference {
     Blob(BlobRef),
@@ -130,7 +140,8 @@ pub struct Outcome {
     pub tag: u16,
     pub codec: u8,
     pub bytes: Bytes,
-    /// If the task has failed: the segment with its arguments, and its row in that segment, for the error message.
+    /// If the task has failed: the segment with its arguments, and its row in that segment, for the
+    /// error message.
     pub arguments: Option<(Bytes, u32)>,
     /// The arrays that the result refers to, kept alive until the result is decoded.
     pub arrays: Arc<[Arc<Mapping>]>,
@@ -138,7 +149,8 @@ pub struct Outcome {
     pub error_text: Option<Box<str>>,
 }
 
-/// The text of the error that the task in `row` returned, or the task's stack trace after a timeout.
+/// The text of the error that the task in `row` returned, or the task's stack trace after a
+/// timeout.
 pub fn error_text_of(segment: &Segment, row: u32) -> Option<Box<str>> {
     let (_, error) = segment.failure_description(row)?.split_once('\n')?;
     Some(error.into())
@@ -257,7 +269,8 @@ impl Promise {
         self.cluster
     }
 
-    /// The parent's promise, if the parent returns this task's handle inside an `Ok`, and so may return an `Err` instead.
+    /// The parent's promise, if the parent returns this task's handle inside an `Ok`, and so may
+    /// return an `Err` instead.
     pub fn flattened_parent(&self) -> Option<&Arc<Self>> {
         self.parent.as_ref().filter(|_| self.flattens_parent_result)
     }
@@ -339,7 +352,8 @@ impl Promise {
 }
 
 impl Promise {
-    /// Returns the large result that `reference` identifies, or registers `waker` and returns `None`. The first call starts the fetch.
+    /// Returns the large result that `reference` identifies, or registers `waker` and returns
+    /// `None`. The first call starts the fetch.
     pub fn poll_large_result(
         self: &Arc<Self>,
         reference: ResultReference,
@@ -378,7 +392,8 @@ impl Drop for Promise {
                 self.source.withdraw_request(self);
             }
         }
-        // Parents are dropped in a loop, because recursion over a long chain could overflow the stack.
+        // Parents are dropped in a loop, because recursion over a long chain could overflow the
+        // stack.
         let mut origin = self.parent.take();
         while let Some(mut last) = origin.and_then(Arc::into_inner) {
             origin = last.parent.take();
@@ -398,7 +413,8 @@ impl fmt::Debug for Promise {
 
 /// Parses an outcome segment of exactly one task.
 pub fn parse_single_outcome(segment: &Bytes) -> Option<Outcome> {
-    let segment = Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1)?;
+    let segment =
+        Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1)?;
     let (tag, string) = segment.tag_and_value(0)?;
     let bytes = segment.bytes().slice_ref(string);
     let codec = segment.codec();

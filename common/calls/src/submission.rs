@@ -25,7 +25,8 @@ pub struct Submission<'a> {
     pub dependencies: &'a [ReferencedExecution],
     /// The arrays that the arguments refer to.
     pub arrays: &'a [ReferencedArray],
-    /// The blob chunks that the task needs. `None` on an embedded cluster, which has all data already.
+    /// The blob chunks that the task needs. `None` on an embedded cluster, which has all data
+    /// already.
     pub chunk_needs: Option<ChunkNeeds>,
     /// The bytes charged to flow control for this call's arguments in the blob store.
     pub stored_bytes: usize,
@@ -57,10 +58,17 @@ impl<'a> Submission<'a> {
         }
     }
 
-    /// Encodes this call as a segment of one row, for a task to send to its worker. `chunk_needs` and `stored_bytes` are left out.
+    /// Encodes this call as a segment of one row, for a task to send to its worker. `chunk_needs`
+    /// and `stored_bytes` are left out.
     pub fn to_segment(&self) -> CallSegment {
         let mut writer = Writer::default();
-        writer.push(self.codec, self.tag, self.encoded_arguments.iter().copied(), self.dependencies, 0);
+        writer.push(
+            self.codec,
+            self.tag,
+            self.encoded_arguments.iter().copied(),
+            self.dependencies,
+            0,
+        );
         writer.finish_segment()
     }
 
@@ -80,7 +88,8 @@ pub trait BatchingKey: Any + fmt::Debug + Send + Sync {
     /// The name of the group that the calls' policy puts them in, if any.
     fn group(&self) -> Option<&str>;
 
-    /// A number that several batches share, so that the cluster applies one `n_jobs` limit to all of them.
+    /// A number that several batches share, so that the cluster applies one `n_jobs` limit to all
+    /// of them.
     fn call_number(&self) -> Option<&OnceLock<u32>> {
         None
     }

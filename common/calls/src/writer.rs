@@ -1,4 +1,6 @@
-//! Writes the arguments of outgoing calls into a segment, and collects the executions and blob chunks that the calls need. The writer's owner decides when to *cut* the segment: to finish it and start the next.
+//! Writes the arguments of outgoing calls into a segment, and collects the executions and blob
+//! chunks that the calls need. The writer's owner decides when to *cut* the segment: to finish it
+//! and start the next.
 
 use allhands_common::execution::Dependency;
 use allhands_common::limit::{
@@ -14,13 +16,15 @@ use crate::promise::referenced::ReferencedExecution;
 /// The maximum size of one dependency when it is encoded for the replicated log.
 pub const DEPENDENCY_BYTES: usize = 26;
 
-/// The maximum size of one array reference when it is encoded for the replicated log. Only calls that tasks make carry such references.
+/// The maximum size of one array reference when it is encoded for the replicated log. Only calls
+/// that tasks make carry such references.
 pub const ARRAY_REF_BYTES: usize = 48;
 
 /// The room that a segment needs for its header and for the lengths of variable-size arguments.
 const SEGMENT_OVERHEAD_BYTES: usize = 64 << 10;
 
-/// For flow control, this many bytes in the blob store count as one byte in flight. So a limit of 16 MiB in flight allows 1 GiB of stored arguments or results.
+/// For flow control, this many bytes in the blob store count as one byte in flight. So a limit of
+/// 16 MiB in flight allows 1 GiB of stored arguments or results.
 pub const STORED_WEIGHT_DIVISOR: usize = 64;
 
 /// The maximum size of one call's arguments and dependencies.
@@ -103,7 +107,8 @@ impl Writer {
         self.chunk_needs.add(self.open_segment.task_count(), parts);
     }
 
-    /// Adds a call, which must fit into the open segment. `offloaded_bytes` is charged to flow control for the call's arguments in the blob store.
+    /// Adds a call, which must fit into the open segment. `offloaded_bytes` is charged to flow
+    /// control for the call's arguments in the blob store.
     #[inline]
     pub fn push<'a>(
         &mut self,
@@ -118,7 +123,8 @@ impl Writer {
         }
         self.open_segment.push(tag, strings);
         if !dependencies.is_empty() {
-            self.dependencies.extend(dependencies.iter().map(|named| named.dependency(self.tasks_written)));
+            self.dependencies
+                .extend(dependencies.iter().map(|named| named.dependency(self.tasks_written)));
         }
         self.offloaded_bytes += offloaded_bytes;
         self.tasks_written += 1;

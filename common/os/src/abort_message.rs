@@ -17,7 +17,9 @@ thread_local! {
 /// The action for SIGABRT before [`record`] replaced it.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
-/// Records `message`, to be printed if this thread's panic aborts the process. Call this in a panic hook. Earlier messages are kept, up to `bytes_max` in all, because a panic that cannot unwind causes a second panic.
+/// Records `message`, to be printed if this thread's panic aborts the process. Call this in a panic
+/// hook. Earlier messages are kept, up to `bytes_max` in all, because a panic that cannot unwind
+/// causes a second panic.
 pub fn record(message: &str, bytes_max: usize) {
     static INSTALLED: Once = Once::new();
     // `try_with` fails only while the thread is exiting.

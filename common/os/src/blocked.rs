@@ -42,12 +42,14 @@ impl BlockedOn {
     }
 }
 
-/// Whether all threads of this process are [blocked](BlockedOn), ignoring threads whose names are in `except`.
+/// Whether all threads of this process are [blocked](BlockedOn), ignoring threads whose names are
+/// in `except`.
 pub fn are_all_blocked(except: &[&str]) -> bool {
     let Some(threads) = proc::list_ids("self/task") else { return false };
     threads.into_iter().filter_map(Pid::from_raw).all(|thread| {
         BlockedOn::of_thread(thread).is_some()
-            || read_thread_proc_file(thread, "comm").is_some_and(|name| except.contains(&name.trim_end()))
+            || read_thread_proc_file(thread, "comm")
+                .is_some_and(|name| except.contains(&name.trim_end()))
     })
 }
 
@@ -55,7 +57,8 @@ fn read_thread_proc_file(thread: Pid, file: &str) -> Option<String> {
     proc::read_text(&format!("self/task/{}/{file}", thread.as_raw_pid()))
 }
 
-/// Whether the descriptor `file` is an epoll instance with no user I/O: it watches only tokio's internal sources, which have the tokens 0 and 1.
+/// Whether the descriptor `file` is an epoll instance with no user I/O: it watches only tokio's
+/// internal sources, which have the tokens 0 and 1.
 fn is_idle_epoll(file: u64) -> bool {
     let text = proc::read_text(&format!("self/fdinfo/{file}")).unwrap_or_default();
     let mut tokens = text.split("data:").skip(1).map(|rest| rest.split_whitespace().next());

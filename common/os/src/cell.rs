@@ -1,6 +1,9 @@
-//! The *cell* is memory that a worker shares with one executor process. Without any message, the executor can take its next task, the worker can take back unstarted tasks, and the worker can tell which task caused a crash.
+//! The *cell* is memory that a worker shares with one executor process. Without any message, the
+//! executor can take its next task, the worker can take back unstarted tasks, and the worker can
+//! tell which task caused a crash.
 //!
-//! The worker creates the cell as a sealed memfd, and passes the descriptor to the executor. A cell serves only one executor. The worker reads it a last time after that executor has died.
+//! The worker creates the cell as a sealed memfd, and passes the descriptor to the executor. A cell
+//! serves only one executor. The worker reads it a last time after that executor has died.
 //!
 //! ```text
 //!     0  magic u64 | zero
@@ -9,7 +12,12 @@
 //!  2112  lane 0: current u64 = sequence u32 << 32 | (index + 1) u32 | started_us u64 | thread u64 | zero
 //!  2176  lane 1 ...                                                   (272 lanes, 64 bytes each)
 //! ```
-//! A *load* is a range of tasks given to the executor, which holds at most 32 loads. The worker gives each load a `sequence` number. A load uses slot `sequence % 32`, which the worker resets once the slot's previous load has finished. `index` counts from the load's first task. A *lane* is a thread of the executor that runs tasks. An executor with n lanes uses the first n + 16 lane entries: the extra 16 are for tasks that resume after waiting. A *wide* cell, for many threads, has 4,096 slots and 4,112 lanes. The file's length tells whether a cell is wide.
+//! A *load* is a range of tasks given to the executor, which holds at most 32 loads. The worker
+//! gives each load a `sequence` number. A load uses slot `sequence % 32`, which the worker resets
+//! once the slot's previous load has finished. `index` counts from the load's first task. A *lane*
+//! is a thread of the executor that runs tasks. An executor with n lanes uses the first n + 16 lane
+//! entries: the extra 16 are for tasks that resume after waiting. A *wide* cell, for many threads,
+//! has 4,096 slots and 4,112 lanes. The file's length tells whether a cell is wide.
 //!
 //! Both numbers of a slot are one atomic word. One compare-and-swap either takes a task (raises
 //! `next`, below `limit`) or gives tasks back (lowers `limit`, not below `next`). So each task is
@@ -33,13 +41,16 @@ use self::line::Line;
 /// lanes take 16 KiB of the cell.
 pub const LANES_MAX: u32 = 256;
 
-/// The number of spare lanes, for tasks that resume while all regular lanes are busy. If the spare lanes are busy too, a resuming task waits.
+/// The number of spare lanes, for tasks that resume while all regular lanes are busy. If the spare
+/// lanes are busy too, a resuming task waits.
 pub const EXTRA_LANES: u32 = 16;
 
-/// How many loads (ranges of tasks) an executor can hold at once. Queueing short loads saves waiting for a message after each.
+/// How many loads (ranges of tasks) an executor can hold at once. Queueing short loads saves
+/// waiting for a message after each.
 pub const LOAD_SLOTS: usize = 32;
 
-/// How many loads, and how many task threads, a wide cell supports. Only the pages that are used take memory.
+/// How many loads, and how many task threads, a wide cell supports. Only the pages that are used
+/// take memory.
 pub const WIDE_CELL_SLOTS: usize = 4096;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"AH cell3");
@@ -87,7 +98,8 @@ impl Cell {
         Self::with_length(CELL_BYTES)
     }
 
-    /// Like [`Self::create`], but creates a wide cell. Executors built with earlier releases reject a wide cell.
+    /// Like [`Self::create`], but creates a wide cell. Executors built with earlier releases reject
+    /// a wide cell.
     ///
     /// # Errors
     /// As for [`Self::create`].
@@ -150,7 +162,8 @@ impl Cell {
         self.lanes().len() as u32 - EXTRA_LANES
     }
 
-    /// Sets the task count of load `sequence`, with no task taken yet. The worker calls this before it sends the load to the executor.
+    /// Sets the task count of load `sequence`, with no task taken yet. The worker calls this before
+    /// it sends the load to the executor.
     pub fn init_load(&self, sequence: u32, tasks: u32) {
         self.slot(sequence).init_load(tasks);
     }
@@ -173,7 +186,8 @@ impl Cell {
         self.lane(lane).set_idle();
     }
 
-    /// Stops the timeout clock of the task in `lane`. The executor calls this when the task's function has returned.
+    /// Stops the timeout clock of the task in `lane`. The executor calls this when the task's
+    /// function has returned.
     ///
     /// # Panics
     /// When there is no such lane.
@@ -189,7 +203,8 @@ impl Cell {
         self.lane(lane).started_us.load(Ordering::Relaxed)
     }
 
-    /// Records that `lane` now runs the given task, which the executor has already taken. Only the executor calls this.
+    /// Records that `lane` now runs the given task, which the executor has already taken. Only the
+    /// executor calls this.
     ///
     /// # Panics
     /// When there is no such lane.
@@ -213,7 +228,9 @@ impl Cell {
         Pid::from_raw(i32::try_from(thread).ok()?)
     }
 
-    /// Takes back unstarted tasks from the end of load `sequence`, and returns their start and end index. `keep(taken, limit)` chooses the new limit. The worker calls this, and so does an executor when one of its tasks blocks.
+    /// Takes back unstarted tasks from the end of load `sequence`, and returns their start and end
+    /// index. `keep(taken, limit)` chooses the new limit. The worker calls this, and so does an
+    /// executor when one of its tasks blocks.
     pub fn lower_limit(&self, sequence: u32, keep: impl Fn(u32, u32) -> u32) -> (u32, u32) {
         self.slot(sequence).lower_limit(keep)
     }

@@ -1,6 +1,8 @@
 //! Brings a program's command line to its executors on other machines.
 //!
-//! Workers of all releases start the program without arguments. The executor finds the arguments in an environment variable, and re-executes itself with them. Environment variables are sent again with every batch, so a command line above 1 KiB is appended to the executable file instead.
+//! Workers of all releases start the program without arguments. The executor finds the arguments in
+//! an environment variable, and re-executes itself with them. Environment variables are sent again
+//! with every batch, so a command line above 1 KiB is appended to the executable file instead.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -17,7 +19,8 @@ use crate::proc::OWN_EXECUTABLE;
 /// is appended to the executable.
 const COMMAND_LINE_VARIABLE: &str = "ALLHANDS_COMMAND_LINE";
 
-/// The largest command line that is sent in the environment variable. A coordinator stores about this much anyway for each call that a task submits.
+/// The largest command line that is sent in the environment variable. A coordinator stores about
+/// this much anyway for each call that a task submits.
 const VARIABLE_BYTES_MAX: usize = 1 << 10;
 
 /// The program's name and arguments, separated by zero bytes.
@@ -32,7 +35,8 @@ pub fn set(arguments: &[OsString]) {
     });
 }
 
-/// The command line, if it is too large for the environment variable and must be appended to the executable that workers get.
+/// The command line, if it is too large for the environment variable and must be appended to the
+/// executable that workers get.
 pub fn executable_trailer() -> Option<&'static [u8]> {
     COMMAND_LINE.get().map(Vec::as_slice).filter(|line| line.len() > VARIABLE_BYTES_MAX)
 }
@@ -58,7 +62,11 @@ pub fn reexec_if_needed() -> io::Result<()> {
     };
     let mut words = line.split(|byte| *byte == 0).map(OsStr::from_bytes);
     let name = words.next().unwrap_or_default();
-    Err(Command::new(OWN_EXECUTABLE).arg0(name).args(words).env_remove(COMMAND_LINE_VARIABLE).exec())
+    Err(Command::new(OWN_EXECUTABLE)
+        .arg0(name)
+        .args(words)
+        .env_remove(COMMAND_LINE_VARIABLE)
+        .exec())
 }
 
 fn read_executable_trailer(bytes: u32) -> io::Result<Vec<u8>> {

@@ -1,6 +1,8 @@
-//! Traits for the disk operations behind the blob store and other durable files, so that tests can inject failures.
+//! Traits for the disk operations behind the blob store and other durable files, so that tests can
+//! inject failures.
 //!
-//! [`RealDisk`] uses the real file system. Reads and writes take an explicit offset, so threads share no file cursor. All calls block.
+//! [`RealDisk`] uses the real file system. Reads and writes take an explicit offset, so threads
+//! share no file cursor. All calls block.
 
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File};
@@ -32,11 +34,14 @@ pub trait DiskFile: AsFd + Debug + Send + Sync {
     fn allocate(&self, bytes: Range<u64>) -> io::Result<()>;
     /// Frees the disk space of this range, which then reads as zeros. The range must not be mapped.
     fn punch_hole(&self, bytes: Range<u64>) -> io::Result<()>;
-    /// Sets the file's length. Growing allocates nothing, and shrinking frees space. Use this only on a file that no reader has been given, since a reader may have mapped it.
+    /// Sets the file's length. Growing allocates nothing, and shrinking frees space. Use this only
+    /// on a file that no reader has been given, since a reader may have mapped it.
     fn set_length(&self, bytes: u64) -> io::Result<()>;
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Writes two buffers back to back, starting at `offset`. Linux caches a single write of 2 MiB in a huge page (ext4 since 6.16, XFS, tmpfs), which saves readers page faults and TLB misses.
+    /// Writes two buffers back to back, starting at `offset`. Linux caches a single write of 2 MiB
+    /// in a huge page (ext4 since 6.16, XFS, tmpfs), which saves readers page faults and TLB
+    /// misses.
     fn write_pair_at(&self, [first, second]: [&[u8]; 2], offset: u64) -> io::Result<()> {
         self.write_at(first, offset)?;
         self.write_at(second, offset + first.len() as u64)
@@ -82,7 +87,8 @@ pub trait Disk: Debug + Send + Sync {
         file.sync()?;
         self.rename(&new, path)?;
         match self.sync_directory(&path.with_file_name(".")) {
-            // Some network file systems cannot sync a directory, and home directories are often on one.
+            // Some network file systems cannot sync a directory, and home directories are often on
+            // one.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
             synced => synced,
         }
@@ -195,7 +201,8 @@ impl DiskFile for File {
     }
 }
 
-/// Space is allocated in steps of this size. A signal rolls back a running `fallocate`, so with a profiler's frequent signals a single large call would never finish.
+/// Space is allocated in steps of this size. A signal rolls back a running `fallocate`, so with a
+/// profiler's frequent signals a single large call would never finish.
 const ALLOCATE_STEP_BYTES: u64 = 16 << 20;
 
 fn fallocate(file: &File, flags: FallocateFlags, bytes: Range<u64>) -> io::Result<()> {

@@ -1,7 +1,9 @@
 //! Reads the libraries and the glibc version that an ELF file needs, or the version that
 //! `libc.so.6` provides.
 //!
-//! The bytes may be damaged or hostile, so every offset is checked and every loop is bounded. The parser uses the program headers, as the system loader does, because section headers may be stripped.
+//! The bytes may be damaged or hostile, so every offset is checked and every loop is bounded. The
+//! parser uses the program headers, as the system loader does, because section headers may be
+//! stripped.
 
 /// A glibc version, as `(2, 36)`.
 pub type Version = (u16, u16);
@@ -57,13 +59,15 @@ pub struct Dependencies {
     pub required_glibc: Option<Version>,
 }
 
-/// The dynamic dependencies of an executable or library. Returns `None` if the file is statically linked, or built for another architecture.
+/// The dynamic dependencies of an executable or library. Returns `None` if the file is statically
+/// linked, or built for another architecture.
 ///
 /// # Errors
 /// As [`glibc_needed`].
 pub fn dependencies(file: &[u8]) -> Result<Option<Dependencies>, ElfError> {
     let Some(dynamic) = DynamicSection::parse(file)? else { return Ok(None) };
-    let own = ARCHITECTURES.iter().map(|(_, name)| *name).find(|name| *name == std::env::consts::ARCH);
+    let own =
+        ARCHITECTURES.iter().map(|(_, name)| *name).find(|name| *name == std::env::consts::ARCH);
     if arch(file) != own {
         return Ok(None);
     }
@@ -82,7 +86,8 @@ pub fn dependencies(file: &[u8]) -> Result<Option<Dependencies>, ElfError> {
     Ok(Some(needs))
 }
 
-/// The highest glibc symbol version that the program requires. Returns `None` for a program that does not need glibc, such as a static or musl build.
+/// The highest glibc symbol version that the program requires. Returns `None` for a program that
+/// does not need glibc, such as a static or musl build.
 ///
 /// # Errors
 /// When the file is not one that the cluster can run, or damaged.
@@ -108,7 +113,8 @@ pub fn glibc_needed(file: &[u8]) -> Result<Option<Version>, ElfError> {
     Err(ElfError::Damaged("list of needed symbol versions"))
 }
 
-/// The highest glibc symbol version that a `libc.so.6` provides. Returns `None` if the library is not glibc.
+/// The highest glibc symbol version that a `libc.so.6` provides. Returns `None` if the library is
+/// not glibc.
 ///
 /// # Errors
 /// As [`glibc_needed`].
@@ -155,8 +161,13 @@ impl<'a> DynamicSection<'a> {
         if file.get(4..6) != Some(&[2, 1]) {
             return Err(ElfError::Unsupported);
         }
-        let mut this =
-            Self { file, load_segments: Vec::new(), entries_offset: 0, entry_count: 0, strings_offset: 0 };
+        let mut this = Self {
+            file,
+            load_segments: Vec::new(),
+            entries_offset: 0,
+            entry_count: 0,
+            strings_offset: 0,
+        };
         let table = this.checked_offset(this.read_u64(32)?)?;
         let size = usize::from(this.read_u16(54)?);
         for number in 0..usize::from(this.read_u16(56)?) {
@@ -165,7 +176,11 @@ impl<'a> DynamicSection<'a> {
             let file_size = this.read_u64(header + 32)?;
             match this.read_u32(header)? {
                 PT_LOAD => {
-                    this.load_segments.push(LoadSegment { address: this.read_u64(header + 16)?, offset, file_size });
+                    this.load_segments.push(LoadSegment {
+                        address: this.read_u64(header + 16)?,
+                        offset,
+                        file_size,
+                    });
                 }
                 PT_DYNAMIC => {
                     this.entries_offset = this.checked_offset(offset)?;
@@ -178,7 +193,8 @@ impl<'a> DynamicSection<'a> {
             return Ok(None);
         }
         this.entry_count = this.entry_count.min(file.len() / 16);
-        this.strings_offset = this.table_offset(DT_STRTAB)?.ok_or(ElfError::Damaged("string table"))?;
+        this.strings_offset =
+            this.table_offset(DT_STRTAB)?.ok_or(ElfError::Damaged("string table"))?;
         Ok(Some(this))
     }
 
@@ -197,7 +213,8 @@ impl<'a> DynamicSection<'a> {
         let within = |load: &&LoadSegment| {
             address.checked_sub(load.address).is_some_and(|inside| inside < load.file_size)
         };
-        let load = self.load_segments.iter().find(within).ok_or(ElfError::Damaged("dynamic table"))?;
+        let load =
+            self.load_segments.iter().find(within).ok_or(ElfError::Damaged("dynamic table"))?;
         self.checked_offset((address - load.address).saturating_add(load.offset))
     }
 

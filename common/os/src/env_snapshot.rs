@@ -1,6 +1,10 @@
-//! Snapshots of the environment variables and the working directory, taken when this program makes a call.
+//! Snapshots of the environment variables and the working directory, taken when this program makes
+//! a call.
 //!
-//! Each distinct snapshot gets an id, which the call's batch carries in an environment variable. So calls with different snapshots never share an executor. The embedded worker runs in this process, and finds the snapshot by its id when it starts an executor. Only the id leaves the process.
+//! Each distinct snapshot gets an id, which the call's batch carries in an environment variable. So
+//! calls with different snapshots never share an executor. The embedded worker runs in this
+//! process, and finds the snapshot by its id when it starts an executor. Only the id leaves the
+//! process.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -23,7 +27,8 @@ type Variables = BTreeMap<OsString, OsString>;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Snapshot {
-    /// The differences from [`Snapshots::initial_variables`]. `None` means that the variable was removed.
+    /// The differences from [`Snapshots::initial_variables`]. `None` means that the variable was
+    /// removed.
     changes: Vec<(OsString, Option<OsString>)>,
     directory: DirectoryIdentity,
 }
@@ -31,13 +36,15 @@ struct Snapshot {
 /// A directory's path, device and inode. The inode tells a recreated directory from the original.
 type DirectoryIdentity = Option<(PathBuf, u64, u64)>;
 
-/// All snapshots so far. None is ever dropped, because the worker may start an executor for an earlier call at any time.
+/// All snapshots so far. None is ever dropped, because the worker may start an executor for an
+/// earlier call at any time.
 #[derive(Debug, Default)]
 struct Snapshots {
     initial_variables: Variables,
     snapshots_by_id: Vec<Arc<Snapshot>>,
     ids_by_snapshot: BTreeMap<Arc<Snapshot>, SnapshotId>,
-    /// The latest call's snapshot, and the pointers that `environ` held then. If the pointers are unchanged, so are the variables.
+    /// The latest call's snapshot, and the pointers that `environ` held then. If the pointers are
+    /// unchanged, so are the variables.
     last_capture: Option<(SnapshotId, Vec<usize>)>,
 }
 
@@ -47,10 +54,12 @@ fn lock_snapshots() -> Option<MutexGuard<'static, Snapshots>> {
     Some(SNAPSHOTS.get()?.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// Enables [`SnapshotId::capture`]. The Python binding does not call this, because it sends changes of the environment with each call.
+/// Enables [`SnapshotId::capture`]. The Python binding does not call this, because it sends changes
+/// of the environment with each call.
 pub fn enable() {
-    SNAPSHOTS
-        .get_or_init(|| Mutex::new(Snapshots { initial_variables: current_variables(), ..Snapshots::default() }));
+    SNAPSHOTS.get_or_init(|| {
+        Mutex::new(Snapshots { initial_variables: current_variables(), ..Snapshots::default() })
+    });
 }
 
 /// Whether [`enable`] was called.
@@ -79,11 +88,13 @@ impl SnapshotId {
             return Some(*last);
         }
         let seen = environ_addresses().map(Iterator::collect);
-        let Snapshots { initial_variables, snapshots_by_id, ids_by_snapshot, last_capture } = &mut *all;
+        let Snapshots { initial_variables, snapshots_by_id, ids_by_snapshot, last_capture } =
+            &mut *all;
         let now = current_variables();
         let removed = initial_variables.keys().filter(|name| !now.contains_key(*name));
         let mut changes: Vec<_> = removed.map(|name| (name.clone(), None)).collect();
-        let set = now.into_iter().filter(|(name, value)| initial_variables.get(name) != Some(value));
+        let set =
+            now.into_iter().filter(|(name, value)| initial_variables.get(name) != Some(value));
         changes.extend(set.map(|(name, value)| (name, Some(value))));
         let state = Arc::new(Snapshot { changes, directory });
         let id = *ids_by_snapshot.entry(state).or_insert_with_key(|state| {
@@ -100,7 +111,8 @@ impl SnapshotId {
     }
 }
 
-/// If `env` contains a known snapshot id, gives `command` that snapshot's environment and working directory, and returns `true`.
+/// If `env` contains a known snapshot id, gives `command` that snapshot's environment and working
+/// directory, and returns `true`.
 pub fn apply_to_command(env: &[(String, String)], command: &mut Command) -> bool {
     let named = env.iter().find(|(name, _)| name == SNAPSHOT_ID_VARIABLE);
     let number = named.and_then(|(_, number)| number.parse::<usize>().ok());
@@ -113,7 +125,8 @@ pub fn apply_to_command(env: &[(String, String)], command: &mut Command) -> bool
             None => command.env_remove(name),
         };
     }
-    // If the working directory is no longer reachable by its path, the executor inherits this process's working directory.
+    // If the working directory is no longer reachable by its path, the executor inherits this
+    // process's working directory.
     if let Some((path, ..)) = state.directory.as_ref().filter(|(path, ..)| path.is_dir()) {
         command.current_dir(path);
     }

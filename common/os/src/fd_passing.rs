@@ -1,6 +1,7 @@
 //! Messages with file descriptors, between processes of one machine.
 //!
-//! A worker uses this to give a new executor their shared memory and a socket for blob requests. Later, the worker passes open blob files over message-oriented sockets ([`pair`]).
+//! A worker uses this to give a new executor their shared memory and a socket for blob requests.
+//! Later, the worker passes open blob files over message-oriented sockets ([`pair`]).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -27,7 +28,8 @@ pub fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
 /// socket.
 ///
 /// # Errors
-/// The other end is closed, there are more than [`DESCRIPTORS_MAX`] files, or the system call fails.
+/// The other end is closed, there are more than [`DESCRIPTORS_MAX`] files, or the system call
+/// fails.
 pub fn send(socket: impl AsFd, message: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<usize> {
     send_with_flags(socket, message, files, SendFlags::NOSIGNAL)
 }
@@ -68,10 +70,12 @@ fn send_with_flags(
     }
 }
 
-/// Receives up to `bytes_max` bytes and any attached descriptors, blocking until they arrive. Returns no bytes once the other end is closed.
+/// Receives up to `bytes_max` bytes and any attached descriptors, blocking until they arrive.
+/// Returns no bytes once the other end is closed.
 ///
 /// # Errors
-/// The system call fails, a message exceeds `bytes_max` (`InvalidData`), or descriptors were lost because this process has too many open (`QuotaExceeded`).
+/// The system call fails, a message exceeds `bytes_max` (`InvalidData`), or descriptors were lost
+/// because this process has too many open (`QuotaExceeded`).
 pub fn receive(socket: impl AsFd, bytes_max: usize) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut bytes = vec![0; bytes_max];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];

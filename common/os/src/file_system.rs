@@ -1,4 +1,5 @@
-//! Tells local directories from shared ones, such as those on NFS. Other machines may use a shared directory without seeing this machine's locks.
+//! Tells local directories from shared ones, such as those on NFS. Other machines may use a shared
+//! directory without seeing this machine's locks.
 
 use std::path::Path;
 

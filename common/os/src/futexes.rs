@@ -1,6 +1,7 @@
 //! Enlarges the kernel's futex hash table of this process.
 //!
-//! Since Linux 6.17 the table has four buckets for each core, however many threads wait. Each wake-up searches a bucket, so thousands of waiting threads make wake-ups slow.
+//! Since Linux 6.17 the table has four buckets for each core, however many threads wait. Each
+//! wake-up searches a bucket, so thousands of waiting threads make wake-ups slow.
 
 #![expect(unsafe_code, reason = "rustix lacks this `prctl`")]
 

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 
 use crate::elf::{self, Version};
 
-/// Where distributions keep `libc.so.6`. These directories are searched if this process has not loaded glibc.
+/// Where distributions keep `libc.so.6`. These directories are searched if this process has not
+/// loaded glibc.
 const LIBC_DIRECTORIES: [&str; 6] =
     ["/lib/x86_64-linux-gnu", "/lib/aarch64-linux-gnu", "/lib64", "/usr/lib64", "/usr/lib", "/lib"];
 

@@ -1,6 +1,8 @@
 //! Redirects the calls that loaded code makes to functions of the C library.
 //!
-//! An *object* (the executable or a shared library) calls an external function through a slot in its global offset table. The loader puts the function's address in the slot, and [`redirect`] overwrites that address, as memory profilers do for `malloc`.
+//! An *object* (the executable or a shared library) calls an external function through a slot in
+//! its global offset table. The loader puts the function's address in the slot, and [`redirect`]
+//! overwrites that address, as memory profilers do for `malloc`.
 
 #![expect(unsafe_code, reason = "only the loader's tables say where the slots are")]
 
@@ -61,7 +63,8 @@ struct LoadedObject<'a> {
 /// Redirects the objects that `state` does not list yet. This is cheap if there are none.
 ///
 /// # Safety
-/// Each replacement must accept the same arguments and have the same effect as the function that it replaces.
+/// Each replacement must accept the same arguments and have the same effect as the function that it
+/// replaces.
 pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut RedirectState) {
     for Replacement { name, original, .. } in
         replacements.iter().filter(|_| state.load_and_unload_counts.is_none())
@@ -69,27 +72,31 @@ pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut Redirect
         // SAFETY: the name ends with a zero byte.
         let address = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
         original.store(address.expose_provenance(), Ordering::Release);
-        // SAFETY: `dlerror` has no preconditions. The call clears the error that `dlsym` leaves for a missing symbol.
+        // SAFETY: `dlerror` has no preconditions. The call clears the error that `dlsym` leaves for
+        // a missing symbol.
         unsafe { libc::dlerror() };
     }
     while let Some(changes) =
         load_and_unload_counts().filter(|changes| Some(*changes) != state.load_and_unload_counts)
     {
-        // The loader lists an object before filling the object's slots. `dladdr` takes the loader's lock, and so waits for any `dlopen` on another thread.
+        // The loader lists an object before filling the object's slots. `dladdr` takes the loader's
+        // lock, and so waits for any `dlopen` on another thread.
         // SAFETY: the `Dl_info` pointer is valid for writing.
         unsafe { libc::dladdr(std::ptr::null(), MaybeUninit::uninit().as_mut_ptr()) };
         // A new object may have the address of a removed one.
-        state
-            .patched_base_addresses
-            .retain(|_| state.load_and_unload_counts.is_some_and(|(_, removed)| removed == changes.1));
+        state.patched_base_addresses.retain(|_| {
+            state.load_and_unload_counts.is_some_and(|(_, removed)| removed == changes.1)
+        });
         for_each_object(|info| {
             let base = info.dlpi_addr as usize;
             let count = info.dlpi_phnum.into();
             let is_settled = (info.dlpi_adds, info.dlpi_subs) == changes;
             if is_settled && !state.patched_base_addresses.contains(&base) {
-                // SAFETY: the loader provides `count` headers, and keeps the object loaded during this callback.
+                // SAFETY: the loader provides `count` headers, and keeps the object loaded during
+                // this callback.
                 let headers = unsafe { std::slice::from_raw_parts(info.dlpi_phdr, count) };
-                state.patched_slot_count += LoadedObject { base, headers }.redirect(replacements).unwrap_or(0);
+                state.patched_slot_count +=
+                    LoadedObject { base, headers }.redirect(replacements).unwrap_or(0);
                 state.patched_base_addresses.push(base);
             }
             is_settled
@@ -107,7 +114,8 @@ fn load_and_unload_counts() -> Option<(u64, u64)> {
     changes
 }
 
-/// Calls `visit` for each loaded object, until `visit` returns `false`. No object is loaded or unloaded meanwhile.
+/// Calls `visit` for each loaded object, until `visit` returns `false`. No object is loaded or
+/// unloaded meanwhile.
 pub(crate) fn for_each_object<Visit: FnMut(&dl_phdr_info) -> bool>(mut visit: Visit) {
     unsafe extern "C" fn trampoline<Visit: FnMut(&dl_phdr_info) -> bool>(
         info: *mut dl_phdr_info,
@@ -116,7 +124,8 @@ pub(crate) fn for_each_object<Visit: FnMut(&dl_phdr_info) -> bool>(mut visit: Vi
     ) -> c_int {
         // SAFETY: the loader passes a valid record.
         let info = unsafe { &*info };
-        // SAFETY: the pointer is to the closure that is passed below, and nothing else uses that closure meanwhile.
+        // SAFETY: the pointer is to the closure that is passed below, and nothing else uses that
+        // closure meanwhile.
         let visit = unsafe { &mut *visit.cast::<Visit>() };
         (!visit(info)).into()
     }
@@ -145,7 +154,8 @@ impl LoadedObject<'_> {
         entries.find_map(|[its, value]| (*its == tag).then_some(*value))
     }
 
-    /// The address in an entry of the dynamic section. glibc has already added the object's base address, unless the section is read-only, so both forms are tried.
+    /// The address in an entry of the dynamic section. glibc has already added the object's base
+    /// address, unless the section is read-only, so both forms are tried.
     fn dynamic_address(&self, tag: usize) -> Option<usize> {
         let value = self.dynamic_value(tag)?;
         [value, self.base.wrapping_add(value)].into_iter().find(|address| self.contains(*address))
@@ -170,7 +180,8 @@ impl LoadedObject<'_> {
             // SAFETY: the loader has also used the symbol's name, which ends with a zero byte.
             let name = unsafe { CStr::from_ptr(names.wrapping_add(symbol.st_name as usize)) };
             let replacement = replacements.iter().find(|replacement| replacement.name == name);
-            replacement.is_some_and(|it| self.patch_slot(self.base.wrapping_add(relocation.offset), it))
+            replacement
+                .is_some_and(|it| self.patch_slot(self.base.wrapping_add(relocation.offset), it))
         };
         let relocations = tables.into_iter().flatten().flatten();
         Some(relocations.filter(|it| SLOT_RELOCATIONS.contains(&it.kind)).filter(redirect).count())
@@ -178,7 +189,8 @@ impl LoadedObject<'_> {
 
     fn patch_slot(&self, slot: usize, replacement: &Replacement) -> bool {
         let original = replacement.original.load(Ordering::Relaxed);
-        // SAFETY: a slot is an aligned word, which the loader and other threads access only as a whole.
+        // SAFETY: a slot is an aligned word, which the loader and other threads access only as a
+        // whole.
         let value = unsafe { AtomicUsize::from_ptr(with_exposed_provenance_mut(slot)) };
         // With lazy binding, a slot points to the object's own stub until the first call.
         let is_bound = |address| address == original || self.contains(address);

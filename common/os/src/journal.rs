@@ -17,11 +17,13 @@ const RING_BYTES: usize = 2 << 20;
 
 #[derive(Debug)]
 pub struct Journal {
-    /// Identifies the current period, a span of time that the journal's owner defines. Duplicates are dropped only within one period.
+    /// Identifies the current period, a span of time that the journal's owner defines. Duplicates
+    /// are dropped only within one period.
     dedup_period: AtomicU64,
     seen_count: AtomicUsize,
     has_overflowed: AtomicBool,
-    /// A hash set for detecting duplicates, which stays less than half full. Each entry is the hash of a record together with its period.
+    /// A hash set for detecting duplicates, which stays less than half full. Each entry is the hash
+    /// of a record together with its period.
     seen_hashes: [AtomicU64; (2 * SEEN_RECORDS_MAX).next_power_of_two()],
     /// The read and write positions only grow, and are taken modulo the size of the ring.
     read_position: AtomicUsize,
@@ -46,7 +48,8 @@ impl Journal {
         Ok(unsafe { &*map.cast() })
     }
 
-    /// Starts a new period of duplicate detection if `period` has changed. Records from earlier periods can then be added again.
+    /// Starts a new period of duplicate detection if `period` has changed. Records from earlier
+    /// periods can then be added again.
     pub fn set_period(&self, period: impl Hash) {
         self.dedup_period.store(hash(period), Relaxed);
     }
@@ -70,8 +73,9 @@ impl Journal {
         }
         let bytes = || parts.iter().copied().flatten();
         let length = 2 + bytes().count();
-        let reserve =
-            |end| Some(end + length).filter(|end| *end <= self.read_position.load(Acquire) + RING_BYTES);
+        let reserve = |end| {
+            Some(end + length).filter(|end| *end <= self.read_position.load(Acquire) + RING_BYTES)
+        };
         let start = self.write_position.fetch_update(Relaxed, Relaxed, reserve).ok()?;
         for (at, byte) in (start + 1..).zip(bytes()) {
             self.ring_byte(at).store(*byte, Relaxed);
@@ -112,7 +116,8 @@ impl Journal {
         self.read_position.load(Relaxed) != self.write_position.load(Relaxed)
     }
 
-    /// Removes and returns the oldest record, if it is completely written. Only one thread at a time may call this.
+    /// Removes and returns the oldest record, if it is completely written. Only one thread at a
+    /// time may call this.
     pub fn take(&self) -> Option<(u8, Vec<u8>)> {
         if self.seen_count.load(Relaxed) >= SEEN_RECORDS_MAX {
             for hash in &self.seen_hashes {

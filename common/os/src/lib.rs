@@ -8,7 +8,9 @@
 //! * [`priority`] lowers a thread's priority, and [`futexes`] speeds up wake-ups. [`own_threads`]
 //!   distinguishes an executor's threads from those of its tasks, and [`blocked`] reports what a
 //!   thread waits for. [`stack`] makes an executor write the stack trace of a task.
-//! * [`command_line`] and [`env_snapshot`] pass a program's arguments, environment and working directory to its executors, using [`hex`]. [`abort_message`] prints the message of a panic that aborts.
+//! * [`command_line`] and [`env_snapshot`] pass a program's arguments, environment and working
+//!   directory to its executors, using [`hex`]. [`abort_message`] prints the message of a panic
+//!   that aborts.
 //! * [`disk`] has the operations on files that must be durable. [`lock`] locks a directory,
 //!   and [`file_system`] tells whether other machines may use it.
 //! * [`elf`] and [`glibc`] read glibc versions, and [`loaded`] asks which shared libraries this

@@ -4,7 +4,8 @@ use std::fs::{File, TryLockError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long to wait for a lock whose holder may have just exited. A killed process keeps its files open until its memory is freed, and a forked child holds copies of the descriptors until `exec`.
+/// How long to wait for a lock whose holder may have just exited. A killed process keeps its files
+/// open until its memory is freed, and a forked child holds copies of the descriptors until `exec`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Locks `file` until it is closed. Fails if another holder still has the lock after a short wait.

@@ -1,6 +1,7 @@
 //! The cores and memory that this process may use.
 //!
-//! Limits come from every control group that contains the process. Slurm's environment variables count too, because Slurm does not always enforce a job's allocation with a control group.
+//! Limits come from every control group that contains the process. Slurm's environment variables
+//! count too, because Slurm does not always enforce a job's allocation with a control group.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -22,7 +23,9 @@ pub fn memory_bytes() -> u64 {
     let machine = sysinfo();
     let all = machine.totalram.saturating_mul(machine.mem_unit.into());
     // A group without a limit has `max`, or a number larger than any machine's memory.
-    let limits = own_cgroup_limit_files().into_iter().filter_map(|file| cgroup_memory_limit(&file, read_text));
+    let limits = own_cgroup_limit_files()
+        .into_iter()
+        .filter_map(|file| cgroup_memory_limit(&file, read_text));
     limits.chain(SlurmAllocation::from_variables(numeric_variable).memory_bytes).fold(all, u64::min)
 }
 
@@ -63,7 +66,8 @@ impl MemoryGauge {
         let number = |file: &Path| text(file).trim().parse::<u64>().ok();
         for file in &self.cgroup_limit_files {
             status.may_swap = status.may_swap && !is_swap_used_up(file, number);
-            let Some(limit) = cgroup_memory_limit(file, &text).filter(|limit| *limit < total_bytes) else {
+            let Some(limit) = cgroup_memory_limit(file, &text).filter(|limit| *limit < total_bytes)
+            else {
                 continue;
             };
             let (used, caches): (_, &[&str]) = match file.ends_with("memory.max") {
@@ -80,7 +84,8 @@ impl MemoryGauge {
     }
 }
 
-/// Reads a control group's memory limit from `file`. `memory.high` also counts as a limit, because above that value the kernel throttles the whole group.
+/// Reads a control group's memory limit from `file`. `memory.high` also counts as a limit, because
+/// above that value the kernel throttles the whole group.
 fn cgroup_memory_limit(file: &Path, text: impl Fn(&Path) -> String) -> Option<u64> {
     let high = file.ends_with("memory.max").then(|| file.with_file_name("memory.high"));
     [file]
@@ -95,7 +100,8 @@ fn is_swap_used_up(file: &Path, number: impl Fn(&Path) -> Option<u64>) -> bool {
     let number = |name| number(&file.with_file_name(name));
     let is_used_up = || match file.ends_with("memory.max") {
         true => Some(number("memory.swap.max")? <= number("memory.swap.current")?),
-        // cgroups v1 limits the sum of memory and swap, and reports a huge number if there is no limit.
+        // cgroups v1 limits the sum of memory and swap, and reports a huge number if there is no
+        // limit.
         false => {
             let both = number("memory.memsw.limit_in_bytes").filter(|both| *both < 1 << 62)?;
             let used = number("memory.memsw.usage_in_bytes")?
@@ -106,7 +112,8 @@ fn is_swap_used_up(file: &Path, number: impl Fn(&Path) -> Option<u64>) -> bool {
     is_used_up().unwrap_or(false)
 }
 
-/// The part of the ZFS cache that can be freed on demand, which `MemAvailable` leaves out. `statistics` has lines of `NAME TYPE VALUE`.
+/// The part of the ZFS cache that can be freed on demand, which `MemAvailable` leaves out.
+/// `statistics` has lines of `NAME TYPE VALUE`.
 fn reclaimable_zfs_bytes(statistics: &str) -> u64 {
     let value = |name| {
         let line = statistics.lines().find(|line| line.split(' ').next() == Some(name))?;
@@ -167,7 +174,8 @@ impl SlurmAllocation {
     }
 }
 
-/// Reads a positive number from an environment variable. Slurm uses 0 for "no limit", so 0 gives `None`.
+/// Reads a positive number from an environment variable. Slurm uses 0 for "no limit", so 0 gives
+/// `None`.
 fn numeric_variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok().filter(|number| *number > 0)
 }
@@ -233,7 +241,10 @@ mod tests {
                          41 36 0:37 / /sys/fs/cgroup/devices rw - cgroup cgroup rw,devices\n";
 
     fn files(groups: &str, mounts: &str) -> Vec<String> {
-        parse_cgroup_limit_files(groups, mounts).iter().map(|file| file.display().to_string()).collect()
+        parse_cgroup_limit_files(groups, mounts)
+            .iter()
+            .map(|file| file.display().to_string())
+            .collect()
     }
 
     #[test]
@@ -269,8 +280,8 @@ mod tests {
             })
         };
         let read = |files: &[&str]| {
-            let status =
-                MemoryGauge { cgroup_limit_files: files.iter().map(Into::into).collect() }.read_with(text);
+            let status = MemoryGauge { cgroup_limit_files: files.iter().map(Into::into).collect() }
+                .read_with(text);
             (status.total_bytes, status.free_bytes)
         };
         assert_eq!(read(&["/2/a/memory.max"]), (8192, 6144));

@@ -1,6 +1,8 @@
-//! Intercepts calls to the C library, and tells an observer which files, commands and environment variables this process uses, on any thread and in any library.
+//! Intercepts calls to the C library, and tells an observer which files, commands and environment
+//! variables this process uses, on any thread and in any library.
 //!
-//! The observer sees each call before it is made, and cannot change the call. Other programs, and system calls that bypass the C library, are not observed.
+//! The observer sees each call before it is made, and cannot change the call. Other programs, and
+//! system calls that bypass the C library, are not observed.
 
 #![expect(unsafe_code, reason = "it stands in for functions of the C library")]
 
@@ -43,7 +45,8 @@ pub enum Call<'a> {
 /// so it must not allocate, lock or panic.
 pub type Observer = fn(Call<'_>);
 
-/// Describes an intercepted C function: what it does, and the zero-based positions of the arguments of interest.
+/// Describes an intercepted C function: what it does, and the zero-based positions of the arguments
+/// of interest.
 #[derive(Clone, Copy)]
 enum Shape {
     Check {
@@ -73,14 +76,16 @@ enum Shape {
     Variable,
 }
 
-/// The raw arguments of an intercepted function. Each such function takes at most six integers or pointers, and returns one. The arguments are passed in registers, even for the variadic `open`.
+/// The raw arguments of an intercepted function. Each such function takes at most six integers or
+/// pointers, and returns one. The arguments are passed in registers, even for the variadic `open`.
 type Arguments = [usize; 6];
 type Function = unsafe extern "C-unwind" fn(usize, usize, usize, usize, usize, usize) -> usize;
 
 /// The maximum number of a command's arguments that are reported.
 const REPORTED_ARGUMENTS_MAX: usize = 100;
 
-/// The maximum length of an observed path. The path's buffer is on the caller's stack, and the hex-encoded path must fit into a log line.
+/// The maximum length of an observed path. The path's buffer is on the caller's stack, and the
+/// hex-encoded path must fit into a log line.
 pub const PATH_BYTES_MAX: usize = 1536;
 
 static OBSERVER_STATE: OnceLock<ObserverState> = OnceLock::new();
@@ -100,21 +105,26 @@ macro_rules! replacements {
         vec![$($({
             static ORIGINAL: AtomicUsize = AtomicUsize::new(0);
             unsafe extern "C-unwind" fn replacement(a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> usize {
-                // SAFETY: the arguments were meant for the original function, which `$shape` describes.
+                // SAFETY: the arguments were meant for the original function, which `$shape`
+                // describes.
                 unsafe { call(&ORIGINAL, $shape, [a, b, c, d, e, f]) }
             }
             Replacement {
                 name: $name,
                 address: replacement as Function as usize,
                 original: &ORIGINAL,
-                // Other libraries keep the original `dlopen`, whose search path depends on the calling object. They also keep `getenv`, because they read many environment variables of their own.
+                // Other libraries keep the original `dlopen`, whose search path depends on the
+                // calling object. They also keep `getenv`, because they read many environment
+                // variables of their own.
                 is_for_own_object: matches!($shape, Shape::Load | Shape::Variable),
             }
         }),+),+]
     };
 }
 
-/// Starts reporting calls to `observer`. Unless `with_files` is set, only library loads and environment variables are reported. Returns `false` if interception is impossible, as in a static executable.
+/// Starts reporting calls to `observer`. Unless `with_files` is set, only library loads and
+/// environment variables are reported. Returns `false` if interception is impossible, as in a
+/// static executable.
 pub fn start(observer: Observer, with_files: bool) -> bool {
     let mut replacements = replacements![
         c"dlopen" => Shape::Load,
@@ -172,8 +182,10 @@ pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
 /// # Safety
 /// `arguments` must be valid for the original function, and `shape` must describe that function.
 unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> usize {
-    let observer =
-        OBSERVER_STATE.get().filter(|_| !IS_OBSERVATION_PAUSED.get()).map(|observation| observation.observer);
+    let observer = OBSERVER_STATE
+        .get()
+        .filter(|_| !IS_OBSERVATION_PAUSED.get())
+        .map(|observation| observation.observer);
     if let Some(observer) = observer {
         // SAFETY: the caller guarantees that `shape` describes the arguments.
         unobserved(|| unsafe { report_call(shape, arguments, observer) });
@@ -182,7 +194,8 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
     // SAFETY: the original function's address was stored before any call was redirected.
     let original = unsafe { std::mem::transmute::<*const (), Function>(original) };
     let [a, b, c, d, e, f] = arguments;
-    // SAFETY: the caller guarantees valid arguments. A function with fewer than six ignores the other registers.
+    // SAFETY: the caller guarantees valid arguments. A function with fewer than six ignores the
+    // other registers.
     let result = unsafe { original(a, b, c, d, e, f) };
     match (shape, observer) {
         (Shape::Load, _) if result != 0 => observe_new_libraries(),
@@ -203,8 +216,9 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
 unsafe fn report_call(shape: Shape, arguments: Arguments, observer: Observer) -> Option<()> {
     // SAFETY: the shape says which arguments are strings.
     let string = |at: usize| unsafe { c_string(arguments[at]) };
-    let path_at =
-        |at: usize, note: &dyn Fn(&[u8])| resolve_path_at(arguments[at - 1] as c_int, string(at)?, note);
+    let path_at = |at: usize, note: &dyn Fn(&[u8])| {
+        resolve_path_at(arguments[at - 1] as c_int, string(at)?, note)
+    };
     let open = |path: &[u8], flags: c_int| {
         if flags & O_EXCL != 0 {
             observer(Call::ChecksExistence(path));
@@ -242,7 +256,9 @@ unsafe fn report_call(shape: Shape, arguments: Arguments, observer: Observer) ->
             path_at(3, &|path| observer(Call::Writes(path)));
         }
         Shape::List => observer(Call::Lists(string(0)?)),
-        Shape::ListAt => resolve_path_at(arguments[0] as c_int, b".", &|path| observer(Call::Lists(path)))?,
+        Shape::ListAt => {
+            resolve_path_at(arguments[0] as c_int, b".", &|path| observer(Call::Lists(path)))?
+        }
         Shape::Search => observer(Call::Searches(string(0)?)),
         Shape::Execute { arguments: at } => {
             observer(Call::StartsCommand);
@@ -302,7 +318,8 @@ unsafe fn c_string<'a>(address: usize) -> Option<&'a [u8]> {
     Some(unsafe { CStr::from_ptr(start) }.to_bytes()).filter(|text| !text.is_empty())
 }
 
-/// Makes `path` absolute, and resolves `.` and `..` lexically. Returns `None` if the result does not fit into `buffer`. This does not allocate, so an observer may call it.
+/// Makes `path` absolute, and resolves `.` and `..` lexically. Returns `None` if the result does
+/// not fit into `buffer`. This does not allocate, so an observer may call it.
 pub fn absolute_path<'a>(path: &[u8], buffer: &'a mut [u8]) -> Option<&'a CStr> {
     let mut end = 0;
     if !path.starts_with(b"/") {

@@ -1,6 +1,8 @@
 //! The limit on this process's open files.
 //!
-//! A worker needs six descriptors per executor, so it raises the usual limit of 1,024. Child processes inherit the higher limit, which can break code that uses `select()`. An executor runs arbitrary user code, so it restores the worker's original limit.
+//! A worker needs six descriptors per executor, so it raises the usual limit of 1,024. Child
+//! processes inherit the higher limit, which can break code that uses `select()`. An executor runs
+//! arbitrary user code, so it restores the worker's original limit.
 
 use std::error::Error;
 use std::io;
@@ -14,7 +16,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// Tells an executor the limit that its worker was started with.
 const ORIGINAL_LIMIT_VARIABLE: &str = "ALLHANDS_OPEN_FILES";
 
-/// The limit for a program that uses shared arrays, each of which holds a descriptor. A higher limit would slow down code that closes every possible descriptor.
+/// The limit for a program that uses shared arrays, each of which holds a descriptor. A higher
+/// limit would slow down code that closes every possible descriptor.
 pub const PROGRAM_LIMIT: u64 = 1 << 16;
 
 static ORIGINAL_LIMIT: OnceLock<u64> = OnceLock::new();
@@ -48,7 +51,8 @@ pub fn restore_limit() {
     }
 }
 
-/// Advice to append to an error message if the cause is too many open files. Empty for other errors.
+/// Advice to append to an error message if the cause is too many open files. Empty for other
+/// errors.
 pub fn advice_for_error(error: &(dyn Error + 'static)) -> String {
     let mut causes = successors(Some(error), |error| (**error).source());
     let is_limit = causes.any(|cause| {
@@ -87,10 +91,8 @@ mod tests {
         pass_original_limit(&mut command);
         let mut variables = command.get_envs();
         let value = before.to_string();
-        assert!(
-            variables
-                .any(|(name, variables)| name == ORIGINAL_LIMIT_VARIABLE && variables == Some(value.as_ref()))
-        );
+        assert!(variables.any(|(name, variables)| name == ORIGINAL_LIMIT_VARIABLE
+            && variables == Some(value.as_ref())));
     }
 
     #[test]

@@ -33,7 +33,8 @@ pub fn spawn<T: Send + 'static>(
     Ok(thread)
 }
 
-/// Counts the calling thread as belonging to allhands. Under the test harness the caller is not the main thread, so the main thread is counted too.
+/// Counts the calling thread as belonging to allhands. Under the test harness the caller is not the
+/// main thread, so the main thread is counted too.
 pub fn register_initial_thread() {
     let is_main = rustix::thread::gettid() == rustix::process::getpid();
     OWN_THREADS_STARTED.fetch_add(if is_main { 1 } else { 2 }, Ordering::SeqCst);
@@ -44,11 +45,14 @@ pub fn is_own() -> bool {
     IS_OWN_THREAD.get()
 }
 
-/// Whether the process may have threads that allhands did not start. A thread that is just starting or ending can cause a false positive, but there are no false negatives.
+/// Whether the process may have threads that allhands did not start. A thread that is just starting
+/// or ending can cause a false positive, but there are no false negatives.
 pub fn may_have_user_threads() -> bool {
-    static PROC_TASK_DIRECTORY: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/self/task").ok());
+    static PROC_TASK_DIRECTORY: LazyLock<Option<File>> =
+        LazyLock::new(|| File::open("/proc/self/task").ok());
     let started = OWN_THREADS_STARTED.load(Ordering::SeqCst);
     let Some(Ok(list)) = PROC_TASK_DIRECTORY.as_ref().map(File::metadata) else { return true };
     // The directory's link count is two plus the number of threads.
-    std::os::unix::fs::MetadataExt::nlink(&list) + OWN_THREADS_ENDED.load(Ordering::SeqCst) != started + 2
+    std::os::unix::fs::MetadataExt::nlink(&list) + OWN_THREADS_ENDED.load(Ordering::SeqCst)
+        != started + 2
 }

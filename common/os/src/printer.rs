@@ -1,6 +1,8 @@
-//! Forwards the output of executors to this process's stdout and stderr, without mixing the lines of different executors.
+//! Forwards the output of executors to this process's stdout and stderr, without mixing the lines
+//! of different executors.
 //!
-//! The printer bypasses std's lock on stdout, because a program may hold that lock while it waits for its tasks.
+//! The printer bypasses std's lock on stdout, because a program may hold that lock while it waits
+//! for its tasks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,7 +32,8 @@ pub struct Piece {
 
 type PrintJob = (Piece, Box<dyn FnOnce() + Send>);
 
-/// Prints on a separate thread, because writing to a slow pipe blocks. Dropping the printer waits until everything is printed.
+/// Prints on a separate thread, because writing to a slow pipe blocks. Dropping the printer waits
+/// until everything is printed.
 #[derive(Debug)]
 pub struct Printer(Option<(Sender<PrintJob>, JoinHandle<()>)>);
 
@@ -75,8 +78,12 @@ impl Drop for Printer {
 struct PartialLines(BTreeMap<(u64, bool), Vec<u8>>);
 
 impl PartialLines {
-    /// Buffers a piece, and returns the bytes that are ready to print: normally the lines that it completes.
-    fn add(&mut self, Piece { stream_id, is_stderr, flushes_partial_line, bytes }: Piece) -> Vec<u8> {
+    /// Buffers a piece, and returns the bytes that are ready to print: normally the lines that it
+    /// completes.
+    fn add(
+        &mut self,
+        Piece { stream_id, is_stderr, flushes_partial_line, bytes }: Piece,
+    ) -> Vec<u8> {
         let mut all = self.0.remove(&(stream_id, is_stderr)).unwrap_or_default();
         // On stderr a carriage return also ends a line, because a progress bar writes no newline.
         let end = bytes.iter().rposition(|byte| *byte == b'\n' || is_stderr && *byte == b'\r');
@@ -140,7 +147,12 @@ mod tests {
     fn unfinished_line_waits_for_its_end_while_other_streams_go_on() {
         let mut lines = PartialLines::default();
         let mut add = |stream_id, text: &str, flushes_partial_line| {
-            let piece = Piece { stream_id, is_stderr: stream_id == 3, flushes_partial_line, bytes: text.into() };
+            let piece = Piece {
+                stream_id,
+                is_stderr: stream_id == 3,
+                flushes_partial_line,
+                bytes: text.into(),
+            };
             String::from_utf8(lines.add(piece)).unwrap()
         };
         assert_eq!(add(1, "one\ntw", false), "one\n");

@@ -1,14 +1,22 @@
-//! Lowers the CPU priority of bulk work: the threads that read and write blob chunks, and CPU-bound executors.
+//! Lowers the CPU priority of bulk work: the threads that read and write blob chunks, and CPU-bound
+//! executors.
 //!
-//! Bulk work can keep hundreds of threads runnable. At equal priority, the heartbeats of a worker or coordinator on the same machine would wait behind those threads, and a leader is replaced after 0.6 s of silence. Both kinds of bulk work get the same priority, so neither starves the other. Executors whose tasks mostly wait keep their priority: they delay nobody, and would only wake later.
+//! Bulk work can keep hundreds of threads runnable. At equal priority, the heartbeats of a worker
+//! or coordinator on the same machine would wait behind those threads, and a leader is replaced
+//! after 0.6 s of silence. Both kinds of bulk work get the same priority, so neither starves the
+//! other. Executors whose tasks mostly wait keep their priority: they delay nobody, and would only
+//! wake later.
 
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_pgrp, setpriority_process};
 use rustix::thread::{CapabilitySet, capabilities, gettid};
 
-/// The same increment as the `nice` command's default, which gives a ninth of the scheduling weight. An increment of 5 is too small: the Raft leader is then replaced when 128 workers on its machine fetch a program.
+/// The same increment as the `nice` command's default, which gives a ninth of the scheduling
+/// weight. An increment of 5 is too small: the Raft leader is then replaced when 128 workers on its
+/// machine fetch a program.
 const NICE_INCREMENT: i32 = 10;
 
-/// Lowers the calling thread's priority below that of the main thread. New threads and child processes inherit the lower priority.
+/// Lowers the calling thread's priority below that of the main thread. New threads and child
+/// processes inherit the lower priority.
 pub fn lower() {
     // On Linux, each thread has its own niceness. If a sandbox refuses these calls, the priority
     // simply stays the same.

@@ -12,7 +12,8 @@ use rustix::param::{clock_ticks_per_second, page_size};
 /// A path to this process's executable, which works even after a rebuild has replaced the file.
 pub const OWN_EXECUTABLE: &str = "/proc/self/exe";
 
-/// Reads a file below `/proc`. Invalid UTF-8, which process names and paths may contain, is replaced.
+/// Reads a file below `/proc`. Invalid UTF-8, which process names and paths may contain, is
+/// replaced.
 pub(crate) fn read_text(file: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&fs::read(format!("/proc/{file}")).ok()?).into_owned())
 }
@@ -76,7 +77,8 @@ pub fn open_status_file(process: i32) -> Option<File> {
     File::open(format!("/proc/{process}/status")).ok()
 }
 
-/// Adds `by` to this process's `oom_score_adj`. To the OOM killer, each unit counts as a thousandth of the machine's memory.
+/// Adds `by` to this process's `oom_score_adj`. To the OOM killer, each unit counts as a thousandth
+/// of the machine's memory.
 pub fn raise_oom_score(by: i32) {
     let own = read_text("self/oom_score_adj").and_then(|text| text.trim().parse().ok());
     _ = fs::write("/proc/self/oom_score_adj", (own.unwrap_or(0) + by).min(1000).to_string());
@@ -130,7 +132,11 @@ impl Stat {
         let parent_pid = fields.next()?.parse().ok()?;
         let process_group = fields.next()?.parse().ok()?;
         let ticks: u64 = fields.skip(8).take(4).filter_map(|field| field.parse::<u64>().ok()).sum();
-        Some(Self { parent_pid, process_group, cpu_us: ticks * 1_000_000 / clock_ticks_per_second() })
+        Some(Self {
+            parent_pid,
+            process_group,
+            cpu_us: ticks * 1_000_000 / clock_ticks_per_second(),
+        })
     }
 }
 
@@ -141,7 +147,8 @@ pub fn private_bytes(process: i32) -> Option<u64> {
     Some(pages.next()??.saturating_sub(pages.next()??) * page_size() as u64)
 }
 
-/// Like [`private_bytes`], but a page that forked processes share is divided among them (PSS). This is slow, because the kernel walks all pages.
+/// Like [`private_bytes`], but a page that forked processes share is divided among them (PSS). This
+/// is slow, because the kernel walks all pages.
 pub fn proportional_bytes(process: i32) -> Option<u64> {
     let text = read_text(&format!("{process}/smaps_rollup"))?;
     Some(crate::machine::parse_field(&text, "Pss_Anon:")? << 10)

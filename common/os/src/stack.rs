@@ -1,6 +1,9 @@
-//! Stack traces without ptrace: the worker signals a thread of an executor, and the signal handler writes that thread's stack trace to a file.
+//! Stack traces without ptrace: the worker signals a thread of an executor, and the signal handler
+//! writes that thread's stack trace to a file.
 //!
-//! A signal may interrupt anything, including the allocator. So the handler only forks, and the child writes the trace. If the child hangs, the task is unaffected. Python installs its own handler, which writes the Python stack and then calls this module's handler.
+//! A signal may interrupt anything, including the allocator. So the handler only forks, and the
+//! child writes the trace. If the child hangs, the task is unaffected. Python installs its own
+//! handler, which writes the Python stack and then calls this module's handler.
 //!
 //! The file gets [`BEGIN_MARK`] once the stack has been captured, then the text, then [`END_MARK`].
 
@@ -21,7 +24,8 @@ use rustix::process::Pid;
 /// Requests a stack trace. A process without a handler ignores this signal.
 pub const DUMP_SIGNAL: c_int = libc::SIGWINCH;
 
-/// Requests a stack trace and then parks the thread forever, because the process is about to be killed. This is a real-time signal that libraries do not use.
+/// Requests a stack trace and then parks the thread forever, because the process is about to be
+/// killed. This is a real-time signal that libraries do not use.
 pub const FINAL_DUMP_SIGNAL: c_int = 59;
 
 pub const BEGIN_MARK: u8 = 1;
@@ -38,7 +42,8 @@ static DUMP_FILE_AND_FORMATTER: OnceLock<(File, Option<FormatStack>)> = OnceLock
 /// The process id of the latest forked child. It is reaped before the next fork.
 static LAST_CHILD_PID: AtomicI32 = AtomicI32::new(0);
 
-/// The path of an executor's stack trace file, which the worker creates beside the executor's `socket`.
+/// The path of an executor's stack trace file, which the worker creates beside the executor's
+/// `socket`.
 pub fn dump_path(socket: &Path) -> PathBuf {
     socket.with_file_name("stack")
 }
@@ -48,7 +53,9 @@ pub fn dump_path(socket: &Path) -> PathBuf {
 pub fn install_handlers(file: File, describe: Option<FormatStack>) -> RawFd {
     let (file, _) = DUMP_FILE_AND_FORMATTER.get_or_init(|| {
         for signal in [DUMP_SIGNAL, FINAL_DUMP_SIGNAL] {
-            // SAFETY: the handler has the right signature, and does nothing but system calls outside the forked child. With `libc::signal`, interrupted system calls are restarted.
+            // SAFETY: the handler has the right signature, and does nothing but system calls
+            // outside the forked child. With `libc::signal`, interrupted system calls are
+            // restarted.
             unsafe { libc::signal(signal, handle as extern "C" fn(c_int) as libc::sighandler_t) };
         }
         (file, describe)
@@ -61,7 +68,8 @@ pub fn has_handlers() -> bool {
     DUMP_FILE_AND_FORMATTER.get().is_some()
 }
 
-/// Sends `signal` to `thread`. Returns `false` if that fails, for example because `process` has no such thread.
+/// Sends `signal` to `thread`. Returns `false` if that fails, for example because `process` has no
+/// such thread.
 pub fn request_dump(process: Pid, thread: Pid, signal: c_int) -> bool {
     let [process, thread, signal] =
         [process.as_raw_pid(), thread.as_raw_pid(), signal].map(c_long::from);
@@ -97,8 +105,19 @@ fn dump_in_fork(mut file: &File, describe: FormatStack) {
         unsafe { libc::waitpid(earlier, null_mut(), libc::__WALL) };
     }
     const UNUSED_ARGUMENT: c_long = 0;
-    // SAFETY: `clone` without flags is a fork that takes none of libc's locks. The task cannot notice the child through `SIGCHLD` or `wait`. The child has its own copy of the memory, and never returns from this function.
-    let child_pid = unsafe { libc::syscall(libc::SYS_clone, UNUSED_ARGUMENT, UNUSED_ARGUMENT, UNUSED_ARGUMENT, UNUSED_ARGUMENT, UNUSED_ARGUMENT) };
+    // SAFETY: `clone` without flags is a fork that takes none of libc's locks. The task cannot
+    // notice the child through `SIGCHLD` or `wait`. The child has its own copy of the memory, and
+    // never returns from this function.
+    let child_pid = unsafe {
+        libc::syscall(
+            libc::SYS_clone,
+            UNUSED_ARGUMENT,
+            UNUSED_ARGUMENT,
+            UNUSED_ARGUMENT,
+            UNUSED_ARGUMENT,
+            UNUSED_ARGUMENT,
+        )
+    };
     if child_pid != 0 {
         return LAST_CHILD_PID.store(child_pid as i32, Ordering::Relaxed);
     }

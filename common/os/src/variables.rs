@@ -13,7 +13,8 @@ use crate::proc;
 static INHERITED_ADDRESSES: LazyLock<Range<usize>> =
     LazyLock::new(|| proc::environment_range().unwrap_or(0..0));
 
-/// Whether this environment variable describes the machine, so that a worker never takes its value from the program.
+/// Whether this environment variable describes the machine, so that a worker never takes its value
+/// from the program.
 pub fn is_machine_specific(name: &[u8]) -> bool {
     const MACHINE_SPECIFIC_NAMES: [&str; 9] = [
         "GLIBC_TUNABLES",
@@ -37,7 +38,8 @@ fn environ_entries() -> Option<impl Iterator<Item = *const libc::c_char>> {
     unsafe extern "C" {
         static mut environ: *const *const libc::c_char;
     }
-    // SAFETY: `environ` does not change meanwhile, because the contract of `set_var` forbids changes while another thread reads.
+    // SAFETY: `environ` does not change meanwhile, because the contract of `set_var` forbids
+    // changes while another thread reads.
     let mut next = unsafe { environ };
     let read = move || {
         // SAFETY: as above. The list ends with a null pointer, and `next` does not move past that.
@@ -50,7 +52,8 @@ fn environ_entries() -> Option<impl Iterator<Item = *const libc::c_char>> {
     (!next.is_null()).then(|| std::iter::from_fn(read))
 }
 
-/// The addresses of the environment strings, for detecting changes cheaply. Copying the strings would take several times as long as the rest of a `submit`.
+/// The addresses of the environment strings, for detecting changes cheaply. Copying the strings
+/// would take several times as long as the rest of a `submit`.
 ///
 /// glibc never changes or frees a string that `set_var` has made, so equal addresses mean equal
 /// variables.
@@ -68,7 +71,8 @@ pub fn assigned_count() -> usize {
         .count()
 }
 
-/// The environment variables that this process has set, even if the value stayed the same. [Machine-specific](is_machine_specific) variables are left out.
+/// The environment variables that this process has set, even if the value stayed the same.
+/// [Machine-specific](is_machine_specific) variables are left out.
 #[expect(unsafe_code, reason = "std does not tell where a variable is")]
 pub fn assigned() -> Vec<(OsString, OsString)> {
     let all: Vec<_> = environ_entries().into_iter().flatten().collect();
@@ -79,12 +83,14 @@ pub fn assigned() -> Vec<(OsString, OsString)> {
     let first = (new.len() == all.len()).then(read_inherited_environment);
     let first: Option<BTreeSet<&[u8]>> =
         first.as_ref().map(|bytes| bytes.split(|byte| *byte == 0).collect());
-    // If a process title has overwritten the inherited strings, assigned variables cannot be told from inherited ones, so none is reported.
+    // If a process title has overwritten the inherited strings, assigned variables cannot be told
+    // from inherited ones, so none is reported.
     if first.iter().flatten().any(|one| !one.is_empty() && !one.contains(&b'=')) {
         new.clear();
     }
     let split = |string: &*const libc::c_char| {
-        // SAFETY: each entry is a C string, and the contract of `set_var` forbids concurrent changes.
+        // SAFETY: each entry is a C string, and the contract of `set_var` forbids concurrent
+        // changes.
         let bytes = unsafe { CStr::from_ptr(*string) }.to_bytes();
         let (name, value) = bytes.split_at(bytes.iter().position(|byte| *byte == b'=')?);
         let is_own =
@@ -115,7 +121,8 @@ pub fn at_start(name: &str) -> Option<OsString> {
 #[expect(unsafe_code, reason = "the commands of tasks inherit the variables")]
 pub fn replace(name: &str, value: &OsStr) {
     if std::env::var_os(name).is_some() {
-        // SAFETY: no task has run yet. To change an existing variable, libc swaps a single pointer, so any thread that already runs reads either the old or the new value.
+        // SAFETY: no task has run yet. To change an existing variable, libc swaps a single pointer,
+        // so any thread that already runs reads either the old or the new value.
         unsafe { std::env::set_var(name, value) };
     }
 }

@@ -1,11 +1,13 @@
-//! A *view* is a mount namespace that shows a worker's files at other paths. The worker writes the list of mounts into a directory, and the executor process reads the list and enters the view.
+//! A *view* is a mount namespace that shows a worker's files at other paths. The worker writes the
+//! list of mounts into a directory, and the executor process reads the list and enters the view.
 //!
 //! ```text
 //! DIR/binds     for each mount: a letter for its kind, the source and the target, each ended by a zero byte
 //! DIR/view/in   where the new root is put together
 //! ```
 //!
-//! Users other than root also need a user namespace. The process keeps its user and group ids there, and gains no rights.
+//! Users other than root also need a user namespace. The process keeps its user and group ids
+//! there, and gains no rights.
 
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
@@ -22,7 +24,8 @@ use rustix::mount::{
 use rustix::process::{chroot, getegid, geteuid, pivot_root};
 use rustix::thread::{CapabilitySet, CapabilitySets, UnshareFlags, set_capabilities};
 
-/// A bind mount of `from` at `to`. The mount point must exist after the earlier mounts, with the same file type as `from`. The first mount becomes the view's root.
+/// A bind mount of `from` at `to`. The mount point must exist after the earlier mounts, with the
+/// same file type as `from`. The first mount becomes the view's root.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bind {
     pub kind: Kind,

@@ -1,6 +1,8 @@
 //! Access control: which roles may open which kinds of links.
 //!
-//! The accepting side checks these rules once per link, after reading the [`Hello`](super::handshake::Hello). A link's purpose fixes the frame kind in each direction, so later messages need no access check.
+//! The accepting side checks these rules once per link, after reading the
+//! [`Hello`](super::handshake::Hello). A link's purpose fixes the frame kind in each direction, so
+//! later messages need no access check.
 
 use core::fmt;
 
@@ -24,7 +26,8 @@ pub enum Purpose {
     Chunks,
     /// Renew the presented certificate.
     Renewal,
-    /// Exchange large arguments and results with a worker, bypassing the log. A coordinator may relay the link.
+    /// Exchange large arguments and results with a worker, bypassing the log. A coordinator may
+    /// relay the link.
     Direct,
 }
 
@@ -55,7 +58,8 @@ impl Purpose {
 
     /// Whether `opener` may open a link of this purpose to `acceptor`.
     ///
-    /// Either side of a connection may request chunks, so a client also serves chunks on connections that it has opened. Chunk links are refused only between two clients.
+    /// Either side of a connection may request chunks, so a client also serves chunks on
+    /// connections that it has opened. Chunk links are refused only between two clients.
     pub const fn allows(self, opener: Role, acceptor: Role) -> bool {
         use Role::{Admin, Client, Coordinator, Worker};
         match (self, acceptor) {

@@ -1,4 +1,5 @@
-//! The cluster's certificate authority. `allhands init DIR` creates the authority, and uses it to issue identities (a certificate with its key).
+//! The cluster's certificate authority. `allhands init DIR` creates the authority, and uses it to
+//! issue identities (a certificate with its key).
 //!
 //! ```text
 //! DIR/ca.pem        the authority's certificate, 10 years
@@ -97,7 +98,8 @@ impl Authority {
             &format!("allhands {cluster}"),
             Validity::for_days(SystemTime::now(), AUTHORITY_VALID_DAYS),
         );
-        // The path length of 1 allows one intermediate authority. Roots from the first release have 0 here, and still work because a root's path length is not checked.
+        // The path length of 1 allows one intermediate authority. Roots from the first release have
+        // 0 here, and still work because a root's path length is not checked.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate().map_err(AuthorityError::generation_failed)?;
@@ -137,10 +139,12 @@ impl Authority {
             AuthorityError::BadClusterId { path: directory.join(CLUSTER_ID_FILE), source }
         })?;
         let certificate_pem = read(CA_CERTIFICATE_FILE)?;
-        let key = KeyPair::from_pem(&read(CA_KEY_FILE)?)
-            .map_err(|source| AuthorityError::MalformedFile { path: directory.join(CA_KEY_FILE), source })?;
-        let issuer = Issuer::from_ca_cert_pem(&certificate_pem, key)
-            .map_err(|source| AuthorityError::MalformedFile { path: directory.join(CA_CERTIFICATE_FILE), source })?;
+        let key = KeyPair::from_pem(&read(CA_KEY_FILE)?).map_err(|source| {
+            AuthorityError::MalformedFile { path: directory.join(CA_KEY_FILE), source }
+        })?;
+        let issuer = Issuer::from_ca_cert_pem(&certificate_pem, key).map_err(|source| {
+            AuthorityError::MalformedFile { path: directory.join(CA_CERTIFICATE_FILE), source }
+        })?;
         Ok(Self { cluster, certificate_pem, issuer })
     }
 
@@ -210,7 +214,8 @@ pub(super) fn generate_reset_key() -> Result<[u8; 32], AuthorityError> {
     Ok(reset_key)
 }
 
-/// The parameters that all certificates share. The dates are always set, because rcgen's defaults are 1975 to 4096.
+/// The parameters that all certificates share. The dates are always set, because rcgen's defaults
+/// are 1975 to 4096.
 pub(super) fn base_params(common_name: &str, validity: Validity) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

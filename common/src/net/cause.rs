@@ -1,6 +1,9 @@
 //! Why a connection failed or ended, with one plain message for each case.
 //!
-//! QUIC reports an untrusted certificate on both sides as TLS alert 48, nested in two layers of errors. It matters which side raised the alert: if this side did, the peer's certificate is wrong, and otherwise this side's is. A dialler may learn that its certificate was rejected only after the handshake, when it opens the first link.
+//! QUIC reports an untrusted certificate on both sides as TLS alert 48, nested in two layers of
+//! errors. It matters which side raised the alert: if this side did, the peer's certificate is
+//! wrong, and otherwise this side's is. A dialler may learn that its certificate was rejected only
+//! after the handshake, when it opens the first link.
 
 use core::fmt;
 
@@ -226,7 +229,9 @@ impl Cause {
     /// The reason that the peer gave, if it closed because of a fatal error.
     pub fn fatal_error(&self) -> Option<&str> {
         match self {
-            Self::ClosedByPeer { code: PeerCloseCode::Known(CloseCode::Failed), reason } => Some(reason),
+            Self::ClosedByPeer { code: PeerCloseCode::Known(CloseCode::Failed), reason } => {
+                Some(reason)
+            }
             _ => None,
         }
     }

@@ -1,4 +1,5 @@
-//! An in-process replacement for a network link, used by the embedded cluster. Messages are moved to the peer's queue without being encoded.
+//! An in-process replacement for a network link, used by the embedded cluster. Messages are moved
+//! to the peer's queue without being encoded.
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -7,7 +8,9 @@ use crate::frame::PROTOCOL_VERSION;
 
 /// One end of a two-way channel between two event loops in one process.
 ///
-/// The channel is unbounded, like a link's send queue, because two loops that both wait for room would deadlock. The protocol's own flow control limits the arguments, outcomes and task ranges that are queued.
+/// The channel is unbounded, like a link's send queue, because two loops that both wait for room
+/// would deadlock. The protocol's own flow control limits the arguments, outcomes and task ranges
+/// that are queued.
 #[derive(Debug)]
 pub struct Channel<Out, In> {
     /// The peer sees the channel close once this sender and its clones are dropped.
@@ -23,7 +26,9 @@ impl<Out, In> Channel<Out, In> {
         (Self { outgoing, incoming }, Channel { outgoing: back, incoming: theirs })
     }
 
-    /// Calls `on_event` with [`Event::Up`], and then with each received message. Returns [`LinkDown::Ended`] when the peer closes the channel, or `None` once `on_event` returns false.
+    /// Calls `on_event` with [`Event::Up`], and then with each received message. Returns
+    /// [`LinkDown::Ended`] when the peer closes the channel, or `None` once `on_event` returns
+    /// false.
     pub async fn serve<Fut>(self, on_event: impl Fn(Event<Out, In>) -> Fut) -> Option<LinkDown>
     where
         Fut: Future<Output = bool>,

@@ -1,6 +1,10 @@
 //! Congestion control: a wrapper that hides random packet loss from quinn's Cubic.
 //!
-//! Cubic treats every lost packet as a sign of a full queue. On a link that randomly loses one packet in 200, as Wi-Fi does, Cubic uses only a tenth of the bandwidth. A full queue also delays packets, so, as in TCP Veno, rare losses without extra delay are ignored. Inside a cluster, any load multiplies the round-trip time, so the wrapper behaves like plain Cubic. Decision 32 has measurements, including quinn's BBR.
+//! Cubic treats every lost packet as a sign of a full queue. On a link that randomly loses one
+//! packet in 200, as Wi-Fi does, Cubic uses only a tenth of the bandwidth. A full queue also delays
+//! packets, so, as in TCP Veno, rare losses without extra delay are ignored. Inside a cluster, any
+//! load multiplies the round-trip time, so the wrapper behaves like plain Cubic. Decision 32 has
+//! measurements, including quinn's BBR.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -20,7 +24,8 @@ const RANDOM_LOSS_ONE_IN: u64 = 32;
 /// The largest burst of lost bytes that still counts as random loss.
 const RANDOM_LOSS_BURST_BYTES_MAX: u64 = 16 << 10;
 
-/// Slow start pauses while the queueing delay is above this limit. On a slow link, the window would otherwise grow until the queue overflows, and a third of a small upload would be resent.
+/// Slow start pauses while the queueing delay is above this limit. On a slow link, the window would
+/// otherwise grow until the queue overflows, and a third of a small upload would be resent.
 const SLOW_START_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Makes the controller of each connection.
@@ -41,7 +46,8 @@ impl ControllerFactory for LossTolerantCubicFactory {
 /// The state of the network path, as inferred from acknowledgements and losses.
 #[derive(Debug, Clone, Copy)]
 struct PathState {
-    /// Whether the round-trip time exceeds 1.5 times its minimum. With that much queued, the link stays busy even after Cubic shrinks its window.
+    /// Whether the round-trip time exceeds 1.5 times its minimum. With that much queued, the link
+    /// stays busy even after Cubic shrinks its window.
     has_queueing_delay: bool,
     /// How many more bytes may be lost before a loss counts as congestion.
     loss_allowance_bytes: u64,
@@ -50,7 +56,11 @@ struct PathState {
 
 impl PathState {
     const fn new() -> Self {
-        Self { has_queueing_delay: false, loss_allowance_bytes: RANDOM_LOSS_BURST_BYTES_MAX, was_congested: false }
+        Self {
+            has_queueing_delay: false,
+            loss_allowance_bytes: RANDOM_LOSS_BURST_BYTES_MAX,
+            was_congested: false,
+        }
     }
 
     /// Notes an acknowledgement. Returns whether the window may grow.
@@ -62,9 +72,11 @@ impl PathState {
         self.was_congested || !self.has_queueing_delay || queued < SLOW_START_DELAY_MAX
     }
 
-    /// Records a loss of `bytes`, where 0 stands for an ECN mark. Returns whether the event indicates congestion.
+    /// Records a loss of `bytes`, where 0 stands for an ECN mark. Returns whether the event
+    /// indicates congestion.
     const fn on_loss(&mut self, bytes: u64) -> bool {
-        let is_congestion = self.has_queueing_delay || bytes == 0 || bytes > self.loss_allowance_bytes;
+        let is_congestion =
+            self.has_queueing_delay || bytes == 0 || bytes > self.loss_allowance_bytes;
         self.loss_allowance_bytes = self.loss_allowance_bytes.saturating_sub(bytes);
         self.was_congested |= is_congestion;
         is_congestion

@@ -40,7 +40,8 @@ impl ConnectionInner {
 }
 
 impl Connection {
-    /// Reads the peer's identity from its certificate. Closes the connection if the identity is invalid, revoked, or from another cluster.
+    /// Reads the peer's identity from its certificate. Closes the connection if the identity is
+    /// invalid, revoked, or from another cluster.
     pub(super) fn authenticate_peer(
         quinn: quinn::Connection,
         own: &Identity,
@@ -77,7 +78,8 @@ impl Connection {
         self.0.quinn.rtt()
     }
 
-    /// The number of QUIC stream frames received, which grows whenever any link of this connection receives data.
+    /// The number of QUIC stream frames received, which grows whenever any link of this connection
+    /// receives data.
     pub fn frames_received(&self) -> u64 {
         self.0.quinn.stats().frame_rx.stream
     }
@@ -97,7 +99,8 @@ impl Connection {
         self.0.quinn.close(code.to_wire(), reason.as_bytes());
     }
 
-    /// The underlying quinn connection, for measurements. Data that is sent on it directly bypasses the links' access checks.
+    /// The underlying quinn connection, for measurements. Data that is sent on it directly bypasses
+    /// the links' access checks.
     pub fn quinn(&self) -> &quinn::Connection {
         &self.0.quinn
     }

@@ -1,6 +1,8 @@
 //! Keeps links to coordinators up by redialling, and runs the read and write loops of any link.
 //!
-//! A link's owner receives [`Event`]s and sends through an unbounded channel, so its event loop never waits for the peer. Otherwise two ends that both wait to send would deadlock. The owner must limit what it queues.
+//! A link's owner receives [`Event`]s and sends through an unbounded channel, so its event loop
+//! never waits for the peer. Otherwise two ends that both wait to send would deadlock. The owner
+//! must limit what it queues.
 
 use std::future::{Future, pending};
 use std::net::SocketAddr;
@@ -26,7 +28,8 @@ use crate::id::CoordinatorId;
 /// How long one attempt to connect may take; a live coordinator takes a few milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The initial and the maximum pause between attempts. The initial pause is short, in case the coordinator is just starting.
+/// The initial and the maximum pause between attempts. The initial pause is short, in case the
+/// coordinator is just starting.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// How long a closing link may take to send its remaining messages.
@@ -138,7 +141,8 @@ impl Dialler {
                 Err(down) => down,
             };
             let cause = chain(&down);
-            // A clean end needs no warning: a leader that steps down closes its links, but accepts new ones at once.
+            // A clean end needs no warning: a leader that steps down closes its links, but accepts
+            // new ones at once.
             let has_ended = matches!(down, LinkDown::Ended);
             if !on_event(Event::Down(down)).await {
                 return;
@@ -207,7 +211,9 @@ pub async fn connect(
     Err(failed.unwrap_or(ConnectError::NoAddress))
 }
 
-/// Reads and writes until the link ends, and returns why. Returns `None` once the owner has dropped the sender from [`Event::Up`]. If `on_event` returns false, the owner must also drop that sender.
+/// Reads and writes until the link ends, and returns why. Returns `None` once the owner has dropped
+/// the sender from [`Event::Up`]. If `on_event` returns false, the owner must also drop that
+/// sender.
 pub async fn serve<Out, In, Fut>(
     link: Link<Out, In>,
     coordinator: Option<CoordinatorId>,
@@ -229,7 +235,8 @@ where
             match receiver.recv_message().await {
                 Ok(Some(message)) => {
                     if !on_event(Event::Received(message)).await {
-                        // Stop reading without returning, so that the writer still sends the queued messages.
+                        // Stop reading without returning, so that the writer still sends the queued
+                        // messages.
                         pending::<()>().await;
                     }
                 }

@@ -1,6 +1,8 @@
 //! A process's QUIC endpoint, which accepts and dials connections.
 //!
-//! quinn's driver task runs on the tokio runtime in which the endpoint was bound. The only state that survives a crash is the identity's `reset.key`. A restarted process uses that key to send stateless resets, so peers learn at once that their connections are gone.
+//! quinn's driver task runs on the tokio runtime in which the endpoint was bound. The only state
+//! that survives a crash is the identity's `reset.key`. A restarted process uses that key to send
+//! stateless resets, so peers learn at once that their connections are gone.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
@@ -42,7 +44,8 @@ pub const BULK_SOCKETS_MAX: usize = 8;
 /// costs one packet.
 pub const HANDSHAKES_MAX: usize = 256;
 
-/// With this many handshakes in progress, a new peer must first prove that it owns its address (QUIC Retry).
+/// With this many handshakes in progress, a new peer must first prove that it owns its address
+/// (QUIC Retry).
 const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
 
 /// The limits on connection attempts that wait for [`Endpoint::accept`]: their number, and their
@@ -57,7 +60,8 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// of peers to tell.
 const STATELESS_RESET_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How long a dial waits for a response over UDP before it also tries an SSH tunnel. This is enough for a round trip to another continent.
+/// How long a dial waits for a response over UDP before it also tries an SSH tunnel. This is enough
+/// for a round trip to another continent.
 const UDP_HEAD_START: Duration = Duration::from_millis(300);
 
 /// A redial of a peer that has just responded times out after two round trips plus this margin.
@@ -88,14 +92,17 @@ pub struct ExpectedPeer<'a> {
 }
 
 impl Endpoint {
-    /// Binds `address`, where port 0 picks any free port. The endpoint authenticates with `identity`. Must be called inside a tokio runtime.
+    /// Binds `address`, where port 0 picks any free port. The endpoint authenticates with
+    /// `identity`. Must be called inside a tokio runtime.
     ///
     /// There is no way to bind without an identity: see [`net`](super).
     pub fn bind(identity: Identity, address: SocketAddr) -> Result<Self, BindError> {
         Self::bind_for(TrafficClass::Control, identity, address)
     }
 
-    /// Like [`Self::bind`], but for blob transfers. This endpoint has larger windows and a separate port, so that transfers never delay control traffic. A multi-threaded runtime gets one socket per thread on that port.
+    /// Like [`Self::bind`], but for blob transfers. This endpoint has larger windows and a separate
+    /// port, so that transfers never delay control traffic. A multi-threaded runtime gets one
+    /// socket per thread on that port.
     pub fn bind_bulk(identity: Identity, address: SocketAddr) -> Result<Self, BindError> {
         Self::bind_for(TrafficClass::Bulk, identity, address)
     }
@@ -146,7 +153,9 @@ impl Endpoint {
         .apply_config()
     }
 
-    /// Sets the idle timeout (1.5 s by default), for machines that may stall for longer, such as a busy test machine. The peer's timeout applies if it is shorter. Call this before the endpoint is used or cloned.
+    /// Sets the idle timeout (1.5 s by default), for machines that may stall for longer, such as a
+    /// busy test machine. The peer's timeout applies if it is shorter. Call this before the
+    /// endpoint is used or cloned.
     ///
     /// # Errors
     /// TLS cannot use the identity.
@@ -155,7 +164,9 @@ impl Endpoint {
         self.apply_config()
     }
 
-    /// Makes the endpoint also accept *joiners*: machines that have no certificate yet and want to [join](super::join). [`PendingConnection::establish_or_join`] tells them from peers. Call this before the endpoint is used or cloned, and never on a bulk endpoint.
+    /// Makes the endpoint also accept *joiners*: machines that have no certificate yet and want to
+    /// [join](super::join). [`PendingConnection::establish_or_join`] tells them from peers. Call
+    /// this before the endpoint is used or cloned, and never on a bulk endpoint.
     ///
     /// # Errors
     /// TLS cannot use the identity.
@@ -187,12 +198,14 @@ impl Endpoint {
         Ok(self)
     }
 
-    /// Binds any port, for dialling `targets`. The socket is dual-stack if a target may have an IPv6 address and this machine supports IPv6. Must be called inside a tokio runtime.
+    /// Binds any port, for dialling `targets`. The socket is dual-stack if a target may have an
+    /// IPv6 address and this machine supports IPv6. Must be called inside a tokio runtime.
     pub fn bind_to_dial(identity: Identity, targets: &[HostPort]) -> Result<Self, BindError> {
         Self::bind_to_dial_for(TrafficClass::Control, identity, targets)
     }
 
-    /// Like [`Self::bind_to_dial`], but for blob transfers with nodes in the same network as `targets`.
+    /// Like [`Self::bind_to_dial`], but for blob transfers with nodes in the same network as
+    /// `targets`.
     pub fn bind_bulk_to_dial(identity: Identity, targets: &[HostPort]) -> Result<Self, BindError> {
         Self::bind_to_dial_for(TrafficClass::Bulk, identity, targets)
     }
@@ -228,9 +241,12 @@ impl Endpoint {
         self.tunnel.as_ref()?.wait_for_login().await
     }
 
-    /// The SSH gateway, if the latest successful dial went through the tunnel. An open tunnel alone does not show that UDP is blocked, because dialling a dead peer also opens the tunnel.
+    /// The SSH gateway, if the latest successful dial went through the tunnel. An open tunnel alone
+    /// does not show that UDP is blocked, because dialling a dead peer also opens the tunnel.
     pub async fn gateway_in_use(&self) -> Option<Gateway> {
-        self.tunnel.as_ref().filter(|tunnel| tunnel.was_last_dial_tunnelled.load(Ordering::Relaxed))?;
+        self.tunnel
+            .as_ref()
+            .filter(|tunnel| tunnel.was_last_dial_tunnelled.load(Ordering::Relaxed))?;
         self.wait_for_tunnel().await.map(|(_, gateway)| gateway)
     }
 
@@ -239,7 +255,8 @@ impl Endpoint {
         &self,
         place: &HostPort,
     ) -> Result<Vec<SocketAddr>, ConnectError> {
-        // If the gateway has resolved this name before, ask there first: the local lookup may take seconds to fail.
+        // If the gateway has resolved this name before, ask there first: the local lookup may take
+        // seconds to fail.
         if let Some(tunnel) =
             self.tunnel.as_ref().filter(|tunnel| tunnel.has_resolved(place.name()))
         {
@@ -262,7 +279,8 @@ impl Endpoint {
     /// If there are gateways and UDP gets no response, it dials through a [tunnel](super::tunnel)
     /// too. The SSH login does not count against `deadline`.
     ///
-    /// The peer checks *our* certificate only after this function has returned. A rejection appears as an error from the first [`open_link`](super::establish_or_join::open_link).
+    /// The peer checks *our* certificate only after this function has returned. A rejection appears
+    /// as an error from the first [`open_link`](super::establish_or_join::open_link).
     pub async fn connect(
         &self,
         address: SocketAddr,
@@ -271,8 +289,9 @@ impl Endpoint {
     ) -> Result<Connection, ConnectError> {
         let direct = self.connect_over_udp(address, expected, deadline);
         let Some(tunnel) = &self.tunnel else { return direct.await };
-        let note =
-            |is_needed| move |_: &Connection| tunnel.was_last_dial_tunnelled.store(is_needed, Ordering::Relaxed);
+        let note = |is_needed| {
+            move |_: &Connection| tunnel.was_last_dial_tunnelled.store(is_needed, Ordering::Relaxed)
+        };
         let mut direct = pin!(async { direct.await.inspect(note(false)) });
         let mut tunnelled = pin!(async {
             if !tunnel.was_last_dial_tunnelled.load(Ordering::Relaxed) {
@@ -280,7 +299,9 @@ impl Endpoint {
             }
             tunnel.open().await.map_err(|cause| ConnectError::Tunnel { cause })?;
             let deadline = deadline.max(HANDSHAKE_TIMEOUT);
-            self.connect_from(&tunnel.quic_endpoint, address, expected, deadline).await.inspect(note(true))
+            self.connect_from(&tunnel.quic_endpoint, address, expected, deadline)
+                .await
+                .inspect(note(true))
         });
         // Any response decides the race, even a refusal.
         let is_unanswered = |dialled: &Result<_, _>| {
@@ -314,8 +335,12 @@ impl Endpoint {
             Err(ConnectError::Failed { source: Cause::NoResponse, .. }) => {
                 self.fresh_ports.set_needs_fresh_port(address, fresh.is_none());
             }
-            // The usual port may have failed only because the peer was down, so try that port again. Coordinators recognise each other by the usual port, and give such connections priority.
-            Ok(connection) if fresh.is_some() && self.identity.subject().role == Role::Coordinator => {
+            // The usual port may have failed only because the peer was down, so try that port
+            // again. Coordinators recognise each other by the usual port, and give such connections
+            // priority.
+            Ok(connection)
+                if fresh.is_some() && self.identity.subject().role == Role::Coordinator =>
+            {
                 let deadline = deadline.min(REDIAL_MARGIN + 2 * connection.round_trip());
                 if let Ok(better) = self.connect_from(usual, address, expected, deadline).await {
                     connection.close(CloseCode::Done, "");
@@ -381,14 +406,20 @@ impl Endpoint {
                 Ok(handshake_permit) => {
                     let identity = self.identity.clone();
                     let accepts_joiners = self.accepts_joiners;
-                    return Some(PendingConnection { incoming, identity, accepts_joiners, handshake_permit });
+                    return Some(PendingConnection {
+                        incoming,
+                        identity,
+                        accepts_joiners,
+                        handshake_permit,
+                    });
                 }
                 Err(_) => incoming.refuse(),
             }
         }
     }
 
-    /// Closes every connection with `reason`, and waits until the peers have been notified or the attempt has timed out.
+    /// Closes every connection with `reason`, and waits until the peers have been notified or the
+    /// attempt has timed out.
     pub async fn close(&self, reason: &str) {
         self.close_with_code(CloseCode::ShuttingDown, reason).await;
     }
@@ -401,7 +432,10 @@ impl Endpoint {
     async fn close_with_code(&self, code: CloseCode, reason: &str) {
         let fresh = self.fresh_ports.open_ports();
         let all = || {
-            self.sockets.all().chain(&fresh).chain(self.tunnel.as_ref().map(|tunnel| &tunnel.quic_endpoint))
+            self.sockets
+                .all()
+                .chain(&fresh)
+                .chain(self.tunnel.as_ref().map(|tunnel| &tunnel.quic_endpoint))
         };
         for one in all() {
             one.close(code.to_wire(), reason.as_bytes());
@@ -448,7 +482,8 @@ impl PendingConnection {
         }
     }
 
-    /// Like [`Self::establish`], but also accepts a machine that has no certificate and wants to join.
+    /// Like [`Self::establish`], but also accepts a machine that has no certificate and wants to
+    /// join.
     pub async fn establish_or_join(self) -> Result<AcceptedConnection, AcceptError> {
         let address = self.incoming.remote_address();
         let quinn = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.incoming)
@@ -456,7 +491,10 @@ impl PendingConnection {
             .map_err(|_| AcceptError::Failed { address, source: Cause::Unresponsive })?
             .map_err(|error| AcceptError::Failed { address, source: Cause::from_error(&error) })?;
         if is_joiner(&quinn) {
-            return Ok(AcceptedConnection::Joiner(JoinerConnection::new(quinn, self.handshake_permit)));
+            return Ok(AcceptedConnection::Joiner(JoinerConnection::new(
+                quinn,
+                self.handshake_permit,
+            )));
         }
         drop(self.handshake_permit);
         let connection = Connection::authenticate_peer(quinn, &self.identity)

@@ -127,7 +127,8 @@ pub async fn open_link<Out: Message, In: Message>(
 /// Waits for the next stream that the peer opens, reads its [`Hello`] and refuses what is not
 /// allowed. Returns `None` once the connection has been closed gracefully.
 ///
-/// Not cancel-safe: run this in a dedicated loop for each connection. An error affects only one stream, unless [`AcceptLinkError::connection_is_gone`] says otherwise.
+/// Not cancel-safe: run this in a dedicated loop for each connection. An error affects only one
+/// stream, unless [`AcceptLinkError::connection_is_gone`] says otherwise.
 pub async fn accept_link(connection: &Connection) -> Result<Option<IncomingLink>, AcceptLinkError> {
     let peer = connection.peer_label();
     let (send, receive) = match connection.quinn().accept_bi().await {
@@ -186,21 +187,27 @@ impl IncomingLink {
         &self.hello
     }
 
-    /// Accepts the link by sending [`Welcome`]. `Out` and `In` must be the message types that the accepting side sends and receives for the link's purpose.
+    /// Accepts the link by sending [`Welcome`]. `Out` and `In` must be the message types that the
+    /// accepting side sends and receives for the link's purpose.
     pub async fn accept<Out: Message, In: Message>(
         mut self,
         build_version: &str,
     ) -> Result<Link<Out, In>, AcceptLinkError> {
         let purpose = self.hello.purpose;
         if purpose.frame_kinds() != (In::KIND, Out::KIND) {
-            return Err(AcceptLinkError::WrongFrameKinds { purpose, out: Out::KIND, back: In::KIND });
+            return Err(AcceptLinkError::WrongFrameKinds {
+                purpose,
+                out: Out::KIND,
+                back: In::KIND,
+            });
         }
         self.writer.enqueue(&Welcome { build_version: build_version.to_owned() }, Bytes::new())?;
         self.writer.flush().await?;
         Ok(Link::new(self.writer, self.reader))
     }
 
-    /// Refuses the link for a reason beyond the access checks, such as overload. Returns an error for the caller to log.
+    /// Refuses the link for a reason beyond the access checks, such as overload. Returns an error
+    /// for the caller to log.
     pub async fn refuse(self, reason: Refusal) -> AcceptLinkError {
         refuse(self.writer, &self.connection, reason).await
     }
@@ -208,7 +215,11 @@ impl IncomingLink {
 
 /// Sends the refusal, waits for its acknowledgement or the deadline, and returns the error for the
 /// log.
-async fn refuse(mut writer: FrameWriter, connection: &Connection, reason: Refusal) -> AcceptLinkError {
+async fn refuse(
+    mut writer: FrameWriter,
+    connection: &Connection,
+    reason: Refusal,
+) -> AcceptLinkError {
     let peer = connection.peer_label().clone();
     let send_refusal = async {
         writer.enqueue(&Refused { reason: reason.clone() }, Bytes::new())?;

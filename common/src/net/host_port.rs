@@ -15,7 +15,9 @@ mod listing;
 use listing::AddressCommand;
 pub use listing::parse_exec_command;
 
-/// The environment variable that locates the coordinators. It holds a list (`HOST:PORT,HOST:PORT,…`), a command that prints the list (`exec:COMMAND`), or a cluster's directory.
+/// The environment variable that locates the coordinators. It holds a list
+/// (`HOST:PORT,HOST:PORT,…`), a command that prints the list (`exec:COMMAND`), or a cluster's
+/// directory.
 pub const CLUSTER_VARIABLE: &str = "ALLHANDS_CLUSTER";
 /// The environment variable for the directory that holds this process's certificate and key.
 pub const IDENTITY_VARIABLE: &str = "ALLHANDS_IDENTITY";
@@ -23,7 +25,8 @@ pub const IDENTITY_VARIABLE: &str = "ALLHANDS_IDENTITY";
 pub const CACHE_VARIABLE: &str = "ALLHANDS_CACHE";
 /// The file with the coordinators' addresses in a cluster's directory.
 pub const ADDRESSES_FILE: &str = "cluster";
-/// The name of the identity (certificate and key) that programs use, and of its subdirectory in a cluster's directory.
+/// The name of the identity (certificate and key) that programs use, and of its subdirectory in a
+/// cluster's directory.
 pub const CLIENT_IDENTITY: &str = "client";
 /// The name of the operator's identity, and of its subdirectory in a cluster's directory.
 pub const ADMIN_IDENTITY: &str = "admin";
@@ -38,7 +41,8 @@ pub struct HostPort {
     name: String,
     /// The last resolved addresses. They keep a cluster working while its name server is down.
     last_resolved: Arc<Mutex<Vec<SocketAddr>>>,
-    /// If the address came from `exec:COMMAND`: the list that the command prints, and this address's index in the list.
+    /// If the address came from `exec:COMMAND`: the list that the command prints, and this
+    /// address's index in the list.
     command_listing: Option<(Arc<AddressCommand>, usize)>,
 }
 
@@ -70,7 +74,9 @@ pub fn cache_directory() -> PathBuf {
     named(CACHE_VARIABLE).unwrap_or_else(directory)
 }
 
-/// Finds the certificate and key for programs in a cluster's directory. They are normally in the subdirectory [`CLIENT_IDENTITY`]. They may also be in `directory` itself, because a Kubernetes Secret has no subdirectories.
+/// Finds the certificate and key for programs in a cluster's directory. They are normally in the
+/// subdirectory [`CLIENT_IDENTITY`]. They may also be in `directory` itself, because a Kubernetes
+/// Secret has no subdirectories.
 pub fn client_identity_path(directory: &Path) -> PathBuf {
     let subdirectory = directory.join(CLIENT_IDENTITY);
     if !subdirectory.exists() && directory.join("cert.pem").exists() {
@@ -131,7 +137,8 @@ fn split_list(list: &str) -> Result<Vec<&str>, HostPortError> {
     if names.is_empty() { Err(HostPortError::EmptyList) } else { Ok(names) }
 }
 
-/// Like [`parse`], but at least one name must resolve, so that interactive programs fail early. May block.
+/// Like [`parse`], but at least one name must resolve, so that interactive programs fail early. May
+/// block.
 ///
 /// # Errors
 /// As [`parse`], or no name resolves.
@@ -221,7 +228,8 @@ impl HostPort {
         *self.last_resolved.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
     }
 
-    /// Whether dialling this address may need an IPv6 socket. Only a fixed IPv4 literal rules that out.
+    /// Whether dialling this address may need an IPv6 socket. Only a fixed IPv4 literal rules that
+    /// out.
     pub(super) fn may_be_ipv6(&self) -> bool {
         self.command_listing.is_some() || self.name.parse::<SocketAddrV4>().is_err()
     }

@@ -1,4 +1,5 @@
-//! This process's TLS identity. It is stored in a self-contained directory that can be copied to a machine.
+//! This process's TLS identity. It is stored in a self-contained directory that can be copied to a
+//! machine.
 //!
 //! ```text
 //! NAME/cert.pem    certificate: cluster, role, name, dates
@@ -9,7 +10,9 @@
 //!
 //! A coordinator's directory has two more files; see [`issuing`](super::issuing).
 //!
-//! [`Identity::load`] checks everything that can be checked without a peer, so that wrong, expired or mismatched files fail at start-up and not at the first connection. The certificate is reread for each handshake, so a new certificate takes effect without a restart.
+//! [`Identity::load`] checks everything that can be checked without a peer, so that wrong, expired
+//! or mismatched files fail at start-up and not at the first connection. The certificate is reread
+//! for each handshake, so a new certificate takes effect without a restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -90,7 +93,8 @@ impl Identity {
         let chain = CertificateDer::pem_slice_iter(chain_pem).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| general(&error))?;
         let (leaf, above) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-        let verifier = tls::client_cert_verifier(self.ca_certificate()).map_err(|error| general(&error))?;
+        let verifier =
+            tls::client_cert_verifier(self.ca_certificate()).map_err(|error| general(&error))?;
         verifier.verify_client_cert(leaf, above, unix_time(now)).map(|_| ())
     }
 
@@ -104,7 +108,8 @@ impl Identity {
         &self.0.subject
     }
 
-    /// Adds revoked names for the rest of this process's life. All endpoints with this identity close and refuse connections with those peers.
+    /// Adds revoked names for the rest of this process's life. All endpoints with this identity
+    /// close and refuse connections with those peers.
     pub fn add_revocations(&self, revoked: impl IntoIterator<Item = RevokedName>) {
         self.0.revocations.add(revoked);
     }
@@ -149,19 +154,24 @@ impl IdentityInner {
         let chain = CertificateDer::pem_slice_iter(&files.cert_pem)
             .collect::<Result<Vec<_>, _>>()
             .map_err(|source| IdentityError::NotPem { path: path_of(files::CERT_FILE), source })?;
-        let leaf =
-            chain.first().ok_or_else(|| IdentityError::NoCertificate { path: path_of(files::CERT_FILE) })?;
+        let leaf = chain
+            .first()
+            .ok_or_else(|| IdentityError::NoCertificate { path: path_of(files::CERT_FILE) })?;
         let key = PrivateKeyDer::from_pem_slice(&files.key_pem)
             .map_err(|source| IdentityError::NotPem { path: path_of(files::KEY_FILE), source })?;
         let ca_certificate = CertificateDer::from_pem_slice(&files.ca_pem)
             .map_err(|source| IdentityError::NotPem { path: path_of(files::CA_FILE), source })?;
-        let subject = PeerIdentity::from_certificate(leaf)
-            .map_err(|source| IdentityError::NotAllhands { path: path_of(files::CERT_FILE), source })?;
+        let subject = PeerIdentity::from_certificate(leaf).map_err(|source| {
+            IdentityError::NotAllhands { path: path_of(files::CERT_FILE), source }
+        })?;
 
         check_dates(&path_of(files::CERT_FILE), leaf, now)?;
         check_dates(&path_of(files::CA_FILE), &ca_certificate, now)?;
         tls::client_cert_verifier(&ca_certificate)
-            .map_err(|source| IdentityError::BadAuthority { path: path_of(files::CA_FILE), source })?
+            .map_err(|source| IdentityError::BadAuthority {
+                path: path_of(files::CA_FILE),
+                source,
+            })?
             .verify_client_cert(leaf, &chain[1..], unix_time(now))
             .map_err(|source| match source {
                 rustls::Error::InvalidCertificate(
@@ -170,14 +180,14 @@ impl IdentityInner {
                 source => IdentityError::Invalid { path: path_of(files::CERT_FILE), source },
             })?;
         let certified =
-            CertifiedKey::from_der(chain, key, &tls::crypto_provider()).map_err(
-                |source| match source {
+            CertifiedKey::from_der(chain, key, &tls::crypto_provider()).map_err(|source| {
+                match source {
                     rustls::Error::InconsistentKeys(_) => {
                         IdentityError::KeyMismatch { place: files.directory.clone() }
                     }
                     source => IdentityError::Invalid { path: path_of(files::KEY_FILE), source },
-                },
-            )?;
+                }
+            })?;
         let current = CurrentCertificate {
             cert_pem: files.cert_pem.clone(),
             certified_key: Arc::new(certified),
@@ -204,7 +214,8 @@ impl IdentityInner {
             Ok(_) | Err(_) => return Ok(None),
         }
         let new = Self::verify(&IdentityFiles::load(&self.directory)?, SystemTime::now())?;
-        let is_same = new.ca_certificate == self.ca_certificate && new.subject.has_same_holder(&self.subject);
+        let is_same =
+            new.ca_certificate == self.ca_certificate && new.subject.has_same_holder(&self.subject);
         let another = || IdentityError::IdentityChanged {
             place: self.directory.clone(),
             found: new.subject.to_string(),
@@ -240,7 +251,8 @@ impl IdentityInner {
     }
 }
 
-/// Checks a certificate's validity period. rustls checks only the leaf's dates, never the root's, and gives less specific errors.
+/// Checks a certificate's validity period. rustls checks only the leaf's dates, never the root's,
+/// and gives less specific errors.
 fn check_dates(
     path: &Path,
     certificate: &CertificateDer<'_>,

@@ -1,4 +1,6 @@
-//! The intermediate certificate authority, which signs for machines that join with a token. It lets the root's key stay offline. Each coordinator has the intermediate's key, which can certify only workers and clients.
+//! The intermediate certificate authority, which signs for machines that join with a token. It lets
+//! the root's key stay offline. Each coordinator has the intermediate's key, which can certify only
+//! workers and clients.
 //!
 //! ```text
 //! issuer.pem    its certificate, by the root: limited to the host names of these roles
@@ -28,7 +30,8 @@ const ISSUER_KEY_FILE: &str = "issuer.key";
 /// The extra files in a coordinator's identity directory.
 pub const ISSUER_FILES: [&str; 2] = [ISSUER_CERT_FILE, ISSUER_KEY_FILE];
 
-/// The file with the id of the standing token: a join token that admits any number of workers from the cluster's start.
+/// The file with the id of the standing token: a join token that admits any number of workers from
+/// the cluster's start.
 pub const TOKEN_ID_FILE: &str = "token-id";
 
 /// The intermediate authority, with its private key.
@@ -100,7 +103,8 @@ impl IntermediateAuthority {
         Ok(())
     }
 
-    /// Loads the intermediate authority from a coordinator's identity directory, if present. Signs a trial certificate to check that the cluster trusts this authority.
+    /// Loads the intermediate authority from a coordinator's identity directory, if present. Signs
+    /// a trial certificate to check that the cluster trusts this authority.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
     pub fn load(directory: &Path, identity: &Identity) -> Result<Option<Self>, AuthorityError> {
         let read = |name: &str| {
@@ -115,8 +119,9 @@ impl IntermediateAuthority {
             }
             read => read?,
         };
-        let key = KeyPair::from_pem(&read(ISSUER_KEY_FILE)?)
-            .map_err(|source| AuthorityError::MalformedFile { path: directory.join(ISSUER_KEY_FILE), source })?;
+        let key = KeyPair::from_pem(&read(ISSUER_KEY_FILE)?).map_err(|source| {
+            AuthorityError::MalformedFile { path: directory.join(ISSUER_KEY_FILE), source }
+        })?;
         let issuer = Issuer::from_ca_cert_pem(&certificate_pem, key).map_err(|source| {
             AuthorityError::MalformedFile { path: directory.join(ISSUER_CERT_FILE), source }
         })?;
@@ -149,7 +154,8 @@ impl IntermediateAuthority {
         self.standing_token == Some(token)
     }
 
-    /// Issues a certificate for the public key in a signing request. Everything else in the request is ignored.
+    /// Issues a certificate for the public key in a signing request. Everything else in the request
+    /// is ignored.
     pub fn certify(
         &self,
         request: &[u8],

@@ -1,4 +1,5 @@
-//! Joining a cluster: a new machine (the *joiner*) presents a token to a coordinator, and gets a certificate.
+//! Joining a cluster: a new machine (the *joiner*) presents a token to a coordinator, and gets a
+//! certificate.
 //!
 //! ```text
 //! token    SECRET.HASH: what it is worth, and the hash of the authority's certificate
@@ -7,7 +8,9 @@
 //!        ── secret, name, a request for its new key ──►
 //!        ◄── a certificate, or why not ──
 //! ```
-//! The private key never leaves the joiner, and the token's secret is sent only to a verified coordinator. A join request is the only message that a coordinator accepts without a certificate.
+//! The private key never leaves the joiner, and the token's secret is sent only to a verified
+//! coordinator. A join request is the only message that a coordinator accepts without a
+//! certificate.
 
 use core::fmt;
 use core::str::FromStr;
@@ -61,7 +64,8 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// Generates a token for the cluster of `identity`. The token must still be registered with the cluster.
+    /// Generates a token for the cluster of `identity`. The token must still be registered with the
+    /// cluster.
     pub fn generate(identity: &Identity) -> io::Result<Self> {
         let authority_hash = tls::hash_certificate(identity.ca_certificate());
         Ok(Self { secret: TokenSecret(random::bytes()?), authority_hash })
@@ -200,7 +204,8 @@ const fn frame_bytes_max(kind: Kind) -> usize {
     HEADER_BYTES + kind.head_bytes_max() as usize
 }
 
-/// A coordinator's connection from a machine without a certificate. The machine can request one certificate and do nothing else.
+/// A coordinator's connection from a machine without a certificate. The machine can request one
+/// certificate and do nothing else.
 #[derive(Debug)]
 pub struct JoinerConnection {
     connection: quinn::Connection,
@@ -259,7 +264,8 @@ impl Drop for JoinerConnection {
 pub struct JoinClient {
     pub token: JoinToken,
     pub role: Role,
-    /// The certificate name to request. If the token was created for a specific name, that name is used instead.
+    /// The certificate name to request. If the token was created for a specific name, that name is
+    /// used instead.
     pub name: String,
 }
 
@@ -360,10 +366,12 @@ impl JoinClient {
         decode(&receive.read_to_end(frame_bytes_max(Kind::JoinReply)).await?)
     }
 
-    /// Checks the root certificate against the hash in the token, because this machine will trust that certificate from now on.
+    /// Checks the root certificate against the hash in the token, because this machine will trust
+    /// that certificate from now on.
     fn check_authority(&self, authority_pem: &[u8]) -> Result<(), JoinError> {
         let authority = CertificateDer::from_pem_slice(authority_pem);
-        let is_expected = authority.is_ok_and(|one| tls::hash_certificate(&one) == self.token.authority_hash);
+        let is_expected =
+            authority.is_ok_and(|one| tls::hash_certificate(&one) == self.token.authority_hash);
         if is_expected { Ok(()) } else { Err(JoinError::OtherAuthority) }
     }
 }

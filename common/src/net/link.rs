@@ -1,8 +1,11 @@
 //! A link: frames of one message type in each direction, in order, over a QUIC stream.
 //!
-//! Every method is cancel-safe, so both halves can be used in a `select!`. After a cancelled `recv` or `flush`, the next call resumes the work. A cancelled `feed` has queued either the whole frame or nothing.
+//! Every method is cancel-safe, so both halves can be used in a `select!`. After a cancelled `recv`
+//! or `flush`, the next call resumes the work. A cancelled `feed` has queued either the whole frame
+//! or nothing.
 //!
-//! If a sender is dropped without [`LinkSender::finish`], the peer gets an error instead of a clean end, because frames may be missing.
+//! If a sender is dropped without [`LinkSender::finish`], the peer gets an error instead of a clean
+//! end, because frames may be missing.
 
 use std::marker::PhantomData;
 
@@ -54,7 +57,8 @@ impl<Out: Message, In: Message> Link<Out, In> {
         newest_version().min(self.receiver.reader.peer_version())
     }
 
-    /// Splits the link, so that sending and receiving can run in separate tasks or arms of a `select!`.
+    /// Splits the link, so that sending and receiving can run in separate tasks or arms of a
+    /// `select!`.
     pub fn split(self) -> (LinkSender<Out>, LinkReceiver<In>) {
         (self.sender, self.receiver)
     }
@@ -76,7 +80,8 @@ impl<Out: Message, In: Message> Link<Out, In> {
 }
 
 impl<Out: Message> LinkSender<Out> {
-    /// Queues one frame until the next [`Self::flush`], so that small frames can share a packet. Waits only if more than 1 MiB is already queued.
+    /// Queues one frame until the next [`Self::flush`], so that small frames can share a packet.
+    /// Waits only if more than 1 MiB is already queued.
     pub async fn feed(&mut self, message: Out, bulk: Bytes) -> Result<(), LinkError> {
         self.writer.flush_if_full().await?;
         self.writer.enqueue(&message, bulk)

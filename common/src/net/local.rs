@@ -6,9 +6,12 @@ use std::panic::resume_unwind;
 
 use tokio::runtime::{Builder, LocalOptions};
 
-/// Runs `future` to completion on this thread. The future may start further tasks with `spawn_local`.
+/// Runs `future` to completion on this thread. The future may start further tasks with
+/// `spawn_local`.
 ///
-/// The future is spawned as a task for speed. Directly under `block_on` or in a `LocalSet`, each wake-up would cost a write to the runtime's eventfd and another turn of the event loop. A call on an embedded cluster causes several wake-ups.
+/// The future is spawned as a task for speed. Directly under `block_on` or in a `LocalSet`, each
+/// wake-up would cost a write to the runtime's eventfd and another turn of the event loop. A call
+/// on an embedded cluster causes several wake-ups.
 ///
 /// # Errors
 /// The runtime cannot be created, most likely for lack of descriptors.

@@ -71,7 +71,9 @@ impl PeerIdentity {
     }
 
     /// As [`Self::from_certificate`], for the other side of a QUIC connection.
-    pub(super) fn from_connection(connection: &quinn::Connection) -> Result<Self, PeerIdentityError> {
+    pub(super) fn from_connection(
+        connection: &quinn::Connection,
+    ) -> Result<Self, PeerIdentityError> {
         let chain = connection
             .peer_identity()
             .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok())
@@ -95,7 +97,9 @@ pub(super) fn role_uri(cluster: ClusterId, role: Role, name: &str) -> String {
     format!("{ROLE_URI_SCHEME}{cluster}/role/{role}/{name}")
 }
 
-/// The DNS name in a certificate, which a dialler uses as the TLS server name. The name contains the role and cluster but not the machine, so addresses may change. To check the machine, compare [`PeerIdentity::name`].
+/// The DNS name in a certificate, which a dialler uses as the TLS server name. The name contains
+/// the role and cluster but not the machine, so addresses may change. To check the machine, compare
+/// [`PeerIdentity::name`].
 pub(super) fn host_name(cluster: ClusterId, role: Role) -> String {
     format!("{role}.{cluster}.allhands")
 }

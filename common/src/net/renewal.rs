@@ -1,4 +1,5 @@
-//! Renews a worker's certificate before it expires. Any coordinator with the intermediate authority's key can sign the new certificate.
+//! Renews a worker's certificate before it expires. Any coordinator with the intermediate
+//! authority's key can sign the new certificate.
 //!
 //! The key stays the same, and so does the serial number, which is a hash of the key. So the
 //! cluster need not record the renewal, and revoking the old certificate revokes the new one too.

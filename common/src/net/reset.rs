@@ -46,7 +46,8 @@ pub(super) struct RandomConnectionIds(pub(super) &'static dyn SecureRandom);
 impl ConnectionIdGenerator for RandomConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut bytes = [0; CONNECTION_ID_BYTES];
-        // A failure is harmless here: TLS uses the same random source, so the handshake would fail too.
+        // A failure is harmless here: TLS uses the same random source, so the handshake would fail
+        // too.
         let filled = self.0.fill(&mut bytes);
         debug_assert!(filled.is_ok(), "the system has no entropy");
         ConnectionId::new(&bytes)

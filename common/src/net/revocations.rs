@@ -13,7 +13,8 @@ pub(super) struct Revocations(Mutex<RevocationState>);
 
 #[derive(Debug, Default)]
 struct RevocationState {
-    /// The revoked names. If a name was reissued after its revocation, the value is the serial of the new, valid certificate.
+    /// The revoked names. If a name was reissued after its revocation, the value is the serial of
+    /// the new, valid certificate.
     revoked_names: BTreeMap<String, Option<Serial>>,
     /// All open connections, and some closed ones that were not yet pruned.
     connections: Vec<Weak<ConnectionInner>>,
@@ -32,8 +33,12 @@ impl RevocationState {
 }
 
 impl Revocations {
-    /// Tracks a connection, so that a later revocation can close it. If the peer is already revoked, closes the connection and fails.
-    pub(super) fn check_and_track(&self, connection: &Arc<ConnectionInner>) -> Result<(), PeerIdentityError> {
+    /// Tracks a connection, so that a later revocation can close it. If the peer is already
+    /// revoked, closes the connection and fails.
+    pub(super) fn check_and_track(
+        &self,
+        connection: &Arc<ConnectionInner>,
+    ) -> Result<(), PeerIdentityError> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.check(connection.peer()).inspect_err(|error| connection.refuse(error))?;
         // Prune only when the vector is full, so the cost is amortised.
@@ -44,7 +49,8 @@ impl Revocations {
         Ok(())
     }
 
-    /// Whether the name has been revoked. A certificate that was reissued for the name afterwards may still be valid.
+    /// Whether the name has been revoked. A certificate that was reissued for the name afterwards
+    /// may still be valid.
     pub(super) fn is_revoked(&self, name: &str) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).revoked_names.contains_key(name)
     }

@@ -1,6 +1,8 @@
-//! Tracks which coordinators a worker or program should have links to: the addresses given at start-up, and coordinators that join later.
+//! Tracks which coordinators a worker or program should have links to: the addresses given at
+//! start-up, and coordinators that join later.
 //!
-//! A coordinator's id is known only once its link is up. So a link to an address from the membership list may turn out to duplicate another link, and is then ended.
+//! A coordinator's id is known only once its link is up. So a link to an address from the
+//! membership list may turn out to duplicate another link, and is then ended.
 
 use super::host_port::HostPort;
 use crate::id::{CoordinatorId, LogIndex, Term};
@@ -10,7 +12,8 @@ use crate::wire::members::Members;
 #[derive(Debug)]
 pub struct Roster {
     links: Vec<RosterLink>,
-    /// How many links were configured at start-up. They come first in `links`, and are never ended as duplicates.
+    /// How many links were configured at start-up. They come first in `links`, and are never ended
+    /// as duplicates.
     initial_link_count: usize,
     /// The log position of the membership list that was applied last.
     members_version: Option<(Term, LogIndex)>,
@@ -59,8 +62,10 @@ impl Roster {
     pub fn record_coordinator(&mut self, link: usize, coordinator: CoordinatorId) -> Option<usize> {
         self.links.get_mut(link)?.coordinator = Some(coordinator);
         let same = |(_, entry): &(usize, &RosterLink)| entry.coordinator == Some(coordinator);
-        let theirs: Vec<usize> = self.active_links().filter(same).map(|(number, _)| number).collect();
-        let duplicate = theirs.into_iter().skip(1).find(|number| *number >= self.initial_link_count)?;
+        let theirs: Vec<usize> =
+            self.active_links().filter(same).map(|(number, _)| number).collect();
+        let duplicate =
+            theirs.into_iter().skip(1).find(|number| *number >= self.initial_link_count)?;
         self.links[duplicate].has_ended = true;
         Some(duplicate)
     }
@@ -73,14 +78,17 @@ impl Roster {
         self.members_version = Some(members.log_position);
         let is_gone =
             |entry: &RosterLink| entry.coordinator.is_some_and(|id| members.get(id).is_none());
-        let gone = self.active_links().filter(|(_, entry)| is_gone(entry)).map(|(number, _)| number);
+        let gone =
+            self.active_links().filter(|(_, entry)| is_gone(entry)).map(|(number, _)| number);
         let mut changes = RosterChanges { removed: gone.collect(), added: Vec::new() };
         for number in &changes.removed {
             self.links[*number].has_ended = true;
         }
         for member in &members.coordinators {
             let leads_there = |entry: &RosterLink| {
-                entry.coordinator.map_or(entry.address == member.address, |id| id == member.coordinator)
+                entry
+                    .coordinator
+                    .map_or(entry.address == member.address, |id| id == member.coordinator)
             };
             if self.active_links().any(|(_, entry)| leads_there(entry)) {
                 continue;
@@ -119,7 +127,10 @@ mod tests {
             address: (*place).to_owned(),
             is_voter: true,
         };
-        Members { log_position: (Term(1), LogIndex(since)), coordinators: all.iter().map(member).collect() }
+        Members {
+            log_position: (Term(1), LogIndex(since)),
+            coordinators: all.iter().map(member).collect(),
+        }
     }
 
     fn numbers(turnover: &RosterChanges) -> (Vec<usize>, &[usize]) {

@@ -1,10 +1,15 @@
 //! The TLS configuration: TLS 1.3 only, with mutual authentication against the cluster's CA.
 //!
-//! Session resumption and 0-RTT are disabled. A resumed session would skip the checks for expired and revoked certificates, and 0-RTT data can be replayed. Do not use quinn's `ServerConfig::with_single_cert`: it requires no client certificate, and enables 0-RTT.
+//! Session resumption and 0-RTT are disabled. A resumed session would skip the checks for expired
+//! and revoked certificates, and 0-RTT data can be replayed. Do not use quinn's
+//! `ServerConfig::with_single_cert`: it requires no client certificate, and enables 0-RTT.
 //!
-//! Each handshake fetches the identity's current certificate, because the certificate may be renewed while the process runs.
+//! Each handshake fetches the identity's current certificate, because the certificate may be
+//! renewed while the process runs.
 //!
-//! A server may also accept *joiners*: machines that want to [join](crate::net::join) and have no certificate yet. Joiners use a separate ALPN name. The server sends them the CA's certificate, of which they know only the hash.
+//! A server may also accept *joiners*: machines that want to [join](crate::net::join) and have no
+//! certificate yet. Joiners use a separate ALPN name. The server sends them the CA's certificate,
+//! of which they know only the hash.
 
 use std::sync::Arc;
 
@@ -26,7 +31,8 @@ use super::identity::Identity;
 use super::peer::{PeerIdentity, host_name};
 use crate::id::AuthorityHash;
 
-/// The ALPN name for normal connections. It is the same for all protocol versions: the version is in each frame's header, so that a mismatch can be reported with both numbers.
+/// The ALPN name for normal connections. It is the same for all protocol versions: the version is
+/// in each frame's header, so that a mismatch can be reported with both numbers.
 pub(super) const ALPN: &[u8] = b"allhands/1";
 
 /// The application protocol for joining.
@@ -77,12 +83,15 @@ pub(super) fn server(identity: &Identity) -> Result<QuicServerConfig, TlsError> 
     quic_server(client_cert_verifier(identity.ca_certificate())?, identity, &[ALPN])
 }
 
-/// A server configuration that also accepts machines without a certificate, so that they can join. A peer that negotiates [`ALPN`] still needs a certificate to get a [`Connection`](super::connection::Connection).
+/// A server configuration that also accepts machines without a certificate, so that they can join.
+/// A peer that negotiates [`ALPN`] still needs a certificate to get a
+/// [`Connection`](super::connection::Connection).
 pub(super) fn server_with_joiners(identity: &Identity) -> Result<QuicServerConfig, TlsError> {
     quic_server(optional_cert_verifier(identity)?, identity, &[ALPN, JOIN_ALPN])
 }
 
-/// A server configuration for browsers, over TCP. A client certificate is optional. The server presents `custom_certificate` if given, and otherwise the identity's certificate.
+/// A server configuration for browsers, over TCP. A client certificate is optional. The server
+/// presents `custom_certificate` if given, and otherwise the identity's certificate.
 ///
 /// # Errors
 /// The key does not match the certificate.
@@ -94,17 +103,22 @@ pub fn https_server(
         None => Arc::new(IdentityResolver(identity.clone())),
         Some((chain, key)) => {
             let certified = CertifiedKey::from_der(chain, key, &crypto_provider());
-            Arc::new(SingleCertAndKey::from(certified.map_err(|source| TlsError::UnusableKey { source })?))
+            Arc::new(SingleCertAndKey::from(
+                certified.map_err(|source| TlsError::UnusableKey { source })?,
+            ))
         }
     };
     server_config(optional_cert_verifier(identity)?, resolver, &[b"http/1.1"])
 }
 
 fn optional_cert_verifier(identity: &Identity) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    WebPkiClientVerifier::builder_with_provider(root_store(identity.ca_certificate())?, crypto_provider())
-        .allow_unauthenticated()
-        .build()
-        .map_err(|source| TlsError::Verifier { source })
+    WebPkiClientVerifier::builder_with_provider(
+        root_store(identity.ca_certificate())?,
+        crypto_provider(),
+    )
+    .allow_unauthenticated()
+    .build()
+    .map_err(|source| TlsError::Verifier { source })
 }
 
 /// Presents an identity's current certificate.
@@ -169,7 +183,8 @@ pub(super) fn client(identity: &Identity) -> Result<QuicClientConfig, TlsError> 
     QuicClientConfig::try_from(config).map_err(|source| TlsError::MissingCipherSuite { source })
 }
 
-/// A client configuration for a joining machine, which has no certificate and knows only the hash of the CA's certificate.
+/// A client configuration for a joining machine, which has no certificate and knows only the hash
+/// of the CA's certificate.
 pub(super) fn joiner_client(authority_hash: AuthorityHash) -> Result<QuicClientConfig, TlsError> {
     let pinned = PinnedAuthorityVerifier { authority_hash, provider: crypto_provider() };
     let mut config = rustls::ClientConfig::builder_with_provider(crypto_provider())
@@ -203,7 +218,8 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let unknown = || rustls::Error::from(CertificateError::UnknownIssuer);
         let mut above = intermediates.iter();
-        let authority = above.find(|one| hash_certificate(one) == self.authority_hash).ok_or_else(unknown)?;
+        let authority =
+            above.find(|one| hash_certificate(one) == self.authority_hash).ok_or_else(unknown)?;
         let own = PeerIdentity::from_certificate(end_entity).map_err(|_| unknown())?;
         let name = ServerName::try_from(host_name(own.cluster, Role::Coordinator));
         let roots = root_store(&authority.clone().into_owned()).map_err(|_| unknown())?;

@@ -1,6 +1,8 @@
 //! The QUIC transport settings, with the reasons for their values.
 //!
-//! The table is from `tests/net/figures.rs`, on loopback with 2 vCPUs shared with other builds. Each cell is the range over three runs. The first three columns echo 4 MiB payloads through one link, and "small" echoes 100,000 frames of 17 bytes.
+//! The table is from `tests/net/figures.rs`, on loopback with 2 vCPUs shared with other builds.
+//! Each cell is the range over three runs. The first three columns echo 4 MiB payloads through one
+//! link, and "small" echoes 100,000 frames of 17 bytes.
 //!
 //! | | 8 MiB, fresh connection | 32 MiB | 256 MiB | small |
 //! |---|---|---|---|---|
@@ -11,7 +13,9 @@
 //! | the same with windows 16 / 32 / 32 MiB | 26–28 ms | 67–86 ms | 503–534 MiB/s | 0.41–0.58 s |
 //! | MTU up to 8,952 | 975 ms | connection lost | | |
 //!
-//! Acknowledging only every 10 packets made fresh connections slower than quinn's default (60 against 31 ms for 8 MiB), so every third packet is acknowledged; see `ACK_ELICITING_THRESHOLD`. A small frame makes its round trip in 75–110 µs (p99 150–180 µs).
+//! Acknowledging only every 10 packets made fresh connections slower than quinn's default (60
+//! against 31 ms for 8 MiB), so every third packet is acknowledged; see `ACK_ELICITING_THRESHOLD`.
+//! A small frame makes its round trip in 75–110 µs (p99 150–180 µs).
 
 use core::time::Duration;
 use std::sync::Arc;
@@ -20,10 +24,12 @@ use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 
 use super::congestion::LossTolerantCubicFactory;
 
-/// How often an idle connection sends a keep-alive. This exceeds the workers' heartbeat interval, so a connection with heartbeats sends no keep-alives.
+/// How often an idle connection sends a keep-alive. This exceeds the workers' heartbeat interval,
+/// so a connection with heartbeats sends no keep-alives.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(crate::limit::HEARTBEAT_MS + 150);
 
-/// A connection that is silent for this long is closed. quinn uses three probe timeouts if that is longer, which does not happen on a LAN. A dead leader is detected sooner, by other means.
+/// A connection that is silent for this long is closed. quinn uses three probe timeouts if that is
+/// longer, which does not happen on a LAN. A dead leader is detected sooner, by other means.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The assumed round trip time before the first sample. With quinn's default of 333 ms, a lost
@@ -34,7 +40,8 @@ const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// measured above.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
-/// The receive window for all links of a connection. It bounds the memory for one peer's unread data.
+/// The receive window for all links of a connection. It bounds the memory for one peer's unread
+/// data.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// The receive window of an unauthenticated peer: more than a join request needs.
@@ -52,10 +59,12 @@ const ACK_ELICITING_THRESHOLD: u32 = 2;
 /// An out-of-order packet is acknowledged at once, as it is by default in quinn.
 const ACK_REORDERING_THRESHOLD: u32 = 1;
 
-/// How many links (QUIC streams) a peer may have open on one connection. A worker needs a handful, and chunk requests need a few dozen.
+/// How many links (QUIC streams) a peer may have open on one connection. A worker needs a handful,
+/// and chunk requests need a few dozen.
 const LINKS_MAX: u32 = 128;
 
-/// Like [`LINKS_MAX`], for bulk connections. A client opens one link to a relaying coordinator for each worker that it cannot reach directly.
+/// Like [`LINKS_MAX`], for bulk connections. A client opens one link to a relaying coordinator for
+/// each worker that it cannot reach directly.
 const BULK_LINKS_MAX: u32 = 1024;
 
 /// The upper bound for MTU discovery (plain Ethernet carries 1,472), which decides the speed of
@@ -74,16 +83,23 @@ pub(super) enum TrafficClass {
     Bulk,
 }
 
-/// The receive window of one bulk link, which holds sixteen chunks. On a LAN with some delay, a single stream needs this much to fill the line. On loopback the size hardly matters: the `throughput` benchmark of `allhands-transfer` gives 1.31 GB/s for a bare stream and 0.97 GB/s for chunks. The control windows give 1.21 and 0.96, and quinn's defaults 1.22 and 0.93 (medians of two runs of five rounds).
+/// The receive window of one bulk link, which holds sixteen chunks. On a LAN with some delay, a
+/// single stream needs this much to fill the line. On loopback the size hardly matters: the
+/// `throughput` benchmark of `allhands-transfer` gives 1.31 GB/s for a bare stream and 0.97 GB/s
+/// for chunks. The control windows give 1.21 and 0.96, and quinn's defaults 1.22 and 0.93 (medians
+/// of two runs of five rounds).
 const BULK_STREAM_WINDOW_BYTES: u32 = 16 << 20;
 
-/// Like [`CONNECTION_WINDOW_BYTES`], for bulk connections. These carry chunks in both directions, with one link for each.
+/// Like [`CONNECTION_WINDOW_BYTES`], for bulk connections. These carry chunks in both directions,
+/// with one link for each.
 const BULK_CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 
-/// Like [`SEND_WINDOW_BYTES`], for bulk connections. At 10 Gbit/s with a 10 ms round trip, 12 MiB are in flight.
+/// Like [`SEND_WINDOW_BYTES`], for bulk connections. At 10 Gbit/s with a 10 ms round trip, 12 MiB
+/// are in flight.
 const BULK_SEND_WINDOW_BYTES: u64 = 16 << 20;
 
-/// The settings for a server that accepts machines without a certificate. The receive window stays small until [`widen_receive_window`] is called for an authenticated peer.
+/// The settings for a server that accepts machines without a certificate. The receive window stays
+/// small until [`widen_receive_window`] is called for an authenticated peer.
 pub(super) fn config_for_joiners(idle: Duration) -> Arc<TransportConfig> {
     let mut config = config(TrafficClass::Control, idle);
     config.receive_window(VarInt::from_u32(UNAUTHENTICATED_WINDOW_BYTES));

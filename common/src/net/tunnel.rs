@@ -1,6 +1,10 @@
-//! Reaches a cluster where UDP is blocked. `ssh` or another command runs `allhands tunnel` on a [`Gateway`], and QUIC's datagrams travel through that command's stdin and stdout.
+//! Reaches a cluster where UDP is blocked. `ssh` or another command runs `allhands tunnel` on a
+//! [`Gateway`], and QUIC's datagrams travel through that command's stdin and stdout.
 //!
-//! The remote end, the [`exit`], forwards the datagrams over UDP and returns the responses. The exit sees only encrypted packets, so authentication is unchanged. Each endpoint has its own tunnel process, so that bulk transfers never delay control traffic. A dial that needs the tunnel starts the process if it is not running.
+//! The remote end, the [`exit`], forwards the datagrams over UDP and returns the responses. The
+//! exit sees only encrypted packets, so authentication is unchanged. Each endpoint has its own
+//! tunnel process, so that bulk transfers never delay control traffic. A dial that needs the tunnel
+//! starts the process if it is not running.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,16 +28,19 @@ pub use login::LOGIN_TIMEOUT;
 use login::TunnelProcess;
 use stream::{Datagrams, Frame, FrameQueue, Outbox};
 
-/// The initial and the maximum pause after all gateways have failed. The maximum is well below the time that a session may stay disconnected.
+/// The initial and the maximum pause after all gateways have failed. The maximum is well below the
+/// time that a session may stay disconnected.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 
-/// The maximum pause while no login has succeeded yet. It is high because SSH hosts ban clients that keep failing, and the tunnel may be unnecessary: a dead peer triggers it too.
+/// The maximum pause while no login has succeeded yet. It is high because SSH hosts ban clients
+/// that keep failing, and the tunnel may be unnecessary: a dead peer triggers it too.
 const BACKOFF_MAX_BEFORE_FIRST_LOGIN: Duration = Duration::from_secs(3600);
 
 /// How long the gateway may take to resolve a host name.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How many received frames (up to 64 KiB each) may wait for QUIC. While this queue is full, the tunnel is not read.
+/// How many received frames (up to 64 KiB each) may wait for QUIC. While this queue is full, the
+/// tunnel is not read.
 const RECEIVE_QUEUE_FRAMES: usize = 64;
 
 /// The local end of a tunnel.
@@ -84,7 +91,10 @@ impl Tunnel {
             state: state.subscribe(),
             resolved_names: resolved_names.subscribe(),
         };
-        tokio::spawn(Driver { outgoing_frames, incoming_datagrams, state, resolved_names }.run(gateways, open_requests));
+        tokio::spawn(
+            Driver { outgoing_frames, incoming_datagrams, state, resolved_names }
+                .run(gateways, open_requests),
+        );
         Ok(tunnel)
     }
 
@@ -119,7 +129,8 @@ impl Tunnel {
             && self.resolved_names.borrow().get(name).is_some_and(|found| !found.is_empty())
     }
 
-    /// Resolves `HOST:PORT` on the gateway. The tunnel must be open. Returns no addresses if the lookup fails.
+    /// Resolves `HOST:PORT` on the gateway. The tunnel must be open. Returns no addresses if the
+    /// lookup fails.
     pub(super) async fn lookup(&self, name: &str) -> Vec<SocketAddr> {
         self.outbox.send(Frame::Lookup(name.to_owned()));
         let mut names = self.resolved_names.clone();
@@ -169,7 +180,8 @@ impl Driver {
         let reading = async {
             loop {
                 match stream::read_frame(&mut login.output, login::READ_TIMEOUT).await? {
-                    // Sending fails only if the endpoint was dropped, and then the write loop ends too.
+                    // Sending fails only if the endpoint was dropped, and then the write loop ends
+                    // too.
                     Frame::Datagrams(datagrams) => _ = received.send(datagrams).await,
                     Frame::Resolved(name, addresses) => {
                         names.send_modify(|names| _ = names.insert(name, addresses));
@@ -188,7 +200,8 @@ impl Driver {
     }
 }
 
-/// Tries the gateways in turn until a login succeeds. The list is rotated, so that the next login starts with the following gateway.
+/// Tries the gateways in turn until a login succeeds. The list is rotated, so that the next login
+/// starts with the following gateway.
 async fn log_in(gateways: &mut [Gateway]) -> Result<(TunnelProcess, Gateway), String> {
     let mut causes = Vec::new();
     for _ in 0..gateways.len() {

@@ -1,4 +1,5 @@
-//! Names of the environment variables that pass settings from a program to workers, and from a worker to its executors.
+//! Names of the environment variables that pass settings from a program to workers, and from a
+//! worker to its executors.
 //!
 //! The leader reads none of these variables.
 
@@ -8,7 +9,9 @@ pub const WORKING_DIRECTORY: &str = "ALLHANDS_DIRECTORY";
 /// The working directory in hexadecimal, if its path is not UTF-8.
 pub const WORKING_DIRECTORY_HEX: &str = "ALLHANDS_DIRECTORY_HEX";
 
-/// A fingerprint of the working directory, so that a worker can tell whether it sees the same directory. If not, tasks run in a private directory, the *workspace*. Without this variable, no workspace is made.
+/// A fingerprint of the working directory, so that a worker can tell whether it sees the same
+/// directory. If not, tasks run in a private directory, the *workspace*. Without this variable, no
+/// workspace is made.
 pub const DIRECTORY_FINGERPRINT: &str = "ALLHANDS_DIRECTORY_STAMP";
 
 /// Further directories that contain the program's Python modules, as a hex-encoded list of paths.
@@ -18,7 +21,8 @@ pub const MODULE_DIRECTORIES: &str = "ALLHANDS_MODULE_FOLDERS";
 /// program's libraries in place.
 pub const LIBRARY_PATH: &str = "ALLHANDS_LIBRARY_PATH";
 
-/// The program's session id, which ties an executor's printed output and files to one program. It is set only by programs that receive printed output over a [direct link](crate::wire::direct).
+/// The program's session id, which ties an executor's printed output and files to one program. It
+/// is set only by programs that receive printed output over a [direct link](crate::wire::direct).
 pub const SESSION: &str = "ALLHANDS_SESSION";
 
 /// How often the program has removed directories that its tasks had created. Executors keep such
@@ -28,22 +32,27 @@ pub const DIRECTORY_REMOVAL_COUNT: &str = "ALLHANDS_REMOVALS";
 /// Appended to the value of [`SESSION`] for a detached job, which outlives its program.
 pub const DETACHED_SUFFIX: &str = " detached";
 
-/// Set by the worker to the executor's workspace, the private directory in which tasks run. Empty if the worker sees the program's own directory.
+/// Set by the worker to the executor's workspace, the private directory in which tasks run. Empty
+/// if the worker sees the program's own directory.
 pub const WORKSPACE: &str = "ALLHANDS_WORKSPACE";
 
 /// The subdirectory of the workspace that stands for `/`.
 pub const WORKSPACE_ROOT: &str = "root";
 
-/// The name of a file in the workspace. It lists the private directories, where a task's new files never reach the program. Each path ends with a zero byte.
+/// The name of a file in the workspace. It lists the private directories, where a task's new files
+/// never reach the program. Each path ends with a zero byte.
 pub const PRIVATE_DIRECTORIES_LIST: &str = "private";
 
-/// The name of a file in the workspace. It lists the files in the private directories that come from the worker's machine and not from the program.
+/// The name of a file in the workspace. It lists the files in the private directories that come
+/// from the worker's machine and not from the program.
 pub const WORKER_FILES_LIST: &str = "foreign";
 
-/// The name of a file in the workspace. It lists the files and directories that were copied from the program.
+/// The name of a file in the workspace. It lists the files and directories that were copied from
+/// the program.
 pub const COPIED_FILES_LIST: &str = "copies";
 
-/// Set by the worker to a directory with a list of bind mounts. The executor applies the mounts to see the program's files at their original paths.
+/// Set by the worker to a directory with a list of bind mounts. The executor applies the mounts to
+/// see the program's files at their original paths.
 pub const MOUNT_SETUP_DIRECTORY: &str = "ALLHANDS_VIEW";
 
 /// Set by the worker to the reason why the program's files are not at their original paths.
@@ -52,5 +61,6 @@ pub const RELOCATION_REASON: &str = "ALLHANDS_RELOCATES";
 /// Set by the worker to the part of `LD_LIBRARY_PATH` that subprocesses of tasks need.
 pub const SUBPROCESS_LIBRARY_PATH: &str = "ALLHANDS_COMMAND_LIBRARIES";
 
-/// Set by the worker to where its own Python packages can still be found, after the program's Python environment is mounted over them.
+/// Set by the worker to where its own Python packages can still be found, after the program's
+/// Python environment is mounted over them.
 pub const SHADOWED_PACKAGES: &str = "ALLHANDS_COVERED_PACKAGES";

@@ -1,6 +1,8 @@
-//! Encodes [`BatchOptions`] as a list of names and values. Executors receive the same list as environment variables.
+//! Encodes [`BatchOptions`] as a list of names and values. Executors receive the same list as
+//! environment variables.
 //!
-//! This format is fixed: logs, snapshots, messages and already built programs use it. A release stores and forwards names that it does not know, so a new option needs no new protocol version.
+//! This format is fixed: logs, snapshots, messages and already built programs use it. A release
+//! stores and forwards names that it does not know, so a new option needs no new protocol version.
 
 use alloc::format;
 use alloc::string::String;
@@ -28,22 +30,26 @@ const SPECULATE: &str = "ALLHANDS_SPECULATE";
 /// The maximum encoded size of one option with its name, not counting values of unbounded length.
 const OPTION_BYTES_MAX: usize = 128;
 
-/// The name of the environment variable that tells an executor where a tree (a set of the program's files) is. The value is empty if the files are at their original paths.
+/// The name of the environment variable that tells an executor where a tree (a set of the program's
+/// files) is. The value is empty if the files are at their original paths.
 pub fn tree_root_variable(tree: &str) -> String {
     format!("{tree}_ROOT")
 }
 
-/// The name of the environment variable that gives the real directory of the worker's copy of a tree, even if the copy is mounted elsewhere.
+/// The name of the environment variable that gives the real directory of the worker's copy of a
+/// tree, even if the copy is mounted elsewhere.
 pub fn tree_copy_variable(tree: &str) -> String {
     format!("{tree}_COPY")
 }
 
-/// The name of the environment variable that holds the `LD_LIBRARY_PATH` entries for a tree's executables.
+/// The name of the environment variable that holds the `LD_LIBRARY_PATH` entries for a tree's
+/// executables.
 pub fn tree_libraries_variable(tree: &str) -> String {
     format!("{tree}_LIBRARIES")
 }
 
-/// The name of the environment variable that says why the worker could not copy a tree, and uses its own files instead.
+/// The name of the environment variable that says why the worker could not copy a tree, and uses
+/// its own files instead.
 pub fn tree_error_variable(tree: &str) -> String {
     format!("{tree}_ERROR")
 }
@@ -58,7 +64,12 @@ impl BatchOptions {
     pub fn encoded_bytes_max(&self) -> usize {
         let env = self.env.iter().map(|(name, value)| 16 + name.len() + value.len());
         let Trees { python, files, libraries } = &self.trees;
-        let texts = [&python.id_and_fingerprints, &files.id_and_fingerprints, &libraries.id_and_fingerprints, &self.output_paths_hex];
+        let texts = [
+            &python.id_and_fingerprints,
+            &files.id_and_fingerprints,
+            &libraries.id_and_fingerprints,
+            &self.output_paths_hex,
+        ];
         let stamps = texts.into_iter().flatten().map(|it| OPTION_BYTES_MAX + it.len());
         let others = [
             self.isolation.is_some(),
@@ -93,8 +104,12 @@ impl BatchOptions {
             FILES_TREE => set(&mut self.trees.files.id_and_fingerprints, Some(value.into())),
             PYTHON_TREE_LISTING => set(&mut self.trees.python.listing_blob, parse_listing(value)),
             FILES_TREE_LISTING => set(&mut self.trees.files.listing_blob, parse_listing(value)),
-            LIBRARIES_TREE => set(&mut self.trees.libraries.id_and_fingerprints, Some(value.into())),
-            LIBRARIES_TREE_LISTING => set(&mut self.trees.libraries.listing_blob, parse_listing(value)),
+            LIBRARIES_TREE => {
+                set(&mut self.trees.libraries.id_and_fingerprints, Some(value.into()))
+            }
+            LIBRARIES_TREE_LISTING => {
+                set(&mut self.trees.libraries.listing_blob, parse_listing(value))
+            }
             OUTPUT_PATHS => set(&mut self.output_paths_hex, Some(value.into())),
             MANY_THREADS => set_flag(&mut self.supports_many_threads, value),
             SPECULATE => set_flag(&mut self.speculates, value),
@@ -233,7 +248,10 @@ mod tests {
             ("ALLHANDS_LIBRARIES_TREE_LISTING", &listing_text),
             ("ALLHANDS_OUTPUT_PATHS", "2f61"),
         ]));
-        let tree = |stamp: &str| Tree { id_and_fingerprints: Some(stamp.into()), listing_blob: Some(listing) };
+        let tree = |stamp: &str| Tree {
+            id_and_fingerprints: Some(stamp.into()),
+            listing_blob: Some(listing),
+        };
         let options = BatchOptions {
             env: variables(&[("OWN", "1")]),
             isolation: Some(Isolation::Task),

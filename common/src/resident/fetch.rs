@@ -1,4 +1,5 @@
-//! Fetches *resident* values: results that two workers (the *replicas*) keep in memory. A fetch tries the first replica, then the second, and finally the leader.
+//! Fetches *resident* values: results that two workers (the *replicas*) keep in memory. A fetch
+//! tries the first replica, then the second, and finally the leader.
 //!
 //! The leader always responds, so a fetch does not depend on a working link to a replica.
 
@@ -13,7 +14,8 @@ use crate::time::Instant;
 /// The maximum bytes in flight, enough to fill a 1 Gbit/s link with a round trip of 60 ms.
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 
-/// How long fetches wait for a new link. This allows for falling back to a link that a coordinator relays.
+/// How long fetches wait for a new link. This allows for falling back to a link that a coordinator
+/// relays.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a replica with outstanding requests may be silent. A dead replica is noticed sooner,
@@ -98,7 +100,8 @@ impl Fetcher {
 
     /// Cancels all active and queued fetches, and returns the references that they were for.
     pub fn cancel_all(&mut self) -> Vec<ResidentRef> {
-        let fetching = core::mem::take(&mut self.active_fetches).into_values().map(|fetch| fetch.value);
+        let fetching =
+            core::mem::take(&mut self.active_fetches).into_values().map(|fetch| fetch.value);
         self.fetching_bytes = 0;
         fetching.chain(core::mem::take(&mut self.queued).into_values()).collect()
     }
@@ -123,7 +126,8 @@ impl Fetcher {
         {
             if let Some(value) = self.queued.remove(&id) {
                 self.fetching_bytes += value.value_bytes as usize;
-                self.active_fetches.insert(id, Fetch { value, failed_replicas: 0, is_requested: false });
+                self.active_fetches
+                    .insert(id, Fetch { value, failed_replicas: 0, is_requested: false });
                 self.unrequested.push(id);
             }
         }
@@ -200,7 +204,9 @@ impl Fetcher {
         match self.links.get(&worker) {
             // An idle link is closed routinely, so the worker is not marked unreachable.
             Some(LinkState::Up { outstanding: 0 }) | None => self.links.remove(&worker),
-            Some(_) => self.links.insert(worker, LinkState::Down { redial_at: now + REDIAL_INTERVAL }),
+            Some(_) => {
+                self.links.insert(worker, LinkState::Down { redial_at: now + REDIAL_INTERVAL })
+            }
         };
         self.link_deadlines.remove(&worker);
         self.requeue_requests(Some(worker));
@@ -238,7 +244,9 @@ impl Fetcher {
         }
     }
 
-    /// Handles a response from a replica, or from the leader if `from` is `None`. Returns the value's reference if the fetch is over: either the bytes have arrived, or no source has them.
+    /// Handles a response from a replica, or from the leader if `from` is `None`. Returns the
+    /// value's reference if the fetch is over: either the bytes have arrived, or no source has
+    /// them.
     pub fn on_response(
         &mut self,
         from: Option<WorkerId>,
@@ -272,7 +280,11 @@ mod tests {
     fn value(index: u32) -> ResidentRef {
         let task = TaskId { batch: BatchId([1; 16]), index };
         let replicas = REPLICAS.map(|worker| Replica { worker, boot: BootId([0; 16]) });
-        ResidentRef { id: ValueId { task, attempt: AttemptId::default() }, value_bytes: 1 << 20, replicas }
+        ResidentRef {
+            id: ValueId { task, attempt: AttemptId::default() },
+            value_bytes: 1 << 20,
+            replicas,
+        }
     }
 
     fn poll(fetcher: &mut Fetcher, now: Instant) -> Vec<FetchAction> {
@@ -289,7 +301,10 @@ mod tests {
         fetcher.on_link_up(REPLICAS[1]);
         assert_eq!(poll(&mut fetcher, START), [FetchAction::DialWorker(REPLICAS[0])]);
         let now = fetcher.next_deadline().unwrap();
-        assert_eq!(poll(&mut fetcher, now), [FetchAction::RequestFromReplica(REPLICAS[1], vec![id])]);
+        assert_eq!(
+            poll(&mut fetcher, now),
+            [FetchAction::RequestFromReplica(REPLICAS[1], vec![id])]
+        );
         let now = fetcher.next_deadline().unwrap();
         assert_eq!(poll(&mut fetcher, now), [FetchAction::RequestFromLeader(vec![id])]);
         fetcher.on_leader_changed();
@@ -312,7 +327,10 @@ mod tests {
             fetcher.enqueue(value(index), false);
         }
         let first = (0..8).map(|index| value(index).id).collect();
-        assert_eq!(poll(&mut fetcher, START), [FetchAction::RequestFromReplica(REPLICAS[0], first)]);
+        assert_eq!(
+            poll(&mut fetcher, START),
+            [FetchAction::RequestFromReplica(REPLICAS[0], first)]
+        );
         fetcher.enqueue(value(19), true);
         assert_eq!(poll(&mut fetcher, START), []);
         fetcher.on_response(Some(REPLICAS[0]), value(0).id, true);

@@ -1,6 +1,9 @@
-//! A *stub* is a small placeholder in the log, for a segment whose real bytes travel over a [direct link](crate::wire::direct).
+//! A *stub* is a small placeholder in the log, for a segment whose real bytes travel over a [direct
+//! link](crate::wire::direct).
 //!
-//! A stub is itself a segment, marked by a reserved codec byte. All its tasks have the tag [`DONE`] and the same string. So coordinators store, count and slice a stub like any other segment, and each slice still locates the real bytes.
+//! A stub is itself a segment, marked by a reserved codec byte. All its tasks have the tag [`DONE`]
+//! and the same string. So coordinators store, count and slice a stub like any other segment, and
+//! each slice still locates the real bytes.
 
 use alloc::vec::Vec;
 
@@ -19,7 +22,8 @@ const STUB_CODEC: u8 = u8::MAX;
 /// The codec byte of a [`dropped_arguments`] segment. No executor can decode this codec.
 pub const DROPPED_CODEC: u8 = STUB_CODEC - 1;
 
-/// Builds a placeholder for arguments that the client has dropped, because the tasks have already ended on another worker. Executors fail such tasks at once.
+/// Builds a placeholder for arguments that the client has dropped, because the tasks have already
+/// ended on another worker. Executors fail such tasks at once.
 pub fn dropped_arguments(tasks: u32) -> Bytes {
     SegmentBuilder::repeated(DROPPED_CODEC, DONE, &[&[]], tasks)
 }
@@ -34,7 +38,8 @@ pub struct Stub {
     bytes_per_task: u32,
 }
 
-/// Identifies the real segment. The client holds that segment, whether it contains arguments or outcomes.
+/// Identifies the real segment. The client holds that segment, whether it contains arguments or
+/// outcomes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
     /// Arguments. The blob reference is unused, and remains only because it is part of the released
@@ -56,7 +61,10 @@ impl Stub {
         let bytes_per_task = u32::try_from(task_bytes).unwrap_or(u32::MAX);
         let mut string = Vec::new();
         // Encoding plain numbers cannot fail.
-        _ = codec::encode(&Self { origin, first_task_index: range.start, bytes_per_task }, &mut string);
+        _ = codec::encode(
+            &Self { origin, first_task_index: range.start, bytes_per_task },
+            &mut string,
+        );
         SegmentBuilder::repeated(STUB_CODEC, DONE, &[&string], range.len())
     }
 
@@ -69,7 +77,8 @@ impl Stub {
         codec::decode(segment.tag_and_value(0)?.1).ok()
     }
 
-    /// Like [`Self::from_segment`], but parses the segment first. Also returns the segment's task count.
+    /// Like [`Self::from_segment`], but parses the segment first. Also returns the segment's task
+    /// count.
     pub fn from_segment_bytes(bytes: &Bytes) -> Option<(Self, u32)> {
         if bytes.get(1) != Some(&STUB_CODEC) {
             return None;
@@ -95,7 +104,8 @@ mod tests {
 
     #[test]
     fn placeholder_segments_for_directly_sent_data_cannot_be_concatenated() {
-        let stubs = [0, 5].map(|first| Stub::build_segment(ORIGIN, TaskRange::new(first, first + 5), 99));
+        let stubs =
+            [0, 5].map(|first| Stub::build_segment(ORIGIN, TaskRange::new(first, first + 5), 99));
         assert_eq!(Segment::concat(&stubs), None);
     }
 
@@ -104,14 +114,20 @@ mod tests {
         let whole = Stub::build_segment(ORIGIN, TaskRange::new(10, 20), 1000);
         let part = Segment::parse(whole.clone()).unwrap().slice(TaskRange::new(4, 7)).unwrap();
         let stub = Stub { origin: ORIGIN, first_task_index: 10, bytes_per_task: 100 };
-        assert_eq!((Stub::from_segment_bytes(&whole), Stub::from_segment_bytes(&part)), (Some((stub, 10)), Some((stub, 3))));
+        assert_eq!(
+            (Stub::from_segment_bytes(&whole), Stub::from_segment_bytes(&part)),
+            (Some((stub, 10)), Some((stub, 3)))
+        );
         assert_eq!((Stub::real_bytes(&whole), Stub::real_bytes(&part)), (1000, 300));
     }
 
     #[test]
     fn ordinary_results_are_not_mistaken_for_a_placeholder() {
         let plain = SegmentBuilder::repeated(1, DONE, &[b"abc"], 5);
-        assert_eq!((Stub::from_segment_bytes(&plain), Stub::real_bytes(&plain)), (None, plain.len()));
+        assert_eq!(
+            (Stub::from_segment_bytes(&plain), Stub::real_bytes(&plain)),
+            (None, plain.len())
+        );
     }
 
     /// Stubs are in logs and snapshots.

@@ -25,7 +25,8 @@ use crate::wire::usage::{RunningTasks, Usage};
 
 pub use inspect::{InspectRequest, InspectResponse, WorkerDetails};
 
-/// A request from an operator, or from a user about their own jobs. Only the leader responds, unless a variant says otherwise.
+/// A request from an operator, or from a user about their own jobs. Only the leader responds,
+/// unless a variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum AdminRequest {
     /// The status of the cluster: its coordinators, workers and task totals.
@@ -64,13 +65,16 @@ pub enum AdminRequest {
     Tokens,
     /// The identities that are connected, have joined with a token, or are revoked.
     Identities,
-    /// The membership list of the coordinator that receives the request, which need not be the leader.
+    /// The membership list of the coordinator that receives the request, which need not be the
+    /// leader.
     Members,
-    /// Takes the next step of a membership change. The caller repeats the request until the change is done.
+    /// Takes the next step of a membership change. The caller repeats the request until the change
+    /// is done.
     ChangeMembers(MemberChange),
     /// Summaries of the jobs that are still in the leader's state.
     RunningJobs,
-    /// The current state of a running job. The leader first writes its buffered events to the job's history.
+    /// The current state of a running job. The leader first writes its buffered events to the job's
+    /// history.
     LiveJob(JobId),
     /// Summaries of finished jobs.
     FinishedJobs,
@@ -80,7 +84,8 @@ pub enum AdminRequest {
         /// 0 for the first excerpt, then [`HistoryPage::next_page`].
         cursor: u64,
     },
-    /// The dashboard URL of the coordinator that receives the request, which need not be the leader.
+    /// The dashboard URL of the coordinator that receives the request, which need not be the
+    /// leader.
     Dashboard {
         /// Whether the URL should include a one-time login.
         include_login: bool,
@@ -99,15 +104,19 @@ pub enum AdminRequest {
     },
     /// Protocol 18's form of [`InspectRequest::pool_resources`].
     Demand(Resources),
-    /// Announces that the cluster is shutting down. This concerns autoscaling pools, and workers that have an idle timeout.
+    /// Announces that the cluster is shutting down. This concerns autoscaling pools, and workers
+    /// that have an idle timeout.
     DismissWorkers,
-    /// Has the leader send [`ToWorker::Drain`](super::worker::ToWorker::Drain) to a worker. The caller repeats the request until the worker has drained.
+    /// Has the leader send [`ToWorker::Drain`](super::worker::ToWorker::Drain) to a worker. The
+    /// caller repeats the request until the worker has drained.
     Drain { worker: WorkerId, immediately: bool },
-    /// Protocol 18's form of [`InspectRequest::workers`]. It reports only whether each worker shows programs' files at their original paths.
+    /// Protocol 18's form of [`InspectRequest::workers`]. It reports only whether each worker shows
+    /// programs' files at their original paths.
     PathModes,
     /// Like [`Self::Demand`], for workers with this CPU architecture.
     DemandForArch { worker_resources: Resources, arch: String },
-    /// Requests the information that the [`InspectRequest`] selects. Add new queries there, instead of adding variants here.
+    /// Requests the information that the [`InspectRequest`] selects. Add new queries there, instead
+    /// of adding variants here.
     Inspect(InspectRequest),
 }
 
@@ -163,7 +172,8 @@ pub enum AdminResponse {
     Members(Members),
     /// One step of a multi-step command was taken, and more remain. The text describes the step.
     InProgress(String),
-    /// The next step needs a node that is not responding yet. The text names the node and says what to do.
+    /// The next step needs a node that is not responding yet. The text names the node and says what
+    /// to do.
     WaitingForNode(String),
     /// The response to [`AdminRequest::RunningJobs`] and [`AdminRequest::FinishedJobs`].
     Summaries(Summaries),
@@ -171,11 +181,13 @@ pub enum AdminResponse {
     LiveJob(Box<LiveJob>),
     /// The response to [`AdminRequest::History`].
     History(Box<HistoryPage>),
-    /// The response to [`AdminRequest::Dashboard`]. `url` is `None` if the coordinator serves no dashboard.
+    /// The response to [`AdminRequest::Dashboard`]. `url` is `None` if the coordinator serves no
+    /// dashboard.
     Dashboard { coordinator: CoordinatorId, url: Option<String> },
     /// The response to [`AdminRequest::Batches`].
     Batches(Vec<BatchId>),
-    /// A response that contains job summaries, plus one [`Report`] for each summary. This form is used only on the wire: see [`Self::attach_reports`].
+    /// A response that contains job summaries, plus one [`Report`] for each summary. This form is
+    /// used only on the wire: see [`Self::attach_reports`].
     WithReports(SummaryResponse, Vec<Report>),
     /// The response to [`AdminRequest::Usage`].
     Usage(Usage),
@@ -183,7 +195,8 @@ pub enum AdminResponse {
     Tasks(RunningTasks),
     /// The response to [`AdminRequest::Demand`]. `None` after [`AdminRequest::DismissWorkers`].
     Demand(Option<Demand>),
-    /// The response to [`AdminRequest::PathModes`]. Workers that have not reported their mode are left out.
+    /// The response to [`AdminRequest::PathModes`]. Workers that have not reported their mode are
+    /// left out.
     PathModes(Vec<(WorkerId, super::measurement::PathMode)>),
     /// The response to [`AdminRequest::Inspect`].
     Inspect(InspectResponse),
@@ -220,7 +233,8 @@ impl SummaryResponse {
 }
 
 impl AdminResponse {
-    /// Converts the response to its wire form. Each job summary's `report` moves into a separate list, because a summary's frozen encoding has no field for it.
+    /// Converts the response to its wire form. Each job summary's `report` moves into a separate
+    /// list, because a summary's frozen encoding has no field for it.
     #[must_use]
     pub fn attach_reports(self) -> Self {
         let mut response = match self {
@@ -273,7 +287,8 @@ pub struct IdentityView {
     pub name: String,
     /// The role, which is known only if the identity is connected or has joined with a token.
     pub role: Option<Role>,
-    /// The certificate's details, if it was issued for a token. The cluster has no record of certificates from `allhands init`.
+    /// The certificate's details, if it was issued for a token. The cluster has no record of
+    /// certificates from `allhands init`.
     pub issued: Option<IssuedIdentity>,
     pub is_connected: bool,
     pub is_revoked: bool,
@@ -285,7 +300,8 @@ pub struct NodeStatusView {
     pub coordinator: CoordinatorId,
     /// The leader that this coordinator is in contact with, which may be itself.
     pub leader: Option<CoordinatorId>,
-    /// Whether this coordinator's log has every entry that it ever acknowledged. False while it recovers from the loss of its data directory.
+    /// Whether this coordinator's log has every entry that it ever acknowledged. False while it
+    /// recovers from the loss of its data directory.
     pub is_log_complete: bool,
 }
 
@@ -315,7 +331,8 @@ pub struct Blobs {
     pub omitted: u64,
 }
 
-/// The maximum number of blobs in one [`AdminResponse::Blobs`]. With 8 holder names of 32 bytes per blob, they take half of the message size limit.
+/// The maximum number of blobs in one [`AdminResponse::Blobs`]. With 8 holder names of 32 bytes per
+/// blob, they take half of the message size limit.
 pub const BLOBS_SHOWN_MAX: usize = 1024;
 
 /// A [`BlobView`] lists at most this many workers, and at most this many clients.
@@ -328,7 +345,8 @@ pub const HOLDER_NAME_BYTES_MAX: usize = 48;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobView {
     pub blob: BlobId,
-    /// Some of the workers that hold the blob, each with its certificate name and whether its copy is complete.
+    /// Some of the workers that hold the blob, each with its certificate name and whether its copy
+    /// is complete.
     pub workers: Vec<(String, bool)>,
     /// How many workers hold the blob.
     pub workers_count: u32,
@@ -339,7 +357,8 @@ pub struct BlobView {
     /// How many workers have requested the blob.
     pub wanted_by: u32,
     pub bytes: u64,
-    /// How many sessions have handles on the blob. Each either serves the blob itself, or pins it on workers.
+    /// How many sessions have handles on the blob. Each either serves the blob itself, or pins it
+    /// on workers.
     pub handles: u32,
     /// How many workers have the blob pinned, for a session, a cached result or a detached job.
     pub kept_by: u32,
@@ -373,7 +392,8 @@ pub struct CoordinatorView {
     pub coordinator: CoordinatorId,
     /// The coordinator's address in the membership list.
     pub address: String,
-    /// The time since the leader last heard from this coordinator. `None` if there was no contact yet, or if this is the leader.
+    /// The time since the leader last heard from this coordinator. `None` if there was no contact
+    /// yet, or if this is the leader.
     pub since_contact_ms: Option<u64>,
     /// How many log entries this coordinator lags behind the leader, if known.
     pub entries_behind: Option<u64>,
@@ -401,7 +421,8 @@ pub struct WorkerView {
     pub resources: Resources,
     /// The number of tasks assigned to the worker.
     pub tasks: u64,
-    /// Why the scheduler avoids this worker, if it does: see [`WorkerDetails::into_refusal_reason`].
+    /// Why the scheduler avoids this worker, if it does: see
+    /// [`WorkerDetails::into_refusal_reason`].
     pub refusal_reason: Option<String>,
     /// Set if the worker was lost. Its tasks have then gone to other workers.
     pub lost: Option<WorkerLoss>,
@@ -419,10 +440,12 @@ impl WorkerView {
     }
 }
 
-/// The maximum number of jobs in [`Jobs`]. At 300 bytes each, they take a third of the message size limit.
+/// The maximum number of jobs in [`Jobs`]. At 300 bytes each, they take a third of the message size
+/// limit.
 pub const JOBS_SHOWN_MAX: usize = 1000;
 
-/// The maximum number of batches in [`JobView`]. At 200 bytes each, they take a fifth of the message size limit.
+/// The maximum number of batches in [`JobView`]. At 200 bytes each, they take a fifth of the
+/// message size limit.
 pub const BATCHES_SHOWN_MAX: usize = 1000;
 
 /// Names of jobs, owners and batches are truncated to this length.
@@ -512,7 +535,8 @@ mod tests {
 
     #[test]
     fn job_listing_keeps_exit_status_and_task_total_on_a_link() {
-        let report = Report { total_tasks: Some(7), exit: Some(Exit::Interrupted), ..Report::default() };
+        let report =
+            Report { total_tasks: Some(7), exit: Some(Exit::Interrupted), ..Report::default() };
         let jobs = alloc::vec![Summary::default(), Summary { report, ..Summary::default() }];
         let response = AdminResponse::Summaries(Summaries { jobs, omitted: 0 });
         let mut bytes = Vec::new();

@@ -31,7 +31,10 @@ use crate::wire::report::Exit;
 use crate::wire::resident::{FromReader, ToReader};
 use crate::wire::tree::{FromProgram, ToProgram};
 
-/// A special count in [`FromClient::Acknowledge`]: the client has received all outcomes of the batch and its end ([`ToClient::Ended`]), so the cluster can forget the batch. The client resends it on the next connection if it may have been lost. An ordinary count is not enough, because the client can have all outcomes before it learns that the batch has ended.
+/// A special count in [`FromClient::Acknowledge`]: the client has received all outcomes of the
+/// batch and its end ([`ToClient::Ended`]), so the cluster can forget the batch. The client resends
+/// it on the next connection if it may have been lost. An ordinary count is not enough, because the
+/// client can have all outcomes before it learns that the batch has ended.
 pub const DONE_WITH_BATCH: u32 = u32::MAX;
 
 /// A message from a client. Messages that change the cluster are idempotent, so they can be resent
@@ -71,7 +74,8 @@ pub enum FromClient {
         /// The batch's number in the session, from 0. Deduplicates the batch, even after it was
         /// forgotten.
         sequence: u32,
-        /// The `sequence` of the first batch of the same `Parallel` call, which is usually this batch. All batches of a call share one `n_jobs` limit.
+        /// The `sequence` of the first batch of the same `Parallel` call, which is usually this
+        /// batch. All batches of a call share one `n_jobs` limit.
         call_sequence: u32,
         job: JobId,
         spec: Arc<BatchSpec>,
@@ -98,7 +102,8 @@ pub enum FromClient {
         tasks: u32,
         /// The argument segment.
         segment: Bulk,
-        /// References from these tasks to other tasks, with the same order and limit as in `OpenBatch`.
+        /// References from these tasks to other tasks, with the same order and limit as in
+        /// `OpenBatch`.
         dependencies: Vec<Dependency>,
     },
     /// Closes a batch: no more tasks follow.
@@ -107,7 +112,8 @@ pub enum FromClient {
         /// The final number of tasks.
         tasks: u32,
     },
-    /// For each batch, the number of outcome segments that the client has consumed, in commit order. The number is [`DONE_WITH_BATCH`] once the client has also received the batch's end.
+    /// For each batch, the number of outcome segments that the client has consumed, in commit
+    /// order. The number is [`DONE_WITH_BATCH`] once the client has also received the batch's end.
     Acknowledge(Vec<(BatchId, u32)>),
     /// Cancels a batch. Its unfinished tasks end as `Cancelled`.
     Cancel {
@@ -184,7 +190,8 @@ pub enum FromClient {
     /// The client has fetched, or sent `Keep` for, every blob that these tasks' outcomes refer to.
     /// Workers no longer need to keep those blobs for the batch.
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
-    /// Lists the blob chunks that will be memory-mapped by the tasks in the next `OpenBatch` or `Append`. Sent, and resent, right before that message.
+    /// Lists the blob chunks that will be memory-mapped by the tasks in the next `OpenBatch` or
+    /// `Append`. Sent, and resent, right before that message.
     Needs {
         batch: BatchId,
         /// Index of the first of these tasks.
@@ -219,7 +226,8 @@ pub enum FromClient {
     /// Precedes a program's manifest: its chunks can be sent as [`Piece::Compressed`], against any
     /// of the `earlier` builds. The most similar one comes first.
     OfferCompression { program: ProgramId, earlier: Vec<ProgramId> },
-    /// A request about resident values (results that stay in workers' memory). This message and `Dropped` may only be sent to a leader that has sent [`ToReader::Allow`].
+    /// A request about resident values (results that stay in workers' memory). This message and
+    /// `Dropped` may only be sent to a leader that has sent [`ToReader::Allow`].
     Reader(FromReader),
     /// The program has dropped its last execution handle for each of these tasks, whose values or
     /// arrays are still on workers. Resent after each attach.
@@ -252,7 +260,8 @@ pub enum Placement {
     TooMany,
 }
 
-/// A blob that a client offers to serve to workers, or can no longer serve because its file has changed.
+/// A blob that a client offers to serve to workers, or can no longer serve because its file has
+/// changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     pub blob: BlobRef,
@@ -271,7 +280,8 @@ pub struct KeepRequest {
     pub replicas: u8,
     /// A worker with a complete copy, as far as the session knows.
     pub known_holder: Option<WorkerId>,
-    /// Whether the session can recompute the blob. If so, a task that finds the blob lost waits for the recomputation ([`ToClient::BlobLost`]).
+    /// Whether the session can recompute the blob. If so, a task that finds the blob lost waits for
+    /// the recomputation ([`ToClient::BlobLost`]).
     pub is_recomputable: bool,
 }
 
@@ -462,9 +472,11 @@ pub enum ToClient {
     Release(Vec<BlobId>),
     /// The list of coordinators. Every coordinator sends it first, and whenever it changes.
     Members(Members),
-    /// The log now accepts stubs (placeholders for segments that bypass it), so the client may use [direct links](super::direct).
+    /// The log now accepts stubs (placeholders for segments that bypass it), so the client may use
+    /// [direct links](super::direct).
     AllowDirect,
-    /// Tells the client to open a direct link to this worker. `None` is the response to `WantWorker` if no worker accepts direct links.
+    /// Tells the client to open a direct link to this worker. `None` is the response to
+    /// `WantWorker` if no worker accepts direct links.
     Dial(Option<Holder>),
     /// Open a direct link to `worker` through the relay. The worker was told to dial the relay too.
     DialRelay {
@@ -475,8 +487,8 @@ pub enum ToClient {
     WantArguments(WorkerId, WantArguments),
     /// A worker's [`FromWorker::Tree`](super::worker::FromWorker::Tree).
     Tree(WorkerId, ToProgram),
-    /// Precedes [`Self::JobAttached`]: the [outputs](crate::options::BatchOptions::output_paths_hex) of that
-    /// job's batches.
+    /// Precedes [`Self::JobAttached`]: the
+    /// [outputs](crate::options::BatchOptions::output_paths_hex) of that job's batches.
     JobOutputs(Vec<String>),
     Reader(ToReader),
 }

@@ -25,7 +25,8 @@ pub const MANIFEST_PAGE_IDS_MAX: u32 = 1 << 15;
 /// Most ranges in one [`DataResponse::Have`], about 30 KiB. The rest goes into the next one.
 pub const HAVE_RANGES_MAX: usize = 1 << 12;
 
-/// The maximum number of nodes in one [`DataResponse::Have`]. It exceeds the number of holders that a node fetches from at once.
+/// The maximum number of nodes in one [`DataResponse::Have`]. It exceeds the number of holders that
+/// a node fetches from at once.
 pub const HAVE_NODES_MAX: usize = 16;
 
 /// Most failed holders that one [`DataRequest::Chunk`] may list.
@@ -181,8 +182,12 @@ mod tests {
         assert_eq!(bytes_of(&here), [0, 1, 0, 127, 0, 0, 1, 251, 188, 27]);
         let manifest = DataRequest::Manifest { request: 1, blob: blob(), first_chunk: 2 };
         assert_eq!(bytes_of(&manifest), golden(&[1, 1], &[2]));
-        let chunk =
-            DataRequest::Chunk { request: 3, blob: blob(), chunk: 300, failed_holders: vec![node("w")] };
+        let chunk = DataRequest::Chunk {
+            request: 3,
+            blob: blob(),
+            chunk: 300,
+            failed_holders: vec![node("w")],
+        };
         assert_eq!(bytes_of(&chunk), golden(&[2, 3], &[251, 44, 1, 1, 1, 1, b'w']));
         assert_eq!(bytes_of(&DataRequest::Cancel { request: 4 }), [3, 4]);
         assert_eq!(bytes_of(&DataRequest::Follow { blob: blob() }), golden(&[4], &[]));
@@ -193,7 +198,8 @@ mod tests {
     #[test]
     fn responses_of_the_chunk_protocol_encode_to_golden_bytes() {
         let bulk = || Bulk::from(Bytes::from_static(b"abc"));
-        let manifest = DataResponse::Manifest { request: 1, blob_bytes: 9, first_chunk: 2, ids: bulk() };
+        let manifest =
+            DataResponse::Manifest { request: 1, blob_bytes: 9, first_chunk: 2, ids: bulk() };
         assert_eq!(bytes_of(&manifest), [0, 1, 9, 2, 3]);
         assert_eq!(bytes_of(&DataResponse::Chunk { request: 5, bytes: bulk() }), [1, 5, 3]);
         let holder = Holder { node: node("w"), addresses: vec!["[::1]:80".parse().unwrap()] };

@@ -21,7 +21,8 @@ use crate::wire::resident::{FromReplica, ToReplica};
 /// until its leader raises it.
 pub const DIRECT_VERSION: u16 = 17;
 
-/// Asks the client for the arguments of a range of tasks, which a single stub stands for in the log.
+/// Asks the client for the arguments of a range of tasks, which a single stub stands for in the
+/// log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantArguments {
     pub attempt: AttemptId,
@@ -33,7 +34,8 @@ pub struct WantArguments {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Arguments {
     pub request: WantArguments,
-    /// The argument segment, or the [`dropped_arguments`](crate::segment::stub::dropped_arguments) marker if the client no longer has the arguments.
+    /// The argument segment, or the [`dropped_arguments`](crate::segment::stub::dropped_arguments)
+    /// marker if the client no longer has the arguments.
     pub segment: Bulk,
 }
 
@@ -92,7 +94,8 @@ pub enum ClientToWorker {
     Printed {
         stream: u64,
     },
-    /// A request about a resident value. This is the only message that a worker sends when it dials another worker.
+    /// A request about a resident value. This is the only message that a worker sends when it dials
+    /// another worker.
     Resident(ToReplica),
 }
 

@@ -47,7 +47,8 @@ pub const EXIT_CANNOT_RUN: i32 = 78;
 /// Exit code of an executor that could not reach its worker, or hit a protocol error.
 pub const EXIT_LINK_FAILED: i32 = 71;
 
-/// The version of these messages and of the layout of the cell, the memory that worker and executor share.
+/// The version of these messages and of the layout of the cell, the memory that worker and executor
+/// share.
 pub const VERSION: u16 = 13;
 
 /// The oldest supported version of a worker: that of the last release.
@@ -68,10 +69,13 @@ pub const STORE_VARIABLE: &str = "ALLHANDS_EXECUTOR_STORE";
 /// Length of a frame's header.
 pub const HEADER_BYTES: usize = 8;
 
-/// The maximum size of a frame's head. It must fit the function table and environment variables of a batch.
+/// The maximum size of a frame's head. It must fit the function table and environment variables of
+/// a batch.
 pub const HEAD_BYTES_MAX: usize = 4 << 20;
 
-/// The maximum size of a frame's bulk, which holds a load's argument segments or the outcomes of one flush. Memory is allocated as the bytes arrive, so a header that overstates the size costs nothing.
+/// The maximum size of a frame's bulk, which holds a load's argument segments or the outcomes of
+/// one flush. Memory is allocated as the bytes arrive, so a header that overstates the size costs
+/// nothing.
 pub const BULK_BYTES_MAX: usize = 1 << 30;
 
 /// A message from a worker to an executor.
@@ -140,7 +144,8 @@ pub struct BatchData {
     pub is_recorded: bool,
 }
 
-/// A range of tasks for one executor to run. The cell (shared memory) tracks which of the tasks have not been taken yet.
+/// A range of tasks for one executor to run. The cell (shared memory) tracks which of the tasks
+/// have not been taken yet.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Load {
     /// Increases with each load of an executor. Outstanding loads use different slots of the cell.
@@ -181,8 +186,8 @@ pub enum FromExecutor {
     /// task.
     Blocked {
         task: StartedTaskRef,
-        /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_OUTCOMES_MAX`]. Further ones go in a
-        /// `Watch`.
+        /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_OUTCOMES_MAX`]. Further ones go
+        /// in a `Watch`.
         awaited: Vec<Awaited>,
         /// How long it ran before it blocked, if known.
         run_us: Option<u64>,
@@ -222,7 +227,8 @@ pub enum FromExecutor {
     /// A task polls for an outcome without blocking. Answered by [`ToExecutor::AwaitedOutcome`] or
     /// [`ToExecutor::NotReady`], if at all.
     Poll { awaited: Awaited },
-    /// A task of a [recorded](BatchData::is_recorded) batch starts. `text` is its function and arguments.
+    /// A task of a [recorded](BatchData::is_recorded) batch starts. `text` is its function and
+    /// arguments.
     TaskStarted { task: StartedTaskRef, text: String },
     /// Reserves this executor for a task that is about to block and may have threads of its own: no
     /// other task should start here until it ends. `is_needed` is set if such threads have made
@@ -247,7 +253,8 @@ pub struct SubmittedBatch {
     pub segment: Bulk,
     /// References from its tasks to other tasks.
     pub dependencies: Vec<Dependency>,
-    /// The arrays that the arguments and context refer to, without duplicates. A file that is used in place is listed as its [pseudo blob](FileRef::pseudo_blob).
+    /// The arrays that the arguments and context refer to, without duplicates. A file that is used
+    /// in place is listed as its [pseudo blob](FileRef::pseudo_blob).
     pub arrays: Vec<BlobRef>,
 }
 
@@ -277,7 +284,8 @@ pub struct OutcomePart {
 /// Longest message on the blob socket.
 pub const BLOB_REQUEST_BYTES_MAX: usize = 8 << 10;
 
-/// Asks the executor to unmap the blobs that it keeps for later tasks, because the worker's store needs the space. This is the only unsolicited message on the blob socket.
+/// Asks the executor to unmap the blobs that it keeps for later tasks, because the worker's store
+/// needs the space. This is the only unsolicited message on the blob socket.
 pub const RELEASE_MAPPED_BLOBS: &[u8] = b"crowded";
 
 /// Most arrays that the tasks of one executor may write at a time ([`BlobRequest::Stream`]).

@@ -1,4 +1,5 @@
-//! The types that describe a job's history, including the live data that the leader adds while the job runs.
+//! The types that describe a job's history, including the live data that the leader adds while the
+//! job runs.
 //!
 //! A [`Summary`] is computed from the log, so it is exact and equal on all coordinators.
 //! [`Details`] are a leader's observations. They are bounded, and the latest ones are lost if the
@@ -51,13 +52,16 @@ pub struct Summary {
     /// Counts per function. If there are many functions, the last entry sums up the rest.
     pub functions: Vec<(String, Counts)>,
     pub first_error: Option<Error>,
-    /// What the program has reported about the job. The code that shows the job fills this in: the report is stored and sent separately, because the summary's released encoding has no field for it.
+    /// What the program has reported about the job. The code that shows the job fills this in: the
+    /// report is stored and sent separately, because the summary's released encoding has no field
+    /// for it.
     #[serde(skip)]
     pub report: Report,
 }
 
 impl Summary {
-    /// The job's state as one word. It reflects how the program has ended or, if that is unknown, how the tasks have ended.
+    /// The job's state as one word. It reflects how the program has ended or, if that is unknown,
+    /// how the tasks have ended.
     pub const fn state(&self) -> &'static str {
         match (self.ended_ms, &self.report.exit) {
             _ if self.is_cancelled => "cancelled",
@@ -157,7 +161,8 @@ pub struct Details {
     pub slots: u32,
     /// The names that [`Span::function`] indexes.
     pub functions: Vec<String>,
-    /// The id, name and slot count of each worker that these details refer to, if the leader still knows the worker.
+    /// The id, name and slot count of each worker that these details refer to, if the leader still
+    /// knows the worker.
     pub workers: Vec<(WorkerId, String, u32)>,
     pub spans: Vec<Span>,
     pub events: Vec<(Moment, Event)>,
@@ -165,7 +170,8 @@ pub struct Details {
     pub is_truncated: bool,
 }
 
-/// Converts from the older format of a job's record, which has neither slot counts nor reasons for queueing.
+/// Converts from the older format of a job's record, which has neither slot counts nor reasons for
+/// queueing.
 impl From<Page> for Details {
     fn from(page: Page) -> Self {
         let spans = page.stretches.into_iter().chain(page.waiting).map(|stretch| {
@@ -183,7 +189,8 @@ impl From<Page> for Details {
     }
 }
 
-/// A stretch (consecutive tasks of one attempt with the same times), with the extra data needed to draw it in a timeline.
+/// A stretch (consecutive tasks of one attempt with the same times), with the extra data needed to
+/// draw it in a timeline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub stretch: Stretch,
@@ -213,7 +220,8 @@ pub enum QueueReason {
 /// Something that has happened to a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// A try has failed. `count` is the number of failures with the same [grouping key](Error::grouping_key) that this event stands for.
+    /// A try has failed. `count` is the number of failures with the same [grouping
+    /// key](Error::grouping_key) that this event stands for.
     Failed {
         error: Error,
         count: u64,

@@ -31,7 +31,8 @@ pub enum Measurement {
     Running(Load, Vec<TaskSample>),
     /// The worker cannot write to its disk. Sent with each heartbeat while that lasts.
     Disk(DiskFault),
-    /// Whether this worker can give a program's files the paths that they have on the program's machine. Sent once to each leader.
+    /// Whether this worker can give a program's files the paths that they have on the program's
+    /// machine. Sent once to each leader.
     Paths(PathMode),
     /// The worker's new number of slots. Only the worker of an embedded cluster changes it.
     Slots(u32),

@@ -1,4 +1,5 @@
-//! Which blob chunks are memory-mapped by the tasks of a segment. The client sends this with the arguments, so that the leader can prefer workers that have those chunks.
+//! Which blob chunks are memory-mapped by the tasks of a segment. The client sends this with the
+//! arguments, so that the leader can prefer workers that have those chunks.
 //!
 //! This is soft state and never in the log. A new leader does not know the needs of tasks committed
 //! earlier, and places them as if they had none. So it costs nothing in the replicated state, and
@@ -32,7 +33,8 @@ pub const BLOB_BYTES_MIN: u64 = 256 << 10;
 pub struct SegmentNeeds {
     /// The table that [`BlobPart::blob`] indexes.
     pub blobs: Vec<BlobId>,
-    /// Runs of tasks with equal needs. They follow each other without gaps, starting at the segment's first task.
+    /// Runs of tasks with equal needs. They follow each other without gaps, starting at the
+    /// segment's first task.
     pub task_runs: Vec<TaskRun>,
 }
 
@@ -63,7 +65,9 @@ impl SegmentNeeds {
         let part_is_valid =
             |part: &BlobPart| !part.chunks.is_empty() && usize::from(part.blob) < self.blobs.len();
         let run_is_valid = |run: &TaskRun| {
-            run.tasks > 0 && run.parts.len() <= BLOB_PARTS_MAX && run.parts.iter().all(part_is_valid)
+            run.tasks > 0
+                && run.parts.len() <= BLOB_PARTS_MAX
+                && run.parts.iter().all(part_is_valid)
         };
         self.task_runs.len() <= TASK_RUNS_MAX
             && self.blobs.len() <= TASK_RUNS_MAX * BLOB_PARTS_MAX
@@ -76,7 +80,10 @@ mod tests {
     use super::*;
 
     fn needs(parts: Vec<BlobPart>, tasks: u32) -> SegmentNeeds {
-        SegmentNeeds { blobs: [BlobId([1; 32])].into(), task_runs: [TaskRun { tasks, parts }].into() }
+        SegmentNeeds {
+            blobs: [BlobId([1; 32])].into(),
+            task_runs: [TaskRun { tasks, parts }].into(),
+        }
     }
 
     #[test]
@@ -89,7 +96,10 @@ mod tests {
         assert!(!needs([part(0, 3, 4)].into(), 0).is_valid(), "no task");
         assert!(!needs([part(0, 3, 4); BLOB_PARTS_MAX + 1].into(), 1).is_valid());
         let one = needs([part(0, 3, 4)].into(), 1);
-        let many = SegmentNeeds { task_runs: alloc::vec![one.task_runs[0].clone(); TASK_RUNS_MAX + 1], ..one };
+        let many = SegmentNeeds {
+            task_runs: alloc::vec![one.task_runs[0].clone(); TASK_RUNS_MAX + 1],
+            ..one
+        };
         assert!(!many.is_valid());
     }
 }

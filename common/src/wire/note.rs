@@ -1,4 +1,6 @@
-//! Progress and log lines of running tasks. Delivery is best effort: nothing waits for them, and they are not in the Raft log. Only [findings](crate::findings), the notes about what a task lacks on its worker, are resent.
+//! Progress and log lines of running tasks. Delivery is best effort: nothing waits for them, and
+//! they are not in the Raft log. Only [findings](crate::findings), the notes about what a task
+//! lacks on its worker, are resent.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -34,7 +36,9 @@ pub const HISTORY_COPY: &str = "copy";
 /// value.
 pub const WARNING_TOPIC_FIELD: &str = "allhands.about";
 
-/// The field that marks a list of the files and environment variables that a task has tried to find. Only the program can tell whether they are worth a warning. The value is the executor's random id, a space, and the number of such lists that the executor has sent before.
+/// The field that marks a list of the files and environment variables that a task has tried to
+/// find. Only the program can tell whether they are worth a warning. The value is the executor's
+/// random id, a space, and the number of such lists that the executor has sent before.
 pub const LOOKUPS_FIELD: &str = "allhands.looked_for";
 
 /// A [`TaskMessage`] and its sender.
@@ -61,7 +65,8 @@ impl Note {
         self.field(PRINTED_FIELD).any(|value| value == HISTORY_COPY)
     }
 
-    /// Whether the note is a [finding](crate::findings): a warning about a task's environment, or a list of its lookups.
+    /// Whether the note is a [finding](crate::findings): a warning about a task's environment, or a
+    /// list of its lookups.
     pub fn is_finding(&self) -> bool {
         self.field(WARNING_TOPIC_FIELD).chain(self.field(LOOKUPS_FIELD)).next().is_some()
     }

@@ -26,7 +26,8 @@ impl Moment {
     }
 }
 
-/// The maximum number of pauses recorded for one stretch. Further pauses are merged into the last recorded pause.
+/// The maximum number of pauses recorded for one stretch. Further pauses are merged into the last
+/// recorded pause.
 pub const PAUSES_MAX: usize = 32;
 
 /// The maximum number of awaited tasks that one pause lists. A task may wait for thousands.
@@ -83,13 +84,15 @@ pub struct Stretch {
     pub attempt: Option<(AttemptId, WorkerId)>,
     /// When the first task was submitted, to the millisecond.
     pub submitted_at: Moment,
-    /// When the tasks became ready, if later than `submitted_at`: their last dependency arrived, or an earlier attempt ended.
+    /// When the tasks became ready, if later than `submitted_at`: their last dependency arrived, or
+    /// an earlier attempt ended.
     pub ready_at: Option<Moment>,
     /// When the tasks were given to the worker.
     pub assigned_at: Option<Moment>,
     /// When the first task started.
     pub started_at: Option<Moment>,
-    /// The periods in which the task waited for other tasks. Empty unless the stretch is a single task.
+    /// The periods in which the task waited for other tasks. Empty unless the stretch is a single
+    /// task.
     pub pauses: Vec<Pause>,
     /// When the last task ended or was given up.
     pub finished_at: Option<Moment>,

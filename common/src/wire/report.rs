@@ -34,7 +34,8 @@ pub enum Exit {
     /// The program ended with this error.
     Failed(String),
     Interrupted,
-    /// The leader has no connection to the program, which may still reconnect until its lease expires.
+    /// The leader has no connection to the program, which may still reconnect until its lease
+    /// expires.
     Lost,
 }
 

@@ -1,4 +1,5 @@
-//! Messages about [resident values](crate::resident): results that stay in the memory of two workers, their replicas.
+//! Messages about [resident values](crate::resident): results that stay in the memory of two
+//! workers, their replicas.
 //!
 //! A *reader* is a worker or a program that needs such a value. It asks a replica over a [direct
 //! link](super::direct).
@@ -46,7 +47,8 @@ pub enum ToReplica {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FromReplica {
     Value(Value),
-    /// The response to a `Keep`. `replica` is the process that keeps the copy, or `None` if it declined.
+    /// The response to a `Keep`. `replica` is the process that keeps the copy, or `None` if it
+    /// declined.
     Kept {
         id: ValueId,
         replica: Option<BootId>,

@@ -126,20 +126,23 @@ pub enum FromWorker {
     /// Asks the job's client to open a [direct link](super::direct), after
     /// [`ToWorker::AllowDirect`]. Answered by the link, by [`ToWorker::NoLink`], or not at all.
     WantLink { job: JobId },
-    /// Asks the client for arguments by way of the leader, because there is no direct link. Resent until [`ToWorker::Arguments`] arrives.
+    /// Asks the client for arguments by way of the leader, because there is no direct link. Resent
+    /// until [`ToWorker::Arguments`] arrives.
     WantArguments(WantArguments),
     /// Follows a heartbeat if there are measurements. Sent only to a leader that has sent
     /// [`ToWorker::Jobs`], since older leaders do not know this message. Never resent.
     Measured(Measurements),
     /// A message about a file tree, for the program of this job.
     Tree(JobId, ToProgram),
-    /// A request about resident values (results that stay in workers' memory). This message and the following ones may only be sent to a leader that has sent [`ToReader::Allow`].
+    /// A request about resident values (results that stay in workers' memory). This message and the
+    /// following ones may only be sent to a leader that has sent [`ToReader::Allow`].
     Reader(FromReader),
     /// Asks which worker is to keep copies of this job's values. Answered by [`ToWorker::Partner`].
     WantPartner(JobId),
     /// The response to [`ToWorker::WantValues`].
     Value(Value),
-    /// Adds batches to the [`StoreInfo::result_batches`] of the worker's registration. That list's limit also applies here.
+    /// Adds batches to the [`StoreInfo::result_batches`] of the worker's registration. That list's
+    /// limit also applies here.
     HoldsResults(Vec<BatchId>),
     /// A short form of [`Self::Heartbeat`] that lists only the running attempts. A worker sends it
     /// if it has many blocked tasks and has missed no order.
@@ -173,7 +176,8 @@ pub struct ChildCall {
 impl ChildCall {
     /// The bytes that its dependencies and arrays add to a message's head.
     pub const fn reference_bytes(&self) -> usize {
-        Dependency::ENCODED_BYTES_MAX * self.dependencies.len() + (BlobRef::ENCODED_LEN + 2) * self.arrays.len()
+        Dependency::ENCODED_BYTES_MAX * self.dependencies.len()
+            + (BlobRef::ENCODED_LEN + 2) * self.arrays.len()
     }
 }
 
@@ -210,7 +214,9 @@ pub struct StoreInfo {
     /// Its blobs, and whether each is complete. Pinned ones first, then the most recently used. At
     /// most [`crate::limit::WORKER_BLOBS_MAX`].
     pub blobs: Vec<(BlobRef, bool)>,
-    /// The batches whose results the worker stores, or whose shared data its executors hold. The leader sends [`Order::Forget`] when such a batch is over. At most [`crate::limit::WORKER_RESULT_BATCHES_MAX`].
+    /// The batches whose results the worker stores, or whose shared data its executors hold. The
+    /// leader sends [`Order::Forget`] when such a batch is over. At most
+    /// [`crate::limit::WORKER_RESULT_BATCHES_MAX`].
     pub result_batches: Vec<BatchId>,
 }
 
@@ -245,8 +251,8 @@ pub struct InventoryEntry {
 pub struct Blocked {
     /// Its index in the batch.
     pub index: u32,
-    /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_OUTCOMES_MAX`]. Each is answered by an
-    /// [`Order::AwaitedOutcome`], even if the task needs only one of them.
+    /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_OUTCOMES_MAX`]. Each is answered by
+    /// an [`Order::AwaitedOutcome`], even if the task needs only one of them.
     pub awaited: Vec<Awaited>,
     /// How long it has waited.
     pub waited_us: u64,
@@ -273,7 +279,8 @@ pub enum RangeEnd {
         /// References from their results to other tasks.
         dependencies: Vec<Dependency>,
     },
-    /// The single task in `range` has not ended: it waits for other tasks' outcomes, and occupies no slot until `Resumed`. Unstarted tasks of its attempt are given back separately.
+    /// The single task in `range` has not ended: it waits for other tasks' outcomes, and occupies
+    /// no slot until `Resumed`. Unstarted tasks of its attempt are given back separately.
     Blocked {
         awaited: Vec<Awaited>,
         /// How long it ran before it blocked, if known.
@@ -296,7 +303,8 @@ pub enum RangeEnd {
     Interrupted,
     /// They cannot run on this worker.
     Refused { cause: Cause },
-    /// The tasks ran, and their outcomes are being sent over a direct link. The tasks occupy no slot any more, and a `Ran` report follows.
+    /// The tasks ran, and their outcomes are being sent over a direct link. The tasks occupy no
+    /// slot any more, and a `Ran` report follows.
     Delivering,
 }
 
@@ -370,7 +378,9 @@ impl HasBulk for FromWorker {
 }
 
 impl RangeReport {
-    /// How much this report counts towards a message's size limit: the bytes of its outcomes, plus four times the bytes of its task references. References go into the message's head, and the factor keeps the head within a quarter of the limit.
+    /// How much this report counts towards a message's size limit: the bytes of its outcomes, plus
+    /// four times the bytes of its task references. References go into the message's head, and the
+    /// factor keeps the head within a quarter of the limit.
     pub fn weighted_bytes(&self) -> usize {
         match &self.end {
             RangeEnd::Ran { segment, dependencies, .. } => {
@@ -466,7 +476,8 @@ pub enum ToWorker {
     Members(Members),
     /// The list of all existing jobs. Sent after registration, and whenever a job ends.
     Jobs(Vec<JobId>),
-    /// The log now accepts stubs (placeholders for segments that bypass it), so the worker may use [direct links](super::direct).
+    /// The log now accepts stubs (placeholders for segments that bypass it), so the worker may use
+    /// [direct links](super::direct).
     AllowDirect,
     /// The job's client will open no direct link: the client is away, or the worker has no address.
     NoLink {
@@ -474,7 +485,9 @@ pub enum ToWorker {
     },
     /// The client's response to [`FromWorker::WantArguments`].
     Arguments(Arguments),
-    /// Says where a program's chunks can be fetched, and precedes its manifest. A worker that does not get this message, or reaches neither holder, requests the chunks with [`FromWorker::WantProgram`].
+    /// Says where a program's chunks can be fetched, and precedes its manifest. A worker that does
+    /// not get this message, or reaches neither holder, requests the chunks with
+    /// [`FromWorker::WantProgram`].
     ProgramHolders {
         program: ProgramId,
         /// A worker that has the program, or is fetching it from front to back.
@@ -484,7 +497,8 @@ pub enum ToWorker {
     },
     /// The [`FromClient::Tree`](super::client::FromClient::Tree) of this job's program.
     Tree(JobId, FromProgram),
-    /// Tells the worker to capture stack traces of this job's running tasks, and to send them with its next measurements.
+    /// Tells the worker to capture stack traces of this job's running tasks, and to send them with
+    /// its next measurements.
     CaptureStacks(JobId),
     /// The cluster is shutting down, so a worker with an idle timeout exits at once.
     Dismiss,
@@ -508,7 +522,8 @@ pub enum ToWorker {
     WantInventory,
 }
 
-/// A special count in [`Order::Retract`] that takes back all unstarted tasks, even from a fixed-length range, which is otherwise never split.
+/// A special count in [`Order::Retract`] that takes back all unstarted tasks, even from a
+/// fixed-length range, which is otherwise never split.
 pub const ALL_TASKS: u32 = u32::MAX;
 
 /// An instruction from the leader to a worker.
@@ -613,7 +628,8 @@ pub struct Run {
     pub chained: bool,
     /// The expected run time of one task, if there is an estimate.
     pub estimated_task_ns: Option<u64>,
-    /// The outcomes that the tasks take as arguments, and the outcomes of other tasks that had to end before these could start.
+    /// The outcomes that the tasks take as arguments, and the outcomes of other tasks that had to
+    /// end before these could start.
     pub input_outcomes: Vec<OutcomeReply>,
     /// What the tasks need to know of their earlier tries, sorted by task.
     pub previous_tries: Vec<EarlierTries>,

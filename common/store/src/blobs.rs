@@ -181,17 +181,22 @@ impl Store {
         open::open(disk, dir, cluster, quota_bytes)
     }
 
-    /// From now on, an unpinned blob is removed as soon as its last handle is dropped, instead of when space is needed. This suits a store whose blobs are only useful while somebody has a handle.
+    /// From now on, an unpinned blob is removed as soon as its last handle is dropped, instead of
+    /// when space is needed. This suits a store whose blobs are only useful while somebody has a
+    /// handle.
     pub fn enable_eager_removal(&self) {
         self.inner.removes_unreferenced.store(true, Ordering::Relaxed);
     }
 
-    /// Sets a callback that the store calls repeatedly while it waits for space that memory-mapped chunks occupy. The callback should drop idle maps. Setting a second callback has no effect.
+    /// Sets a callback that the store calls repeatedly while it waits for space that memory-mapped
+    /// chunks occupy. The callback should drop idle maps. Setting a second callback has no effect.
     pub fn set_unmap_callback(&self, drop_idle_maps: impl Fn() + Send + Sync + 'static) {
         _ = self.inner.full_callbacks.drop_idle_maps.set(Box::new(drop_idle_maps));
     }
 
-    /// Sets a callback that the store calls when handles and pins leave no space. If the callback returns true, some of them will soon be released, and the store waits instead of failing. Setting a second callback has no effect.
+    /// Sets a callback that the store calls when handles and pins leave no space. If the callback
+    /// returns true, some of them will soon be released, and the store waits instead of failing.
+    /// Setting a second callback has no effect.
     pub fn set_wait_callback(&self, may_wait: impl Fn() -> bool + Send + Sync + 'static) {
         _ = self.inner.full_callbacks.may_wait.set(Box::new(may_wait));
     }
@@ -291,7 +296,8 @@ impl Store {
         }
         // The kernel may have dropped pages that it could not write, and reports that only once.
         let mut index = self.lock_index();
-        let lost = if index.contains_body(&blob.body) { self.remove_locked(&mut index, id) } else { None };
+        let lost =
+            if index.contains_body(&blob.body) { self.remove_locked(&mut index, id) } else { None };
         drop(index);
         drop(lost);
         Err(SyncError::Lost { id: *id, path, source })
@@ -328,15 +334,16 @@ impl Store {
         };
         let all: Vec<_> = index.blobs().map(held).collect();
         drop(index);
-        let info =
-            |(body, disk_bytes, owners, last_use): (Arc<BlobBody>, u64, Vec<Owner>, u64)| BlobInfo {
+        let info = |(body, disk_bytes, owners, last_use): (Arc<BlobBody>, u64, Vec<Owner>, u64)| {
+            BlobInfo {
                 id: body.id,
                 size_bytes: body.manifest.bytes(),
                 present_chunks: blob::matching_ranges(body.chunk_presence(), true),
                 disk_bytes,
                 owners,
                 last_use,
-            };
+            }
+        };
         all.into_iter().map(info).collect()
     }
 
@@ -387,10 +394,16 @@ impl Store {
             self.remove_pin_file(id, *owner);
         }
         index.begin_freeing(held.disk_bytes);
-        Some(RemovedBlob { store: self.clone(), file: held.body.remove(), disk_bytes: held.disk_bytes })
+        Some(RemovedBlob {
+            store: self.clone(),
+            file: held.body.remove(),
+            disk_bytes: held.disk_bytes,
+        })
     }
 
-    /// Creates a handle, and writes `last_use` to the blob's metadata file if it is set. In that case the index must be unlocked, because the write locks the blob, which can take long while its file is being repaired.
+    /// Creates a handle, and writes `last_use` to the blob's metadata file if it is set. In that
+    /// case the index must be unlocked, because the write locks the blob, which can take long while
+    /// its file is being repaired.
     fn new_handle(&self, body: Arc<BlobBody>, last_use: Option<u64>, partial: bool) -> Blob {
         if let Some(used) = last_use {
             body.record_use(used);

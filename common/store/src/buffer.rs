@@ -15,7 +15,8 @@ use std::sync::{Mutex, PoisonError};
 use allhands_common::blob::CHUNK_BYTES;
 use bytes::Bytes;
 
-/// The maximum number of pooled buffers. It equals the number of chunks that a node has in flight to two peers.
+/// The maximum number of pooled buffers. It equals the number of chunks that a node has in flight
+/// to two peers.
 const POOLED_MAX: usize = 16;
 
 /// The smallest memory page size of any supported machine.
@@ -36,7 +37,8 @@ impl Buffer {
     pub(crate) fn from_pool() -> Self {
         let kept = POOL.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let memory = kept.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + PAGE_BYTES]);
-        // If the alignment offset cannot be computed, the buffer stays unaligned, which is slower but correct.
+        // If the alignment offset cannot be computed, the buffer stays unaligned, which is slower
+        // but correct.
         let aligned_start = memory.as_ptr().align_offset(PAGE_BYTES).min(PAGE_BYTES);
         Self { memory, aligned_start, len: 0 }
     }

@@ -27,7 +27,8 @@ pub const INTERIM_SUMMARY: u32 = 4;
 /// Written by an embedded cluster. The payload is the path of the socket on which the program
 /// serves queries.
 pub const SOCKET: u32 = 5;
-/// Used in a [spool](crate::spool), the crash journal of recent results. The payload is the owner of the spooled results, and their `Caching` settings.
+/// Used in a [spool](crate::spool), the crash journal of recent results. The payload is the owner
+/// of the spooled results, and their `Caching` settings.
 pub(crate) const SPOOLED_BATCH: u32 = 6;
 /// In a spool: the payload is one result.
 pub(crate) const SPOOLED_RESULT: u32 = 7;
@@ -62,7 +63,9 @@ impl<'a> Frame<'a> {
 
     /// The frames of `bytes`, up to the first incomplete or damaged one.
     pub fn read_all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
-        std::iter::from_fn(move || Self::read(bytes).inspect(|one| bytes = &bytes[one.encoded_len()..]))
+        std::iter::from_fn(move || {
+            Self::read(bytes).inspect(|one| bytes = &bytes[one.encoded_len()..])
+        })
     }
 
     pub const fn encoded_len(&self) -> usize {

@@ -3,7 +3,13 @@
 //! A client opens one for `Shared::open` and passes its descriptor to a worker on the same machine,
 //! which maps it. Nothing is copied or persisted.
 //!
-//! The file belongs to its user, who may write or truncate it while it is mapped. The map then shows other bytes, and reading a page beyond the new end raises SIGBUS. So the guarantee is weaker than for blobs: a change is *detected* ([`FileInPlace::check_unchanged`], before and after each use), and results computed from the changed file are rejected. An executor that dies is replaced. A program that reads its own map dies with an explanation ([`crate::map::install_sigbus_handler`]). Two writes within one tick of the file system's clock (4 ms or less) cannot be told apart if they keep the length.
+//! The file belongs to its user, who may write or truncate it while it is mapped. The map then
+//! shows other bytes, and reading a page beyond the new end raises SIGBUS. So the guarantee is
+//! weaker than for blobs: a change is *detected* ([`FileInPlace::check_unchanged`], before and
+//! after each use), and results computed from the changed file are rejected. An executor that dies
+//! is replaced. A program that reads its own map dies with an explanation
+//! ([`crate::map::install_sigbus_handler`]). Two writes within one tick of the file system's clock
+//! (4 ms or less) cannot be told apart if they keep the length.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -33,7 +39,9 @@ pub use error::InPlaceError;
 
 /// The maximum number of cached manifests. The manifests of 1,024 files of 1 GiB take 32 MiB.
 const CACHED_MANIFESTS_MAX: usize = 1024;
-/// A file's manifest is cached only if its change time is at least this far from now (two ticks of the slowest file system clock). Otherwise the file could change again and keep its timestamp. The distance counts in both directions, since the clock may have been set back.
+/// A file's manifest is cached only if its change time is at least this far from now (two ticks of
+/// the slowest file system clock). Otherwise the file could change again and keep its timestamp.
+/// The distance counts in both directions, since the clock may have been set back.
 const SETTLE_TIME_NS: i128 = 20_000_000;
 
 /// An open file that is mapped where it is, instead of being copied into the store.
@@ -43,7 +51,8 @@ pub struct FileInPlace {
     /// The path at which the file was opened. Only used in error messages.
     path: PathBuf,
     identity: FileRef,
-    /// The cached manifest, set once the file was hashed at least `SETTLE_TIME_NS` after its last change. Unlike the entry in the process-wide cache, it is never evicted.
+    /// The cached manifest, set once the file was hashed at least `SETTLE_TIME_NS` after its last
+    /// change. Unlike the entry in the process-wide cache, it is never evicted.
     manifest: OnceLock<Arc<Manifest>>,
     /// Set if the file is a temporary copy made by [`Copies`]. Removes the file on drop.
     _removal: Option<copies::RemoveOnDrop>,
@@ -63,7 +72,8 @@ impl FileInPlace {
         }
     }
 
-    /// Wraps an open descriptor, and records the file's current identity to detect later changes. `path` is only used in error messages.
+    /// Wraps an open descriptor, and records the file's current identity to detect later changes.
+    /// `path` is only used in error messages.
     ///
     /// # Errors
     /// The descriptor is not a regular file.
@@ -100,7 +110,8 @@ impl FileInPlace {
         }
     }
 
-    /// Maps the byte `range`, if the file is unchanged. Call [`Self::check_unchanged`] again after using the bytes.
+    /// Maps the byte `range`, if the file is unchanged. Call [`Self::check_unchanged`] again after
+    /// using the bytes.
     ///
     /// # Errors
     /// The file was changed or is too short, or `mmap` fails.
@@ -123,7 +134,8 @@ impl FileInPlace {
         Ok(FileRange { file: file.into(), offset: range.start, bytes })
     }
 
-    /// Returns a reader of the whole file. It uses no memory map, so a truncated file ends early instead of raising SIGBUS.
+    /// Returns a reader of the whole file. It uses no memory map, so a truncated file ends early
+    /// instead of raising SIGBUS.
     pub const fn reader(&self) -> impl Read + Send + '_ {
         Reader { file: &self.file, position: 0 }
     }
@@ -151,7 +163,8 @@ impl FileInPlace {
         if since_ns.abs() >= SETTLE_TIME_NS {
             let mut cache = manifest_cache();
             if cache.len() >= CACHED_MANIFESTS_MAX {
-                // Evict an arbitrary manifest: hashing a file again costs only a second per few gigabytes.
+                // Evict an arbitrary manifest: hashing a file again costs only a second per few
+                // gigabytes.
                 cache.pop_first();
             }
             cache.insert(self.identity, manifest.clone());
@@ -263,7 +276,8 @@ fn identity_of(stat: &Statx) -> FileRef {
     }
 }
 
-/// Reads a file's metadata. On a network file system this forces a sync with the server, since cached attributes may be a minute old.
+/// Reads a file's metadata. On a network file system this forces a sync with the server, since
+/// cached attributes may be a minute old.
 fn stat(file: &File, path: &Path) -> Result<Statx, InPlaceError> {
     let how = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     rustix::fs::statx(file, c"", how, StatxFlags::BASIC_STATS).map_err(|error| InPlaceError::Io {

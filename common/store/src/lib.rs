@@ -6,7 +6,8 @@
 //! * [`in_place`] maps a user's files without copying them, [`program`] stores executables, and
 //!   [`tree`] the files that they need.
 //! * [`table`] opens key-value tables, and [`scratch`] makes temporary directories.
-//! * [`frames`] is the record format of the job history's files, and of the [`spool`] files that protect recent results from a crash.
+//! * [`frames`] is the record format of the job history's files, and of the [`spool`] files that
+//!   protect recent results from a crash.
 //!
 //! Only `map.rs`, `mapped.rs` and `table.rs` use `unsafe`.
 

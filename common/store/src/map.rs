@@ -70,7 +70,8 @@ impl FileRange {
     }
 }
 
-/// A read-only memory map of part of a file. The file's start is page-aligned, so the slice has the same alignment as its offset in the file.
+/// A read-only memory map of part of a file. The file's start is page-aligned, so the slice has the
+/// same alignment as its offset in the file.
 pub struct Map {
     /// `None` for an empty range, which `mmap` rejects.
     pages: Option<Mmap>,
@@ -170,7 +171,10 @@ extern "C" fn on_sigbus(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c
 #[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
 pub(crate) fn map(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Map, MapError> {
     let Some(options) = mmap_options(file, offset, bytes)? else { return Ok(Map { pages: None }) };
-    // SAFETY: the map is read-only and lies within the file. Files of the store are never truncated, and a chunk is never written after it was handed out (`blobs/body.rs`), so the mapped bytes cannot change. A file used in place may be changed by its owner, so callers check its identity before and after each use (`in_place.rs`).
+    // SAFETY: the map is read-only and lies within the file. Files of the store are never
+    // truncated, and a chunk is never written after it was handed out (`blobs/body.rs`), so the
+    // mapped bytes cannot change. A file used in place may be changed by its owner, so callers
+    // check its identity before and after each use (`in_place.rs`).
     let pages = unsafe { options.map(file.as_raw_fd()) };
     Ok(Map { pages: Some(pages.map_err(|source| MapError::System { bytes, source })?) })
 }
@@ -198,8 +202,13 @@ pub(crate) fn write_through_map(file: BorrowedFd<'_>, offset: u64, bytes: &[u8])
     pages.advise(Advice::PopulateWrite).map(|()| pages.copy_from_slice(bytes)).is_ok()
 }
 
-/// Returns the options for mapping a range, after checking that it is within the file. Returns `None` for an empty range.
-fn mmap_options(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Option<MmapOptions>, MapError> {
+/// Returns the options for mapping a range, after checking that it is within the file. Returns
+/// `None` for an empty range.
+fn mmap_options(
+    file: BorrowedFd<'_>,
+    offset: u64,
+    bytes: u64,
+) -> Result<Option<MmapOptions>, MapError> {
     if bytes == 0 {
         return Ok(None);
     }

@@ -21,7 +21,8 @@ pub(crate) fn mark_as_mapped(file: BorrowedFd<'_>, bytes: &Range<u64>) -> io::Re
     fcntl_lock(file, libc::F_OFD_SETLK, libc::F_RDLCK, bytes).map(drop)
 }
 
-/// Returns the parts of `bytes` that are marked as mapped, ignoring marks made through `file` itself. The ranges are unordered and may repeat.
+/// Returns the parts of `bytes` that are marked as mapped, ignoring marks made through `file`
+/// itself. The ranges are unordered and may repeat.
 ///
 /// # Errors
 /// The file system has no locks.

@@ -27,7 +27,8 @@ use bytes::Bytes;
 use crate::blobs::VerifiedChunk;
 use crate::buffer::Buffer;
 
-/// How many of the newest stored programs are searched for chunks that a new program can reuse. The search reads and hashes each of them.
+/// How many of the newest stored programs are searched for chunks that a new program can reuse. The
+/// search reads and hashes each of them.
 const SEARCHED_PROGRAMS_MAX: usize = 4;
 
 /// The id of the program with this manifest.
@@ -85,7 +86,8 @@ pub struct Assembly {
     part_path: PathBuf,
     manifest: Arc<Manifest>,
     missing_chunks: Mutex<BTreeSet<u32>>,
-    /// Held during a write, so that no write is in progress once `missing_chunks` is empty. It is a separate lock so that readers do not wait for a write that hangs.
+    /// Held during a write, so that no write is in progress once `missing_chunks` is empty. It is a
+    /// separate lock so that readers do not wait for a write that hangs.
     write_lock: Mutex<()>,
 }
 
@@ -180,7 +182,8 @@ impl Assembly {
     /// of the same directory.
     ///
     /// # Errors
-    /// As [`Self::add_chunk`]. The chunk also counts as damaged if `base` is gone, or differs from the base that the sender used.
+    /// As [`Self::add_chunk`]. The chunk also counts as damaged if `base` is gone, or differs from
+    /// the base that the sender used.
     pub fn add_compressed_chunk(
         &self,
         chunk: u32,
@@ -198,7 +201,11 @@ impl Assembly {
     ///
     /// # Errors
     /// The bytes do not match this chunk's id, or cannot be written.
-    pub fn add_verified_chunk(&self, chunk: u32, bytes: &VerifiedChunk) -> Result<(), AssemblyError> {
+    pub fn add_verified_chunk(
+        &self,
+        chunk: u32,
+        bytes: &VerifiedChunk,
+    ) -> Result<(), AssemblyError> {
         if self.manifest.chunks().get(chunk as usize) != Some(&bytes.id()) {
             return Err(AssemblyError::Damaged { chunk });
         }

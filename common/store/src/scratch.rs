@@ -1,7 +1,10 @@
 //! Temporary directories that are removed when their process ends: for executors' files, and for a
 //! program's blobs.
 //!
-//! Each directory is locked while its owner lives. An unlocked directory is stale: its owner was killed together with the cleanup process. Unlike a process id, a lock also works for an owner in another PID namespace. Locks do not work across machines, so on a shared file system each machine considers only the directories that it made since its last boot.
+//! Each directory is locked while its owner lives. An unlocked directory is stale: its owner was
+//! killed together with the cleanup process. Unlike a process id, a lock also works for an owner in
+//! another PID namespace. Locks do not work across machines, so on a shared file system each
+//! machine considers only the directories that it made since its last boot.
 
 mod remover;
 
@@ -25,7 +28,8 @@ const NAME_PREFIX: &str = "allhands-";
 static BOOT_ID: LazyLock<String> =
     LazyLock::new(|| allhands_os::proc::boot_id().chars().take(8).collect());
 
-/// The maximum path length of a directory for sockets. It leaves room for a socket's name, since a socket's path has at most 107 bytes.
+/// The maximum path length of a directory for sockets. It leaves room for a socket's name, since a
+/// socket's path has at most 107 bytes.
 const SOCKET_DIRECTORY_BYTES_MAX: usize = 80;
 
 /// The mode of a directory that only this user can access.
@@ -52,14 +56,17 @@ impl Directory {
         Ok(Self { path, _lock: None, remover: None })
     }
 
-    /// Locks the existing directory `path`, and makes it private to this user. The directory is removed on drop, but stays if this process is killed. Returns `None` if another process has locked or removed it.
+    /// Locks the existing directory `path`, and makes it private to this user. The directory is
+    /// removed on drop, but stays if this process is killed. Returns `None` if another process has
+    /// locked or removed it.
     pub(crate) fn take_over(path: PathBuf) -> io::Result<Option<Self>> {
         let Some(lock) = try_lock_directory(&path)? else { return Ok(None) };
         lock.set_permissions(Permissions::from_mode(PRIVATE_MODE))?;
         Ok(Some(Self { path, _lock: Some(lock), remover: None }))
     }
 
-    /// Creates a private directory for this process in `TMPDIR`. First removes the directories that killed processes of this user have left there.
+    /// Creates a private directory for this process in `TMPDIR`. First removes the directories that
+    /// killed processes of this user have left there.
     ///
     /// # Errors
     /// When it cannot be made.
@@ -99,12 +106,14 @@ impl Directory {
         static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
         loop {
             let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
-            let path = parent.join(format!("{NAME_PREFIX}{}-{number}-{}", std::process::id(), *BOOT_ID));
+            let path =
+                parent.join(format!("{NAME_PREFIX}{}-{number}-{}", std::process::id(), *BOOT_ID));
             match std::fs::DirBuilder::new().mode(PRIVATE_MODE).create(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                 result => result?,
             }
-            // Another process may have taken the still unlocked directory for stale and removed it. In that case, try the next number.
+            // Another process may have taken the still unlocked directory for stale and removed it.
+            // In that case, try the next number.
             if let Some(lock) = try_lock_directory(&path)? {
                 let remover = Remover::start(&path);
                 return Ok(Self { path, _lock: Some(lock), remover });
@@ -125,7 +134,8 @@ impl Directory {
     }
 }
 
-/// The disk space that a temporary store leaves free for other uses, above all for the cluster's log. On a small disk, the store leaves half of the free space instead.
+/// The disk space that a temporary store leaves free for other uses, above all for the cluster's
+/// log. On a small disk, the store leaves half of the free space instead.
 const RESERVED_BYTES: u64 = 512 << 20;
 
 /// The free space of the file system at `path`, or at its nearest existing ancestor.
@@ -152,7 +162,8 @@ pub fn usable_bytes(path: &Path) -> io::Result<u64> {
     Ok(free_bytes(path)?.saturating_sub(reserved_bytes(path)?))
 }
 
-/// Finds the files called `name` in this user's other temporary directories, those with the same parent as `own`.
+/// Finds the files called `name` in this user's other temporary directories, those with the same
+/// parent as `own`.
 pub fn find_in_siblings(own: &Path, name: &str) -> Vec<PathBuf> {
     let ours = own.parent().map(|parent| own_directories(parent, file_system::is_shared(parent)));
     let others = ours.into_iter().flatten().filter(|other| other != own);

@@ -1,4 +1,5 @@
-//! Spools are files that protect the newest results of a named (resumable) run from a crash, until the embedded cluster has written them to its cache.
+//! Spools are files that protect the newest results of a named (resumable) run from a crash, until
+//! the embedded cluster has written them to its cache.
 //!
 //! On their way to the cache, results wait in buffers that die with the program. So an executor
 //! appends each one to its spool before it starts the next task. Nothing is synced, and only other
@@ -25,7 +26,9 @@ use crate::scratch::Directory;
 /// The environment variable that tells an executor the directory of its cluster's cache.
 pub const CACHE_VARIABLE: &str = "ALLHANDS_EXECUTOR_CACHE";
 
-/// How long an executor appends to one file before it starts the next. The executor keeps its last two files, which gives the cache time to write a file's results before the file is removed. A cache that is further behind drops results anyway.
+/// How long an executor appends to one file before it starts the next. The executor keeps its last
+/// two files, which gives the cache time to write a file's results before the file is removed. A
+/// cache that is further behind drops results anyway.
 const ROTATION_INTERVAL: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_secs(5) };
 const FILE_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 128 << 20 };
 
@@ -86,7 +89,8 @@ impl Spool {
         Ok(Self { path, owned_directory: Some(directory) })
     }
 
-    /// Opens all spools of a cache, each with its batch id. This process takes over the spools of killed programs, so dropping those removes their files.
+    /// Opens all spools of a cache, each with its batch id. This process takes over the spools of
+    /// killed programs, so dropping those removes their files.
     pub fn open_all(cache: &Path) -> impl Iterator<Item = (BatchId, Self)> + use<> {
         child_paths(&spools_directory(cache)).filter_map(|path| {
             let name = path.file_name()?.to_str().filter(|name| name.len() == 32)?;
@@ -112,7 +116,8 @@ impl Spool {
         child_paths(&self.path).filter(|path| !path.ends_with(BATCH_FILE))
     }
 
-    /// Reads the owner and the cache settings of the spooled batch. Returns `None` if they are unreadable.
+    /// Reads the owner and the cache settings of the spooled batch. Returns `None` if they are
+    /// unreadable.
     pub fn read_batch_info(&self) -> Option<(String, Caching)> {
         let bytes = fs::read(self.path.join(BATCH_FILE)).ok()?;
         let frame = Frame::read(&bytes).filter(|frame| frame.kind == frames::SPOOLED_BATCH)?;
@@ -171,7 +176,8 @@ impl Writer {
         let path = |number: u64| self.directory.join(format!("{}-{number}", std::process::id()));
         let file = match &mut self.file {
             Some(file)
-                if self.file_bytes < FILE_BYTES_MAX && self.opened_at.elapsed() < ROTATION_INTERVAL =>
+                if self.file_bytes < FILE_BYTES_MAX
+                    && self.opened_at.elapsed() < ROTATION_INTERVAL =>
             {
                 file
             }
@@ -237,7 +243,8 @@ mod tests {
         let cache = tempfile::tempdir().unwrap();
         let (spool, _) = create(cache.path());
         fs::create_dir(spools_directory(cache.path()).join("unrelated")).unwrap();
-        let all: Vec<_> = Spool::open_all(cache.path()).map(|(id, it)| (id, it.is_owned())).collect();
+        let all: Vec<_> =
+            Spool::open_all(cache.path()).map(|(id, it)| (id, it.is_owned())).collect();
         assert_eq!(all, [(BATCH, false)]);
         drop(spool);
         assert!(Writer::for_batch(cache.path(), BATCH).is_none());

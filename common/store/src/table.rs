@@ -17,7 +17,8 @@ use allhands_os::file_system;
 /// Map sizes to try, largest first. They only reserve addresses: the file grows with its contents.
 const MAP_SIZES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];
 
-/// If the process's address space is limited, the map allows the file to grow by only this fraction of the limit (an eighth). The rest is left to the program.
+/// If the process's address space is limited, the map allows the file to grow by only this fraction
+/// of the limit (an eighth). The rest is left to the program.
 const ADDRESS_SPACE_DIVISOR: u64 = 8;
 
 /// The maximum number of tables in one directory.
@@ -92,7 +93,9 @@ pub fn open(directory: &Path) -> Result<Env, OpenError> {
     for map_size in map_sizes(getrlimit(Resource::As).current, file_bytes) {
         let mut options = EnvOpenOptions::new();
         options.map_size(map_size).max_dbs(TABLES_MAX).max_readers(READERS_MAX);
-        // SAFETY: the files are written only through LMDB, which never truncates them and changes no page that a reader can see. LMDB's locking is enabled, and none of its unsafe flags is set.
+        // SAFETY: the files are written only through LMDB, which never truncates them and changes
+        // no page that a reader can see. LMDB's locking is enabled, and none of its unsafe flags is
+        // set.
         match unsafe { options.open(directory) } {
             Ok(env) => {
                 return match env.read_txn().map(drop) {

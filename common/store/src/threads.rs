@@ -9,7 +9,10 @@ pub(crate) const THREADS_MAX: usize = 4;
 
 /// Runs `work` on this thread and others: one per core, but at most `parts` and [`THREADS_MAX`].
 /// Waits for all of them, and returns the first error.
-pub(crate) fn run_in_parallel<E: Send>(parts: usize, work: impl Fn() -> Result<(), E> + Sync) -> Result<(), E> {
+pub(crate) fn run_in_parallel<E: Send>(
+    parts: usize,
+    work: impl Fn() -> Result<(), E> + Sync,
+) -> Result<(), E> {
     // The number of cores is cached, because finding it reads several files.
     static CORES: LazyLock<usize> =
         LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get));

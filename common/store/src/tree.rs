@@ -1,7 +1,10 @@
 //! Trees: sets of a program's files that tasks need on other machines, such as its Python
 //! environment.
 //!
-//! The program [`scan`]s its files into *packs*, one for each package, and a [`Listing`] of the packs. Each pack becomes a blob ([`pack`]) when a worker asks for it. The worker unpacks it into a cache, the [`shelf`], and links the files into a directory in which each has its original path. A [`stamp`] lets the worker skip all this if it already sees the program's files.
+//! The program [`scan`]s its files into *packs*, one for each package, and a [`Listing`] of the
+//! packs. Each pack becomes a blob ([`pack`]) when a worker asks for it. The worker unpacks it into
+//! a cache, the [`shelf`], and links the files into a directory in which each has its original
+//! path. A [`stamp`] lets the worker skip all this if it already sees the program's files.
 
 pub mod contents;
 pub mod libraries;
@@ -27,7 +30,8 @@ use allhands_os::elf::Version;
 /// Which files a tree has.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
-    /// The absolute paths of the files and directories to include. The targets of symbolic links in them are included too.
+    /// The absolute paths of the files and directories to include. The targets of symbolic links in
+    /// them are included too.
     pub roots: Vec<(OsString, Kind)>,
     /// The program's `LD_LIBRARY_PATH`. It is `Some` for a Python environment, and the tree then
     /// includes the libraries that its shared objects need.
@@ -85,7 +89,8 @@ impl Listing {
     /// the program's paths. This holds for links to the program's [system](is_system_path)
     /// libraries, which must never replace the worker's own.
     pub fn must_link_into_copy(&self, link: &Path, target: &Path) -> bool {
-        let has_libraries = self.selection.library_path.is_some() || !self.library_directories.is_empty();
+        let has_libraries =
+            self.selection.library_path.is_some() || !self.library_directories.is_empty();
         has_libraries && (is_system_path(link) || is_system_path(target))
     }
 }
@@ -95,7 +100,8 @@ impl Listing {
 pub enum PathStyle {
     /// Paths are rewritten to point into the worker's copy of the tree.
     Relocated,
-    /// Paths stay as on the program's machine. Tasks reach the copy through their executor's private workspace.
+    /// Paths stay as on the program's machine. Tasks reach the copy through their executor's
+    /// private workspace.
     Original,
 }
 

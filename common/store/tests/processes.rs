@@ -43,7 +43,10 @@ fn child_process_claims_tasks_through_memory_shared_with_its_parent() {
         .unwrap();
     assert!(status.success());
     assert_eq!(cell.taken_and_limit(1), (5, 1000));
-    assert_eq!(cell.running_tasks(1).next(), Some(Running { sequence: 1, index: 4, started_us: 0 }));
+    assert_eq!(
+        cell.running_tasks(1).next(),
+        Some(Running { sequence: 1, index: 4, started_us: 0 })
+    );
     assert_eq!(cell.lower_limit(1, |_, _| 0), (5, 1000));
 }
 

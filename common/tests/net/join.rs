@@ -52,7 +52,8 @@ fn open_door(ca: &Authority) -> Door {
                         let validity = Validity::for_days(SystemTime::now(), 1);
                         let role = request.role;
                         let name = &request.name;
-                        let certified = issuing.certify(&request.signing_request, role, name, validity);
+                        let certified =
+                            issuing.certify(&request.signing_request, role, name, validity);
                         let chain_pem = certified.unwrap().chain_pem;
                         let authority_pem = authority_pem.clone();
                         JoinReply::Certified { chain_pem, authority_pem }
@@ -148,7 +149,8 @@ async fn join_request_sent_to_a_worker_instead_of_a_coordinator_is_rejected() {
     let ca = authority(1);
     let endpoint = bind(identity(&ca, Role::Worker, "w1"));
     let at = endpoint.local_address().unwrap().to_string();
-    let accepting = tokio::spawn(async move { endpoint.accept().await.unwrap().establish_or_join().await });
+    let accepting =
+        tokio::spawn(async move { endpoint.accept().await.unwrap().establish_or_join().await });
     let mut door = open_door(&ca);
     door.places = vec![HostPort::new(&at).unwrap()];
     let error = join(&door, Role::Worker, door.token).await.unwrap_err();

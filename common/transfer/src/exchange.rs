@@ -22,7 +22,8 @@ pub use event::{Event, RefusalReason};
 pub use fetch::{LocalChunks, WantFailure, WantSpec};
 pub use machine::{Exchange, Violation};
 
-/// Identifies another node. The event loop that drives the exchange assigns the number, which never changes for a node.
+/// Identifies another node. The event loop that drives the exchange assigns the number, which never
+/// changes for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer(pub u32);
 

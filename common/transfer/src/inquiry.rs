@@ -1,8 +1,8 @@
 //! Asking the leader who holds a blob: its response, the timeouts, and when to ask again.
 //!
-//! The code that talks to the leader owns the [`HolderInquiry`] and feeds it responses. Each waiter has a
-//! [`HolderUpdates`] subscribed to it. Workers and programs ask over different links, but share
-//! this logic. Nothing survives a crash.
+//! The code that talks to the leader owns the [`HolderInquiry`] and feeds it responses. Each waiter
+//! has a [`HolderUpdates`] subscribed to it. Workers and programs ask over different links, but
+//! share this logic. Nothing survives a crash.
 
 use std::time::Duration;
 
@@ -11,7 +11,9 @@ use allhands_common::wire::data::Holder;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// How long one leader may keep reporting that a blob has no holder before the wait fails. Holders announce themselves to each leader at once. Time without any response does not count, since the leader is then dead or is waiting for a program that may have the blob.
+/// How long one leader may keep reporting that a blob has no holder before the wait fails. Holders
+/// announce themselves to each leader at once. Time without any response does not count, since the
+/// leader is then dead or is waiting for a program that may have the blob.
 pub const NO_HOLDER_TIMEOUT: Duration = Duration::from_millis(BLOB_HOLDER_TIMEOUT_MS);
 
 /// How long to wait for a response from a leader. This is longer than any failover.
@@ -24,7 +26,8 @@ pub const FETCH_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How many sets of holders from the leader are tried before a fetch fails.
 pub const FETCH_ROUNDS_MAX: u32 = 3;
 
-/// The interval at which the request is repeated. The leader reports new holders on its own, but the request may have been lost, or the leader may believe that nobody is waiting any more.
+/// The interval at which the request is repeated. The leader reports new holders on its own, but
+/// the request may have been lost, or the leader may believe that nobody is waiting any more.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The leader's latest response.
@@ -37,7 +40,8 @@ struct LeaderResponse {
     holders: Vec<(Holder, bool)>,
 }
 
-/// An open request to the leader for the holders of one blob. It publishes the leader's responses to all waiters.
+/// An open request to the leader for the holders of one blob. It publishes the leader's responses
+/// to all waiters.
 #[derive(Debug)]
 pub struct HolderInquiry(watch::Sender<LeaderResponse>);
 
@@ -45,9 +49,11 @@ pub struct HolderInquiry(watch::Sender<LeaderResponse>);
 #[derive(Debug)]
 pub struct HolderUpdates {
     latest: watch::Receiver<LeaderResponse>,
-    /// Whether the holders in the latest response have failed, so that the waiter needs a newer response.
+    /// Whether the holders in the latest response have failed, so that the waiter needs a newer
+    /// response.
     is_latest_discarded: bool,
-    /// Set while the leader reports no holder: that leader's generation, and how long it has been reporting this.
+    /// Set while the leader reports no holder: that leader's generation, and how long it has been
+    /// reporting this.
     no_holder_streak: Option<(u64, Duration)>,
     /// When the last response came, or the wait began.
     last_response_at: Instant,
@@ -113,7 +119,8 @@ impl HolderInquiry {
 }
 
 impl HolderUpdates {
-    /// Discards the current response, because its holders have failed. The caller must then ask the leader again.
+    /// Discards the current response, because its holders have failed. The caller must then ask the
+    /// leader again.
     pub fn discard_current(&mut self) {
         let now = Instant::now();
         self.latest.borrow_and_update();
@@ -165,7 +172,8 @@ impl HolderUpdates {
             return None;
         }
         let gap = std::mem::replace(&mut self.last_response_at, Instant::now()).elapsed();
-        let before = self.no_holder_streak.filter(|(leader, _)| *leader == latest.leader_generation);
+        let before =
+            self.no_holder_streak.filter(|(leader, _)| *leader == latest.leader_generation);
         let waited =
             before.map_or(Duration::ZERO, |(_, waited)| waited + gap.min(2 * RESEND_INTERVAL));
         self.no_holder_streak = Some((latest.leader_generation, waited));
@@ -176,8 +184,9 @@ impl HolderUpdates {
     pub async fn next_holders(&mut self) -> Vec<(Holder, bool)> {
         loop {
             if self.latest.changed().await.is_err() {
-                // The inquiry was dropped. Its owner also cancels the fetch, so there is nothing to return.
-                std::future::pending().await;
+                // The inquiry was dropped. Its owner also cancels the fetch, so there is nothing to
+                // return.
+                std::future::pending::<()>().await;
             }
             let LeaderResponse { is_pending, holders, .. } =
                 self.latest.borrow_and_update().clone();
@@ -202,7 +211,9 @@ mod tests {
 
     /// Waits on a leader that first names no holder, then reacts to each repeated request. Returns
     /// the end, and its second.
-    async fn wait_on(leader: impl Fn(&HolderInquiry, u64)) -> (Result<NextStep, NoHolderReason>, u64) {
+    async fn wait_on(
+        leader: impl Fn(&HolderInquiry, u64),
+    ) -> (Result<NextStep, NoHolderReason>, u64) {
         let inquiry = HolderInquiry::default();
         let began = Instant::now();
         let mut responses = inquiry.subscribe();
@@ -219,7 +230,10 @@ mod tests {
     async fn blob_is_lost_only_if_one_leader_keeps_saying_so() {
         let lost = Err(NoHolderReason::NobodyHasIt(NO_HOLDER_TIMEOUT));
         assert_eq!(wait_on(|inquiry, _| inquiry.publish(Vec::new())).await, (lost.clone(), 5));
-        assert_eq!(wait_on(|_, _| {}).await, (Err(NoHolderReason::Leaderless(LEADER_RESPONSE_TIMEOUT)), 30));
+        assert_eq!(
+            wait_on(|_, _| {}).await,
+            (Err(NoHolderReason::Leaderless(LEADER_RESPONSE_TIMEOUT)), 30)
+        );
         let late = |inquiry: &HolderInquiry, second| {
             if second >= 10 {
                 inquiry.publish(Vec::new());
@@ -276,7 +290,11 @@ mod tests {
         inquiry.publish(holders());
         responses.discard_current();
         inquiry.publish(holders());
-        assert_eq!(responses.next().await, Ok(NextStep::FetchFrom(holders())), "it came in between");
+        assert_eq!(
+            responses.next().await,
+            Ok(NextStep::FetchFrom(holders())),
+            "it came in between"
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -34,7 +34,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 /// The most requests that are served at a time.
 const REQUESTERS_MAX: usize = 16;
 
-/// The maximum number of neighbours that are asked for one blob. Asking a neighbour takes tens of microseconds.
+/// The maximum number of neighbours that are asked for one blob. Asking a neighbour takes tens of
+/// microseconds.
 const NEIGHBOURS_TRIED_MAX: usize = 64;
 
 /// How long a neighbour may take to say whether it has a blob. A stopped process never answers.
@@ -78,7 +79,8 @@ impl Lender for Store {
     }
 }
 
-/// Lets a store borrow blobs from the other stores of this machine, and lend its own. Cheap to clone. Lending stops when the last clone is dropped.
+/// Lets a store borrow blobs from the other stores of this machine, and lend its own. Cheap to
+/// clone. Lending stops when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Neighbours {
     store: Store,
@@ -154,7 +156,8 @@ impl Neighbours {
         self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hard-links the lent file into the store, or copies the range `bytes` out of it. Returns `None` if part of the range is still missing afterwards.
+    /// Hard-links the lent file into the store, or copies the range `bytes` out of it. Returns
+    /// `None` if part of the range is still missing afterwards.
     fn import(&self, lent: &LentBlob, bytes: Range<u64>) -> Option<InUse> {
         let manifest = &*lent.manifest;
         let id = lent.manifest.id();

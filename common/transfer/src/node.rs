@@ -1,4 +1,5 @@
-//! A node of the chunk transfer: an event loop that connects the [`Exchange`](crate::exchange::Exchange) state machine to network links, a store and a clock.
+//! A node of the chunk transfer: an event loop that connects the
+//! [`Exchange`](crate::exchange::Exchange) state machine to network links, a store and a clock.
 //!
 //! ```text
 //! fetch() ─► ┌──────────┐ ─► link to ask on, one a holder ─► its reader ─► back into the loop
@@ -52,7 +53,8 @@ const QUEUED_INPUTS_MAX: usize = 32;
 /// The capacity of the report queue. Further reports are only logged.
 const QUEUED_REPORTS_MAX: usize = 64;
 
-/// The maximum number of incoming direct links (from programs to this worker) that may wait to be accepted. Further links are refused.
+/// The maximum number of incoming direct links (from programs to this worker) that may wait to be
+/// accepted. Further links are refused.
 const PENDING_DIRECT_LINKS_MAX: usize = 64;
 
 const NETWORK_THREAD_NAME: &str = "allhands-chunks";
@@ -106,7 +108,8 @@ pub enum Report {
         /// The length according to `node`.
         reported_bytes: u64,
     },
-    /// A local chunk is damaged on disk. This node tries to refetch it from the peer that requested it. If the receiver of this report knows other holders, it should fetch the chunk from them.
+    /// A local chunk is damaged on disk. This node tries to refetch it from the peer that requested
+    /// it. If the receiver of this report knows other holders, it should fetch the chunk from them.
     Damaged { blob: BlobId, chunk: u32 },
 }
 
@@ -120,7 +123,8 @@ impl WantIdGenerator {
     }
 }
 
-/// Fetches chunks for this process, and serves the chunks in its store to other nodes. Cheap to clone. The node stops when the last clone is dropped.
+/// Fetches chunks for this process, and serves the chunks in its store to other nodes. Cheap to
+/// clone. The node stops when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Transfer {
     inputs: mpsc::Sender<Input>,
@@ -139,7 +143,8 @@ impl core::fmt::Debug for DynStore {
     }
 }
 
-/// Prepares a runtime for a node, with a blocking pool for the disk. The runtime has one network thread for every two cores, which leaves the other cores to tasks and hashing.
+/// Prepares a runtime for a node, with a blocking pool for the disk. The runtime has one network
+/// thread for every two cores, which leaves the other cores to tasks and hashing.
 pub fn runtime_builder() -> Builder {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(network_thread_count()).thread_name(NETWORK_THREAD_NAME).enable_all();
@@ -197,7 +202,8 @@ impl Transfer {
         Self::start_serving_from(endpoint, Arc::clone(&store), store, options)
     }
 
-    /// Like [`Self::start`], but serves other nodes from a second store, `serve_from`. That store may offer chunks that are not on this machine, for example by fetching them on demand.
+    /// Like [`Self::start`], but serves other nodes from a second store, `serve_from`. That store
+    /// may offer chunks that are not on this machine, for example by fetching them on demand.
     pub fn start_serving_from(
         endpoint: Endpoint,
         store: Arc<dyn ChunkStore>,
@@ -238,15 +244,21 @@ impl Transfer {
         self.submit_and_wait(fetch, true).await
     }
 
-    async fn submit_and_wait(&self, fetch: Fetch, is_pipelined: bool) -> Result<CompletedFetch, FetchError> {
+    async fn submit_and_wait(
+        &self,
+        fetch: Fetch,
+        is_pipelined: bool,
+    ) -> Result<CompletedFetch, FetchError> {
         let blob = fetch.blob;
-        let local_blob = store_io::open_existing(Arc::clone(&self.store.0), blob, fetch.byte_range.clone())
-            .await
-            .map_err(|source| FetchError::Store { blob, source: Arc::new(source) })?;
+        let local_blob =
+            store_io::open_existing(Arc::clone(&self.store.0), blob, fetch.byte_range.clone())
+                .await
+                .map_err(|source| FetchError::Store { blob, source: Arc::new(source) })?;
         let want = self.want_ids.next();
         let (result_sender, outcome) = oneshot::channel();
         let (mut reply, replied) = oneshot::channel();
-        let new = NewWant { want, fetch, local_blob, is_repair: false, is_pipelined, result_sender };
+        let new =
+            NewWant { want, fetch, local_blob, is_repair: false, is_pipelined, result_sender };
         let stopped = |_| FetchError::Stopped { blob };
         self.inputs
             .send(Input::Want(Box::new(new)))

@@ -1,9 +1,10 @@
-//! Fetches bytes of a blob from the holders that the leader lists. Workers and programs both use this code, each with its own way to ask the leader.
+//! Fetches bytes of a blob from the holders that the leader lists. Workers and programs both use
+//! this code, each with its own way to ask the leader.
 
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
 
-use crate::inquiry::{HolderUpdates, NextStep, NoHolderReason, FETCH_ROUNDS_MAX};
+use crate::inquiry::{FETCH_ROUNDS_MAX, HolderUpdates, NextStep, NoHolderReason};
 use crate::node::{Fetch, FetchError, Transfer};
 use crate::store::BlobGuard;
 
@@ -29,7 +30,8 @@ pub trait HolderLookup {
     fn no_holder_error(&self, why: NoHolderReason) -> Self::Error;
 }
 
-/// Fetches from the holders that the leader lists. The caller must already have sent the first request to the leader. If the listed holders fail, this function asks the leader again.
+/// Fetches from the holders that the leader lists. The caller must already have sent the first
+/// request to the leader. If the listed holders fail, this function asks the leader again.
 ///
 /// # Errors
 /// The blob has no holder, its holders do not deliver, or there is no leader.
@@ -44,7 +46,9 @@ pub async fn obtain<A: HolderLookup>(
         let holders = wait_for_holders(lookup, use_relay).await?;
         match fetch_from(transfer, fetch, holders, lookup.responses()).await {
             Ok(hold) => return Ok(hold),
-            Err(error @ FetchError::BlobLost { has_unreachable_holder, .. }) if round < FETCH_ROUNDS_MAX => {
+            Err(error @ FetchError::BlobLost { has_unreachable_holder, .. })
+                if round < FETCH_ROUNDS_MAX =>
+            {
                 let blob = fetch.blob;
                 let error = chain(&error);
                 tracing::debug!(%blob, error, "fetch failed; asking the leader for the blob's locations again");

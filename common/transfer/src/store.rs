@@ -28,13 +28,17 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// The store cannot be read.
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError>;
 
-    /// Stores a blob's manifest, unless it is there already. The returned guard protects the manifest from eviction.
+    /// Stores a blob's manifest, unless it is there already. The returned guard protects the
+    /// manifest from eviction.
     ///
     /// # Errors
     /// There is no room, or the store cannot be written.
     fn open_blob(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError>;
 
-    /// Prepares the range `bytes` of a blob for fetching, and returns the chunks that are present. Within the range, stored chunks are verified, chunks that other blobs contain are copied, and space is reserved for the rest. The returned guard protects those chunks and their space from eviction.
+    /// Prepares the range `bytes` of a blob for fetching, and returns the chunks that are present.
+    /// Within the range, stored chunks are verified, chunks that other blobs contain are copied,
+    /// and space is reserved for the rest. The returned guard protects those chunks and their space
+    /// from eviction.
     ///
     /// # Errors
     /// There is no room, or the store cannot be read, or written.

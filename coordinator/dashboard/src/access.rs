@@ -24,7 +24,8 @@ use crate::site::{Site, Viewer};
 
 const LOGIN_LIFETIME: Duration = Duration::from_hours(12);
 
-/// Middleware that lets a request through only if it came over loopback or TLS, and is not a cross-site request that changes state.
+/// Middleware that lets a request through only if it came over loopback or TLS, and is not a
+/// cross-site request that changes state.
 pub(crate) async fn check_origin(
     State(site): State<Arc<Site>>,
     Extension(peer): Extension<Peer>,
@@ -34,7 +35,8 @@ pub(crate) async fn check_origin(
     let host = header_text(&request, &header::HOST).and_then(|host| host.parse::<Authority>().ok());
     let host = host.ok_or_else(|| ErrorPage::forbidden("The request has no valid Host header."))?;
     if site.address.ip().is_loopback() {
-        // Check the host name to prevent DNS rebinding, in which a website points its own name at loopback.
+        // Check the host name to prevent DNS rebinding, in which a website points its own name at
+        // loopback.
         let name = host.host().trim_matches(['[', ']']);
         if name != "localhost" && !name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
             return Err(ErrorPage::forbidden(
@@ -88,7 +90,8 @@ pub(crate) async fn log_in(
     Extension(peer): Extension<Peer>,
     Path(ticket): Path<String>,
 ) -> Result<impl IntoResponse, ErrorPage> {
-    let secret = site.redeem_ticket(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFETIME));
+    let secret =
+        site.redeem_ticket(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFETIME));
     let secret =
         secret.ok_or_else(|| login_required("This link was already used, or has expired."))?;
     let secure = if peer.is_encrypted { "; Secure" } else { "" };
@@ -97,7 +100,8 @@ pub(crate) async fn log_in(
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to("/")))
 }
 
-/// Sets headers that restrict the browser to this site's own scripts and resources, as a defence against text that is not escaped by mistake.
+/// Sets headers that restrict the browser to this site's own scripts and resources, as a defence
+/// against text that is not escaped by mistake.
 pub(crate) async fn add_security_headers(mut response: Response) -> Response {
     const POLICY: &str =
         "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";

@@ -1,4 +1,6 @@
-//! The stream of server-sent events that all tabs of a browser share. Once a second it reports the applied log index, and whether this coordinator is in contact with a leader. Pages use the events to decide when to reload. The stream causes no work for the leader.
+//! The stream of server-sent events that all tabs of a browser share. Once a second it reports the
+//! applied log index, and whether this coordinator is in contact with a leader. Pages use the
+//! events to decide when to reload. The stream causes no work for the leader.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,7 +18,8 @@ use crate::site::Site;
 
 const EVENT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The stream ends after this many events. The browser then reconnects, so that its access is checked again and it gets fresh URLs of the other coordinators.
+/// The stream ends after this many events. The browser then reconnects, so that its access is
+/// checked again and it gets fresh URLs of the other coordinators.
 const EVENTS_PER_CONNECTION: u32 = 60;
 
 pub(crate) async fn stream(
@@ -29,7 +32,9 @@ pub(crate) async fn stream(
         async move {
             sleep(EVENT_INTERVAL * number.min(1)).await;
             let (applied, trouble) = match site.observer() {
-                Some(observer) => (observer.raft_status().applied, observer.check_health().await.err()),
+                Some(observer) => {
+                    (observer.raft_status().applied, observer.check_health().await.err())
+                }
                 // Without a cluster there is no log index to signal a new program, so use the time,
                 // which always changes.
                 None => (allhands_history::now_ms(), None),
@@ -46,10 +51,14 @@ async fn other_dashboards(site: &Site) -> Vec<String> {
     let mut others = observer.members().coordinators;
     others.retain(|one| one.coordinator != observer.id());
     let links = others.iter().map(async |one| {
-        let asked =
-            observer.ask_coordinator(one.coordinator, "", AdminRequest::Dashboard { include_login: false });
+        let asked = observer.ask_coordinator(
+            one.coordinator,
+            "",
+            AdminRequest::Dashboard { include_login: false },
+        );
         let AdminResponse::Dashboard { url, .. } = asked.await? else { return None };
-        // A plain HTTP dashboard listens on loopback, so the browser can only reach it if that coordinator is on this machine.
+        // A plain HTTP dashboard listens on loopback, so the browser can only reach it if that
+        // coordinator is on this machine.
         url.filter(|link| link.starts_with("https") || one.address.starts_with("127."))
     });
     join_all(links).await.into_iter().flatten().collect()

@@ -15,7 +15,8 @@ const FINISHED_JOBS_MAX: usize = 1000;
 /// Limit on the running jobs that are read. Each is a request to the leader.
 const RUNNING_JOBS_MAX: usize = 16;
 
-/// The maximum size of the history records that are read for all concurrent jobs together. It is a quarter of one job's limit.
+/// The maximum size of the history records that are read for all concurrent jobs together. It is a
+/// quarter of one job's limit.
 const DETAILS_BYTES_MAX: u64 = 8 << 20;
 
 /// The summary of each concurrent job, and the location of its attempts if they are to be read.

@@ -124,7 +124,8 @@ pub(crate) fn tasks_unit(total: Option<u64>) -> &'static str {
     if total == Some(1) { "task" } else { "tasks" }
 }
 
-/// A [`table`] whose rows wrap on a phone. The headings are hidden on phones, so each numeric cell names its unit in `data-unit`.
+/// A [`table`] whose rows wrap on a phone. The headings are hidden on phones, so each numeric cell
+/// names its unit in `data-unit`.
 pub(crate) fn wrapping_table(headings: &[&str], rows: Markup) -> Markup {
     html! { div.wrapping { (table(headings, rows)) } }
 }
@@ -134,7 +135,8 @@ pub(crate) fn count_cell(number: u64, unit: &str) -> Markup {
     html! { td.number.zero[number == 0].bad[number > 0 && unit == "failed"] data-unit=(unit) { (count(number)) } }
 }
 
-/// Previous and next buttons for a paginated list. `link` returns the URL for a zero-based page number.
+/// Previous and next buttons for a paginated list. `link` returns the URL for a zero-based page
+/// number.
 pub(crate) fn pager(page: usize, pages: usize, link: impl Fn(usize) -> String) -> Markup {
     html! {
         @if pages > 1 {
@@ -187,7 +189,8 @@ pub(crate) fn progress_bar(counts: &Counts, total: Option<u64>) -> Markup {
     }
 }
 
-/// Renders a job's duration. For a running job whose number of tasks is known, adds an estimate of the remaining time.
+/// Renders a job's duration. For a running job whose number of tasks is known, adds an estimate of
+/// the remaining time.
 pub(crate) fn job_duration(job: &Summary) -> Markup {
     html! {
         (duration(job.duration_ms(now_ms()) * 1000))

@@ -1,4 +1,5 @@
-//! The web dashboard that every coordinator serves. It shows running and finished jobs, workers, data and coordinators.
+//! The web dashboard that every coordinator serves. It shows running and finished jobs, workers,
+//! data and coordinators.
 //!
 //! All HTML and SVG is rendered here by `maud`, which escapes all input. One short script
 //! (`assets/page.js`) reloads a page when the stream of `changes` says so. A page's whole view
@@ -41,7 +42,7 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 use listener::Limits;
-use site::{Site, DataSource};
+use site::{DataSource, Site};
 
 /// How long a login link is valid on the dashboard for programs that run without a cluster.
 const TICKET_LIFETIME: Duration = Duration::from_hours(1);
@@ -54,7 +55,8 @@ pub struct Config {
     pub identity: Identity,
     /// The host name in links, if the listener is bound to all addresses.
     pub host: String,
-    /// The PEM files of a TLS certificate and its key. If set, browsers get this certificate instead of the coordinator's own.
+    /// The PEM files of a TLS certificate and its key. If set, browsers get this certificate
+    /// instead of the coordinator's own.
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// Whether viewers must log in even on loopback.
     pub needs_login: bool,

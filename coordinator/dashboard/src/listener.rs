@@ -1,4 +1,5 @@
-//! Serves plain HTTP and TLS on one port, and tells them apart by the first byte. So Prometheus can use plain HTTP even when the pages require TLS.
+//! Serves plain HTTP and TLS on one port, and tells them apart by the first byte. So Prometheus can
+//! use plain HTTP even when the pages require TLS.
 //!
 //! Anybody may connect without a login, so connections are limited in number and in time.
 
@@ -32,17 +33,20 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 /// Limits on the number and duration of connections.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
-    /// The maximum number of open connections. At the limit, a new connection evicts the oldest, so that idle peers cannot block `/healthz`.
+    /// The maximum number of open connections. At the limit, a new connection evicts the oldest, so
+    /// that idle peers cannot block `/healthz`.
     connections_max: usize,
     /// The time limit for the first byte and the TLS handshake, and then for the head of each
     /// request. No route reads a body.
     request_timeout: Duration,
-    /// After this time a connection accepts no further request. It then gets the same time again to finish its last response.
+    /// After this time a connection accepts no further request. It then gets the same time again to
+    /// finish its last response.
     lifetime: Duration,
 }
 
 impl Limits {
-    /// The connection limit allows for six connections per browser, and stays well below the usual limit of 1,024 open files. The lifetime suffices to download a 75 MB trace at 1 Mbit/s.
+    /// The connection limit allows for six connections per browser, and stays well below the usual
+    /// limit of 1,024 open files. The lifetime suffices to download a 75 MB trace at 1 Mbit/s.
     pub(crate) const DEFAULT: Self = Self {
         connections_max: 256,
         request_timeout: Duration::from_secs(10),
@@ -52,7 +56,8 @@ impl Limits {
 
 type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// What is known about the other end of a connection. It is attached to each request as an axum extension.
+/// What is known about the other end of a connection. It is attached to each request as an axum
+/// extension.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Peer {
     pub(crate) is_encrypted: bool,
@@ -83,7 +88,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Serves one connection. Returns `None` if it fails or times out, which is not logged because it affects only that peer.
+/// Serves one connection. Returns `None` if it fails or times out, which is not logged because it
+/// affects only that peer.
 async fn serve_connection(
     stream: TcpStream,
     tls: Option<TlsAcceptor>,

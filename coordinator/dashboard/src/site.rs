@@ -18,7 +18,8 @@ use tokio::time::timeout;
 
 use crate::layout::ErrorPage;
 
-/// The maximum number of job records that are loaded at once. Loading the largest takes 200 MB and a second of CPU time.
+/// The maximum number of job records that are loaded at once. Loading the largest takes 200 MB and
+/// a second of CPU time.
 const LOADED_RUNS_MAX: usize = 2;
 
 /// How long a page waits for this coordinator to copy the leader's newest job history.
@@ -119,17 +120,22 @@ impl Site {
         }
     }
 
-    /// Copies the leader's newest history to this coordinator. Call this after querying the leader, so that any records that the leader has already moved from memory to its history are available here.
+    /// Copies the leader's newest history to this coordinator. Call this after querying the leader,
+    /// so that any records that the leader has already moved from memory to its history are
+    /// available here.
     pub(crate) async fn sync_history(&self) {
         match &self.source {
             DataSource::Cluster(observer, _) => {
                 _ = timeout(CATCH_UP_TIMEOUT, observer.catch_up_history()).await;
             }
-            DataSource::Programs(programs, _) => _ = programs.handle_request(AdminRequest::FinishedJobs).await,
+            DataSource::Programs(programs, _) => {
+                _ = programs.handle_request(AdminRequest::FinishedJobs).await
+            }
         }
     }
 
-    /// Loads a job's record and calls `make` on it. Both happen on a blocking thread, so that the coordinator's event loop is not delayed.
+    /// Loads a job's record and calls `make` on it. Both happen on a blocking thread, so that the
+    /// coordinator's event loop is not delayed.
     pub(crate) async fn with_run<T: Send + 'static>(
         &self,
         viewer: Viewer,

@@ -1,6 +1,7 @@
 //! Explains a job's duration by attributing each moment of each slot of the cluster to one cause.
 //!
-//! A busy slot's time is attributed to what its task is doing. An idle slot's time is attributed to the first reason, in the order of [`Cause`], that applies at that moment.
+//! A busy slot's time is attributed to what its task is doing. An idle slot's time is attributed to
+//! the first reason, in the order of [`Cause`], that applies at that moment.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -43,7 +44,8 @@ pub enum Cause {
     NothingSubmitted,
 }
 
-/// Returns each cause with its share of the job's total slot time, the largest first. The shares add up to 1.
+/// Returns each cause with its share of the job's total slot time, the largest first. The shares
+/// add up to 1.
 pub fn breakdown(
     run: &Run,
     tracks: &Tracks<'_>,
@@ -61,7 +63,8 @@ pub fn breakdown(
     let is_short = mean_attempt_us(run).is_some_and(|us| us < SHORT_ATTEMPT_US);
     changes.sort_unstable_by_key(|(at, ..)| *at);
     let worked: u32 = run.workers.values().map(|worker| worker.slots).sum();
-    // If a worker was lost, the recorded cluster size may be too low, so also consider the total slots of the workers that ran tasks.
+    // If a worker was lost, the recorded cluster size may be too low, so also consider the total
+    // slots of the workers that ran tasks.
     let slots = i64::from(run.peak_slots.max(run.worker_losses().next().map_or(1, |_| worked)));
     let mut now = BTreeMap::<Cause, i64>::new();
     let mut sums = BTreeMap::<Cause, f64>::new();
@@ -83,11 +86,14 @@ pub fn breakdown(
                     Cause::LostWorker | Cause::OtherJobs | Cause::ProgramStartup => {
                         Cause::NothingSubmitted
                     }
-                    Cause::FetchingData | Cause::Killed if has_ready_tasks(&now) => Cause::TooFewTasksLeft,
+                    Cause::FetchingData | Cause::Killed if has_ready_tasks(&now) => {
+                        Cause::TooFewTasksLeft
+                    }
                     cause => cause,
                 });
             }
-            // Tasks were ready to run, so first attribute the idle slots to other jobs and to program startup, which kept this job from using them.
+            // Tasks were ready to run, so first attribute the idle slots to other jobs and to
+            // program startup, which kept this job from using them.
             if let Cause::QueuedOnWorker | Cause::NoSuitableWorker = reason {
                 for cause in [Cause::OtherJobs, Cause::ProgramStartup] {
                     let kept = now.get(&cause).map_or(0, |count| idle.min(*count).max(0));
@@ -110,10 +116,13 @@ pub fn breakdown(
     shares
 }
 
-/// Whether any tasks are ready to start, given the number of intervals of each cause that are open `now`.
+/// Whether any tasks are ready to start, given the number of intervals of each cause that are open
+/// `now`.
 fn has_ready_tasks(now: &BTreeMap<Cause, i64>) -> bool {
     let limited = now.range(Cause::UnreadResults..=Cause::ConcurrencyLimit);
-    limited.chain(now.range(Cause::QueuedOnWorker..=Cause::NoSuitableWorker)).any(|(_, count)| *count > 0)
+    limited
+        .chain(now.range(Cause::QueuedOnWorker..=Cause::NoSuitableWorker))
+        .any(|(_, count)| *count > 0)
 }
 
 /// The mean run time of the attempts that have run to their end.
@@ -154,7 +163,9 @@ fn cause_intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
     let mut all: Vec<(Cause, Range<u64>)> = Vec::new();
     for bar in tracks.waits.values().flatten() {
         match all.last_mut() {
-            Some((cause, last)) if *cause == Cause::from_bar(bar) && last.contains(&bar.interval.start) => {
+            Some((cause, last))
+                if *cause == Cause::from_bar(bar) && last.contains(&bar.interval.start) =>
+            {
                 last.end = last.end.max(bar.interval.end);
             }
             _ => all.push((Cause::from_bar(bar), bar.interval.clone())),
@@ -180,7 +191,9 @@ fn cause_intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
         );
     }
     all.extend(
-        startup_intervals(run, tracks).into_iter().map(|(_, during)| (Cause::ProgramStartup, during)),
+        startup_intervals(run, tracks)
+            .into_iter()
+            .map(|(_, during)| (Cause::ProgramStartup, during)),
     );
     let unread = run.events.iter().filter(|(_, event)| *event == Event::ResultsUnread);
     all.extend(unread.map(|(at, _)| (Cause::UnreadResults, at.0..next_start(None, at.0))));
@@ -215,7 +228,9 @@ impl Cause {
             Self::LostWorker => "A worker was lost",
             Self::UnreadResults => "Slots were idle: the program had unread results",
             Self::MemoryShortage => "Slots were idle: tasks waited for memory",
-            Self::ResourceShortage => "Slots were idle: tasks waited for a resource that they requested",
+            Self::ResourceShortage => {
+                "Slots were idle: tasks waited for a resource that they requested"
+            }
             Self::ConcurrencyLimit => "Slots were idle: the n_jobs limit was reached",
             Self::OtherJobs => "Other jobs were using the slots",
             Self::ProgramStartup => "Slots were idle: workers were starting the program",
@@ -391,7 +406,10 @@ mod tests {
     fn time_breakdown_does_not_blame_another_job_for_cores_this_job_did_not_need() {
         let run = run(details(vec![ran(0, 1, 0..10)]));
         let neighbours = [ConcurrentJob::estimated(&run.summary, &run)];
-        assert_eq!(percent_of(&run, &neighbours), [(Cause::Work, 50), (Cause::TooFewTasksLeft, 50)]);
+        assert_eq!(
+            percent_of(&run, &neighbours),
+            [(Cause::Work, 50), (Cause::TooFewTasksLeft, 50)]
+        );
     }
 
     #[test]
@@ -406,7 +424,10 @@ mod tests {
     #[test]
     fn time_breakdown_identifies_a_straggler() {
         let found = percent(vec![ran(0, 1, 0..2), ran(1, 2, 0..9)], vec![]);
-        assert_eq!(found, [(Cause::Work, 55), (Cause::TooFewTasksLeft, 35), (Cause::NothingSubmitted, 10)]);
+        assert_eq!(
+            found,
+            [(Cause::Work, 55), (Cause::TooFewTasksLeft, 35), (Cause::NothingSubmitted, 10)]
+        );
     }
 
     #[test]

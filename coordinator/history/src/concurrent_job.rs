@@ -26,7 +26,8 @@ impl ConcurrentJob {
             bars.map(|bar| (shift(bar.interval.start)..shift(bar.interval.end), 1)).collect();
         if other.is_truncated {
             let recorded = busy_intervals.iter().map(|(during, _)| during.end).max();
-            busy_intervals.push((recorded.unwrap_or_else(|| shift(0))..shift(other.end_us), run.peak_slots));
+            busy_intervals
+                .push((recorded.unwrap_or_else(|| shift(0))..shift(other.end_us), run.peak_slots));
         }
         busy_intervals.retain(|(during, _)| !during.is_empty());
         Self { name: Some(display_name(&other.summary)), busy_intervals }
@@ -38,13 +39,18 @@ impl ConcurrentJob {
         let end = other
             .ended_ms
             .map_or(run.end_us, |_| to_run_time(other.duration_ms(0) * 1000, other, run));
-        Self { name: Some(display_name(other)), busy_intervals: vec![(to_run_time(0, other, run)..end, run.peak_slots)] }
+        Self {
+            name: Some(display_name(other)),
+            busy_intervals: vec![(to_run_time(0, other, run)..end, run.peak_slots)],
+        }
     }
 
     /// The total time for which the job occupied slots, in slot-microseconds.
     pub(crate) fn slot_us(&self) -> u64 {
-        let each =
-            self.busy_intervals.iter().map(|(during, slots)| (during.end - during.start) * u64::from(*slots));
+        let each = self
+            .busy_intervals
+            .iter()
+            .map(|(during, slots)| (during.end - during.start) * u64::from(*slots));
         each.sum()
     }
 }

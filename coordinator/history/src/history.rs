@@ -19,16 +19,20 @@ use tokio::task::spawn_blocking;
 use crate::journal::{Extent, FileId, FileInfo, Journal, Retention};
 use crate::run::Run;
 
-/// The capacity of the request queue. It is large because a restart replays the Raft log, which adds the summaries of all its finished jobs at once.
+/// The capacity of the request queue. It is large because a restart replays the Raft log, which
+/// adds the summaries of all its finished jobs at once.
 const QUEUED_REQUESTS_MAX: usize = 16_384;
 
-/// The maximum number of [`Details`] records that wait to be written. Each takes at most 256 KiB, and usually far less.
+/// The maximum number of [`Details`] records that wait to be written. Each takes at most 256 KiB,
+/// and usually far less.
 const QUEUED_DETAILS_MAX: usize = 1024;
 
-/// A page of a job's history ends once it exceeds this size. The limit leaves room in a response for the frame that crosses it.
+/// A page of a job's history ends once it exceeds this size. The limit leaves room in a response
+/// for the frame that crosses it.
 const PAGE_BYTES: u64 = 384 << 10;
 
-/// The time limit for searching the files for a batch. It must stay below the requester's timeout of five seconds.
+/// The time limit for searching the files for a batch. It must stay below the requester's timeout
+/// of five seconds.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum time between two warnings that the history cannot be written.
@@ -67,20 +71,25 @@ impl History {
         Ok(Self { requests, details_permits: Arc::new(Semaphore::new(QUEUED_DETAILS_MAX)) })
     }
 
-    /// Queues the summary of a finished job for writing. The summary is dropped if the queue is full.
+    /// Queues the summary of a finished job for writing. The summary is dropped if the queue is
+    /// full.
     pub fn add_summary(&self, summary: Summary) {
         _ = self.requests.try_send(Box::new(move |journal| journal.add_summary(&summary)));
     }
 
-    /// Queues the report on how a job's program has ended for writing. The report is dropped if the queue is full.
+    /// Queues the report on how a job's program has ended for writing. The report is dropped if the
+    /// queue is full.
     pub fn add_report(&self, job: JobId, report: Report) {
         _ = self.requests.try_send(Box::new(move |journal| journal.add_report(job, &report)));
     }
 
-    /// Queues records of jobs' attempts and events for writing. The records are dropped if the queue is full.
+    /// Queues records of jobs' attempts and events for writing. The records are dropped if the
+    /// queue is full.
     pub fn add_details(&self, details: Vec<Details>) {
         let count = details.len().min(QUEUED_DETAILS_MAX) as u32;
-        let Ok(permit) = Arc::clone(&self.details_permits).try_acquire_many_owned(count) else { return };
+        let Ok(permit) = Arc::clone(&self.details_permits).try_acquire_many_owned(count) else {
+            return;
+        };
         _ = self.requests.try_send(Box::new(move |journal| {
             drop(permit);
             details.into_iter().try_for_each(|details| journal.add_details(details))
@@ -135,7 +144,8 @@ impl History {
         None
     }
 
-    /// Indexes the records that programs without a cluster have appended to the history files. Returns the job and the socket path of each program that is still running.
+    /// Indexes the records that programs without a cluster have appended to the history files.
+    /// Returns the job and the socket path of each program that is still running.
     pub(crate) async fn rescan_programs(&self) -> Vec<(JobId, PathBuf)> {
         self.with_journal(Journal::rescan_programs).await
     }
@@ -161,14 +171,16 @@ impl History {
             .unwrap_or_default()
     }
 
-    /// Appends bytes that another coordinator has returned from [`Self::read_file_from`] to the local copy of that file.
+    /// Appends bytes that another coordinator has returned from [`Self::read_file_from`] to the
+    /// local copy of that file.
     pub async fn append_copied(
         &self,
         theirs: FileInfo,
         offset: u64,
         bytes: impl AsRef<[u8]> + Send + 'static,
     ) {
-        let extend = move |journal: &mut Journal| journal.append_copied(theirs, offset, bytes.as_ref());
+        let extend =
+            move |journal: &mut Journal| journal.append_copied(theirs, offset, bytes.as_ref());
         _ = self.requests.send(Box::new(extend)).await;
     }
 
@@ -197,15 +209,18 @@ pub struct StoredJob {
 }
 
 impl StoredJob {
-    /// Reads the job's records and assembles them into a [`Run`]. Returns `None` if the job has neither a stored summary nor `live` data.
+    /// Reads the job's records and assembles them into a [`Run`]. Returns `None` if the job has
+    /// neither a stored summary nor `live` data.
     pub fn load_run(&self, live: Option<LiveJob>) -> Option<Run> {
         let summary = live.as_ref().map(|live| live.summary.clone()).or_else(|| self.summary())?;
         Some(Run::new(summary, self.details.iter().filter_map(decode).collect(), live))
     }
 
-    /// Reads as many of the job's [`Details`] records as fit into one response, starting at index `from`.
+    /// Reads as many of the job's [`Details`] records as fit into one response, starting at index
+    /// `from`.
     pub fn read_page(&self, from: u64) -> HistoryPage {
-        let mut excerpt = HistoryPage { summary: self.summary(), details: Vec::new(), next_page: None };
+        let mut excerpt =
+            HistoryPage { summary: self.summary(), details: Vec::new(), next_page: None };
         let mut bytes = 0;
         for (number, extent) in (0..).zip(&self.details).filter(|(number, _)| *number >= from) {
             if bytes > PAGE_BYTES {

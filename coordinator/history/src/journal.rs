@@ -4,7 +4,8 @@
 //! coordinators copy it, so the shorter of two copies is a prefix of the longer. Files are removed
 //! whole, least recently written first.
 //!
-//! Nothing is synced. After a crash a file is valid up to its first damaged frame, and the rest is copied from the other coordinators.
+//! Nothing is synced. After a crash a file is valid up to its first damaged frame, and the rest is
+//! copied from the other coordinators.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -20,19 +21,22 @@ use allhands_common::wire::report::Report;
 use allhands_store::frames::{self, DETAILS, Frame, INTERIM_SUMMARY, REPORT, SOCKET, SUMMARY};
 use serde::{Deserialize, Serialize};
 
-/// The maximum size of one job's detailed records, so that a single job cannot evict all others. It holds about 300,000 attempts.
+/// The maximum size of one job's detailed records, so that a single job cannot evict all others. It
+/// holds about 300,000 attempts.
 const JOB_BYTES_MAX: u64 = 32 << 20;
 
 /// Limit on the jobs in the index, of some 600 bytes each.
 const JOBS_MAX: usize = 100_000;
 
-/// A new file is started when the current file reaches the retention size or time divided by this number, so that old history can be removed in small steps.
+/// A new file is started when the current file reaches the retention size or time divided by this
+/// number, so that old history can be removed in small steps.
 const FILES_PER_RETENTION: u64 = 32;
 
 /// Limit on a file's size: it is read whole at start.
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
-/// The maximum number of bytes that another coordinator copies per request. It must exceed the largest frame.
+/// The maximum number of bytes that another coordinator copies per request. It must exceed the
+/// largest frame.
 const COPY_REQUEST_BYTES_MAX: u64 = 2 << 20;
 
 /// Free disk space that is left to the replicated log.
@@ -66,7 +70,8 @@ pub struct FileInfo {
     last_written_ms: u64,
 }
 
-/// The location of a byte range in a history file. Any thread can read the range, without access to the journal.
+/// The location of a byte range in a history file. Any thread can read the range, without access to
+/// the journal.
 #[derive(Debug, Clone)]
 pub(crate) struct Extent {
     path: PathBuf,
@@ -106,12 +111,14 @@ impl IndexedJob {
         match frame.kind {
             SUMMARY => self.brief_summary = codec::decode(frame.payload).ok(),
             REPORT if self.report.as_ref().is_none_or(|(at_ms, _)| *at_ms <= frame.unix_ms) => {
-                self.report = codec::decode(frame.payload).ok().map(|report| (frame.unix_ms, report));
+                self.report =
+                    codec::decode(frame.payload).ok().map(|report| (frame.unix_ms, report));
             }
             _ => return,
         }
         let report = self.report.as_ref().map(|(_, report)| report.clone()).unwrap_or_default();
-        self.brief_summary = self.brief_summary.take().map(|summary| Summary { report, ..summary }.brief());
+        self.brief_summary =
+            self.brief_summary.take().map(|summary| Summary { report, ..summary }.brief());
     }
 }
 
@@ -133,7 +140,16 @@ impl Journal {
     pub(crate) fn new(dir: PathBuf, own_id: CoordinatorId, retention: Retention) -> Self {
         let files = BTreeMap::new();
         let jobs = BTreeMap::new();
-        Self { dir, own_id, retention, files, jobs, current_file: None, evicted_until_ms: 0, now_ms: 0 }
+        Self {
+            dir,
+            own_id,
+            retention,
+            files,
+            jobs,
+            current_file: None,
+            evicted_until_ms: 0,
+            now_ms: 0,
+        }
     }
 
     /// Indexes the frames in the files that are not indexed yet.
@@ -154,13 +170,15 @@ impl Journal {
         Ok(())
     }
 
-    /// Indexes the new records of programs that run without a cluster. Returns the job and the socket path of each program that is still running.
+    /// Indexes the new records of programs that run without a cluster. Returns the job and the
+    /// socket path of each program that is still running.
     pub(crate) fn rescan_programs(&mut self) -> Vec<(JobId, PathBuf)> {
         if self.files.keys().any(|file| !self.path(*file).exists()) {
             (self.files, self.jobs) = Default::default();
         }
         _ = self.index_files();
-        let open = self.jobs.iter().filter(|(_, job)| job.brief_summary.is_none()).map(|(id, _)| *id);
+        let open =
+            self.jobs.iter().filter(|(_, job)| job.brief_summary.is_none()).map(|(id, _)| *id);
         let mut running = Vec::new();
         for id in open.collect::<Vec<_>>() {
             let Some(socket) = self.frames(id, SOCKET).pop() else { continue };
@@ -231,7 +249,8 @@ impl Journal {
         if taken(self) >= room || !self.is_within_retention(self.now_ms) {
             return Ok(());
         }
-        // Once a job has used half of its size limit, drop its log lines, so that attempts and errors still fit.
+        // Once a job has used half of its size limit, drop its log lines, so that attempts and
+        // errors still fit.
         if taken(self) >= room / 2 {
             let lines =
                 details.events.extract_if(.., |(_, one)| matches!(one, Event::Logged { .. }));
@@ -290,12 +309,13 @@ impl Journal {
     /// is not wanted.
     pub(crate) fn copy_offset(&self, theirs: FileInfo) -> Option<u64> {
         let here = self.files.get(&theirs.file).map_or(0, |entry| entry.bytes);
-        let is_wanted =
-            theirs.last_written_ms > self.evicted_until_ms && self.is_within_retention(theirs.last_written_ms);
+        let is_wanted = theirs.last_written_ms > self.evicted_until_ms
+            && self.is_within_retention(theirs.last_written_ms);
         (here < theirs.bytes && is_wanted && self.check_disk_space().is_ok()).then_some(here)
     }
 
-    /// Locates the bytes of `file` from `offset` on, as many as another coordinator copies in one request.
+    /// Locates the bytes of `file` from `offset` on, as many as another coordinator copies in one
+    /// request.
     pub(crate) fn extent_from(&self, file: FileId, offset: u64) -> Option<Extent> {
         let bytes = self.files.get(&file)?.bytes.checked_sub(offset)?.min(COPY_REQUEST_BYTES_MAX);
         Some(Extent { path: self.path(file), offset, bytes })
@@ -303,7 +323,12 @@ impl Journal {
 
     /// Appends the complete frames in `bytes`, copied from `offset` of another coordinator's file,
     /// unless they are here already.
-    pub(crate) fn append_copied(&mut self, theirs: FileInfo, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn append_copied(
+        &mut self,
+        theirs: FileInfo,
+        offset: u64,
+        bytes: &[u8],
+    ) -> io::Result<()> {
         if self.copy_offset(theirs) == Some(offset) {
             let whole = Frame::read_all(bytes).map(|frame| frame.encoded_len()).sum();
             let here = self.append(theirs.file, &bytes[..whole])?;
@@ -320,7 +345,8 @@ impl Journal {
                 && age < self.retention.max_age / FILES_PER_RETENTION as u32
         });
         let file = open.map(|open| open.file).unwrap_or_else(|| {
-            // Give the new file a later time than all other files, even if the clock was set back, so that no name is used twice.
+            // Give the new file a later time than all other files, even if the clock was set back,
+            // so that no name is used twice.
             let newest = self.files.keys().next_back().map_or(0, |file| file.created_ms);
             FileId { created_ms: self.now_ms.max(newest.saturating_add(1)), writer: self.own_id }
         });
@@ -339,7 +365,8 @@ impl Journal {
 
     /// Indexes frames that were appended to a file.
     fn index_frames(&mut self, file: FileId, frames: &[u8]) -> &mut FileInfo {
-        let listed = self.files.entry(file).or_insert(FileInfo { file, bytes: 0, last_written_ms: 0 });
+        let listed =
+            self.files.entry(file).or_insert(FileInfo { file, bytes: 0, last_written_ms: 0 });
         for frame in Frame::read_all(frames) {
             let job = self.jobs.entry(frame.job).or_default();
             let bytes = frame.encoded_len() as u32;

@@ -6,7 +6,9 @@
 //!                                        └──► Run ──► phases, tracks, graph, breakdown, trace
 //! ```
 //!
-//! [`History`] stores the records that the coordinator's core loop hands it, on its own thread. The loop never waits for that thread: records are dropped if its queue is full. A [`Run`] is everything known about one job, assembled for the command line and the dashboard.
+//! [`History`] stores the records that the coordinator's core loop hands it, on its own thread. The
+//! loop never waits for that thread: records are dropped if its queue is full. A [`Run`] is
+//! everything known about one job, assembled for the command line and the dashboard.
 
 pub mod breakdown;
 pub mod concurrent_job;

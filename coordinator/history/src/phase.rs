@@ -1,4 +1,5 @@
-//! Splits the lifetime of a span (consecutive tasks that were scheduled together) into phases, such as queued, running and blocked.
+//! Splits the lifetime of a span (consecutive tasks that were scheduled together) into phases, such
+//! as queued, running and blocked.
 
 use std::ops::Range;
 
@@ -20,7 +21,8 @@ pub enum Phase {
     /// The tasks wait while their worker fetches data that they need.
     Fetching,
     Queued(QueueReason),
-    /// The tasks are assigned to a worker, and wait there for a free slot or for the program to start.
+    /// The tasks are assigned to a worker, and wait there for a free slot or for the program to
+    /// start.
     Assigned,
     /// The tasks have not started, because they depend on other tasks.
     Waiting,
@@ -115,8 +117,8 @@ pub fn phase_bars<'a>(run: &Run, span: &'a Span) -> Vec<Bar<'a>> {
     let has_begun = stretch.end_reason == Some(EndReason::Killed) || !stretch.pauses.is_empty();
     let started = stretch.started_at.or_else(|| stretch.assigned_at.filter(|_| has_begun));
     // The tasks of a chain are assigned together, and wait for each other on their worker.
-    let is_link =
-        stretch.ready_at.is_none() && stretch.edges.iter().any(|edge| edge.target.batch == stretch.batch);
+    let is_link = stretch.ready_at.is_none()
+        && stretch.edges.iter().any(|edge| edge.target.batch == stretch.batch);
     until(if depends && is_link { Phase::Waiting } else { Phase::Assigned }, started);
     let fetches = stretch.attempt.and_then(|(attempt, _)| run.fetch_intervals.get(&attempt));
     let fetches = fetches.into_iter().flatten();

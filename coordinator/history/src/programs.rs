@@ -97,7 +97,12 @@ impl LocalPrograms {
                 match found {
                     Some(found) => found,
                     None => AdminResponse::Batches(
-                        self.0.find_batch(*prefix).await.map(|(_, batch)| batch).into_iter().collect(),
+                        self.0
+                            .find_batch(*prefix)
+                            .await
+                            .map(|(_, batch)| batch)
+                            .into_iter()
+                            .collect(),
                     ),
                 }
             }
@@ -126,7 +131,9 @@ impl LocalPrograms {
         let (job, _) = self.0.find_batch(task.batch.0).await?;
         let live = match running.iter().find(|(number, _)| *number == job) {
             Some((_, socket)) => {
-                query_program(job, socket, &AdminRequest::LiveJob(INTERNAL_JOB_ID)).await?.into_live_job()
+                query_program(job, socket, &AdminRequest::LiveJob(INTERNAL_JOB_ID))
+                    .await?
+                    .into_live_job()
             }
             None => None,
         };

@@ -1,4 +1,5 @@
-//! Estimates a job's remaining time and describes how its program has ended. The command line and the dashboard share this code.
+//! Estimates a job's remaining time and describes how its program has ended. The command line and
+//! the dashboard share this code.
 
 use allhands_common::wire::history::Summary;
 use allhands_common::wire::report::Exit;

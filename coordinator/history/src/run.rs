@@ -13,7 +13,8 @@ use allhands_common::wire::record::{EndReason, Moment, Stretch};
 
 use crate::formatting::{count, duration, short_name};
 
-/// The assembled record of one job. All its times are microseconds since the job began, unless it was built with [`Self::in_cluster_time`].
+/// The assembled record of one job. All its times are microseconds since the job began, unless it
+/// was built with [`Self::in_cluster_time`].
 #[derive(Debug, Default)]
 pub struct Run {
     pub summary: Summary,
@@ -35,7 +36,9 @@ pub struct Run {
     /// Whether parts of the record are missing.
     pub is_truncated: bool,
     call_texts: BTreeMap<TaskId, String>,
-    /// An index for finding the spans that contain a task, sorted by each span's first task. An entry holds the span's position in `spans`, and the running maximum of the range ends within its batch, which tells a backward search when to stop.
+    /// An index for finding the spans that contain a task, sorted by each span's first task. An
+    /// entry holds the span's position in `spans`, and the running maximum of the range ends within
+    /// its batch, which tells a backward search when to stop.
     span_index: Vec<(usize, u32)>,
 }
 
@@ -62,9 +65,11 @@ impl Run {
     pub fn new(summary: Summary, mut details: Vec<Details>, live: Option<LiveJob>) -> Self {
         let now_ms =
             live.as_ref().map_or(0, |live| live.details.clock_offset_ms + live.now.0 / 1000);
-        let mut run = Self { end_us: summary.duration_ms(now_ms) * 1000, summary, ..Self::default() };
+        let mut run =
+            Self { end_us: summary.duration_ms(now_ms) * 1000, summary, ..Self::default() };
         if let Some(LiveJob { details: mut open, .. }) = live {
-            // Drop the live spans of attempts that have ended since the leader responded: the stored history has those too.
+            // Drop the live spans of attempts that have ended since the leader responded: the
+            // stored history has those too.
             let spans = details.iter().flat_map(|details| &details.spans);
             let over: BTreeSet<_> = spans.filter_map(|span| span.stretch.attempt).collect();
             open.spans.retain(|span| span.stretch.attempt.is_none_or(|one| !over.contains(&one)));
@@ -76,7 +81,8 @@ impl Run {
             let term = details.term;
             let before = run.spans.len();
             run.add_details(details);
-            for Moment(at) in run.spans[before..].iter().filter_map(|span| span.stretch.finished_at) {
+            for Moment(at) in run.spans[before..].iter().filter_map(|span| span.stretch.finished_at)
+            {
                 terms
                     .entry(term)
                     .and_modify(|first: &mut u64| *first = at.min(*first))
@@ -94,7 +100,8 @@ impl Run {
         run.span_index = run.spans.iter().map(|span| span.stretch.range.end).enumerate().collect();
         let first = |(place, _): &(usize, u32)| run.spans[*place].stretch.first_task();
         run.span_index.sort_by_cached_key(first);
-        for batch in run.span_index.chunk_by_mut(|one, next| first(one).batch == first(next).batch) {
+        for batch in run.span_index.chunk_by_mut(|one, next| first(one).batch == first(next).batch)
+        {
             for at in 1..batch.len() {
                 batch[at].1 = batch[at].1.max(batch[at - 1].1);
             }
@@ -104,7 +111,8 @@ impl Run {
         run
     }
 
-    /// Builds a run without a summary. Its times stay on the cluster's clock, instead of counting from the job's start.
+    /// Builds a run without a summary. Its times stay on the cluster's clock, instead of counting
+    /// from the job's start.
     pub fn in_cluster_time(job: JobId, mut details: Vec<Details>) -> Self {
         for details in &mut details {
             details.clock_offset_ms = 0;
@@ -124,14 +132,18 @@ impl Run {
         self.span_index.iter().map(|(place, _)| &self.spans[*place])
     }
 
-    /// Returns the span of each try of a task, the newest last. Spans that a worker gave back unstarted are left out.
+    /// Returns the span of each try of a task, the newest last. Spans that a worker gave back
+    /// unstarted are left out.
     pub fn tries_of(&self, task: TaskId) -> Vec<&Span> {
-        let end = self.span_index.partition_point(|(at, _)| self.spans[*at].stretch.first_task() <= task);
-        let before = self.span_index[..end].iter().rev().map(|(at, reach)| (&self.spans[*at], *reach));
+        let end =
+            self.span_index.partition_point(|(at, _)| self.spans[*at].stretch.first_task() <= task);
+        let before =
+            self.span_index[..end].iter().rev().map(|(at, reach)| (&self.spans[*at], *reach));
         let near = before
             .take_while(|(span, reach)| span.stretch.batch == task.batch && *reach > task.index);
         let mut tries: Vec<&Span> = near.map(|(span, _)| span).collect();
-        tries.retain(|span| span.stretch.range.contains(task.index) && span.stretch.counts_as_try());
+        tries
+            .retain(|span| span.stretch.range.contains(task.index) && span.stretch.counts_as_try());
         tries.sort_by_key(|span| span.stretch.finished_at.unwrap_or(Moment(u64::MAX)));
         tries
     }
@@ -154,7 +166,10 @@ impl Run {
     /// The display name of a span.
     pub fn span_title(&self, span: &Span) -> String {
         match span.stretch.range.len() {
-            1 => self.call_text(span.stretch.first_task()).unwrap_or_else(|| self.function_name(span)).into(),
+            1 => self
+                .call_text(span.stretch.first_task())
+                .unwrap_or_else(|| self.function_name(span))
+                .into(),
             tasks => format!("{} × {}", self.function_name(span), count(tasks.into())),
         }
     }
@@ -300,11 +315,20 @@ impl Run {
         for mut span in details.spans {
             span.function = functions.get(span.function as usize).copied().unwrap_or(u32::MAX);
             let Stretch {
-                submitted_at, ready_at, assigned_at, started_at, finished_at, committed_at, pauses, ..
+                submitted_at,
+                ready_at,
+                assigned_at,
+                started_at,
+                finished_at,
+                committed_at,
+                pauses,
+                ..
             } = &mut span.stretch;
             let pauses =
                 pauses.iter_mut().flat_map(|one| one.until.iter_mut().chain([&mut one.since]));
-            let moments = [ready_at, assigned_at, started_at, finished_at, committed_at].into_iter().flatten();
+            let moments = [ready_at, assigned_at, started_at, finished_at, committed_at]
+                .into_iter()
+                .flatten();
             for moment in moments.chain(pauses).chain([submitted_at]) {
                 shift(moment);
             }
@@ -317,7 +341,10 @@ impl Run {
                     self.call_texts.insert(task, text);
                 }
                 Event::Observed { attempt, observation: Observation::Fetch { wait_us } } => {
-                    self.fetch_intervals.entry(attempt).or_default().push(at.before(wait_us).0..at.0);
+                    self.fetch_intervals
+                        .entry(attempt)
+                        .or_default()
+                        .push(at.before(wait_us).0..at.0);
                 }
                 Event::Failed { ref error, .. } if error.call.contains('(') => {
                     self.call_texts.insert(error.task, error.call.clone());

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use allhands_common::wire::usage::{RunningTasks, RunningTaskView};
+use allhands_common::wire::usage::{RunningTaskView, RunningTasks};
 use tokio::time::{Instant, sleep};
 
 use crate::formatting::duration;

@@ -1,6 +1,8 @@
-//! Exports a job as a Perfetto trace, with a track for each worker slot, a slice for each bar of the timeline, and an arrow from each task to the tasks that it has called.
+//! Exports a job as a Perfetto trace, with a track for each worker slot, a slice for each bar of
+//! the timeline, and an arrow from each task to the tasks that it has called.
 //!
-//! The protobuf messages below declare only the needed fields of Perfetto's `trace.proto`, with the same field numbers.
+//! The protobuf messages below declare only the needed fields of Perfetto's `trace.proto`, with the
+//! same field numbers.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +22,8 @@ pub fn trace(run: &Run) -> Vec<u8> {
     let tracks = Tracks::from_run(run);
     let mut bytes = Vec::new();
     let mut write = |timestamp: Option<u64>, track, event| {
-        let packet = Packet { timestamp: timestamp.map(|us| us * 1000), sequence_id: 1, track, event };
+        let packet =
+            Packet { timestamp: timestamp.map(|us| us * 1000), sequence_id: 1, track, event };
         bytes.extend(Trace { packets: vec![packet] }.encode_to_vec());
     };
     let mut workers = BTreeMap::new();
@@ -36,16 +39,18 @@ pub fn trace(run: &Run) -> Vec<u8> {
         slices.extend(slot.bars.iter().map(|bar| (uuid, bar)));
     }
     slices.sort_by_key(|(_, bar)| bar.interval.start);
-    let mut begins: Vec<_> = slices.iter().map(|(track, bar)| slice_begin_event(run, *track, bar)).collect();
+    let mut begins: Vec<_> =
+        slices.iter().map(|(track, bar)| slice_begin_event(run, *track, bar)).collect();
     // The indices of the slices seen so far for each span, keyed by the span's first task.
     let mut earlier: BTreeMap<TaskId, Vec<usize>> = BTreeMap::new();
     for (place, (_, bar)) in slices.iter().enumerate() {
         let stretch = &bar.span.stretch;
         let parent = bar.span.parent.filter(|_| !earlier.contains_key(&stretch.first_task()));
-        let caller = parent.and_then(|task| earlier.get(&run.tries_of(task).pop()?.stretch.first_task()));
+        let caller =
+            parent.and_then(|task| earlier.get(&run.tries_of(task).pop()?.stretch.first_task()));
         if let Some(theirs) = caller {
-            let before =
-                theirs.partition_point(|one| slices[*one].1.interval.start <= stretch.submitted_at.0);
+            let before = theirs
+                .partition_point(|one| slices[*one].1.interval.start <= stretch.submitted_at.0);
             begins[theirs[before.saturating_sub(1)]].flow_ids.push(place as u64);
             begins[place].terminating_flow_ids.push(place as u64);
         }

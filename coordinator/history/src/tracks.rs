@@ -10,7 +10,8 @@ use allhands_common::wire::record::EndReason;
 use crate::phase::{Bar, Phase, phase_bars};
 use crate::run::Run;
 
-/// Workers report outcomes up to this many microseconds late. So tasks that seem to overlap by less than this are assumed to have run one after the other.
+/// Workers report outcomes up to this many microseconds late. So tasks that seem to overlap by less
+/// than this are assumed to have run one after the other.
 const REPORT_DELAY_US: u64 = (HEARTBEAT_MS + RANGE_TARGET_MS) * 1000;
 
 /// Limit on the tracks of one worker, which may run more threads than it has slots.
@@ -75,7 +76,8 @@ fn assign_tracks(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
                 (track.last().map_or(0, |last| last.interval.end).max(start), !is_own, place)
             });
             let Some((free, _, place)) = choices.min() else { break };
-            // Add a track only for a real overlap. That is certain only for tasks that ran to their end, since other tasks' start times are inexact.
+            // Add a track only for a real overlap. That is certain only for tasks that ran to their
+            // end, since other tasks' start times are inexact.
             if free - start > REPORT_DELAY_US
                 && stretch.end_reason == Some(EndReason::Ran)
                 && tracks.len() < TRACKS_MAX

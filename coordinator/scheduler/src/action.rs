@@ -1,4 +1,5 @@
-//! The actions that the leader's dispatcher asks for. Its shell, the event loop that does all I/O, performs them.
+//! The actions that the leader's dispatcher asks for. Its shell, the event loop that does all I/O,
+//! performs them.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -24,7 +25,8 @@ pub enum Requester {
 /// One thing that the leader's shell must do.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Append this command to the log. The dispatcher acts on the command only after it is committed and applied.
+    /// Append this command to the log. The dispatcher acts on the command only after it is
+    /// committed and applied.
     Propose(Command),
     /// Send these orders to a worker, as one message. The shell adds the bytes: a `Run`'s argument
     /// segments (`Batch::arguments_of`, sliced to the range) and a `Batch`'s context.
@@ -58,18 +60,22 @@ pub enum Action {
         blob: BlobRef,
         /// Workers that hold the blob, and whether each has all of it.
         from: Vec<(WorkerId, Holder, bool)>,
-        /// Clients that hold the blob. Each client must be told who wants the blob, and then opens the connection itself.
+        /// Clients that hold the blob. Each client must be told who wants the blob, and then opens
+        /// the connection itself.
         clients: Vec<(SessionId, Holder)>,
     },
     /// Send a message to a client.
     SendToClient { session: SessionId, message: ToClient },
-    /// Send a client the outcomes that it awaits. The shell finds them (`State::locate_outcome`) and reads their bytes, as it also does for a `Run`'s `input_outcomes` and for `Order::AwaitedOutcome`.
+    /// Send a client the outcomes that it awaits. The shell finds them (`State::locate_outcome`)
+    /// and reads their bytes, as it also does for a `Run`'s `input_outcomes` and for
+    /// `Order::AwaitedOutcome`.
     SendAwaited { session: SessionId, awaited: Vec<Awaited> },
     /// Look these tasks up in the result cache; their keys are stored beside their arguments.
     /// Propose a [`Command::CacheHit`] for the hits, and respond with `Event::CacheResponse`.
     LookUpInCache { batch: BatchId, range: TaskRange },
     /// End tasks with the outcome of another task that has the same cache key
-    /// ([`Command::CacheHit`]). If that outcome cannot be shared, respond with `Event::OutcomeSharingFailed`.
+    /// ([`Command::CacheHit`]). If that outcome cannot be shared, respond with
+    /// `Event::OutcomeSharingFailed`.
     ShareOutcome {
         /// The task that has ended.
         source: TaskId,

@@ -62,7 +62,8 @@ pub enum Command {
         batch: BatchId,
         /// The batch's number within the session. Deduplicates the command.
         sequence: u32,
-        /// The `sequence` of the first batch of the same `Parallel` call, which is usually this batch. The batches of one call share its `n_jobs` limit.
+        /// The `sequence` of the first batch of the same `Parallel` call, which is usually this
+        /// batch. The batches of one call share its `n_jobs` limit.
         call_number: u32,
         job: JobId,
         spec: Arc<BatchSpec>,
@@ -74,7 +75,8 @@ pub enum Command {
         segment: Bulk,
         /// Whether no more tasks follow.
         sealed: bool,
-        /// Whether outcomes stay stored until the batch is removed, even after the client has read them.
+        /// Whether outcomes stay stored until the batch is removed, even after the client has read
+        /// them.
         keeps_outcomes: bool,
         /// Other tasks that the initial tasks depend on or hold handles to.
         dependencies: Vec<Dependency>,
@@ -137,7 +139,8 @@ pub enum Command {
         /// The earliest time of the next try.
         not_before: ClusterTime,
     },
-    /// Records that non-idempotent tasks are assigned to a worker, so that no leader runs them again.
+    /// Records that non-idempotent tasks are assigned to a worker, so that no leader runs them
+    /// again.
     Start { batch: BatchId, attempt: AttemptId, worker: WorkerId, range: TaskRange },
     /// A worker has come, or has been restarted.
     JoinWorker {
@@ -177,9 +180,11 @@ pub enum Command {
     },
     /// Removes a detached job whose retention has passed, if no client is attached.
     ExpireJob { job: JobId },
-    /// Removes results from the cache. If the selection is cleared entirely, matching results that are still being computed will not be cached either.
+    /// Removes results from the cache. If the selection is cleared entirely, matching results that
+    /// are still being computed will not be cached either.
     ReduceCache {
-        /// The user whose results are removed. `None` means all users, which an operator may ask for.
+        /// The user whose results are removed. `None` means all users, which an operator may ask
+        /// for.
         owner: Option<String>,
         /// The results to remove.
         selection: CacheSelection,
@@ -216,7 +221,8 @@ pub enum Command {
     /// Sets the offset from cluster time to the leader's wall clock, in milliseconds since 1970.
     /// For display only.
     Clock { clock_ms: u64 },
-    /// Moves a resident value (a result in workers' memory) into the log, because it has lost a replica or a reader cannot reach it.
+    /// Moves a resident value (a result in workers' memory) into the log, because it has lost a
+    /// replica or a reader cannot reach it.
     StoreValue(Value),
     /// The program has no handle on these tasks any more.
     DropValues { batch: BatchId, tasks: Vec<TaskRange> },
@@ -233,7 +239,8 @@ pub enum RerunReason {
     WorkerLost,
     /// The task was one of several that were running when their executor died.
     SuspectedOfCrash,
-    /// The worker returned the task without running it. Either the task is non-idempotent, so its assignment was logged, or some of its data is being recomputed.
+    /// The worker returned the task without running it. Either the task is non-idempotent, so its
+    /// assignment was logged, or some of its data is being recomputed.
     ReturnedUnstarted,
     /// A recurring task has finished one round and has no result yet.
     NextRound,

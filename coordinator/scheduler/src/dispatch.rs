@@ -7,7 +7,9 @@
 //! Nothing runs before it is committed: batches, cancels and outcomes are learned from applied
 //! entries only ([`Event::Applied`]).
 //!
-//! Each part of the dispatcher is a type with private fields. Operations that involve several parts are methods of the [`handlers`]. The dispatcher itself routes events, runs the operations that involve nearly all parts, and responds to operators.
+//! Each part of the dispatcher is a type with private fields. Operations that involve several parts
+//! are methods of the [`handlers`]. The dispatcher itself routes events, runs the operations that
+//! involve nearly all parts, and responds to operators.
 //!
 //! | what is decided | where |
 //! |---|---|
@@ -90,7 +92,8 @@ pub struct Config {
     pub unplaceable_grace: Duration,
     /// A batch gets no new attempts while its client has more bytes of unread results than this.
     pub unread_bytes_max: u64,
-    /// Approximate limit on the ranges that run at once. If the cluster has n times as many slots, each range is spread over n slots of a worker.
+    /// Approximate limit on the ranges that run at once. If the cluster has n times as many slots,
+    /// each range is spread over n slots of a worker.
     pub ranges_max: u32,
 }
 
@@ -135,7 +138,8 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Creates the dispatcher of a new leader. The first log entry of its term must already be applied to `state`.
+    /// Creates the dispatcher of a new leader. The first log entry of its term must already be
+    /// applied to `state`.
     pub fn resume(config: Config, now: Instant, state: &State) -> Self {
         let mut timers = Timers::new(now, state.applied_at);
         let wait = if state.workers.is_empty() { Duration::ZERO } else { config.resume_wait };
@@ -166,7 +170,8 @@ impl Dispatcher {
         for id in state.batches.keys() {
             dispatcher.task_handler(state).track_batch(*id, place::FULL_RANGE);
         }
-        // Retries may wait until their function has succeeded somewhere, so track the health of functions that have failed.
+        // Retries may wait until their function has succeeded somewhere, so track the health of
+        // functions that have failed.
         for batch in state.batches.values() {
             let mut try_counts = batch.progress().into_iter().flat_map(|it| it.try_counts.values());
             if try_counts.any(TryCounts::has_failed) {
@@ -230,7 +235,8 @@ impl Dispatcher {
                     self.handle_effect(now, state, effect, out);
                 }
                 if state.has_unpinned_calls() {
-                    // Applying any command garbage-collects a few unpinned calls. Propose an empty command, in case no other comes.
+                    // Applying any command garbage-collects a few unpinned calls. Propose an empty
+                    // command, in case no other comes.
                     out.push(Action::Propose(Command::Acknowledge(Vec::new())));
                 }
             }

@@ -1,4 +1,6 @@
-//! Effects describe what applying a log entry has changed. Every coordinator performs the storage effects, such as `StoreSegment` and `DeleteSegment`. The other effects inform the leader's dispatcher.
+//! Effects describe what applying a log entry has changed. Every coordinator performs the storage
+//! effects, such as `StoreSegment` and `DeleteSegment`. The other effects inform the leader's
+//! dispatcher.
 
 use crate::state::ValueLocation;
 
@@ -28,7 +30,8 @@ pub enum Effect {
     PublishToCache {
         batch: BatchId,
         tasks: TaskRange,
-        /// The argument segment that holds the tasks' cache keys, and the index of the task in its first row.
+        /// The argument segment that holds the tasks' cache keys, and the index of the task in its
+        /// first row.
         arguments: (SegmentId, u32),
         /// The tasks' outcome segment, and the index of the task in its first row.
         outcomes: (Bytes, u32),
@@ -74,13 +77,16 @@ pub enum Effect {
     TasksAppended { batch: BatchId, range: TaskRange },
     /// No more tasks will be appended to a batch.
     BatchSealed { batch: BatchId },
-    /// An `OpenBatch`, `Append` or `Seal` changed nothing, usually because it was a duplicate. The client still gets a confirmation.
+    /// An `OpenBatch`, `Append` or `Seal` changed nothing, usually because it was a duplicate. The
+    /// client still gets a confirmation.
     DuplicateSubmission { batch: BatchId },
-    /// The tasks in `range` have their final outcomes, successful or not. The accepted outcomes are in the batch's outcome segments.
+    /// The tasks in `range` have their final outcomes, successful or not. The accepted outcomes are
+    /// in the batch's outcome segments.
     TasksEnded { batch: BatchId, range: TaskRange },
     /// Tasks were cancelled, and may still be queued or running on workers.
     TasksCancelled { batch: BatchId, range: TaskRange },
-    /// A worker's outcomes for `range` have passed through the log, whether they were accepted or not.
+    /// A worker's outcomes for `range` have passed through the log, whether they were accepted or
+    /// not.
     ReportCommitted { worker: WorkerId, attempt: AttemptId, batch: BatchId, range: TaskRange },
     /// A try of a task was counted, and the task may now be retried.
     TryCounted { batch: BatchId, index: u32 },
@@ -93,7 +99,8 @@ pub enum Effect {
     ForwardFailed { task: TaskId },
     /// A range that must not run twice may be sent to its worker now.
     StartCommitted { batch: BatchId, attempt: AttemptId, worker: WorkerId, range: TaskRange },
-    /// A call that a task made has been applied. It created a child batch, matched an existing one, or was dropped.
+    /// A call that a task made has been applied. It created a child batch, matched an existing one,
+    /// or was dropped.
     ChildCallCommitted {
         /// The batch to schedule, if it exists.
         batch: BatchId,
@@ -104,9 +111,11 @@ pub enum Effect {
         /// Whether this command created the batch.
         is_new: bool,
     },
-    /// The arguments of a child call refer to shared arrays. The nodes that hold the arrays must keep them until [`Effect::CallArraysReleased`].
+    /// The arguments of a child call refer to shared arrays. The nodes that hold the arrays must
+    /// keep them until [`Effect::CallArraysReleased`].
     CalledWithArrays {
-        /// The session that holds the arrays which the job's program has shared. `None` for a detached job.
+        /// The session that holds the arrays which the job's program has shared. `None` for a
+        /// detached job.
         holder: Option<SessionId>,
         /// The caller's worker.
         worker: WorkerId,
@@ -117,13 +126,15 @@ pub enum Effect {
     },
     /// A call that held handles on these arrays is over.
     CallArraysReleased {
-        /// The session that holds the arrays which the job's program has shared. `None` for a detached job.
+        /// The session that holds the arrays which the job's program has shared. `None` for a
+        /// detached job.
         holder: Option<SessionId>,
         arrays: Vec<BlobId>,
     },
     /// All tasks of a batch have ended, or it was stopped.
     BatchEnded { batch: BatchId },
-    /// The batch of a finished child call was replaced by a compact record, which holds only the location of its value.
+    /// The batch of a finished child call was replaced by a compact record, which holds only the
+    /// location of its value.
     CallShrunk {
         batch: BatchId,
         job: JobId,
@@ -140,7 +151,8 @@ pub enum Effect {
         /// The affected blobs. The state has their current status.
         blobs: Vec<BlobId>,
     },
-    /// Like `JobBlobsChanged`, but requested by the job's client, which must be told once workers have stored the blobs.
+    /// Like `JobBlobsChanged`, but requested by the job's client, which must be told once workers
+    /// have stored the blobs.
     PersistRequested { session: SessionId, job: JobId, blobs: Vec<BlobId> },
     /// A batch was removed from the replicated state.
     BatchForgotten {
@@ -166,6 +178,7 @@ pub enum Effect {
     },
     /// A task has ended with a large result that stays in the memory of two workers.
     ResidentValueAdded(ResidentRef),
-    /// The copy of a large value at `place` is no longer needed: nothing refers to the value any more, or the coordinators have stored it.
+    /// The copy of a large value at `place` is no longer needed: nothing refers to the value any
+    /// more, or the coordinators have stored it.
     ValueRemoved { task: TaskId, place: ValueLocation },
 }

@@ -20,17 +20,20 @@ pub enum Event {
     Tick,
     /// An entry was applied to the state, with these consequences.
     Applied(Vec<Effect>),
-    /// A message from a client. The first message of each connection to this leader is always `Attach`.
+    /// A message from a client. The first message of each connection to this leader is always
+    /// `Attach`.
     Client {
         session: SessionId,
         /// The name in the client's certificate.
         owner: String,
         message: FromClient,
     },
-    /// The cache's response to an `Action::LookUpInCache`. It may cover only the first of the requested tasks.
+    /// The cache's response to an `Action::LookUpInCache`. It may cover only the first of the
+    /// requested tasks.
     CacheResponse {
         batch: BatchId,
-        /// The tasks that this response covers: a prefix of the requested range. Responses for the rest follow without another action.
+        /// The tasks that this response covers: a prefix of the requested range. Responses for the
+        /// rest follow without another action.
         range: TaskRange,
         /// The cache key of each task in `range`, if it has one.
         keys: Vec<Option<CacheKey>>,
@@ -47,12 +50,14 @@ pub enum Event {
     /// These tasks cannot take the outcome that an `Action::ShareOutcome` offered them.
     OutcomeSharingFailed {
         tasks: Vec<TaskId>,
-        /// Whether the outcome applies only to the source task, as a cancellation does. If `false`, this kind of result can never be shared.
+        /// Whether the outcome applies only to the source task, as a cancellation does. If `false`,
+        /// this kind of result can never be shared.
         is_task_specific: bool,
     },
     /// A client's connection broke. Its session stays open until its lease expires.
     ClientDisconnected { session: SessionId },
-    /// A message from a worker. The first message of each connection to this leader is always `Register`.
+    /// A message from a worker. The first message of each connection to this leader is always
+    /// `Register`.
     Worker { worker: WorkerId, message: FromWorker },
     /// A worker's connection broke. The worker is declared lost unless it reconnects in time.
     WorkerDisconnected { worker: WorkerId },

@@ -9,7 +9,9 @@
 //! randomness or logging here, and `no_std` enforces that. The shell in `allhands-server` and the
 //! simulator drive the same code.
 //!
-//! The driver must follow three rules. Each call runs to completion before the next. Time never goes backwards between calls. Actions are performed in the order given, and if a message cannot be sent, its connection is reported as broken.
+//! The driver must follow three rules. Each call runs to completion before the next. Time never
+//! goes backwards between calls. Actions are performed in the order given, and if a message cannot
+//! be sent, its connection is reported as broken.
 #![no_std]
 #![forbid(unsafe_code)]
 

@@ -88,7 +88,8 @@ pub struct State {
     next_job: JobId,
     /// The id of the next segment.
     next_segment: SegmentId,
-    /// Reference counts of batches that are not in the state, because they are not yet opened or already removed.
+    /// Reference counts of batches that are not in the state, because they are not yet opened or
+    /// already removed.
     absent_batch_pins: BTreeMap<BatchId, u32>,
     /// The lease durations, in milliseconds, of the sessions that do not use the default.
     pub leases: BTreeMap<SessionId, u32>,
@@ -98,7 +99,8 @@ pub struct State {
     pub protocol: u16,
     /// Task counts per job, for the history.
     summaries: Summaries,
-    /// The large results that are stored outside their segments. `None` while the cluster's protocol is too old for them. A snapshot stores this table after the other fields.
+    /// The large results that are stored outside their segments. `None` while the cluster's
+    /// protocol is too old for them. A snapshot stores this table after the other fields.
     #[serde(skip)]
     value_table: Option<ValueTable>,
     /// Batches that may have become removable. Checked at the end of each command.
@@ -114,9 +116,11 @@ pub struct State {
 pub struct Session {
     /// The name in the client's certificate.
     pub owner: String,
-    /// The job that each request has opened or attached to. An entry stays until the client is known to have received the response.
+    /// The job that each request has opened or attached to. An entry stays until the client is
+    /// known to have received the response.
     pub replies: BTreeMap<RequestId, JobId>,
-    /// The sequence numbers of all batches that the session has ever opened. They are mostly consecutive, so the set stays small.
+    /// The sequence numbers of all batches that the session has ever opened. They are mostly
+    /// consecutive, so the set stays small.
     pub opened_sequences: RangeSet,
 }
 
@@ -132,9 +136,11 @@ pub struct Job {
     /// Shown to users.
     pub name: String,
     pub program: Program,
-    /// The job's most recent batch specifications, so that batches with equal specifications share one copy.
+    /// The job's most recent batch specifications, so that batches with equal specifications share
+    /// one copy.
     pub interned_specs: Vec<Arc<BatchSpec>>,
-    /// For each set of equal calls, the task that runs on behalf of all: the first call if they are memoised, and the newest if they are deferred.
+    /// For each set of equal calls, the task that runs on behalf of all: the first call if they are
+    /// memoised, and the newest if they are deferred.
     pub equal_calls: BTreeMap<CallKey, TaskId>,
     /// Set if the job outlives its client.
     pub detached: Option<Detached>,
@@ -180,13 +186,15 @@ impl State {
         self.jobs.get(&batch.job)
     }
 
-    /// The job of the batch with this id, even if only a compact record of the finished batch remains.
+    /// The job of the batch with this id, even if only a compact record of the finished batch
+    /// remains.
     pub fn job_by_batch(&self, batch: &BatchId) -> Option<&Job> {
         let job = self.batches.get(batch).map(|batch_state| batch_state.job);
         self.jobs.get(&job.or_else(|| self.ended_calls.job_of(batch))?)
     }
 
-    /// The batches of a job, in the same order on all replicas. This scans all batches, because it is rarely needed and an index would add memory to every batch.
+    /// The batches of a job, in the same order on all replicas. This scans all batches, because it
+    /// is rarely needed and an index would add memory to every batch.
     pub fn batches_of(&self, job: JobId) -> impl Iterator<Item = (&BatchId, &Batch)> {
         self.batches.iter().filter(move |(_, batch)| batch.job == job)
     }
@@ -246,7 +254,7 @@ impl State {
                     session,
                     request,
                     low_water_mark,
-                    NewJob { program, name, detached_retention_ms: detached_retention_ms },
+                    NewJob { program, name, detached_retention_ms },
                     out,
                 );
             }
@@ -273,11 +281,15 @@ impl State {
                     call_number,
                     job,
                     spec,
-                    keeps_outcomes: keeps_outcomes,
+                    keeps_outcomes,
                     context: context.bytes,
                 };
-                let first =
-                    InitialTasks { tasks, argument_segment: segment.bytes, sealed, dependencies: &dependencies };
+                let first = InitialTasks {
+                    tasks,
+                    argument_segment: segment.bytes,
+                    sealed,
+                    dependencies: &dependencies,
+                };
                 if self.open_batch(session, batch, new, out) {
                     self.add_initial_tasks(batch, first, out);
                 } else {
@@ -357,7 +369,13 @@ impl State {
                     self.exclude_from_cache(owner.as_deref(), &selection);
                 }
                 let first_later_segment = self.next_segment;
-                out.push(Effect::ReduceCache { owner, selection, limits, request_id, first_later_segment });
+                out.push(Effect::ReduceCache {
+                    owner,
+                    selection,
+                    limits,
+                    request_id,
+                    first_later_segment,
+                });
             }
             Command::Lease { session, ms } => {
                 if self.sessions.contains_key(&session) {
@@ -374,7 +392,9 @@ impl State {
             Command::StoreValue(value) => self.store_value(&value, out),
             Command::DropValues { batch, tasks } => self.drop_values(batch, &tasks, out),
             Command::Clock { clock_ms } => self.set_clock(clock_ms),
-            Command::Persist { session, job, blobs } => self.persist_inputs(session, job, blobs, out),
+            Command::Persist { session, job, blobs } => {
+                self.persist_inputs(session, job, blobs, out)
+            }
             Command::Forward { task } => self.merge_deferred_call(task, out),
             Command::Call { worker, child } => self.open_child_batch(worker, child, out),
         }

@@ -181,7 +181,8 @@ pub(crate) enum Request {
         caching: Caching,
         now_ms: u64,
         client: answers::UnboundedSender<ToClient>,
-        /// Whether all tasks of the client's previous peek were hits. The service updates the flag after this peek.
+        /// Whether all tasks of the client's previous peek were hits. The service updates the flag
+        /// after this peek.
         all_hits: Arc<AtomicBool>,
     },
     /// Store the outcomes of tasks.
@@ -196,7 +197,8 @@ pub(crate) enum Request {
         pending_refresh: Option<Arc<PendingRefresh>>,
         owner: String,
         caching: Caching,
-        /// The id of the argument segment. Segment ids increase, so they show which of two calls is newer.
+        /// The id of the argument segment. Segment ids increase, so they show which of two calls is
+        /// newer.
         argument_segment: SegmentId,
         at_ms: u64,
         task_us: u32,
@@ -208,7 +210,8 @@ pub(crate) enum Request {
         argument_segment: SegmentId,
         pending_refresh: Option<Arc<PendingRefresh>>,
     },
-    /// Remove results until the rest fits `limits`, and report how many were removed. Calls made after this request have their arguments in segment `next_segment` or later.
+    /// Remove results until the rest fits `limits`, and report how many were removed. Calls made
+    /// after this request have their arguments in segment `next_segment` or later.
     Reduce {
         owner: Option<String>,
         selection: CacheSelection,
@@ -228,7 +231,8 @@ pub(crate) enum Request {
     Statistics { owner: Option<String>, now_ms: u64, responder: Responder },
     /// Report which keys have results.
     Find { owner: String, keys: Vec<CacheKey>, now_ms: u64, responder: Responder },
-    /// Report what remains to be copied from other coordinators. If this coordinator has `missed` log entries, clear the table first.
+    /// Report what remains to be copied from other coordinators. If this coordinator has `missed`
+    /// log entries, clear the table first.
     CatchUp { missed: bool },
     /// Store a page from another coordinator.
     ImportPage(CopiedPage),
@@ -314,11 +318,13 @@ pub(crate) struct Cache {
     held_blobs: BTreeMap<BatchId, Vec<Blob>>,
     /// Batches that have a spool.
     spooled_batches: BTreeSet<BatchId>,
-    /// Callers waiting for the result of a `ReduceCache` log entry, keyed by the number of the reduction.
+    /// Callers waiting for the result of a `ReduceCache` log entry, keyed by the number of the
+    /// reduction.
     pub(crate) pending_reductions: BTreeMap<u64, Responder>,
     /// Number of `ReduceCache` entries that this coordinator has proposed.
     pub(crate) reductions_proposed: u64,
-    /// The calls received in this iteration of the loop that will probably be served from the cache before they are committed. Each is identified by its batch and first task.
+    /// The calls received in this iteration of the loop that will probably be served from the cache
+    /// before they are committed. Each is identified by its batch and first task.
     pub(crate) expected_hits: BTreeSet<(BatchId, u32)>,
 }
 
@@ -388,7 +394,8 @@ impl Cache {
         store.map(hold).unwrap_or_default()
     }
 
-    /// Marks the keys of these calls as being refreshed, if older results may exist. An embedded cluster's program does not read these keys until the new results are written.
+    /// Marks the keys of these calls as being refreshed, if older results may exist. An embedded
+    /// cluster's program does not read these keys until the new results are written.
     pub(crate) fn mark_pending_refresh(
         &self,
         arguments: &Rows,
@@ -415,10 +422,14 @@ impl Cache {
         self.end_spool(*batch);
     }
 
-    /// Starts a spool (files from which results are recovered after a crash) if the batch needs one. Call this before each lookup, so that the spool exists before any task starts.
+    /// Starts a spool (files from which results are recovered after a crash) if the batch needs
+    /// one. Call this before each lookup, so that the spool exists before any task starts.
     fn begin_spool(&mut self, batch: BatchId, owner: &str, caching: &Caching) {
         let is_embedded = self.config.local_store.is_some();
-        if is_embedded && caching.namespace.starts_with(RUN_PREFIX) && self.spooled_batches.insert(batch) {
+        if is_embedded
+            && caching.namespace.starts_with(RUN_PREFIX)
+            && self.spooled_batches.insert(batch)
+        {
             self.send(Request::BeginSpool { batch, owner: owner.into(), caching: caching.clone() });
         }
     }

@@ -5,7 +5,8 @@
 pub enum Durability {
     /// After `fdatasync`: survives a power loss.
     Disk,
-    /// Once the kernel has the data. The write survives a crash of the process, but not a power loss. For the embedded cluster and tests.
+    /// Once the kernel has the data. The write survives a crash of the process, but not a power
+    /// loss. For the embedded cluster and tests.
     Process,
 }
 

@@ -1,6 +1,8 @@
 //! References to bytes inside the Raft log's files.
 //!
-//! A segment or cached result of at least `EXTENT_BYTES_MIN` bytes is not written a second time. Its store keeps a hard link to the log's file, which outlasts the purge of the log (decision 37).
+//! A segment or cached result of at least `EXTENT_BYTES_MIN` bytes is not written a second time.
+//! Its store keeps a hard link to the log's file, which outlasts the purge of the log (decision
+//! 37).
 
 use std::fs::File;
 use std::io;
@@ -8,7 +10,8 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Smaller slices of a log entry are copied instead of referenced, because each reference keeps whole pages of the file allocated.
+/// Smaller slices of a log entry are copied instead of referenced, because each reference keeps
+/// whole pages of the file allocated.
 const EXTENT_BYTES_MIN: usize = 8 << 10;
 
 /// A hard link to a file of the log. It stays as long as an [`Extent`] refers to it.
@@ -27,11 +30,13 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// Returns the extent of `part`, given that `whole` is this extent's bytes in memory. Returns `None` if `part` is too small, or is not a slice of `whole`.
+    /// Returns the extent of `part`, given that `whole` is this extent's bytes in memory. Returns
+    /// `None` if `part` is too small, or is not a slice of `whole`.
     pub fn part(&self, whole: &[u8], part: &[u8]) -> Option<Self> {
         let start = part.as_ptr().addr().checked_sub(whole.as_ptr().addr())?;
         let is_eligible = part.len() >= EXTENT_BYTES_MIN && start + part.len() <= whole.len();
-        is_eligible.then(|| Self { file: Arc::clone(&self.file), offset: self.offset + start as u64 })
+        is_eligible
+            .then(|| Self { file: Arc::clone(&self.file), offset: self.offset + start as u64 })
     }
 
     pub(crate) fn read(&self, length: usize) -> io::Result<Vec<u8>> {

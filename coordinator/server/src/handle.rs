@@ -1,4 +1,5 @@
-//! Connects the links of clients and workers to the server's core loop. Each link has its own reader and writer, so the loop never waits for a peer.
+//! Connects the links of clients and workers to the server's core loop. Each link has its own
+//! reader and writer, so the loop never waits for a peer.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -98,7 +99,8 @@ impl ServerHandle {
         // `None` means that the loop has dropped the link.
         let down = down.unwrap_or(LinkDown::Ended);
         match &down {
-            // `LinkError::Lost` is no decoding error: if a retry cannot help, this side has closed the link.
+            // `LinkError::Lost` is no decoding error: if a retry cannot help, this side has closed
+            // the link.
             LinkDown::Lost(error)
                 if !error.retry_can_help() && !matches!(error, LinkError::Lost { .. }) =>
             {
@@ -128,20 +130,23 @@ impl ServerHandle {
         reply.await.ok()
     }
 
-    /// Exchanges a join token for a certificate, unless the token is refused. Returns `None` if the loop has ended.
+    /// Exchanges a join token for a certificate, unless the token is refused. Returns `None` if the
+    /// loop has ended.
     pub async fn join(&self, request: JoinRequest) -> Option<JoinReply> {
         let (sender, reply) = oneshot::channel();
         self.link_events.send(LinkEvent::Join { request, response: sender }).await.ok()?;
         reply.await.ok()
     }
 
-    /// Reports that all coordinators support version `protocol`. If this coordinator leads, it raises the log's protocol to that version.
+    /// Reports that all coordinators support version `protocol`. If this coordinator leads, it
+    /// raises the log's protocol to that version.
     pub async fn raise_protocol(&self, protocol: u16) {
         // The loop may have ended.
         _ = self.link_events.send(LinkEvent::RaiseProtocol { protocol }).await;
     }
 
-    /// Returns the index of the last applied log entry, and an encoded page of the cached results after `from`. Returns `None` if the page cannot be read.
+    /// Returns the index of the last applied log entry, and an encoded page of the cached results
+    /// after `from`. Returns `None` if the page cannot be read.
     pub async fn read_cache_page(&self, from: Bound<CacheKey>) -> Option<(LogIndex, Bytes)> {
         let (to, table) = oneshot::channel();
         self.link_events.send(LinkEvent::ExportCache { to }).await.ok()?;

@@ -34,7 +34,8 @@ impl fmt::Display for Leader {
 /// The current leader, as far as this coordinator knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leadership {
-    /// The current leader, which every proposal must name as its fencing token. `None` during an election.
+    /// The current leader, which every proposal must name as its fencing token. `None` during an
+    /// election.
     pub leader: Option<Leader>,
     /// This coordinator leads, and has heard from a quorum within an election timeout. Turns
     /// `false` while the quorum is silent, and `true` again if it returns within the term.
@@ -58,7 +59,8 @@ pub trait ReplicatedLog: Debug + Send + Sync {
     /// The current leader. Changes as soon as this coordinator learns of a new one.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// Proposes an encoded entry, after all earlier proposals. The proposal is refused unless `fence` is still the leader.
+    /// Proposes an encoded entry, after all earlier proposals. The proposal is refused unless
+    /// `fence` is still the leader.
     fn propose(
         &self,
         entry: Bytes,
@@ -77,7 +79,8 @@ pub trait ReplicatedLog: Debug + Send + Sync {
 pub struct AppliedEntry {
     /// Its index in the log.
     pub index: u64,
-    /// The leader that wrote this entry. Once a leader's first entry is applied, all entries of earlier leaders are too.
+    /// The leader that wrote this entry. Once a leader's first entry is applied, all entries of
+    /// earlier leaders are too.
     pub leader: Leader,
     /// The proposed bytes; `None` for a leader's first entry and for membership changes.
     pub proposal: Option<Bytes>,
@@ -109,7 +112,8 @@ pub enum CoreRequest {
         /// Receives the encoded state.
         reply: oneshot::Sender<SnapshotImage>,
     },
-    /// Replace the state with a snapshot: the latest local snapshot at startup, or one that a leader has sent. The snapshot's segments are already in the store.
+    /// Replace the state with a snapshot: the latest local snapshot at startup, or one that a
+    /// leader has sent. The snapshot's segments are already in the store.
     Install {
         /// The new state.
         image: SnapshotImage,

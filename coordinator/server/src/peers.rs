@@ -11,7 +11,8 @@ use allhands_common::program::{Piece, ProgramId};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-/// A future for another coordinator's response. It yields `None` if that coordinator does not have the requested item.
+/// A future for another coordinator's response. It yields `None` if that coordinator does not have
+/// the requested item.
 pub type PeerResponse<'a, T> = BoxFuture<'a, Result<Option<T>, Box<dyn Error + Send + Sync>>>;
 
 /// The links to the other coordinators.
@@ -24,7 +25,8 @@ pub trait Peers: Debug + Send + Sync {
         piece: Piece,
     ) -> PeerResponse<'_, Bytes>;
 
-    /// Fetches the cached results after a key, from the peer's [`ServerHandle::read_cache_page`](crate::ServerHandle::read_cache_page).
+    /// Fetches the cached results after a key, from the peer's
+    /// [`ServerHandle::read_cache_page`](crate::ServerHandle::read_cache_page).
     fn fetch_cache_page(
         &self,
         coordinator: CoordinatorId,

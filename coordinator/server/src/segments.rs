@@ -1,6 +1,11 @@
 //! Segment files: the bytes of argument and outcome segments, append-only, beside the log.
 //!
-//! The core loop appends the segments of applied entries, reads those that it sends, and discards those that the state drops. The raft layer syncs the files before it purges the log entries that carried the segments. It also links files into snapshots, and moves live segments out of mostly dead files. An embedded cluster's store is [temporary](Segments::temporary). A coordinator's store does not copy large segments, but [records their place](Segments::register_extent) in the log's files.
+//! The core loop appends the segments of applied entries, reads those that it sends, and discards
+//! those that the state drops. The raft layer syncs the files before it purges the log entries that
+//! carried the segments. It also links files into snapshots, and moves live segments out of mostly
+//! dead files. An embedded cluster's store is [temporary](Segments::temporary). A coordinator's
+//! store does not copy large segments, but [records their place](Segments::register_extent) in the
+//! log's files.
 //!
 //! In RAM, a segment costs about 20 bytes for its location. Short segments are read from their file
 //! every time: the file's tail is in RAM, and recent pages are in the kernel's cache.
@@ -90,7 +95,9 @@ impl Segments {
         Self::open_with_disk(Arc::new(RealDisk), dir, durability, cache_bytes, SEGMENT_FILE_BYTES)
     }
 
-    /// Opens a store whose contents need not outlive the process. Most large segments are discarded soon, so they stay in RAM unless half of `ram_bytes` is already in use. That saves hashing each segment and copying it twice.
+    /// Opens a store whose contents need not outlive the process. Most large segments are discarded
+    /// soon, so they stay in RAM unless half of `ram_bytes` is already in use. That saves hashing
+    /// each segment and copying it twice.
     pub fn temporary(
         dir: &Path,
         ram_bytes: usize,
@@ -216,7 +223,8 @@ impl Segments {
         }
     }
 
-    /// Reads a segment from RAM if possible. Otherwise reads it from its file and verifies its hash.
+    /// Reads a segment from RAM if possible. Otherwise reads it from its file and verifies its
+    /// hash.
     pub fn read(&self, id: SegmentId) -> Result<Bytes, ReadError> {
         let mut state = self.lock().ok_or(ReadError::Unknown { id })?;
         if let Some(bytes) = state.ram_only.get(id).or_else(|| state.cache.get(id)) {
@@ -235,7 +243,8 @@ impl Segments {
         Ok(bytes)
     }
 
-    /// Removes a segment from the store. A file is deleted when its last live segment is discarded. Unknown ids are ignored.
+    /// Removes a segment from the store. A file is deleted when its last live segment is discarded.
+    /// Unknown ids are ignored.
     pub fn discard(&self, id: SegmentId) {
         if let Some(mut state) = self.lock() {
             self.remove(&mut state, id);

@@ -57,10 +57,12 @@ use proposals::Proposals;
 use relay::Relay;
 use trust::{Credentials, TrustWaiter};
 
-/// Capacity of the channel that carries link events to the loop. When it is full, the links' reader tasks wait.
+/// Capacity of the channel that carries link events to the loop. When it is full, the links' reader
+/// tasks wait.
 pub(crate) const LINK_EVENTS_MAX: usize = 1024;
 
-/// The most link events that one step handles. The events of a step share one log entry, and one outgoing message to each worker.
+/// The most link events that one step handles. The events of a step share one log entry, and one
+/// outgoing message to each worker.
 const LINK_EVENTS_PER_STEP_MAX: usize = 256;
 
 /// After working this long, the loop yields to Raft. Links on another thread could otherwise keep
@@ -98,7 +100,8 @@ pub(crate) enum LinkEvent {
 pub(crate) enum Log {
     /// Proposals are applied once a majority of the coordinators has committed them.
     Replicated(Arc<dyn ReplicatedLog>),
-    /// Proposals are applied at once. This is for the embedded cluster, which ends with its process.
+    /// Proposals are applied at once. This is for the embedded cluster, which ends with its
+    /// process.
     Direct,
 }
 
@@ -119,7 +122,8 @@ pub(crate) struct Shell {
     pub(crate) catch_up: Option<CatchUp>,
     /// What this coordinator needs to issue and revoke certificates. `None` in an embedded cluster.
     pub(crate) credentials: Option<Credentials>,
-    /// Proposed changes to tokens, identities or revocations, each with the requester that waits for its commit.
+    /// Proposed changes to tokens, identities or revocations, each with the requester that waits
+    /// for its commit.
     pub(crate) trust_waiters: Vec<(TrustChange, TrustWaiter)>,
     pub(crate) links: LinkTable,
     pub(crate) proposals: Proposals,
@@ -227,9 +231,11 @@ impl Shell {
         let mut busy = Duration::ZERO;
         loop {
             let deadline = self.dispatcher.as_ref().and_then(Dispatcher::next_deadline);
-            // While too many entries are in flight, ignore the proposals' deadline, because nothing can be proposed before a commit. An expired deadline would make this loop spin.
+            // While too many entries are in flight, ignore the proposals' deadline, because nothing
+            // can be proposed before a commit. An expired deadline would make this loop spin.
             let due = self.proposals.deadline().filter(|_| self.can_propose());
-            let deadline = deadline.into_iter().chain(due).chain(self.recording.next_flush_at).min();
+            let deadline =
+                deadline.into_iter().chain(due).chain(self.recording.next_flush_at).min();
             let wait = deadline.map(|at| at.since(self.now()));
             // When the loop woke up. Only the branches that may do much work set it.
             let mut woken = None;
@@ -286,7 +292,8 @@ impl Shell {
         }
     }
 
-    /// Runs a coordinator's loop. Until `log_ready` delivers the started log, it serves only the log's requests, which restore the state.
+    /// Runs a coordinator's loop. Until `log_ready` delivers the started log, it serves only the
+    /// log's requests, which restore the state.
     pub(crate) async fn run_in_cluster(
         mut self,
         mut log_requests: mpsc::Receiver<CoreRequest>,
@@ -318,12 +325,16 @@ impl Shell {
         self.log = Log::Replicated(log);
         self.on_leadership_changed();
         self.start_cache_catch_up(false);
-        if let Err(error) = self.run(Channels { link_events, log_requests, leadership, members }).await {
+        if let Err(error) =
+            self.run(Channels { link_events, log_requests, leadership, members }).await
+        {
             tracing::error!(error = chain(&error), "coordinator stopping after an error");
         }
     }
 
-    /// Feeds the collected events to the dispatcher, and runs its actions. Returns early if there is no event and no expired deadline. This happens in half of all iterations, because the log wakes the loop twice for each entry.
+    /// Feeds the collected events to the dispatcher, and runs its actions. Returns early if there
+    /// is no event and no expired deadline. This happens in half of all iterations, because the log
+    /// wakes the loop twice for each entry.
     pub(crate) fn step(&mut self) {
         loop {
             let now = self.now();
@@ -423,12 +434,14 @@ impl Shell {
         }
     }
 
-    /// Tells all peers who the coordinators are. An empty list is ignored, so the coordinators configured at startup stay in use until the log has a membership.
+    /// Tells all peers who the coordinators are. An empty list is ignored, so the coordinators
+    /// configured at startup stay in use until the log has a membership.
     fn on_members_changed(&mut self, members: Members) {
         if members.coordinators.is_empty() {
             return;
         }
-        let ids = members.coordinators.iter().map(|one| one.coordinator).filter(|id| *id != self.id);
+        let ids =
+            members.coordinators.iter().map(|one| one.coordinator).filter(|id| *id != self.id);
         let ids: Vec<CoordinatorId> = ids.collect();
         if let Some(catch_up) = &mut self.catch_up {
             catch_up.others.ids.clone_from(&ids);
@@ -464,7 +477,8 @@ impl Shell {
         self.try_start_leading();
     }
 
-    /// Starts the dispatcher if this node is elected and its own first entry is applied. That entry proves that all entries of earlier leaders are applied too.
+    /// Starts the dispatcher if this node is elected and its own first entry is applied. That entry
+    /// proves that all entries of earlier leaders are applied too.
     fn try_start_leading(&mut self) {
         let Some(leader) = self.leadership.leader.filter(|_| self.leadership.am_leader) else {
             return;
@@ -472,7 +486,8 @@ impl Shell {
         if self.dispatcher.is_some() || self.applied_leader != Some(leader) {
             return;
         }
-        // After a brief loss of its quorum, a node may lead again in the same term. It must first wait for its entries in flight, because a new dispatcher would not expect them.
+        // After a brief loss of its quorum, a node may lead again in the same term. It must first
+        // wait for its entries in flight, because a new dispatcher would not expect them.
         if self.next_attempt.0 == dispatcher_term(leader) && !self.entries_in_flight.is_empty() {
             return;
         }
@@ -511,7 +526,8 @@ impl Shell {
         self.links.disconnect_attached();
     }
 
-    /// Serves a request from the replicated log. Returns `Break` on failure, since no entry may be skipped. The log then gets no response, and stops the node.
+    /// Serves a request from the replicated log. Returns `Break` on failure, since no entry may be
+    /// skipped. The log then gets no response, and stops the node.
     async fn handle_log_request(&mut self, request: CoreRequest) -> ControlFlow<()> {
         match request {
             CoreRequest::Apply { entries, done } => {
@@ -585,7 +601,13 @@ impl Shell {
                         finished_at_ms: *at_ms,
                     });
                 }
-                Effect::ReduceCache { owner, selection, limits, request_id, first_later_segment } => {
+                Effect::ReduceCache {
+                    owner,
+                    selection,
+                    limits,
+                    request_id,
+                    first_later_segment,
+                } => {
                     self.reduce_cache(
                         owner.clone(),
                         selection.clone(),
@@ -640,7 +662,9 @@ impl Shell {
 /// Low bits of a dispatcher's term that hold the leader's id.
 const LEADER_ID_BITS: u32 = 16;
 
-/// Combines a Raft term and its leader's id into a dispatcher term. Attempt numbers, workers and clients need one leader per term, but one Raft term may have several leaders in succession. Dispatcher terms sort as Raft's votes do: by term, then by coordinator.
+/// Combines a Raft term and its leader's id into a dispatcher term. Attempt numbers, workers and
+/// clients need one leader per term, but one Raft term may have several leaders in succession.
+/// Dispatcher terms sort as Raft's votes do: by term, then by coordinator.
 fn dispatcher_term(leader: Leader) -> Term {
     Term(leader.term << LEADER_ID_BITS | leader.id.0)
 }

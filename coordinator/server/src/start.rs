@@ -15,7 +15,7 @@ use crate::cache::{self, Cache};
 use crate::handle::ServerHandle;
 use crate::log::{CoreRequest, Leadership, ReplicatedLog};
 use crate::peers::OtherCoordinators;
-use crate::segments::{AppendError, CACHE_BYTES, SEGMENT_FILE_BYTES, OpenSegmentsError, Segments};
+use crate::segments::{AppendError, CACHE_BYTES, OpenSegmentsError, SEGMENT_FILE_BYTES, Segments};
 use crate::shell::catch_up::CatchUp;
 use crate::shell::history::Recorder;
 use crate::shell::programs::Programs;
@@ -37,7 +37,10 @@ pub enum StartError {
     Store(#[from] AppendError),
 }
 
-/// Builds the core loop of an embedded cluster, which has one coordinator, no durable state, and in-process channels. The returned future runs the loop, and ends by itself only on failure. Segments that do not fit into memory go to the directory `scratch`, which the caller removes. The `cache` outlives the cluster.
+/// Builds the core loop of an embedded cluster, which has one coordinator, no durable state, and
+/// in-process channels. The returned future runs the loop, and ends by itself only on failure.
+/// Segments that do not fit into memory go to the directory `scratch`, which the caller removes.
+/// The `cache` outlives the cluster.
 ///
 /// # Errors
 /// When `scratch` cannot be written.
@@ -48,7 +51,8 @@ pub fn embedded(
 ) -> Result<(ServerHandle, impl Future<Output = Result<(), StartError>> + Send + use<>), StartError>
 {
     let unusable = |source| StartError::Programs { dir: scratch.to_owned(), source };
-    // The blob store leaves this much of the disk free. Size the segment files to fit into that reserve, even on a small disk.
+    // The blob store leaves this much of the disk free. Size the segment files to fit into that
+    // reserve, even on a small disk.
     let room = reserved_bytes(scratch).map_err(unusable)?;
     let segments = Segments::temporary(scratch, CACHE_BYTES, SEGMENT_FILE_BYTES.min(room / 4))?;
     let programs = Programs::open(None, None).map_err(unusable)?;
@@ -60,7 +64,8 @@ pub fn embedded(
         Shell::new(CoordinatorId(1), segments, programs, Cache::new(cache), Log::Direct);
     shell.recording.recorder = recorder;
     shell.lead_alone(room / 4);
-    let channels = Channels { link_events: link_events_received, log_requests, leadership, members };
+    let channels =
+        Channels { link_events: link_events_received, log_requests, leadership, members };
     Ok((ServerHandle::new(link_events), async { Ok(shell.run(channels).await?) }))
 }
 
@@ -100,7 +105,8 @@ pub fn clustered(
 ) -> Result<(ServerHandle, impl Future<Output = ()> + Send + use<>), StartError> {
     let ClusteredConfig { id, segments, programs_dir, others, identity, issuer, .. } = parts;
     let opened = Programs::open(Some(programs_dir.clone()), Some(others.clone()));
-    let opened = opened.map_err(|source| StartError::Programs { dir: programs_dir.clone(), source })?;
+    let opened =
+        opened.map_err(|source| StartError::Programs { dir: programs_dir.clone(), source })?;
     let mut shell = Shell::new(id, segments, opened, Cache::new(parts.cache), Log::Direct);
     shell.relay =
         Some(Relay::new(identity.clone(), parts.data_listen, parts.advertised_ip, programs_dir));

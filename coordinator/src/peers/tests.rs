@@ -30,7 +30,8 @@ async fn respond(endpoint: Endpoint, permits: Arc<Semaphore>, links: Arc<AtomicU
         links.fetch_add(1, Ordering::Relaxed);
         let permits = Arc::clone(&permits);
         tokio::spawn(async move {
-            let link = applicant.accept::<PeerResponseFrame, PeerFrame>(BUILD_VERSION).await.unwrap();
+            let link =
+                applicant.accept::<PeerResponseFrame, PeerFrame>(BUILD_VERSION).await.unwrap();
             let (mut sender, mut receiver) = link.split();
             while let Ok(Some(_)) = receiver.recv_message().await {
                 permits.acquire().await.unwrap().forget();

@@ -71,13 +71,14 @@ impl Compactor {
         };
         let entries = applied.saturating_sub(snapshot.unwrap_or(0));
         let bytes = self.log.bytes_between(snapshot, applied).await?;
-        let due =
-            bytes >= self.thresholds.snapshot_log_bytes || entries >= self.thresholds.snapshot_log_entries;
+        let due = bytes >= self.thresholds.snapshot_log_bytes
+            || entries >= self.thresholds.snapshot_log_entries;
         if due && requested_snapshot.is_none() && Some(applied) > snapshot {
             *requested_snapshot = Some(applied);
             self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
         }
-        // Purge only up to the previous snapshot. If the newest snapshot is damaged, the previous snapshot and the log after it restore the state.
+        // Purge only up to the previous snapshot. If the newest snapshot is damaged, the previous
+        // snapshot and the log after it restore the state.
         if let Some(upto) = self.snapshots.previous_index()
             && Some(upto) > *purged
         {
@@ -87,7 +88,8 @@ impl Compactor {
         Ok(())
     }
 
-    /// Compacts one segment file that consists mostly of discarded segments. Returns `false` on failure.
+    /// Compacts one segment file that consists mostly of discarded segments. Returns `false` on
+    /// failure.
     async fn compact_segment_file(&self) -> bool {
         let segments = self.segments.clone();
         let done = spawn_blocking(move || segments.compact().and_then(|()| segments.sync())).await;

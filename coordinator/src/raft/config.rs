@@ -10,7 +10,10 @@ pub use allhands_server::Durability;
 
 /// Interval of the leader's heartbeats.
 pub const HEARTBEAT_MS: u64 = 100;
-/// The heartbeat interval that openraft is configured with. openraft drops responses that take more than three quarters of this interval, and a leader without responses loses its lease. So the interval is as long as the election timeout allows, and `leadership::send_heartbeats` sends the actual heartbeats.
+/// The heartbeat interval that openraft is configured with. openraft drops responses that take more
+/// than three quarters of this interval, and a leader without responses loses its lease. So the
+/// interval is as long as the election timeout allows, and `leadership::send_heartbeats` sends the
+/// actual heartbeats.
 const OPENRAFT_HEARTBEAT_MS: u64 = 240;
 /// The minimum and maximum election timeout. The maximum is also the leader's lease. Measured
 /// failover takes 1.2 s at p99 and 1.5 s at most; doubling the timeouts would come too close to the
@@ -34,7 +37,8 @@ pub struct Config {
     pub cluster: ClusterId,
     /// This node's id.
     pub node: NodeId,
-    /// The directory that holds `log/`, `snapshots/`, the lock file, and a file that identifies the owner.
+    /// The directory that holds `log/`, `snapshots/`, the lock file, and a file that identifies the
+    /// owner.
     pub dir: PathBuf,
     /// When a write is acknowledged.
     pub durability: Durability,
@@ -73,7 +77,8 @@ pub(crate) fn openraft_config(config: &Config) -> openraft::Config {
         // acknowledged.
         enable_leader_restore: Some(false),
         install_snapshot_timeout: SNAPSHOT_MESSAGE_TIMEOUT_MS,
-        // Snapshots and purges depend on the log's size in bytes, which openraft does not track. So `compaction` triggers both.
+        // Snapshots and purges depend on the log's size in bytes, which openraft does not track. So
+        // `compaction` triggers both.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         // Replicate from the log as long as it is there; only a purged log needs a snapshot.

@@ -1,6 +1,8 @@
-//! Guards the data directory with an exclusive lock and a *stamp*: a file with the ids of the owning cluster and node, which is checked at every start.
+//! Guards the data directory with an exclusive lock and a *stamp*: a file with the ids of the
+//! owning cluster and node, which is checked at every start.
 //!
-//! The stamp is written and synced once, before the first vote. The lock is released when the process ends. Another node's directory is refused, because a node that used it could vote twice.
+//! The stamp is written and synced once, before the first vote. The lock is released when the
+//! process ends. Another node's directory is refused, because a node that used it could vote twice.
 
 use std::fs::{self, File};
 use std::io;

@@ -46,10 +46,12 @@ pub enum ProposeError {
     /// The proposal was certainly not appended. Send it to the leader, or retry once there is one.
     #[error("this coordinator is not the leader")]
     NotLeader {
-        /// The current leader, if known. It may be this node, in another term than the one that the proposal required.
+        /// The current leader, if known. It may be this node, in another term than the one that the
+        /// proposal required.
         leader: Option<NodeId>,
     },
-    /// The leader appended the proposal and was then deposed, so the proposal may or may not be committed. The requester must retry with the same id.
+    /// The leader appended the proposal and was then deposed, so the proposal may or may not be
+    /// committed. The requester must retry with the same id.
     #[error(
         "cannot tell whether the Raft log entry will be committed: {fence} appended it, but is no longer the leader"
     )]

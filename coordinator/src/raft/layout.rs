@@ -7,7 +7,8 @@
 //!             nodes u16 · { node u64 · name (u16 · UTF-8) · addresses u16 · { (u16 · text) } }
 //! ```
 //!
-//! The enclosing file provides the format version and the checksum. The tests below pin the exact bytes.
+//! The enclosing file provides the format version and the checksum. The tests below pin the exact
+//! bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

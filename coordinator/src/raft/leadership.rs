@@ -20,15 +20,18 @@ type Raft = openraft::Raft<TypeConfig, Machine>;
 /// How long the leader may accept proposals after a quorum has responded.
 const LEASE: Duration = Duration::from_millis(ELECTION_TIMEOUT_MS.1);
 
-/// How long a leader may go without committing its pending entries before it stops sending heartbeats. A busy disk can take seconds to sync, and an election would not help then.
+/// How long a leader may go without committing its pending entries before it stops sending
+/// heartbeats. A busy disk can take seconds to sync, and an election would not help then.
 const COMMIT_STALL_MAX: Duration = Duration::from_secs(10);
 
 /// Longest pause between two checks whether openraft still runs.
 const POLL_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
 
-/// Returns the leader that a quorum has elected. If this node is that leader, also returns the remaining time of its lease.
+/// Returns the leader that a quorum has elected. If this node is that leader, also returns the
+/// remaining time of its lease.
 fn elected_leader(raft: &Raft) -> (Option<Leader>, Option<Duration>) {
-    // Read the server metrics before the data metrics, because openraft publishes them in the opposite order.
+    // Read the server metrics before the data metrics, because openraft publishes them in the
+    // opposite order.
     let server = raft.server_metrics().borrow_watched().clone();
     let acked = raft.data_metrics().borrow_watched().last_quorum_acked;
     let is_elected = server.vote.committed && server.current_leader.is_some();
@@ -44,7 +47,8 @@ fn elected_leader(raft: &Raft) -> (Option<Leader>, Option<Duration>) {
 
 /// Keeps `leadership` up to date until openraft stops.
 pub(crate) async fn publish_changes(raft: Raft, leadership: watch::Sender<Leadership>) {
-    // Do not watch `raft.metrics()`, which openraft publishes on every iteration of its loop, even without a change.
+    // Do not watch `raft.metrics()`, which openraft publishes on every iteration of its loop, even
+    // without a change.
     let mut server = raft.server_metrics();
     let mut data = raft.data_metrics();
     while raft.metrics().borrow_watched().running_state.is_ok() {
@@ -56,7 +60,8 @@ pub(crate) async fn publish_changes(raft: Raft, leadership: watch::Sender<Leader
         tokio::select! {
             changed = server.changed() => if changed.is_err() { break },
             changed = data.changed(), if awaits_quorum => if changed.is_err() { break },
-            // Wake up when the lease expires, because no metric changes then. Until the core loop learns of the expiry, it starts leading again after each refused proposal.
+            // Wake up when the lease expires, because no metric changes then. Until the core loop
+            // learns of the expiry, it starts leading again after each refused proposal.
             () = sleep(rest.map_or(POLL_INTERVAL, |rest| rest.min(POLL_INTERVAL))) => {}
         }
     }
@@ -88,7 +93,8 @@ pub(crate) async fn send_heartbeats(raft: Raft) {
     }
 }
 
-/// If this node leads and has uncommitted entries, returns its term and the index of the first such entry.
+/// If this node leads and has uncommitted entries, returns its term and the index of the first such
+/// entry.
 fn first_uncommitted(raft: &Raft) -> Option<(u64, u64)> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();

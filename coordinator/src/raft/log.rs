@@ -1,6 +1,10 @@
-//! The replicated log on disk: votes, entries and the commit index. openraft drives it through `RaftLogStorage`.
+//! The replicated log on disk: votes, entries and the commit index. openraft drives it through
+//! `RaftLogStorage`.
 //!
-//! The store wraps the crate `raft-log` (a write-ahead log in 4 MiB chunks, decision 0001), with our own record layout. Writes go in order to one writer thread, which batches them and calls back after `fdatasync`. Reads come from the chunk files, or from a cache that holds 4 MiB or the open chunk.
+//! The store wraps the crate `raft-log` (a write-ahead log in 4 MiB chunks, decision 0001), with
+//! our own record layout. Writes go in order to one writer thread, which batches them and calls
+//! back after `fdatasync`. Reads come from the chunk files, or from a cache that holds 4 MiB or the
+//! open chunk.
 //!
 //! After a crash, every write whose callback was called is there, and a torn last record is cut
 //! off. Any other damage prevents opening, because a node that forgets committed entries can lose
@@ -28,7 +32,7 @@ use tokio::sync::{oneshot, watch};
 pub(crate) use extents::Extents;
 use files::{Files, OpenLog, RECORD_OVERHEAD_BYTES};
 pub use reader::LogReader;
-use record::{Body, FlushCallback, FlushListener, RecordId, RecordVote, RecordTypes};
+use record::{Body, FlushCallback, FlushListener, RecordId, RecordTypes, RecordVote};
 use sizes::EntrySizes;
 
 use super::config::Durability;
@@ -36,15 +40,19 @@ use super::types::{Entry, LogId, TypeConfig, Vote};
 
 /// The size of a chunk file. A purge frees whole chunks, and the open chunk is held in RAM.
 const CHUNK_BYTES: usize = 4 << 20;
-/// Size limit for the entries cached in RAM. A follower that lags further is served from the chunk files, which are in the kernel's cache.
+/// Size limit for the entries cached in RAM. A follower that lags further is served from the chunk
+/// files, which are in the kernel's cache.
 const CACHE_BYTES_MAX: usize = 4 << 20;
 /// The limit on the number of cached entries, since even a small entry costs a map node.
 const CACHE_ENTRIES_MAX: usize = 100_000;
-/// Size limit for the writer thread's queue. It has room for 4 entries in flight, and for those that replication delivers.
+/// Size limit for the writer thread's queue. It has room for 4 entries in flight, and for those
+/// that replication delivers.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Buffer for the sequential read at start.
 const REPLAY_BUFFER_BYTES: usize = 1 << 20;
-/// How long the writer waits for more writes before a sync. The value is just enough to drain the writes that were queued during the previous sync. With zero the writer would not check its queue, and with more it would sleep and wake some 50 µs late.
+/// How long the writer waits for more writes before a sync. The value is just enough to drain the
+/// writes that were queued during the previous sync. With zero the writer would not check its
+/// queue, and with more it would sleep and wake some 50 µs late.
 const WRITE_BATCH_WAIT: Duration = Duration::from_nanos(50);
 
 /// Why the log in a directory cannot be used.
@@ -140,7 +148,8 @@ impl LogStore {
         flushed.await.map_err(io::Error::other)?
     }
 
-    /// The error that stopped the writer thread, if any. Raft may not have seen this error, because the write that closes a chunk has no callback.
+    /// The error that stopped the writer thread, if any. Raft may not have seen this error, because
+    /// the write that closes a chunk has no callback.
     pub(crate) async fn writer_failure(&self) -> Option<io::Error> {
         let files = Arc::clone(&self.files);
         tokio::task::spawn_blocking(move || files.writer_failure()).await.ok()?
@@ -178,12 +187,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.flush().await
     }
 
-    /// The commit index is flushed only with the next append, because waking the writer now would delay applying the entry. If the index is lost, the next start merely waits for the leader.
+    /// The commit index is flushed only with the next append, because waking the writer now would
+    /// delay applying the entry. If the index is lost, the next start merely waits for the leader.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.files.write(RECORD_OVERHEAD_BYTES, move |OpenLog { log, .. }| {
             let stored = log.log_state().committed().map(|id| id.0);
             let last = log.log_state().last().map(|id| id.0);
-            // After a snapshot was installed, the commit index may lie beyond the log. It need not be saved then, because the snapshot covers it.
+            // After a snapshot was installed, the commit index may lie beyond the log. It need not
+            // be saved then, because the snapshot covers it.
             let committed = committed.filter(|id| Some(*id) > stored && Some(*id) <= last);
             committed.map_or(Ok(()), |id| log.commit(RecordId(id)).map(drop))
         })

@@ -9,6 +9,7 @@ pub struct PeerLogStatus {
     pub(crate) is_new: bool,
     /// The latest term that the reporting coordinator knows.
     pub(crate) term: u64,
-    /// The last log index, if the reporting coordinator is the leader and a majority has just confirmed its leadership.
+    /// The last log index, if the reporting coordinator is the leader and a majority has just
+    /// confirmed its leadership.
     pub(crate) leader_last_index: Option<u64>,
 }

@@ -1,4 +1,5 @@
-//! Adapts the core loop to openraft's state machine trait. Forwards committed entries to the loop, and stores the loop's encoded state as snapshots.
+//! Adapts the core loop to openraft's state machine trait. Forwards committed entries to the loop,
+//! and stores the loop's encoded state as snapshots.
 //!
 //! Keeps only the log position and the membership. After a restart, openraft installs the last
 //! snapshot through this adapter, and applies the committed entries after it.
@@ -44,7 +45,8 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Creates an adapter that sends its requests to `core`, and keeps snapshots in the directory `snapshots`.
+    /// Creates an adapter that sends its requests to `core`, and keeps snapshots in the directory
+    /// `snapshots`.
     pub fn open(
         core: mpsc::Sender<CoreRequest>,
         segments: Segments,
@@ -86,7 +88,8 @@ impl Machine {
     }
 
     async fn apply_buffer(&mut self, buffer: &mut ApplyBuffer) -> io::Result<()> {
-        let ApplyBuffer { entries, responders, last_log_id, membership, .. } = std::mem::take(buffer);
+        let ApplyBuffer { entries, responders, last_log_id, membership, .. } =
+            std::mem::take(buffer);
         let Some(last) = last_log_id else { return Ok(()) };
         self.call_core(|done| CoreRequest::Apply { entries, done }).await?;
         self.last_applied = Some(last);
@@ -164,10 +167,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.apply_buffer(&mut buffer).await
     }
 
-    /// Encodes the state and hard-links its segments before the next entry is applied. The builder does the rest in the background.
+    /// Encodes the state and hard-links its segments before the next entry is applied. The builder
+    /// does the rest in the background.
     async fn get_snapshot_builder(&mut self) -> Builder {
-        let meta =
-            SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() };
+        let meta = SnapshotMeta {
+            last_log_id: self.last_applied,
+            last_membership: self.membership.clone(),
+        };
         let image = self.call_core(|reply| CoreRequest::Snapshot { reply }).await;
         let segments = self.segments.clone();
         let snapshots = self.snapshots.clone();
@@ -193,8 +199,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let snapshots = self.snapshots.clone();
         let stored = meta.clone();
         let extents = self.extents.clone();
-        let image =
-            run_blocking(move || import_snapshot(&segments, &snapshots, &extents, &stored, &snapshot)).await?;
+        let image = run_blocking(move || {
+            import_snapshot(&segments, &snapshots, &extents, &stored, &snapshot)
+        })
+        .await?;
         let live: BTreeSet<_> = image.segments.iter().copied().collect();
         let leader = meta.last_log_id.map(|id| leader_of(id.leader_id));
         self.call_core(|done| CoreRequest::Install { image, leader, is_from_leader, done }).await?;
@@ -255,7 +263,8 @@ fn stage_snapshot(
     image: &SnapshotImage,
 ) -> io::Result<StagedSnapshot> {
     let scratch_dir = snapshots.create_scratch_dir("building")?;
-    let linked_files = segments.link_into(&scratch_dir, &image.segments).map_err(io::Error::other)?;
+    let linked_files =
+        segments.link_into(&scratch_dir, &image.segments).map_err(io::Error::other)?;
     Ok(StagedSnapshot { state: image.state.clone(), scratch_dir, linked_files })
 }
 

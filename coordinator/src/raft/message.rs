@@ -1,6 +1,8 @@
 //! The raft messages between coordinators: one request, one reply.
 //!
-//! Requests and replies are small, and are encoded with the wire codec. The raw bytes of entries, snapshots and segments follow a request as its *bulk*, in the order in which the request lists them. The bulk is never decoded on the way.
+//! Requests and replies are small, and are encoded with the wire codec. The raw bytes of entries,
+//! snapshots and segments follow a request as its *bulk*, in the order in which the request lists
+//! them. The bulk is never decoded on the way.
 
 use allhands_common::id::{ClusterId, SegmentId};
 use allhands_server::segments::SegmentHead;
@@ -17,7 +19,8 @@ use super::types::{
 /// The limit on a message's bulk. It fits the largest entry, snapshot part or segment, or several
 /// smaller ones.
 pub const BULK_BYTES_MAX: usize = ENTRY_BYTES_MAX + 4096;
-/// The most missing segments that one reply lists. The snapshot's sender asks again until none are missing.
+/// The most missing segments that one reply lists. The snapshot's sender asks again until none are
+/// missing.
 pub const MISSING_SEGMENTS_MAX: usize = 4096;
 
 /// A call from one coordinator to another.
@@ -27,7 +30,8 @@ pub struct PeerRequest {
     pub cluster: ClusterId,
     /// The sender. The link checks it against the certificate.
     pub from: NodeId,
-    /// The intended receiver. The actual receiver checks this id, because addresses can be reassigned.
+    /// The intended receiver. The actual receiver checks this id, because addresses can be
+    /// reassigned.
     pub to: NodeId,
     pub call: PeerCall,
 }
@@ -56,7 +60,8 @@ pub enum PeerCall {
         /// Offset in the file.
         offset: u64,
     },
-    /// Sent once the state file is complete. Asks which of the snapshot's segments the receiver lacks.
+    /// Sent once the state file is complete. Asks which of the snapshot's segments the receiver
+    /// lacks.
     SnapshotMissing { transfer: u64 },
     /// Segments; their bytes are the bulk, in this order.
     SnapshotSegments {
@@ -79,7 +84,8 @@ pub struct Candidacy {
     pub vote: Vote,
     /// The candidate's last entry.
     pub last_log_id: Option<LogId>,
-    /// Whether the leader is transferring leadership to the candidate. Voters then ignore the leader's lease.
+    /// Whether the leader is transferring leadership to the candidate. Voters then ignore the
+    /// leader's lease.
     pub is_leadership_transfer: bool,
 }
 
@@ -147,7 +153,8 @@ pub enum PeerReply {
     Stored,
     /// These segments of the snapshot are missing; at most [`MISSING_SEGMENTS_MAX`] are named.
     Missing(Vec<SegmentId>),
-    /// The receiver's current vote. The snapshot is installed and durable, unless this vote is newer than the sender's.
+    /// The receiver's current vote. The snapshot is installed and durable, unless this vote is
+    /// newer than the sender's.
     Installed(Vote),
     /// The call was not carried out.
     Refused(Refusal),
@@ -165,7 +172,8 @@ pub enum Refusal {
         node: NodeId,
         cluster: ClusterId,
     },
-    /// The bulk does not match the lengths in the request, or a part of a snapshot has the wrong offset.
+    /// The bulk does not match the lengths in the request, or a part of a snapshot has the wrong
+    /// offset.
     #[error("the request is invalid: {what}")]
     Malformed { what: String },
     /// A later pipeline or transfer has taken over, or an earlier append of the pipeline never
@@ -213,7 +221,10 @@ pub(crate) fn concat_buffers(mut parts: Vec<Bytes>) -> Bytes {
 }
 
 /// Rebuilds entries from heads and bulk. They share the bulk's buffer.
-pub(crate) fn unpack_entries(heads: Vec<EntryHead>, mut bulk: Bytes) -> Result<Vec<Entry>, Refusal> {
+pub(crate) fn unpack_entries(
+    heads: Vec<EntryHead>,
+    mut bulk: Bytes,
+) -> Result<Vec<Entry>, Refusal> {
     let mut entries = Vec::with_capacity(heads.len());
     for EntryHead { id, kind } in heads {
         let payload = match kind {

@@ -1,6 +1,8 @@
 //! openraft's network over our transport: one client per peer and traffic class.
 //!
-//! Appends are pipelined, [`APPENDS_IN_FLIGHT_MAX`] at a time, and numbered so that the receiver can put them in order. Nothing here is persisted. After any error, openraft resends from the last entry that is known to match.
+//! Appends are pipelined, [`APPENDS_IN_FLIGHT_MAX`] at a time, and numbered so that the receiver
+//! can put them in order. Nothing here is persisted. After any error, openraft resends from the
+//! last entry that is known to match.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -38,7 +40,10 @@ pub const APPENDS_IN_FLIGHT_MAX: usize = 4;
 /// always needs longer never catches up. A dead peer is noticed much earlier, because its
 /// connection ends.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a commit notice (a new commit index without entries) may wait to be piggybacked on an append. The delay only makes the follower apply entries later. openraft would send each notice at once, which would double the messages between coordinators just when the leader is busy with the entry.
+/// How long a commit notice (a new commit index without entries) may wait to be piggybacked on an
+/// append. The delay only makes the follower apply entries later. openraft would send each notice
+/// at once, which would double the messages between coordinators just when the leader is busy with
+/// the entry.
 const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(10);
 
 /// Makes clients for peers.
@@ -58,7 +63,8 @@ pub(crate) struct SequenceNumbers {
 }
 
 impl SequenceNumbers {
-    /// Starts at a random number, so that the numbers differ from those that this node used before a restart. They need not be higher.
+    /// Starts at a random number, so that the numbers differ from those that this node used before
+    /// a restart. They need not be higher.
     pub(crate) fn new() -> io::Result<Self> {
         let [a, b, c, d, e, f, g, h, ..] = nonce()?;
         let boot_id = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
@@ -143,7 +149,8 @@ impl<T: PeerTransport> PeerClient<T> {
         request: AppendEntriesRequest<TypeConfig>,
         ttl: Duration,
     ) -> impl Future<Output = AppendResponse> + Send + use<T> {
-        let AppendEntriesRequest { vote, prev_log_id: prev_log_id, entries, leader_commit } = request;
+        let AppendEntriesRequest { vote, prev_log_id: prev_log_id, entries, leader_commit } =
+            request;
         let (entries, bulk) = message::pack_entries(entries);
         let append = Append { position, vote, prev_log_id, committed: leader_commit, entries };
         let response = self.call(self.class, PeerCall::Append(append), bulk, ttl);
@@ -194,7 +201,8 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for PeerClient<T> {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // Heartbeats get no pipeline position. openraft sends each as a separate one-item stream, in parallel with the stream of entries.
+        // Heartbeats get no pipeline position. openraft sends each as a separate one-item stream,
+        // in parallel with the stream of entries.
         let position = (self.class == TrafficClass::Append).then(|| PipelinePosition {
             boot_id: self.sequence_numbers.boot_id,
             pipeline: self.next_number(),
@@ -267,7 +275,8 @@ struct Pipeline<'s, T, S> {
     in_flight: InFlight,
     /// Last entry of each request in flight.
     last_ids_in_flight: VecDeque<Option<LogId>>,
-    /// Whether the peer has accepted a request of this pipeline, which proves that the two logs match up to that request.
+    /// Whether the peer has accepted a request of this pipeline, which proves that the two logs
+    /// match up to that request.
     logs_match: bool,
     /// A commit notice waiting for an append to carry it, and the deadline for sending it alone.
     delayed_commit: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
@@ -310,7 +319,9 @@ where
         }
     }
 
-    /// Whether `request` only announces a new commit index. Such a request may be dropped, because openraft accepts the response to any later request instead. Heartbeats and probes have no entries either, but need their own responses.
+    /// Whether `request` only announces a new commit index. Such a request may be dropped, because
+    /// openraft accepts the response to any later request instead. Heartbeats and probes have no
+    /// entries either, but need their own responses.
     fn is_commit_notice(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         self.position.is_some() && self.logs_match && request.entries.is_empty()
     }
@@ -341,7 +352,8 @@ where
                 let goes_on = matching == end;
                 (Ok(Ok(matching)), goes_on.then_some(self))
             }
-            // After an accepted request, a conflict can only come from reordering. Report it as a network error, or openraft would conclude that the follower has lost its log.
+            // After an accepted request, a conflict can only come from reordering. Report it as a
+            // network error, or openraft would conclude that the follower has lost its log.
             Ok(Err(AppendError::Conflict { log_id: at, .. })) if self.logs_match => {
                 let cause = format!(
                     "the follower accepted log entries, but then reported that its log differs from the leader's at entry {}",

@@ -1,6 +1,9 @@
 //! One member of the replicated log, as the rest of the coordinator sees it.
 //!
-//! The core loop must already run during [`Node::start`], which restores the last snapshot and the later committed entries through the loop. Acknowledged entries survive a crash of this node, and with [`Durability::Disk`] a crash of all nodes. Proposals in flight during a crash have an unknown outcome.
+//! The core loop must already run during [`Node::start`], which restores the last snapshot and the
+//! later committed entries through the loop. Acknowledged entries survive a crash of this node, and
+//! with [`Durability::Disk`] a crash of all nodes. Proposals in flight during a crash have an
+//! unknown outcome.
 //!
 //! [`Durability::Disk`]: super::config::Durability::Disk
 
@@ -54,7 +57,8 @@ type RaftState = openraft::RaftState<TypeConfig>;
 /// second.
 pub(crate) const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A leader counts as gone after this long without a message. Leaders send ten heartbeats a second, and an election takes a second.
+/// A leader counts as gone after this long without a message. Leaders send ten heartbeats a second,
+/// and an election takes a second.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a hand-over checks the new leader's progress.
@@ -113,7 +117,11 @@ impl Node {
     ) -> Result<Self, StartError> {
         let claim = DirectoryLock::acquire(&config.dir, config.cluster, config.node)?;
         let extents = Extents::open(config.dir.join("links"));
-        let log = LogStore::open_with_extents(&config.dir.join("log"), config.durability, extents.clone())?;
+        let log = LogStore::open_with_extents(
+            &config.dir.join("log"),
+            config.durability,
+            extents.clone(),
+        )?;
         let snapshots = Snapshots::open(&config.dir.join("snapshots"), config.durability)
             .map_err(StartError::Snapshots)?;
         let settings = config::openraft_config(&config)
@@ -182,7 +190,9 @@ impl Node {
         Ok(())
     }
 
-    /// Proposes an encoded entry, after all earlier proposals. The proposal is refused unless `fence` is still the leader. The returned future gives the outcome, and dropping it does not withdraw the proposal.
+    /// Proposes an encoded entry, after all earlier proposals. The proposal is refused unless
+    /// `fence` is still the leader. The returned future gives the outcome, and dropping it does not
+    /// withdraw the proposal.
     pub async fn propose(
         &self,
         entry: Bytes,
@@ -213,7 +223,9 @@ impl Node {
         })
     }
 
-    /// Waits until everything committed before the call is applied here, and returns that index. One call can serve all waiting readers. Leadership is confirmed with a quorum, not with a clock-based lease.
+    /// Waits until everything committed before the call is applied here, and returns that index.
+    /// One call can serve all waiting readers. Leadership is confirmed with a quorum, not with a
+    /// clock-based lease.
     pub async fn read_index(&self) -> Result<u64, ReadIndexError> {
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.log_id().index),
@@ -291,7 +303,8 @@ impl Node {
         Ok(status)
     }
 
-    /// Bootstraps a new cluster with `members`. Also returns `Ok` if this node is already initialized.
+    /// Bootstraps a new cluster with `members`. Also returns `Ok` if this node is already
+    /// initialized.
     pub async fn initialize(
         &self,
         members: BTreeMap<NodeId, Member>,
@@ -307,7 +320,8 @@ impl Node {
         }
     }
 
-    /// The members according to the latest membership entry, which may not be committed. They are available as soon as the node starts.
+    /// The members according to the latest membership entry, which may not be committed. They are
+    /// available as soon as the node starts.
     pub async fn effective_members(&self) -> Result<Members, StoppedError> {
         let read_members = |state: &RaftState| members_of(state.membership_state.effective());
         self.raft.with_raft_state(read_members).await.map_err(stopped_error)
@@ -321,7 +335,8 @@ impl Node {
         self.raft.with_raft_state(read_members).await.map_err(stopped_error)
     }
 
-    /// Adds a learner: a node that receives the log but does not vote. The node's id must never have been used before.
+    /// Adds a learner: a node that receives the log but does not vote. The node's id must never
+    /// have been used before.
     pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), MembershipError> {
         membership_result(self.raft.add_learner(node, member, false).await)
     }
@@ -441,7 +456,8 @@ impl Node {
         self.server.serve(request, bulk).await
     }
 
-    /// Shuts this node down. Nothing needs to be flushed, because all acknowledged writes are already durable.
+    /// Shuts this node down. Nothing needs to be flushed, because all acknowledged writes are
+    /// already durable.
     pub async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft panicked");
@@ -458,7 +474,9 @@ fn membership_result<T>(
 ) -> Result<(), MembershipError> {
     match result {
         Ok(_) => Ok(()),
-        Err(RaftError::Fatal(fatal)) => Err(MembershipError::Stopped { cause: describe_fatal(&fatal) }),
+        Err(RaftError::Fatal(fatal)) => {
+            Err(MembershipError::Stopped { cause: describe_fatal(&fatal) })
+        }
         Err(RaftError::APIError(error)) => Err(match error {
             ClientWriteError::ForwardToLeader(forward) => {
                 MembershipError::NotLeader { leader: forward.leader_id }

@@ -1,6 +1,8 @@
 //! Puts the appends of a leader's pipeline in order, so that several can wait for the disk at once.
 //!
-//! Each pipeline has a task, which buffers appends that arrive early, feeds them to openraft's `stream_append` in order, and returns the responses. A pipeline ends when the same peer opens a newer one, or when it is idle for too long. Nothing is persisted.
+//! Each pipeline has a task, which buffers appends that arrive early, feeds them to openraft's
+//! `stream_append` in order, and returns the responses. A pipeline ends when the same peer opens a
+//! newer one, or when it is idle for too long. Nothing is persisted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -73,8 +75,10 @@ impl Pipelines {
     ) -> Option<mpsc::Sender<PendingAppend>> {
         // Poisoning can be ignored, because the map is changed by a single operation.
         let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
-        // A late append from before the peer's restart may replace the peer's current pipeline. That is harmless, because the peer then opens a new pipeline.
-        if let Some(existing) = by_peer.get(&from).filter(|existing| existing.boot_id == position.boot_id)
+        // A late append from before the peer's restart may replace the peer's current pipeline.
+        // That is harmless, because the peer then opens a new pipeline.
+        if let Some(existing) =
+            by_peer.get(&from).filter(|existing| existing.boot_id == position.boot_id)
         {
             if existing.pipeline == position.pipeline {
                 return Some(existing.queue.clone());

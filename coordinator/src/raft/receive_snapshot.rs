@@ -1,4 +1,5 @@
-//! The follower's side of a snapshot transfer. Only one transfer runs at a time, so a new transfer cancels the previous one.
+//! The follower's side of a snapshot transfer. Only one transfer runs at a time, so a new transfer
+//! cancels the previous one.
 //!
 //! The state file goes to a scratch directory. Segments go straight into the live store, although
 //! the state does not refer to them yet. Installing checks, syncs and publishes everything before
@@ -22,7 +23,8 @@ use super::types::{NodeId, TypeConfig, Vote};
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// The largest state file that is accepted. It allows 64 bytes for each of 64 million segment descriptors.
+/// The largest state file that is accepted. It allows 64 bytes for each of 64 million segment
+/// descriptors.
 const STATE_FILE_BYTES_MAX: u64 = 4 << 30;
 
 /// Receives snapshots from the leader, and tracks the transfer in progress.
@@ -76,8 +78,15 @@ impl SnapshotReceiver {
         let file =
             File::options().read(true).write(true).create_new(true).open(scratch_dir.join("file"));
         let file = Arc::new(file.map_err(stopped_refusal)?);
-        *current =
-            Some(Transfer { from, number, scratch_dir, file, file_bytes, received_bytes: 0, segment_heads: None });
+        *current = Some(Transfer {
+            from,
+            number,
+            scratch_dir,
+            file,
+            file_bytes,
+            received_bytes: 0,
+            segment_heads: None,
+        });
         Ok(PeerReply::Stored)
     }
 
@@ -108,8 +117,9 @@ impl SnapshotReceiver {
         let mut current = self.lock_transfer(from, number).await?;
         let heads = self.segment_heads(active_transfer(&mut current)?).await?;
         let segments = self.segments.clone();
-        let missing =
-            run_blocking(move || segments.find_missing(&heads, CheckDepth::Bytes).map_err(io::Error::other));
+        let missing = run_blocking(move || {
+            segments.find_missing(&heads, CheckDepth::Bytes).map_err(io::Error::other)
+        });
         let mut missing = missing.await?;
         missing.truncate(MISSING_SEGMENTS_MAX);
         Ok(PeerReply::Missing(missing))
@@ -139,7 +149,10 @@ impl SnapshotReceiver {
                         head.id
                     )));
                 }
-                segments.append(head.id, &bytes).map_err(io::Error::other).map_err(stopped_refusal)?;
+                segments
+                    .append(head.id, &bytes)
+                    .map_err(io::Error::other)
+                    .map_err(stopped_refusal)?;
             }
             if bulk.is_empty() {
                 Ok(PeerReply::Stored)
@@ -167,7 +180,8 @@ impl SnapshotReceiver {
         let segments = self.segments.clone();
         let read = handle.clone();
         let checked = run_blocking(move || {
-            let missing = segments.find_missing(&heads, CheckDepth::Bytes).map_err(io::Error::other)?;
+            let missing =
+                segments.find_missing(&heads, CheckDepth::Bytes).map_err(io::Error::other)?;
             Ok((missing.is_empty(), read.read()?.meta))
         });
         let (complete, meta) = checked.await?;
@@ -192,7 +206,10 @@ impl SnapshotReceiver {
 
     /// The segment heads in the complete state file. The first call checks the file and gives it
     /// its final name.
-    async fn segment_heads(&self, transfer: &mut Transfer) -> Result<Arc<Vec<SegmentHead>>, Refusal> {
+    async fn segment_heads(
+        &self,
+        transfer: &mut Transfer,
+    ) -> Result<Arc<Vec<SegmentHead>>, Refusal> {
         if let Some(heads) = &transfer.segment_heads {
             return Ok(Arc::clone(heads));
         }
@@ -200,7 +217,8 @@ impl SnapshotReceiver {
             return Err(malformed("the snapshot's state file is not complete"));
         }
         let handle = SnapshotHandle { dir: transfer.scratch_dir.clone() };
-        fs::rename(transfer.scratch_dir.join("file"), handle.state_path()).map_err(stopped_refusal)?;
+        fs::rename(transfer.scratch_dir.join("file"), handle.state_path())
+            .map_err(stopped_refusal)?;
         let read = spawn_blocking(move || handle.read());
         let file: SnapshotFile =
             read.await.map_err(io::Error::other).flatten().map_err(|error| {

@@ -1,4 +1,7 @@
-//! The leader's side of a snapshot transfer. It sends the state file in parts, then the segments that the follower lacks, and finally a request to install. Every message is small enough to complete within its timeout. A lost message fails the transfer. openraft then starts again, but segments that have arrived are not resent.
+//! The leader's side of a snapshot transfer. It sends the state file in parts, then the segments
+//! that the follower lacks, and finally a request to install. Every message is small enough to
+//! complete within its timeout. A lost message fails the transfer. openraft then starts again, but
+//! segments that have arrived are not resent.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -67,7 +70,10 @@ pub(crate) async fn send<T: PeerTransport>(
 type SegmentPlaces = BTreeMap<SegmentId, SegmentPlace>;
 
 /// Groups the missing segments into messages; `None` if one is not in this snapshot.
-fn group_into_messages(places: &SegmentPlaces, missing: &[SegmentId]) -> Option<Vec<Vec<SegmentPlace>>> {
+fn group_into_messages(
+    places: &SegmentPlaces,
+    missing: &[SegmentId],
+) -> Option<Vec<Vec<SegmentPlace>>> {
     let mut batches: Vec<Vec<SegmentPlace>> = Vec::new();
     let mut bytes = usize::MAX;
     for id in missing {

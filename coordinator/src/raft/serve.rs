@@ -71,7 +71,8 @@ impl Server {
         }
     }
 
-    /// Builds openraft's vote request. For a leadership transfer, openraft needs to know the outgoing leader. The message does not include it, so this node's current leader is assumed.
+    /// Builds openraft's vote request. For a leadership transfer, openraft needs to know the
+    /// outgoing leader. The message does not include it, so this node's current leader is assumed.
     async fn vote_request(&self, candidacy: Candidacy) -> Result<VoteRequest<TypeConfig>, Refusal> {
         let mut request = VoteRequest::new(candidacy.vote, candidacy.last_log_id);
         if candidacy.is_leadership_transfer {
@@ -89,8 +90,7 @@ impl Server {
     ) -> Result<PeerReply, Refusal> {
         let Append { position, vote, prev_log_id, committed, entries } = append;
         let entries = message::unpack_entries(entries, bulk)?;
-        let request =
-            AppendEntriesRequest { vote, prev_log_id: prev_log_id, entries, leader_commit: committed };
+        let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: committed };
         match position {
             Some(position) => Ok(self.pipelines.append(&self.raft, from, position, request).await),
             None => {

@@ -6,7 +6,11 @@
 //! snapshots/building-…, snapshots/incoming-…               removed at start
 //! ```
 //!
-//! The state machine adapter builds, installs and reads snapshots, and the snapshot receiver stores those from a leader. A snapshot is written under a temporary name, synced and renamed, so after a crash it is either complete or absent. Its segment files are hard links, so the live store may delete its own. The last two snapshots are kept, and the older is used if the newer fails its checksum.
+//! The state machine adapter builds, installs and reads snapshots, and the snapshot receiver stores
+//! those from a leader. A snapshot is written under a temporary name, synced and renamed, so after
+//! a crash it is either complete or absent. Its segment files are hard links, so the live store may
+//! delete its own. The last two snapshots are kept, and the older is used if the newer fails its
+//! checksum.
 
 mod format;
 
@@ -27,7 +31,8 @@ use super::types::SnapshotMeta;
 const SNAPSHOTS_KEPT: usize = 2;
 const STATE_FILE: &str = "state";
 
-/// The location of a snapshot, which openraft passes around in place of the data. The files stay unchanged until two newer snapshots exist.
+/// The location of a snapshot, which openraft passes around in place of the data. The files stay
+/// unchanged until two newer snapshots exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotHandle {
     pub(crate) dir: PathBuf,
@@ -51,7 +56,8 @@ pub(crate) struct Snapshots {
     durability: Durability,
     /// Raft's thread takes this lock, so it is never held during disk I/O.
     state: Arc<Mutex<LatestSnapshots>>,
-    /// Held while a snapshot gets its final name, so that the newest snapshot has the highest sequence number.
+    /// Held while a snapshot gets its final name, so that the newest snapshot has the highest
+    /// sequence number.
     publish_lock: Arc<Mutex<()>>,
 }
 
@@ -109,7 +115,8 @@ impl Snapshots {
         self.lock_latest().previous_index
     }
 
-    /// Creates an empty directory for a snapshot that is being built or received. The directory counts as a snapshot only after `publish`.
+    /// Creates an empty directory for a snapshot that is being built or received. The directory
+    /// counts as a snapshot only after `publish`.
     pub(crate) fn create_scratch_dir(&self, purpose: &str) -> io::Result<PathBuf> {
         let dir = self.root.join(format!("{purpose}-{:020}", self.next_sequence()));
         fs::create_dir(&dir)?;
@@ -133,7 +140,8 @@ impl Snapshots {
         }
         let _naming = self.publish_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        let handle = SnapshotHandle { dir: self.root.join(directory_name(index, self.next_sequence())) };
+        let handle =
+            SnapshotHandle { dir: self.root.join(directory_name(index, self.next_sequence())) };
         fs::rename(scratch, &handle.dir)?;
         if self.durability.requires_fsync() {
             File::open(&self.root)?.sync_all()?;
@@ -157,7 +165,8 @@ impl Snapshots {
         for entry in fs::read_dir(&self.root)? {
             let entry = entry?;
             if let Some(order) = entry.file_name().to_str().and_then(parse_name) {
-                // Sort by sequence number, not by log index, because a leader's snapshot may replace a local snapshot with a higher index.
+                // Sort by sequence number, not by log index, because a leader's snapshot may
+                // replace a local snapshot with a higher index.
                 published.push((order.1, entry.path()));
             }
         }

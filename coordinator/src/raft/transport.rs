@@ -10,7 +10,8 @@ use bytes::Bytes;
 use super::message::{PeerReply, PeerRequest};
 use super::types::{Member, NodeId};
 
-/// Selects one of the three connections to a peer. They are separate so that bulk data never delays heartbeats.
+/// Selects one of the three connections to a peer. They are separate so that bulk data never delays
+/// heartbeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TrafficClass {
     /// Entries. Up to 4 calls in flight.
@@ -34,7 +35,8 @@ pub enum PeerError {
 
 /// The links to the other coordinators.
 pub trait PeerTransport: Send + Sync + 'static {
-    /// Tells the transport the address that the log has for a coordinator, before that coordinator is called.
+    /// Tells the transport the address that the log has for a coordinator, before that coordinator
+    /// is called.
     fn set_address(&self, _node: NodeId, _member: &Member) {}
 
     /// Sends `request` with its `bulk` to `target` and waits at most `ttl` for the response.

@@ -1,6 +1,8 @@
 //! The types that openraft is parametrised with, and this crate's aliases for them.
 //!
-//! This layer replicates opaque bytes: a [`Proposal`] is an encoded entry that only the core loop can read. The types here are plain data, and the log store and the snapshots define their encoding on disk.
+//! This layer replicates opaque bytes: a [`Proposal`] is an encoded entry that only the core loop
+//! can read. The types here are plain data, and the log store and the snapshots define their
+//! encoding on disk.
 
 use core::fmt;
 use std::collections::BTreeSet;
@@ -43,7 +45,8 @@ pub(crate) const fn leader_id_of(leader: Leader) -> LeaderId {
 
 /// Leader and index of an entry.
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
-/// A node's vote for a candidate. A *committed* vote means that a quorum has elected that candidate.
+/// A node's vote for a candidate. A *committed* vote means that a quorum has elected that
+/// candidate.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 /// The voters and learners, with their addresses.
 pub type Membership = openraft::Membership<NodeId, Member>;

@@ -70,7 +70,9 @@ impl Book {
                 let id = SegmentId(index);
                 let text = line.slice(1..);
                 match extent.and_then(|extent| extent.part(&line, &text)) {
-                    Some(extent) => segments.register_extent(SegmentHead::compute(id, &text), extent).unwrap(),
+                    Some(extent) => {
+                        segments.register_extent(SegmentHead::compute(id, &text), extent).unwrap()
+                    }
                     None => segments.append(id, &text).unwrap(),
                 }
                 self.segments.insert(index);

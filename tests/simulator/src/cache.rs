@@ -66,7 +66,8 @@ impl Replica {
         let arguments = Segment::parse(arguments.clone()).map_err(|_| lost("arguments"))?;
         let outcomes = Segment::parse(outcomes.clone()).map_err(|_| lost("outcomes"))?;
         for index in tasks.start..tasks.end {
-            let value = outcomes.tag_and_value(index - first_outcome).ok_or_else(|| lost("no row"))?;
+            let value =
+                outcomes.tag_and_value(index - first_outcome).ok_or_else(|| lost("no row"))?;
             let key =
                 key_at(&arguments, index - first).and_then(|key| own(&self.state, batch, key));
             if let (Some(key), (DONE, bytes)) = (key, value) {

@@ -299,7 +299,9 @@ impl World {
             Action::Deliver { batch, range, segment } => {
                 self.caller_gets(number, batch, (range, segment), events)?;
             }
-            Action::EndBatch { batch, end } if attaches => self.has_read(number, batch, end, events)?,
+            Action::EndBatch { batch, end } if attaches => {
+                self.has_read(number, batch, end, events)?
+            }
             Action::EndBatch { batch, end } => self.call_ends(number, batch, end)?,
             Action::Dial { job, worker } => self.dial(number, job, &worker),
             Action::SendToWorker { link, message } => self.respond_to_worker(link, message),
@@ -580,7 +582,8 @@ impl World {
         }
         batch.received += 1;
         batch.heard.push_back(bytes.clone());
-        let parsed = Segment::parse(whole).ok().filter(|segment| segment.task_count() == range.len());
+        let parsed =
+            Segment::parse(whole).ok().filter(|segment| segment.task_count() == range.len());
         let Some(segment) = parsed else {
             return wrong("outcomes are a segment of their tasks", format!("{range}"));
         };

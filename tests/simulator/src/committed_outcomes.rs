@@ -78,7 +78,8 @@ pub(crate) fn read(tag: u16, bytes: &[u8]) -> Option<Truth> {
 
 /// The only outcome of a segment.
 pub(crate) fn outcome(segment: &Bytes) -> Option<Truth> {
-    let segment = Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1)?;
+    let segment =
+        Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1)?;
     let (tag, bytes) = segment.tag_and_value(0)?;
     read(tag, bytes)
 }

@@ -71,7 +71,8 @@ impl Links {
             Origin::Arguments(_) => None,
             Origin::Outcomes(attempt) => self.outcomes.get(&(attempt, stub.first_task_index)),
         };
-        let rows = TaskRange::new(range.start - stub.first_task_index, range.end - stub.first_task_index);
+        let rows =
+            TaskRange::new(range.start - stub.first_task_index, range.end - stub.first_task_index);
         let slice = real.and_then(|real| Segment::parse(real.clone()).ok()?.slice(rows).ok());
         slice.ok_or_else(|| broken("a stub stands for bytes", format!("{stub:?} for {range}")))
     }

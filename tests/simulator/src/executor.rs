@@ -9,7 +9,7 @@ mod outcome;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use allhands_agent::{AgentEvent, ExecutorEvent, Load, TakeBackAmount, SpawnParams};
+use allhands_agent::{AgentEvent, ExecutorEvent, Load, SpawnParams, TakeBackAmount};
 use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
@@ -504,7 +504,13 @@ impl World {
         }
     }
 
-    pub(crate) fn take(&mut self, number: usize, id: ExecutorId, attempt: AttemptId, share: TakeBackAmount) {
+    pub(crate) fn take(
+        &mut self,
+        number: usize,
+        id: ExecutorId,
+        attempt: AttemptId,
+        share: TakeBackAmount,
+    ) {
         self.stats.count("takes");
         let Some(executor) = self.workers[number].executors.get_mut(&id) else { return };
         let mut range = TaskRange::default();

@@ -217,8 +217,15 @@ impl Node {
         self.seed
     }
 
-    pub(crate) fn dependencies(&self, dependent_index: u32) -> impl Iterator<Item = Dependency> + '_ {
-        self.names.iter().map(move |named| Dependency { dependent_index, target: named.on, kind: named.need })
+    pub(crate) fn dependencies(
+        &self,
+        dependent_index: u32,
+    ) -> impl Iterator<Item = Dependency> + '_ {
+        self.names.iter().map(move |named| Dependency {
+            dependent_index,
+            target: named.on,
+            kind: named.need,
+        })
     }
 }
 

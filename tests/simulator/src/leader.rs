@@ -118,7 +118,11 @@ impl World {
                 for order in &mut orders {
                     fill(replica, order)?;
                 }
-                self.send_worker(term, worker, ToWorker::Orders { term, number: message_number, orders });
+                self.send_worker(
+                    term,
+                    worker,
+                    ToWorker::Orders { term, number: message_number, orders },
+                );
             }
             Action::Welcome { worker } => {
                 self.send_worker(term, worker, ToWorker::Registered { term });
@@ -157,7 +161,9 @@ impl World {
             }
             Action::LookUpInCache { batch, range } => self.look_up(term, batch, range),
             Action::ShareOutcome { source, recipients } => self.share(term, source, recipients),
-            Action::FinishWithArgument { .. } => unreachable!("no simulated caller computes its cached calls"),
+            Action::FinishWithArgument { .. } => {
+                unreachable!("no simulated caller computes its cached calls")
+            }
             Action::DeliverOutcomes { session, batch, sequence, outcome, is_last } => {
                 let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
                 let lost = |what| Violation { rule: "bytes are there while named", what };
@@ -364,8 +370,11 @@ impl World {
 
 /// Reads the awaited outcomes from a replica, or encodes why there are none.
 fn respond(replica: &Replica, awaited: Awaited) -> Result<OutcomeReply, Violation> {
-    let given =
-        |first_task_index: u32, outcome: Bytes| OutcomeReply { awaited, first_task_index, outcome: outcome.into() };
+    let given = |first_task_index: u32, outcome: Bytes| OutcomeReply {
+        awaited,
+        first_task_index,
+        outcome: outcome.into(),
+    };
     let read = |segment: SegmentId, rows: TaskRange| {
         let lost = |what: String| Violation { rule: "bytes are there while named", what };
         let bytes = replica.segments.get(&segment).cloned();

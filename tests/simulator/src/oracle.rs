@@ -246,8 +246,9 @@ impl Oracle {
                         None => {
                             // The state has already dropped the batch if its client left at once.
                             let state = state.batches.get(batch);
-                            model.cut = state
-                                .map_or(has_rest, |batch_state| batch_state.stop_reason().is_some());
+                            model.cut = state.map_or(has_rest, |batch_state| {
+                                batch_state.stop_reason().is_some()
+                            });
                         }
                     }
                 }
@@ -475,7 +476,8 @@ impl Oracle {
                     format!("task {batch}:{index}: {what}"),
                 )
             };
-            let (tag, bytes) = segment.tag_and_value(index - range.start).ok_or_else(|| wrong("no row"))?;
+            let (tag, bytes) =
+                segment.tag_and_value(index - range.start).ok_or_else(|| wrong("no row"))?;
             let task = model.tasks[index as usize];
             let policy = &model.plan.spec.policy;
             // A task that must not run twice has one try, whatever its retries.

@@ -79,7 +79,8 @@ impl World {
     }
 
     pub(crate) fn tell_reader(&mut self, term: Term, to: Requester, message: ToReader) {
-        if self.replicas[self.leaders[term.0 as usize - 1].replica].state.supports_resident_values() {
+        if self.replicas[self.leaders[term.0 as usize - 1].replica].state.supports_resident_values()
+        {
             match to {
                 Requester::Worker(id) => self.send_worker(term, id, ToWorker::Reader(message)),
                 Requester::Session(id) => self.send_client(term, id, ToClient::Reader(message)),

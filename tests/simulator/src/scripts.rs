@@ -197,7 +197,8 @@ impl World {
         if !running.late {
             returned = executor.give_up_rest(attempt);
         }
-        let awaited = executor.acts.get(&execution).map(|act| act.waiting.clone()).unwrap_or_default();
+        let awaited =
+            executor.acts.get(&execution).map(|act| act.waiting.clone()).unwrap_or_default();
         executor.suspended.push(Running { late: true, ..running });
         self.news(
             number,

@@ -185,7 +185,9 @@ impl World {
                 }
                 self.say_to_leader(number, message);
             }
-            AgentAction::SendToClient { client, message } => self.say_to_client(number, &client, message),
+            AgentAction::SendToClient { client, message } => {
+                self.say_to_client(number, &client, message)
+            }
             AgentAction::DialReplica { worker, .. } => self.dial_replica(number, worker),
             AgentAction::SendToReplica { worker, message } => {
                 self.ask_replica(number, worker, message);

@@ -12,7 +12,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::segment::SegmentBuilder;
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart, TASK_RUNS_MAX, TaskRun, SegmentNeeds};
+use allhands_common::wire::needs::{BlobPart, SegmentNeeds, TASK_RUNS_MAX, TaskRun};
 use bytes::Bytes;
 
 use super::cache;

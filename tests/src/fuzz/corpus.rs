@@ -25,7 +25,8 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
             Header::new(kind, 0, 0).map(|header| header.encode().into()).unwrap_or_default(),
         );
     }
-    for manifest in (0..8).filter_map(|length| Manifest::from_data(&vec![0; length * 700_000]).ok()) {
+    for manifest in (0..8).filter_map(|length| Manifest::from_data(&vec![0; length * 700_000]).ok())
+    {
         add("manifests", write(&manifest));
     }
     for (name, corpus) in [

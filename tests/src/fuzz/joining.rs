@@ -39,7 +39,8 @@ pub(super) fn corpus() -> Vec<Vec<u8>> {
         let role = JOINABLE_ROLES[usize::from(number % 2)];
         let fields = (TokenSecret([number; _]), role, "node", request, UnixSeconds(NOW));
         let bytes = write(&fields);
-        let JoinRequest { signing_request, .. } = codec::decode(&bytes).expect("these are its fields");
+        let JoinRequest { signing_request, .. } =
+            codec::decode(&bytes).expect("these are its fields");
         let validity = Validity::for_days(UNIX_EPOCH + Duration::from_secs(NOW), 1);
         ISSUING.certify(&signing_request, role, "node", validity).expect("it is certified");
         bytes

@@ -31,8 +31,11 @@ fn every_task_runs_once_while_work_is_stolen_between_executors() {
                     let Some(number) = working[1 - idle].filter(|_| working[idle].is_none()) else {
                         continue;
                     };
-                    let taken =
-                        rig.pool.take_back(executors[1 - idle], attempt(number), TakeBackAmount::Half);
+                    let taken = rig.pool.take_back(
+                        executors[1 - idle],
+                        attempt(number),
+                        TakeBackAmount::Half,
+                    );
                     let ExecutorEvent::TakenBack { range: returned, .. } = taken else {
                         continue;
                     };

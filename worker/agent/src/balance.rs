@@ -9,10 +9,12 @@ use allhands_common::time::Instant;
 use super::executors::LoadedPiece;
 use super::{Agent, AgentAction, TakeBackAmount};
 
-/// A running piece (an executor's part of a range) is not split if it has less run time left than this.
+/// A running piece (an executor's part of a range) is not split if it has less run time left than
+/// this.
 const STEAL_NS_MIN: u64 = 1_000_000;
 
-/// How long an executor may report no progress before its tasks are stolen. It is also the pause after a steal that found no tasks.
+/// How long an executor may report no progress before its tasks are stolen. It is also the pause
+/// after a steal that found no tasks.
 pub(crate) const STEAL_DELAY: Duration = Duration::from_millis(5);
 
 impl Agent {
@@ -44,7 +46,9 @@ impl Agent {
                 check_again = true;
                 continue;
             }
-            for (place, LoadedPiece { piece, unfinished, .. }) in executor.pieces().iter().enumerate() {
+            for (place, LoadedPiece { piece, unfinished, .. }) in
+                executor.pieces().iter().enumerate()
+            {
                 let Some(attempt) = self.attempts.get(&piece.attempt) else { continue };
                 let is_queued = place > 0;
                 let fixed = self.must_move_whole(piece.attempt);
@@ -67,7 +71,8 @@ impl Agent {
                 }
                 // A short queued piece starts soon, unless the one before it takes unexpectedly
                 // long.
-                if executor.work_changed_at + STEAL_DELAY > now && (!is_queued || rest_ns < STEAL_NS_MIN)
+                if executor.work_changed_at + STEAL_DELAY > now
+                    && (!is_queued || rest_ns < STEAL_NS_MIN)
                 {
                     check_again = true;
                     continue;
@@ -80,7 +85,8 @@ impl Agent {
             }
         }
         if let Some((_, executor, attempt, amount)) = best {
-            // Only one steal is requested at a time. The executor responds at once, which triggers the next steal.
+            // Only one steal is requested at a time. The executor responds at once, which triggers
+            // the next steal.
             out.push(AgentAction::TakeBack { executor, attempt, amount });
             if let Some(executor_state) = self.executors.get_mut(&executor) {
                 executor_state.work_changed_at = now;

@@ -24,10 +24,12 @@ use super::{Agent, AgentAction};
 /// A call is resent after this many heartbeats without a response.
 const RESEND_HEARTBEATS: u64 = 4;
 
-/// A leader is assumed to have committed a cancel request after this many heartbeats. If the leader changes earlier, the request is resent.
+/// A leader is assumed to have committed a cancel request after this many heartbeats. If the leader
+/// changes earlier, the request is resent.
 const CANCEL_HEARTBEATS: u64 = 8;
 
-/// The most calls in one message. Each call adds about 200 bytes to the message's head, plus its batch specification.
+/// The most calls in one message. Each call adds about 200 bytes to the message's head, plus its
+/// batch specification.
 const CALLS_PER_MESSAGE_MAX: usize = 256;
 
 /// The estimated size of a call's metadata, which counts towards the size limit of a message.
@@ -65,7 +67,8 @@ struct Call {
     executor: ExecutorId,
     /// The heartbeat count when the call was sent to the current leader. `None` if it is unsent.
     sent_at_heartbeat: Option<u64>,
-    /// If a task has cancelled this call, the user who owns that task. The cancel request is sent once the call is committed.
+    /// If a task has cancelled this call, the user who owns that task. The cancel request is sent
+    /// once the call is committed.
     cancelled_by: Option<String>,
     /// Whether a response about the call's outcome was dropped while the call was uncommitted.
     has_dropped_response: bool,
@@ -149,13 +152,20 @@ impl Agent {
         let mut children = Vec::new();
         let mut bytes = 0;
         for id in core::mem::replace(unsent, rest) {
-            let call = self.uncommitted_calls.by_id.get_mut(&id).filter(|call| call.sent_at_heartbeat.is_none());
+            let call = self
+                .uncommitted_calls
+                .by_id
+                .get_mut(&id)
+                .filter(|call| call.sent_at_heartbeat.is_none());
             let Some(call) = call else { continue };
             call.sent_at_heartbeat = Some(self.heartbeats.count());
             let reference_bytes = 4 * call.child.reference_bytes();
             let ChildCall { context, segment, .. } = &call.child;
-            let more = context.bytes.len() + segment.bytes.len() + reference_bytes + CALL_OVERHEAD_BYTES;
-            if bytes + more > BUNDLE_BYTES_MAX && bytes > 0 || children.len() >= CALLS_PER_MESSAGE_MAX {
+            let more =
+                context.bytes.len() + segment.bytes.len() + reference_bytes + CALL_OVERHEAD_BYTES;
+            if bytes + more > BUNDLE_BYTES_MAX && bytes > 0
+                || children.len() >= CALLS_PER_MESSAGE_MAX
+            {
                 let children = core::mem::take(&mut children);
                 out.push(AgentAction::SendToLeader(FromWorker::Submit(children)));
                 bytes = 0;
@@ -201,7 +211,8 @@ impl Agent {
         }
     }
 
-    /// Sends a task's cancel request, and keeps it in case the leader changes. A request to cancel a group is never sent twice.
+    /// Sends a task's cancel request, and keeps it in case the leader changes. A request to cancel
+    /// a group is never sent twice.
     pub(crate) fn send_cancel(&mut self, cancel: FromWorker, out: &mut Vec<AgentAction>) {
         if self.registration.is_accepted() {
             // Earlier calls go first, so that the cancel covers them.
@@ -231,12 +242,18 @@ impl Agent {
     /// Resends the cancels to a new leader; cancelling an ended task has no effect. Calls and
     /// cancels keep their order, so that a cancel covers earlier calls and no later ones.
     pub(crate) fn resend_cancels(&mut self, out: &mut Vec<AgentAction>) {
-        for PendingCancel { calls_before, message, .. } in core::mem::take(&mut self.pending_cancels) {
+        for PendingCancel { calls_before, message, .. } in
+            core::mem::take(&mut self.pending_cancels)
+        {
             self.flush_calls_before(calls_before, out);
             out.push(AgentAction::SendToLeader(message.clone()));
             if !is_group_cancel(&message) {
                 let sent_at_heartbeat = Some(self.heartbeats.count());
-                self.pending_cancels.push_back(PendingCancel { calls_before, sent_at_heartbeat, message });
+                self.pending_cancels.push_back(PendingCancel {
+                    calls_before,
+                    sent_at_heartbeat,
+                    message,
+                });
             }
         }
     }
@@ -286,7 +303,8 @@ impl Agent {
                 outcomes.run_us,
                 outcomes.dependencies,
             );
-            // In a chain, where each task depends on the previous one, later outcomes may have waited only for this outcome. Release them too.
+            // In a chain, where each task depends on the previous one, later outcomes may have
+            // waited only for this outcome. Release them too.
             let behind = !self.deferred_outcomes.contains_key(&key) && self.is_chained(attempt);
             let rest = self.deferred_outcomes.range(key..=(attempt, u32::MAX)).next();
             next = rest.filter(|_| behind).map(|(key, _)| *key);
@@ -297,10 +315,13 @@ impl Agent {
         self.attempts.get(&attempt).is_some_and(|attempt| attempt.chained)
     }
 
-    /// Whether the outcomes of `range` cannot be reported yet. They wait until their tasks' calls are committed. In a chain they also wait for earlier outcomes, since the leader accepts those only in order.
+    /// Whether the outcomes of `range` cannot be reported yet. They wait until their tasks' calls
+    /// are committed. In a chain they also wait for earlier outcomes, since the leader accepts
+    /// those only in order.
     pub(crate) fn is_held_back(&self, id: AttemptId, range: TaskRange) -> bool {
         let mut before = self.deferred_outcomes.range((id, 0)..(id, range.start));
-        self.uncommitted_calls.has_calls_from(id, range) || self.is_chained(id) && before.next().is_some()
+        self.uncommitted_calls.has_calls_from(id, range)
+            || self.is_chained(id) && before.next().is_some()
     }
 
     /// Reports the outcomes of `range`, or defers them while they are [held
@@ -389,7 +410,8 @@ impl Agent {
         self.reports.push(RangeReport { attempt, batch, range, end: RangeEnd::Resumed });
     }
 
-    /// Passes an outcome to the executors whose tasks wait for, watch or poll it. If `owner` is set, only that user's executors get the outcome.
+    /// Passes an outcome to the executors whose tasks wait for, watch or poll it. If `owner` is
+    /// set, only that user's executors get the outcome.
     pub(crate) fn deliver_outcome(
         &mut self,
         owner: Option<&str>,
@@ -397,7 +419,8 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         if let Some(call) = self.uncommitted_calls.find(given.awaited.task.batch) {
-            // The call is not committed yet, so this response can only say "unknown task" about an earlier try. The leader responds again when a heartbeat next lists the waiting tasks.
+            // The call is not committed yet, so this response can only say "unknown task" about an
+            // earlier try. The leader responds again when a heartbeat next lists the waiting tasks.
             call.has_dropped_response = true;
             return;
         }

@@ -63,10 +63,14 @@ impl Agent {
         self.check_pieces()
     }
 
-    /// Checks that each deferred outcome still has a reason to wait, and that no task with an unacknowledged outcome counts as unfinished.
+    /// Checks that each deferred outcome still has a reason to wait, and that no task with an
+    /// unacknowledged outcome counts as unfinished.
     fn check_calls(&self) -> Result<(), Violation> {
         if !self.uncommitted_calls.is_consistent() {
-            return violation("calls are counted by who made them", format!("{:?}", self.uncommitted_calls));
+            return violation(
+                "calls are counted by who made them",
+                format!("{:?}", self.uncommitted_calls),
+            );
         }
         for ((id, _), outcomes) in &self.deferred_outcomes {
             if !self.is_held_back(*id, outcomes.range) {
@@ -99,8 +103,10 @@ impl Agent {
                 let theirs = waiting.filter(|(attempt, _)| attempt == id);
                 theirs.map(|(_, index)| TaskRange::new(*index, *index + 1))
             });
-            let deferred =
-                self.deferred_outcomes.range((*id, 0)..=(*id, u32::MAX)).map(|(_, outcomes)| outcomes.range);
+            let deferred = self
+                .deferred_outcomes
+                .range((*id, 0)..=(*id, u32::MAX))
+                .map(|(_, outcomes)| outcomes.range);
             let placed = placed.chain(begun).chain(deferred);
             for range in waiting.map(|piece| piece.range).chain(placed) {
                 if seen.intersection(range).next().is_some() {
@@ -109,7 +115,8 @@ impl Agent {
                 seen.insert(range);
             }
             if seen != attempt.unfinished {
-                let what = format!("attempt {id}: open {:?}, in pieces {seen:?}", attempt.unfinished);
+                let what =
+                    format!("attempt {id}: open {:?}, in pieces {seen:?}", attempt.unfinished);
                 return violation("what is open is in a piece", what);
             }
         }

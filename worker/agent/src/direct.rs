@@ -1,8 +1,11 @@
 //! Direct links: the agent fetches arguments from clients, and delivers large outcomes to them.
 //!
-//! The worker first delivers outcomes to the client, and then reports a stub (a placeholder for them) to the leader. So the client has the bytes of every committed stub. If the worker is lost between the two steps, its tasks run again as usual.
+//! The worker first delivers outcomes to the client, and then reports a stub (a placeholder for
+//! them) to the leader. So the client has the bytes of every committed stub. If the worker is lost
+//! between the two steps, its tasks run again as usual.
 //!
-//! Direct links are optional. Without one, outcomes go through the log, and the leader forwards the arguments.
+//! Direct links are optional. Without one, outcomes go through the log, and the leader forwards the
+//! arguments.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -24,7 +27,8 @@ use super::{Agent, AgentAction};
 /// How often a client that has not dialled is asked again.
 const DIAL_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long the agent waits before it resends a request for arguments through the leader. The delay doubles with each resend, since that route may be slow.
+/// How long the agent waits before it resends a request for arguments through the leader. The delay
+/// doubles with each resend, since that route may be slow.
 const RESEND_DELAY: Duration = Duration::from_secs(2);
 const RESEND_DELAY_MAX: Duration = Duration::from_secs(16);
 
@@ -57,13 +61,15 @@ pub(crate) struct DirectLinks {
     links: SortedMap<JobClient, Link>,
 }
 
-/// The state of the link to one client, and the transfers that wait for that link. The link may be down.
+/// The state of the link to one client, and the transfers that wait for that link. The link may be
+/// down.
 #[derive(Debug, Default)]
 struct Link {
     is_up: bool,
     /// When the client was last asked to dial.
     dial_requested_at: Option<Instant>,
-    /// When pending transfers stop waiting for the client to dial, and go through the leader. Only the first dial request sets this deadline.
+    /// When pending transfers stop waiting for the client to dial, and go through the leader. Only
+    /// the first dial request sets this deadline.
     dial_deadline: Option<Instant>,
     /// Attempts that wait for arguments.
     argument_requests: SortedMap<AttemptId, ArgumentRequest>,
@@ -93,7 +99,9 @@ struct Delivery {
 
 impl DirectLinks {
     /// The outcomes that are not reported yet, with their attempts.
-    pub(crate) fn pending_deliveries(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
+    pub(crate) fn pending_deliveries(
+        &self,
+    ) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
         let all = self.links.values().flat_map(|link| &link.deliveries);
         all.map(|((attempt, _), delivery)| (*attempt, &delivery.outcomes))
     }
@@ -152,7 +160,8 @@ impl Agent {
     pub(crate) fn fetch_arguments(&mut self, id: AttemptId) {
         let Some(attempt) = self.attempts.get(&id) else { return };
         let stubs: Vec<_> = attempt.stub_ranges().collect();
-        // Receiving a stub proves that the log accepts stubs, even if no leader has told this worker so.
+        // Receiving a stub proves that the log accepts stubs, even if no leader has told this
+        // worker so.
         self.direct_links.is_allowed |= !stubs.is_empty();
         if !stubs.is_empty()
             && let Some(link) = self.link_of(attempt.batch)
@@ -164,7 +173,9 @@ impl Agent {
         }
     }
 
-    /// Replaces a stub with the arguments that it stands for. An empty response means that the tasks have ended elsewhere, and leaves the stub in place. The attempt still waits for its other stubs.
+    /// Replaces a stub with the arguments that it stands for. An empty response means that the
+    /// tasks have ended elsewhere, and leaves the stub in place. The attempt still waits for its
+    /// other stubs.
     pub(crate) fn receive_arguments(&mut self, Arguments { request, segment }: Arguments) {
         let attempt = self.attempts.get_mut(&request.attempt);
         let Some(attempt) = attempt.filter(|attempt_state| attempt_state.batch == request.batch)
@@ -197,9 +208,11 @@ impl Agent {
         )
     }
 
-    /// Queues consecutive successful outcomes for delivery to the client, if together they have at least [`DIRECT_BYTES_MIN`]. The rest is reported to the leader, which must read the errors.
+    /// Queues consecutive successful outcomes for delivery to the client, if together they have at
+    /// least [`DIRECT_BYTES_MIN`]. The rest is reported to the leader, which must read the errors.
     pub(crate) fn deliver_or_report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
-        // If the cluster keeps a batch's outcomes, tasks may read them too, so they cannot go only to the client.
+        // If the cluster keeps a batch's outcomes, tasks may read them too, so they cannot go only
+        // to the client.
         let is_for_client =
             || self.batches.get(&outcomes.batch).is_some_and(|it| !it.data.keeps_outcomes);
         let is_large = outcomes.segment.len() >= DIRECT_BYTES_MIN && is_for_client();
@@ -256,7 +269,8 @@ impl Agent {
                 | ClientToWorker::Printed { .. },
             ) => {}
             ClientEvent::Received(ClientToWorker::Received { attempt, first_task, is_kept }) => {
-                let Some(Delivery { mut outcomes, .. }) = link.deliveries.remove(&(attempt, first_task))
+                let Some(Delivery { mut outcomes, .. }) =
+                    link.deliveries.remove(&(attempt, first_task))
                 else {
                     return;
                 };
@@ -297,9 +311,12 @@ impl Agent {
     }
 
     fn send_pending(&self, client: &JobClient, link: &mut Link, out: &mut Vec<AgentAction>) {
-        let mut send = |message| out.push(AgentAction::SendToClient { client: client.clone(), message });
-        for (id, asked) in
-            link.argument_requests.iter_mut().filter(|(_, asked)| **asked != ArgumentRequest::SentOnLink)
+        let mut send =
+            |message| out.push(AgentAction::SendToClient { client: client.clone(), message });
+        for (id, asked) in link
+            .argument_requests
+            .iter_mut()
+            .filter(|(_, asked)| **asked != ArgumentRequest::SentOnLink)
         {
             *asked = ArgumentRequest::SentOnLink;
             for message in self.argument_requests(*id).map(WorkerToClient::WantArguments) {
@@ -344,14 +361,18 @@ impl Agent {
         for (id, asked) in link.argument_requests.iter_mut() {
             let resend_delay = match *asked {
                 ArgumentRequest::Unsent | ArgumentRequest::SentOnLink => RESEND_DELAY,
-                ArgumentRequest::SentViaLeader { sent_at, resend_delay } if sent_at + resend_delay <= now => {
+                ArgumentRequest::SentViaLeader { sent_at, resend_delay }
+                    if sent_at + resend_delay <= now =>
+                {
                     (2 * resend_delay).min(RESEND_DELAY_MAX)
                 }
                 ArgumentRequest::SentViaLeader { .. } => continue,
             };
             *asked = ArgumentRequest::SentViaLeader { sent_at: now, resend_delay };
             out.extend(
-                self.argument_requests(*id).map(FromWorker::WantArguments).map(AgentAction::SendToLeader),
+                self.argument_requests(*id)
+                    .map(FromWorker::WantArguments)
+                    .map(AgentAction::SendToLeader),
             );
         }
     }

@@ -1,6 +1,8 @@
 //! Draining: a worker that was told to stop returns unstarted tasks and finishes running ones.
 //!
-//! If all remaining tasks are blocked, they may wait for ever for tasks that only this worker could run. After a grace period the blocked tasks are returned too, and run again elsewhere. Tasks that must not run twice stay.
+//! If all remaining tasks are blocked, they may wait for ever for tasks that only this worker could
+//! run. After a grace period the blocked tasks are returned too, and run again elsewhere. Tasks
+//! that must not run twice stay.
 
 use alloc::vec::Vec;
 use core::time::Duration;

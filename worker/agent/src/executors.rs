@@ -28,10 +28,12 @@ use super::{Agent, AgentAction, ExecutorEvent};
 /// How long an executor may be idle before it is stopped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The shorter idle timeout that applies while the worker has too many executors. Blocked tasks and slow starts can both cause extra executors.
+/// The shorter idle timeout that applies while the worker has too many executors. Blocked tasks and
+/// slow starts can both cause extra executors.
 const SURPLUS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most executors that blocked tasks may reserve for themselves. A task needs a process of its own if its threads make calls. Each executor takes a few MiB and six file descriptors.
+/// The most executors that blocked tasks may reserve for themselves. A task needs a process of its
+/// own if its threads make calls. Each executor takes a few MiB and six file descriptors.
 const RESERVED_EXECUTORS_MAX: usize = 256;
 
 /// A process that runs a program.
@@ -39,7 +41,8 @@ const RESERVED_EXECUTORS_MAX: usize = 256;
 pub(crate) struct Executor {
     pub(crate) kind: ExecutorKind,
     pub(crate) phase: Phase,
-    /// Whether the executor is sent a message when a task is cancelled. This is always so if it has several threads, and otherwise once a task has blocked or subscribed.
+    /// Whether the executor is sent a message when a task is cancelled. This is always so if it has
+    /// several threads, and otherwise once a task has blocked or subscribed.
     pub(crate) gets_cancel_notices: bool,
     /// The indices of the GPUs that are visible to the executor.
     pub(crate) gpus: Vec<u32>,
@@ -59,7 +62,9 @@ pub(crate) struct Executor {
     pub(crate) resumed: SortedSet<TaskKey>,
     /// The resources that the executor needs while it has work.
     pub(crate) required: Resources,
-    /// The resources subtracted from `Agent::free` for this executor. They are less than `required` if a task resumed while too little was free, or if a slow start has freed the slots. Custom resources stay allocated while a task is blocked.
+    /// The resources subtracted from `Agent::free` for this executor. They are less than `required`
+    /// if a task resumed while too little was free, or if a slow start has freed the slots. Custom
+    /// resources stay allocated while a task is blocked.
     pub(crate) allocated: Resources,
     pub(crate) footprint: Footprint,
     /// What periodic sampling has recorded about the executor's running tasks.
@@ -83,7 +88,8 @@ pub(crate) struct LoadedPiece {
     pub(crate) piece: Piece,
     /// The piece's tasks that have no outcome yet.
     pub(crate) unfinished: RangeSet,
-    /// The piece's expected run time when the executor got it. It is capped at [`EXPECTED_NS_MAX`], so that sums cannot overflow.
+    /// The piece's expected run time when the executor got it. It is capped at [`EXPECTED_NS_MAX`],
+    /// so that sums cannot overflow.
     expected_run_ns: u64,
 }
 
@@ -187,7 +193,8 @@ impl Executor {
         self.has_piece_of(attempt) || self.has_blocked_or_resumed(attempt)
     }
 
-    /// Whether the executor has started an attempt. It runs its pieces in order, so only the first piece counts as started.
+    /// Whether the executor has started an attempt. It runs its pieces in order, so only the first
+    /// piece counts as started.
     pub(crate) fn has_started_attempt(&self, attempt: AttemptId) -> bool {
         self.pieces.front().is_some_and(|loaded| loaded.piece.attempt == attempt)
             || self.has_blocked_or_resumed(attempt)
@@ -203,7 +210,8 @@ impl Executor {
         !self.pieces.is_empty() || !self.resumed.is_empty()
     }
 
-    /// Whether the executor is free for new work. It is not free while a blocked task in it holds custom resources.
+    /// Whether the executor is free for new work. It is not free while a blocked task in it holds
+    /// custom resources.
     pub(crate) fn is_idle(&self) -> bool {
         !self.is_busy()
             && !self.is_stopping
@@ -229,7 +237,9 @@ impl Executor {
     /// When the executor is stopped if it gets no work, given the timeout `idle`.
     fn stops_at(&self, idle: Duration) -> Option<Instant> {
         let may_stop = self.can_be_stopped() && !self.keeps_state();
-        may_stop.then(|| if self.has_job_ended { self.work_changed_at } else { self.work_changed_at + idle })
+        may_stop.then(|| {
+            if self.has_job_ended { self.work_changed_at } else { self.work_changed_at + idle }
+        })
     }
 
     fn piece_index(&self, attempt: AttemptId) -> Option<usize> {
@@ -240,7 +250,11 @@ impl Executor {
     pub(crate) fn push_piece(&mut self, piece: Piece, expected_ns: Option<u64>) {
         let expected_run_ns = expected_ns.map_or(EXPECTED_NS_MAX, |ns| ns.min(EXPECTED_NS_MAX));
         self.expected_run_ns += expected_run_ns;
-        self.pieces.push_back(LoadedPiece { piece, unfinished: RangeSet::from_range(piece.range), expected_run_ns });
+        self.pieces.push_back(LoadedPiece {
+            piece,
+            unfinished: RangeSet::from_range(piece.range),
+            expected_run_ns,
+        });
     }
 
     /// Removes the tasks in `range` from the executor's piece of `attempt`.
@@ -315,7 +329,8 @@ impl Agent {
                 self.suspend_task(id, (attempt, index), awaited, run_us, returned, now);
             }
             ExecutorEvent::ReservesProcess { attempt, index, has_calling_threads } => {
-                let most = if has_calling_threads { RESERVED_EXECUTORS_MAX } else { self.executors_max() };
+                let most =
+                    if has_calling_threads { RESERVED_EXECUTORS_MAX } else { self.executors_max() };
                 let reserved = self
                     .executors
                     .iter()
@@ -381,7 +396,9 @@ impl Agent {
         self.release_if_idle(id);
     }
 
-    /// Frees the resources of an executor without work, except the custom resources of its blocked tasks. Memory can be freed here because the leader accounts for it: a blocked task's memory goes only to the tasks that it waits for.
+    /// Frees the resources of an executor without work, except the custom resources of its blocked
+    /// tasks. Memory can be freed here because the leader accounts for it: a blocked task's memory
+    /// goes only to the tasks that it waits for.
     pub(crate) fn release_if_idle(&mut self, id: ExecutorId) {
         let Some(executor) =
             self.executors.get_mut(&id).filter(|executor_state| !executor_state.is_busy())
@@ -451,7 +468,8 @@ impl Agent {
         let mut batches = executor.pieces.iter().filter_map(|one| self.batch_of(one.piece.attempt));
         let has_first_job = batches.any(|batch| batch.data.job == executor.first_job);
         if !executor.phase.has_started() && !executor.is_stopping && has_first_job {
-            // Only the files of these calls are missing. The program's other calls may need different files, so the program has not failed.
+            // Only the files of these calls are missing. The program's other calls may need
+            // different files, so the program has not failed.
             if matches!(cause, Cause::Unlent { .. }) {
                 for LoadedPiece { piece, .. } in &executor.pieces {
                     self.end_without_outcome(
@@ -468,7 +486,8 @@ impl Agent {
                     Cause::Program { message } => message.clone(),
                     _ => alloc::format!("the program does not start on this worker: {cause}"),
                 };
-                return self.handle_program_failure(executor.kind.program, &Cause::Program { message });
+                return self
+                    .handle_program_failure(executor.kind.program, &Cause::Program { message });
             }
         }
         // If the executor was killed to stop a cancelled task, no other task is to blame.
@@ -502,7 +521,13 @@ impl Agent {
     }
 
     /// Reports or requeues the tasks of a dead executor's piece that have no outcome.
-    fn recover_unfinished_tasks(&mut self, id: AttemptId, open: &RangeSet, death: Death<'_>, waited: bool) {
+    fn recover_unfinished_tasks(
+        &mut self,
+        id: AttemptId,
+        open: &RangeSet,
+        death: Death<'_>,
+        waited: bool,
+    ) {
         let Death { running, blame, cause, task_samples } = death;
         let Some(attempt) = self.attempts.get(&id) else { return };
         let cancelled = attempt.cancelled;
@@ -521,7 +546,8 @@ impl Agent {
             if let Cause::TimedOut { limit_ms } = cause
                 && is_culprit
                 && !cancelled
-                && let Some(outcome) = self.timeout_outcome_with_stack(task_samples, (id, *index), cause)
+                && let Some(outcome) =
+                    self.timeout_outcome_with_stack(task_samples, (id, *index), cause)
             {
                 self.complete_or_defer(id, one, outcome, limit_ms.saturating_mul(1000), Vec::new());
                 continue;

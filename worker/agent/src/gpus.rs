@@ -18,7 +18,8 @@ pub(crate) fn count(resources: &Resources) -> u32 {
 }
 
 impl Agent {
-    /// Picks `wanted` unassigned GPUs. If there are too few, returns `None` and stops the longest-idle executor that has GPUs, so that its GPUs become free when it exits.
+    /// Picks `wanted` unassigned GPUs. If there are too few, returns `None` and stops the
+    /// longest-idle executor that has GPUs, so that its GPUs become free when it exits.
     pub(crate) fn pick_free_gpus(
         &mut self,
         wanted: u32,
@@ -34,8 +35,8 @@ impl Agent {
         let ending = self.executors.values().filter(|executor| executor.is_stopping).flat_map(seen);
         if free.len() + ending.count() < wanted as usize {
             let spare = self.executors.iter_mut();
-            let spare =
-                spare.filter(|(_, executor)| executor.can_be_stopped() && !executor.gpus.is_empty());
+            let spare = spare
+                .filter(|(_, executor)| executor.can_be_stopped() && !executor.gpus.is_empty());
             let (id, executor) = spare.min_by_key(|(_, executor)| executor.work_changed_at)?;
             executor.is_stopping = true;
             out.push(AgentAction::Stop { executor: *id });

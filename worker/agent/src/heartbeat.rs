@@ -1,6 +1,8 @@
 //! When a heartbeat is due, and what it says.
 //!
-//! A heartbeat normally carries the inventory, a list of all that the worker holds, which lets the leader recover from lost messages. Listing thousands of blocked tasks is costly for both sides, so a worker with many of them sends the inventory only when the leader may be out of date.
+//! A heartbeat normally carries the inventory, a list of all that the worker holds, which lets the
+//! leader recover from lost messages. Listing thousands of blocked tasks is costly for both sides,
+//! so a worker with many of them sends the inventory only when the leader may be out of date.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -14,7 +16,8 @@ use crate::{Agent, AgentAction};
 /// With no more blocked tasks than this, every heartbeat has the inventory.
 const BLOCKED_LISTED_MAX: usize = 8;
 
-/// How many heartbeats in a row carry the inventory once it is required. One is not enough: other messages may overtake it, or it may arrive before the leader can use it.
+/// How many heartbeats in a row carry the inventory once it is required. One is not enough: other
+/// messages may overtake it, or it may arrive before the leader can use it.
 const INVENTORY_HEARTBEATS: u64 = 8;
 
 /// The heartbeats of the current registration. Their count is the clock for resending messages.
@@ -53,7 +56,8 @@ impl Heartbeats {
         self.deadline = now + Duration::from_millis(HEARTBEAT_MS);
     }
 
-    /// Makes the next heartbeats carry the inventory, because the leader's view of this worker may be out of date.
+    /// Makes the next heartbeats carry the inventory, because the leader's view of this worker may
+    /// be out of date.
     pub(crate) const fn require_inventory(&mut self) {
         self.inventory_until = self.count + INVENTORY_HEARTBEATS;
     }
@@ -76,7 +80,11 @@ impl Agent {
                 loads.map(|it| it.piece.attempt).filter(|id| self.attempts.contains_key(id));
             FromWorker::ShortHeartbeat { number, last_processed_orders, running: running.collect() }
         } else {
-            FromWorker::Heartbeat { number, last_processed_orders, inventory: self.send_inventory(now, out) }
+            FromWorker::Heartbeat {
+                number,
+                last_processed_orders,
+                inventory: self.send_inventory(now, out),
+            }
         };
         out.push(AgentAction::SendToLeader(heartbeat));
     }

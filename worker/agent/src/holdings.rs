@@ -18,7 +18,8 @@ use bytes::Bytes;
 use super::memory::MemoryGrants;
 use super::{Agent, AgentAction};
 
-/// The most bytes of the inventory (the list of what the worker holds) in one message, so that a heartbeat does not hold up later messages.
+/// The most bytes of the inventory (the list of what the worker holds) in one message, so that a
+/// heartbeat does not hold up later messages.
 const INVENTORY_BYTES_MAX: usize = 1 << 20;
 
 /// A batch of which the worker has or expects ranges.
@@ -62,7 +63,8 @@ pub(crate) struct Attempt {
     pub(crate) cancelled: bool,
     /// Whether the attempt has had the grace period that lets its tasks react to a cancellation.
     pub(crate) had_cancel_grace: bool,
-    /// Whether the attempt was already considered for the longer grace period, which applies if a kill would also end other tasks.
+    /// Whether the attempt was already considered for the longer grace period, which applies if a
+    /// kill would also end other tasks.
     pub(crate) had_shared_process_grace: bool,
     /// How many tasks the leader still wants back.
     pub(crate) tasks_to_return: u32,
@@ -117,7 +119,8 @@ impl UnacknowledgedOutcomes {
 }
 
 impl Agent {
-    /// Sends all but the last part of the inventory, and returns the last part for the caller to put in its own message. Usually there is only one part.
+    /// Sends all but the last part of the inventory, and returns the last part for the caller to
+    /// put in its own message. Usually there is only one part.
     pub(crate) fn send_inventory(
         &self,
         now: Instant,
@@ -128,7 +131,9 @@ impl Agent {
         for held in self.inventory(now) {
             let more = held.max_encoded_bytes();
             if bytes + more > INVENTORY_BYTES_MAX && !part.is_empty() {
-                out.push(AgentAction::SendToLeader(FromWorker::InventoryPart(core::mem::take(&mut part))));
+                out.push(AgentAction::SendToLeader(FromWorker::InventoryPart(core::mem::take(
+                    &mut part,
+                ))));
                 bytes = 0;
             }
             bytes += more;
@@ -174,7 +179,8 @@ impl Agent {
         held
     }
 
-    /// All uncommitted outcomes with their attempts. This includes outcomes that are not reported yet, because they wait to be joined, delivered to a client or copied to another worker.
+    /// All uncommitted outcomes with their attempts. This includes outcomes that are not reported
+    /// yet, because they wait to be joined, delivered to a client or copied to another worker.
     pub(crate) fn all_unacknowledged(
         &self,
     ) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
@@ -184,7 +190,8 @@ impl Agent {
             .chain(self.residents.copies.pending_outcomes())
     }
 
-    /// Removes tasks from an attempt because they have ended without an outcome or go back to the leader, and queues a report of that.
+    /// Removes tasks from an attempt because they have ended without an outcome or go back to the
+    /// leader, and queues a report of that.
     pub(crate) fn end_without_outcome(&mut self, id: AttemptId, range: TaskRange, end: RangeEnd) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let batch = attempt.batch;
@@ -248,20 +255,26 @@ impl Agent {
             .collect();
         self.waiting_pieces.retain(|piece| !refused.contains(piece));
         for piece in refused {
-            self.end_without_outcome(piece.attempt, piece.range, RangeEnd::Refused { cause: cause.clone() });
+            self.end_without_outcome(
+                piece.attempt,
+                piece.range,
+                RangeEnd::Refused { cause: cause.clone() },
+            );
         }
     }
 }
 
 impl Attempt {
-    /// The task ranges whose argument segment is only a stub, a placeholder for arguments that the client holds.
+    /// The task ranges whose argument segment is only a stub, a placeholder for arguments that the
+    /// client holds.
     pub(crate) fn stub_ranges(&self) -> impl Iterator<Item = TaskRange> + '_ {
         let stubs =
             self.arguments.iter().filter(|(_, segment)| Stub::from_segment(segment).is_some());
         stubs.map(|(first, segment)| TaskRange::new(*first, first + segment.task_count()))
     }
 
-    /// Whether `range` starts in the middle of a chain. Its first task then needs the previous task's result, and only the leader knows when that result exists.
+    /// Whether `range` starts in the middle of a chain. Its first task then needs the previous
+    /// task's result, and only the leader knows when that result exists.
     pub(crate) const fn starts_mid_chain(&self, range: TaskRange) -> bool {
         self.chained && range.start > self.range.start
     }

@@ -1,11 +1,14 @@
 //! The worker's half of the protocol: the tasks that it holds and runs, and their unacknowledged
 //! outcomes.
 //!
-//! The agent takes ranges from the leader and cuts them into *pieces*, one for each executor that works on the range. It starts executors as needed, and reports outcomes to the leader. It keeps every outcome until the leader acknowledges the commit, across any number of leaders and connections.
+//! The agent takes ranges from the leader and cuts them into *pieces*, one for each executor that
+//! works on the range. It starts executors as needed, and reports outcomes to the leader. It keeps
+//! every outcome until the leader acknowledges the commit, across any number of leaders and
+//! connections.
 //!
 //! An executor has a current piece and a next one, so that it never waits; very short pieces queue
-//! up to [`EXECUTOR_RANGES_MAX`](allhands_common::limit::EXECUTOR_RANGES_MAX). Idle executors steal from busy ones:
-//! queued pieces first, then half of the unstarted tasks of a current piece.
+//! up to [`EXECUTOR_RANGES_MAX`](allhands_common::limit::EXECUTOR_RANGES_MAX). Idle executors steal
+//! from busy ones: queued pieces first, then half of the unstarted tasks of a current piece.
 //!
 //! Events go in, actions come out, and time is an argument. `no_std` keeps clocks, sockets and
 //! threads out, so that the simulator drives the same code as `allhands-worker`.
@@ -59,7 +62,7 @@ use allhands_common::wire::resident::{FromReplica, ToReplica};
 use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, ToWorker, WorkerBatch};
 use bytes::Bytes;
 
-use calls::{UncommittedCalls, PendingCancel};
+use calls::{PendingCancel, UncommittedCalls};
 use direct::DirectLinks;
 use drain::DrainState;
 use executors::Executor;
@@ -115,7 +118,8 @@ pub enum AgentEvent {
     Peer(PeerLink, ToReplica),
     /// The daemon was told to stop: finish running tasks, return the rest, accept nothing new.
     Drain,
-    /// Whether the daemon plans to leave, in which case other workers should take over its blobs. The worker still accepts tasks.
+    /// Whether the daemon plans to leave, in which case other workers should take over its blobs.
+    /// The worker still accepts tasks.
     Leaving(bool),
     /// The current fault of the disk, if it has one. The leader decides how to react.
     Disk(Option<DiskFault>),
@@ -150,7 +154,8 @@ pub enum ExecutorEvent {
     /// The response to [`AgentAction::TakeBack`]: these tasks were taken back unstarted. The range
     /// may be empty.
     TakenBack { attempt: AttemptId, range: TaskRange },
-    /// A started task waits for the outcomes of other tasks. The tasks that finished before it in the same [`Load`] were already reported.
+    /// A started task waits for the outcomes of other tasks. The tasks that finished before it in
+    /// the same [`Load`] were already reported.
     Blocked {
         attempt: AttemptId,
         index: u32,
@@ -193,7 +198,8 @@ pub enum ExecutorEvent {
         /// Shown to the user.
         reason: String,
     },
-    /// The stack trace of a running task, captured after [`AgentAction::CaptureStacks`] or just before a timeout kills the task.
+    /// The stack trace of a running task, captured after [`AgentAction::CaptureStacks`] or just
+    /// before a timeout kills the task.
     Stack { attempt: AttemptId, index: u32, text: String },
     /// The kernel has killed the executor for lack of memory. `Died` follows.
     OutOfMemory,
@@ -214,7 +220,8 @@ pub enum AgentAction {
     SendToLeader(FromWorker),
     /// Send a request over a direct link.
     SendToClient { client: JobClient, message: WorkerToClient },
-    /// Open a link to a worker that stores values, unless a link exists. Respond with `Up` or `Down`.
+    /// Open a link to a worker that stores values, unless a link exists. Respond with `Up` or
+    /// `Down`.
     DialReplica { worker: WorkerId, address: Holder },
     /// Send a request over the link to a replica.
     SendToReplica { worker: WorkerId, message: ToReplica },
@@ -271,7 +278,8 @@ pub enum TakeBackAmount {
 pub struct SpawnParams {
     pub executor: ExecutorId,
     pub program: Program,
-    /// The job that the executor is started for. That job's program supplies the file trees that `options` refers to.
+    /// The job that the executor is started for. That job's program supplies the file trees that
+    /// `options` refers to.
     pub first_job: JobId,
     /// The user whose tasks the executor runs.
     pub owner: String,
@@ -338,7 +346,8 @@ pub struct Agent {
     /// For each polled outcome: the executors that poll, and the heartbeat count when the leader
     /// was asked.
     polls: SortedMap<Awaited, SortedMap<ExecutorId, u64>>,
-    /// Recent cancel requests from this worker's tasks, kept in case the leader fails before it commits them.
+    /// Recent cancel requests from this worker's tasks, kept in case the leader fails before it
+    /// commits them.
     pending_cancels: VecDeque<PendingCancel>,
     /// Outcomes held back until their tasks' calls are committed.
     deferred_outcomes: SortedMap<(AttemptId, u32), UnacknowledgedOutcomes>,
@@ -421,7 +430,9 @@ impl Agent {
             AgentEvent::Disconnected => self.registration.disconnect(now),
             AgentEvent::Leader(message) => self.handle_leader_message(now, message, out),
             AgentEvent::ProgramReady(program) => self.programs.mark_ready(program),
-            AgentEvent::ProgramFailed(program, cause) => self.handle_program_failure(program, &cause),
+            AgentEvent::ProgramFailed(program, cause) => {
+                self.handle_program_failure(program, &cause)
+            }
             AgentEvent::Executor(executor, event) => {
                 self.handle_executor_event(now, executor, event, out);
             }
@@ -448,7 +459,8 @@ impl Agent {
         let drained = self.draining.deadline();
         let links = self.direct_links.next_deadline();
         let starts = self.next_phase_deadline();
-        let moments = [heartbeat, orphan, self.next_steal_at, cancels, idle, drained, links, starts];
+        let moments =
+            [heartbeat, orphan, self.next_steal_at, cancels, idle, drained, links, starts];
         moments.into_iter().flatten().chain(self.residents.fetcher.next_deadline()).min()
     }
 

@@ -1,7 +1,9 @@
 //! Manages undeclared memory use: estimates what tasks need, decides which may start, and evicts
 //! some when memory runs out.
 //!
-//! How much memory a function needs is learned from samples. An *evicted* task is killed and runs again, which does not count as a failed try, with twice the memory set aside for it. So a large task soon has the worker to itself, and only then can it fail for lack of memory.
+//! How much memory a function needs is learned from samples. An *evicted* task is killed and runs
+//! again, which does not count as a failed try, with twice the memory set aside for it. So a large
+//! task soon has the worker to itself, and only then can it fail for lack of memory.
 
 use alloc::format;
 use alloc::string::String;
@@ -19,11 +21,13 @@ use super::holdings::{Batch, Piece};
 use super::samples::Sample;
 use super::{Agent, AgentAction};
 
-/// The worker keeps `1 / RESERVE_DIVISOR` of the total memory free, for what tasks allocate between two samples.
+/// The worker keeps `1 / RESERVE_DIVISOR` of the total memory free, for what tasks allocate between
+/// two samples.
 const RESERVE_DIVISOR: u64 = 32;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 
-/// A task is not blamed for running out of memory if earlier tasks have leaked more than `1 / LEAK_DIVISOR` of the total memory in its process.
+/// A task is not blamed for running out of memory if earlier tasks have leaked more than
+/// `1 / LEAK_DIVISOR` of the total memory in its process.
 const LEAK_DIVISOR: u64 = 16;
 
 /// The most functions whose memory need is remembered.
@@ -82,7 +86,9 @@ impl MemoryTracker {
 
     fn need_index(&self, batch: &Batch) -> Option<usize> {
         let shared = &batch.data;
-        self.function_needs.iter().position(|(job, of, _)| *job == shared.job && of == shared.spec.label())
+        self.function_needs
+            .iter()
+            .position(|(job, of, _)| *job == shared.job && of == shared.spec.label())
     }
 
     pub(crate) fn need_of(&self, batch: &Batch) -> u64 {
@@ -110,7 +116,8 @@ impl MemoryTracker {
 }
 
 impl Footprint {
-    /// Records that the executor gets a piece that needs `need_bytes`. `is_first` means that the executor has no other work.
+    /// Records that the executor gets a piece that needs `need_bytes`. `is_first` means that the
+    /// executor has no other work.
     pub(crate) fn add_piece(&mut self, need_bytes: u64, is_first: bool) {
         self.need_bytes = if is_first { need_bytes } else { self.need_bytes.max(need_bytes) };
     }
@@ -121,7 +128,8 @@ impl Footprint {
 }
 
 impl Executor {
-    /// The memory that the executor holds, or will hold soon. An idle executor counts as 0 if it can be stopped at any time.
+    /// The memory that the executor holds, or will hold soon. An idle executor counts as 0 if it
+    /// can be stopped at any time.
     fn projected_bytes(&self) -> u64 {
         let Footprint { current_bytes, base_bytes, need_bytes, .. } = self.footprint;
         match self.is_busy() {
@@ -204,7 +212,8 @@ impl Agent {
         }
     }
 
-    /// Updates the estimates of memory needs from a sample, and kills executors if they exceed the budget.
+    /// Updates the estimates of memory needs from a sample, and kills executors if they exceed the
+    /// budget.
     pub(crate) fn enforce_memory_limit(
         &mut self,
         now: Instant,
@@ -222,7 +231,8 @@ impl Agent {
                 held - one.memory_bytes >= reserve,
             );
         }
-        // Skip this sample if an executor is dying: its memory shows neither as used by it nor as free yet.
+        // Skip this sample if an executor is dying: its memory shows neither as used by it nor as
+        // free yet.
         let is_dying =
             |id| self.executors.get(id).is_none_or(|it| it.footprint.kill_reason.is_some());
         if sample.executors.iter().any(|one| is_dying(&one.executor)) {
@@ -241,7 +251,8 @@ impl Agent {
             excess = excess.saturating_sub(self.kill_for_memory(victim, KillReason::Evicted, out));
         }
         self.evict_idle(excess, |it| it.footprint.current_bytes >= reserve, out);
-        // Kill the executor before the kernel does, because the kernel may kill the whole control group. With swap the task may still finish, so it is spared.
+        // Kill the executor before the kernel does, because the kernel may kill the whole control
+        // group. With swap the task may still finish, so it is spared.
         if sample.free_bytes < reserve / 2 && !sample.may_swap {
             let fills = |(_, it): &(&ExecutorId, &Executor)| {
                 !it.is_stopping
@@ -291,8 +302,11 @@ impl Agent {
         let mut freed = 0;
         let mut ended = 0;
         while freed < excess {
-            let spare = self.executors.iter().filter(|(_, it)| it.can_be_stopped() && may_evict(it));
-            let Some((&id, _)) = spare.max_by_key(|(_, it)| it.footprint.current_bytes) else { break };
+            let spare =
+                self.executors.iter().filter(|(_, it)| it.can_be_stopped() && may_evict(it));
+            let Some((&id, _)) = spare.max_by_key(|(_, it)| it.footprint.current_bytes) else {
+                break;
+            };
             freed += self.kill_for_memory(id, KillReason::Evicted, out);
             ended += 1;
         }
@@ -306,9 +320,11 @@ impl Agent {
         freed
     }
 
-    /// Picks the executor whose tasks started last, among those whose tasks may run again. The only busy executor is never picked, so that work goes on.
+    /// Picks the executor whose tasks started last, among those whose tasks may run again. The only
+    /// busy executor is never picked, so that work goes on.
     fn eviction_victim(&self, now: Instant) -> Option<ExecutorId> {
-        let staying = || self.executors.iter().filter(|(_, it)| !it.is_stopping && !it.can_be_stopped());
+        let staying =
+            || self.executors.iter().filter(|(_, it)| !it.is_stopping && !it.can_be_stopped());
         let busy = || staying().filter(|(_, it)| it.is_busy()).map(|(_, it)| it);
         let are_several = busy().count() > 1;
         let is_crowded = busy().any(|it| it.footprint.others_hold_memory);
@@ -343,7 +359,8 @@ impl Agent {
         !others_hold_memory && peak_bytes >= self.memory.total_bytes / 4 * 3
     }
 
-    /// Decides what happens to the `running` tasks of an executor that was killed for memory. Returns the cause of their failure, or `None` if they only count as evicted and run again.
+    /// Decides what happens to the `running` tasks of an executor that was killed for memory.
+    /// Returns the cause of their failure, or `None` if they only count as evicted and run again.
     pub(crate) fn classify_memory_kill(
         &mut self,
         executor: &Executor,
@@ -396,7 +413,8 @@ impl Agent {
     }
 }
 
-/// Builds the failure cause for a task that was killed for memory, when other processes left it too little or it must not run again.
+/// Builds the failure cause for a task that was killed for memory, when other processes left it too
+/// little or it must not run again.
 fn out_of_memory_cause(cause: &Cause, took: MemorySize, total: MemorySize) -> Cause {
     let output = match cause {
         Cause::ExecutorDied { stderr_tail, .. } => stderr_tail,

@@ -17,7 +17,8 @@ use super::executors::{Executor, LoadedPiece};
 use super::holdings::{Attempt, Batch, Piece};
 use super::{Agent, AgentAction, TakeBackAmount};
 
-/// The grace period of a cancelled task that is not told of its cancellation. Short tasks end in this time, so their executor need not be killed.
+/// The grace period of a cancelled task that is not told of its cancellation. Short tasks end in
+/// this time, so their executor need not be killed.
 const UNNOTIFIED_GRACE: Duration = Duration::from_millis(50);
 
 /// How long a task may run on after it is told of its cancellation, before its executor is killed.
@@ -51,7 +52,8 @@ impl Agent {
                     self.close_batch(batch);
                 }
             }
-            // Messages that arrive out of order or twice are ignored. The inventory in the next heartbeat tells the leader which orders arrived.
+            // Messages that arrive out of order or twice are ignored. The inventory in the next
+            // heartbeat tells the leader which orders arrived.
             ToWorker::Orders { term, number, orders }
                 if self.registration.is_new_message(term, number) =>
             {
@@ -103,7 +105,8 @@ impl Agent {
                 let batch = shared.batch;
                 let data = Arc::from(shared);
                 let batch_state = self.batches.remove(&batch);
-                let attempt_count = batch_state.as_ref().map_or(0, |batch_state| batch_state.attempt_count);
+                let attempt_count =
+                    batch_state.as_ref().map_or(0, |batch_state| batch_state.attempt_count);
                 let (ns_per_task, memory_grants) =
                     batch_state.map(|it| (it.ns_per_task, it.memory_grants)).unwrap_or_default();
                 let batch_state =
@@ -122,7 +125,7 @@ impl Agent {
                 out.extend(
                     polls
                         .keys()
-                        .map(|&executor| AgentAction::OutcomeNotReady { executor, awaited: awaited }),
+                        .map(|&executor| AgentAction::OutcomeNotReady { executor, awaited }),
                 );
             }
             Order::SubmitAcknowledged { batch, attempt } => {
@@ -231,7 +234,8 @@ impl Agent {
     fn spread_over_slots(&mut self, id: AttemptId, slots: u32) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         attempt.slots = slots.max(1);
-        let Some(Piece { mut range, .. }) = self.waiting_pieces.pop_back_if(|it| it.attempt == id) else {
+        let Some(Piece { mut range, .. }) = self.waiting_pieces.pop_back_if(|it| it.attempt == id)
+        else {
             return;
         };
         for left in (1..=attempt.slots.min(range.len())).rev() {
@@ -242,7 +246,12 @@ impl Agent {
     }
 
     /// Returns up to `tasks` unstarted tasks of an attempt to the leader.
-    pub(crate) fn return_unstarted_tasks(&mut self, id: AttemptId, tasks: u32, out: &mut Vec<AgentAction>) {
+    pub(crate) fn return_unstarted_tasks(
+        &mut self,
+        id: AttemptId,
+        tasks: u32,
+        out: &mut Vec<AgentAction>,
+    ) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         attempt.tasks_to_return = tasks;
         self.requeue_from_unready_executors(id);
@@ -295,7 +304,8 @@ impl Agent {
         }
     }
 
-    /// Stops returning tasks to the leader, after an executor has responded. If the leader wants all tasks back, returning continues, because other executors may still respond.
+    /// Stops returning tasks to the leader, after an executor has responded. If the leader wants
+    /// all tasks back, returning continues, because other executors may still respond.
     pub(crate) fn end_retraction(&mut self, id: AttemptId) {
         if let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.tasks_to_return != ALL_TASKS)
         {
@@ -311,7 +321,8 @@ impl Agent {
             || batch.is_some_and(|batch_state| batch_state.data.spec.policy.batch_size.is_some())
     }
 
-    /// Cancels an attempt: drops its unstarted tasks, and starts the grace period of its running tasks.
+    /// Cancels an attempt: drops its unstarted tasks, and starts the grace period of its running
+    /// tasks.
     fn cancel(&mut self, now: Instant, id: AttemptId, out: &mut Vec<AgentAction>) {
         let Some(attempt) = self.attempts.get_mut(&id).filter(|attempt| !attempt.cancelled) else {
             return;
@@ -325,7 +336,11 @@ impl Agent {
         for (executor, executor_state) in &self.executors {
             let executor = *executor;
             if executor_state.has_piece_of(id) {
-                out.push(AgentAction::TakeBack { executor, attempt: id, amount: TakeBackAmount::All });
+                out.push(AgentAction::TakeBack {
+                    executor,
+                    attempt: id,
+                    amount: TakeBackAmount::All,
+                });
             }
             if executor_state.has_tasks_of(id) {
                 out.push(AgentAction::Cancel { executor, attempt: id });

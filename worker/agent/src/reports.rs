@@ -31,7 +31,8 @@ impl Agent {
         }
     }
 
-    /// Sends or queues an observation for the job's history. Descriptions of calls wait for the next report, except for the first of a range, which shows when the range began.
+    /// Sends or queues an observation for the job's history. Descriptions of calls wait for the
+    /// next report, except for the first of a range, which shows when the range began.
     pub(crate) fn report_observation(
         &mut self,
         id: AttemptId,
@@ -42,7 +43,8 @@ impl Agent {
         match &what {
             _ if !self.registration.is_accepted() => {}
             Observation::Call { task, .. } if Some(task.index) != first => {
-                // A range that is spread over several slots drops these descriptions, because spreading is meant to avoid a message for each slot.
+                // A range that is spread over several slots drops these descriptions, because
+                // spreading is meant to avoid a message for each slot.
                 if self.attempts.get(&id).is_none_or(|attempt| attempt.slots == 1) {
                     self.reports.push_observation(id, what);
                 }
@@ -51,7 +53,8 @@ impl Agent {
         }
     }
 
-    /// Forwards tasks' log lines, progress and findings (warnings about their environment) to the leader. Without a leader, only the findings are kept.
+    /// Forwards tasks' log lines, progress and findings (warnings about their environment) to the
+    /// leader. Without a leader, only the findings are kept.
     pub(crate) fn report_notes(&mut self, notes: Vec<Note>, out: &mut Vec<AgentAction>) {
         for note in notes.iter().filter(|note| note.is_finding()) {
             if let Some(batch) = self.batches.get(&note.task.batch) {
@@ -63,16 +66,19 @@ impl Agent {
         }
     }
 
-    /// Whether the report of an attempt's results may be delayed until the next message. It may not if other tasks could be waiting for the results, or if the attempt has a deadline.
+    /// Whether the report of an attempt's results may be delayed until the next message. It may not
+    /// if other tasks could be waiting for the results, or if the attempt has a deadline.
     fn may_delay_report(&self, attempt: &Attempt) -> bool {
-        let run_ns = attempt.estimated_ns_per_task.unwrap_or(0).saturating_mul(attempt.range.len().into());
+        let run_ns =
+            attempt.estimated_ns_per_task.unwrap_or(0).saturating_mul(attempt.range.len().into());
         (run_ns > RANGE_TARGET_MS * 1_000_000 || attempt.slots > 1)
             && !attempt.unfinished.is_empty()
             && attempt.deadlines.is_empty()
             && self.batches.get(&attempt.batch).is_some_and(|batch| !batch.data.keeps_outcomes)
     }
 
-    /// Sends the queued reports. Delayed outcomes are included if their attempt has another report or has ended, or if `all` is set and they are due.
+    /// Sends the queued reports. Delayed outcomes are included if their attempt has another report
+    /// or has ended, or if `all` is set and they are due.
     pub(crate) fn flush_reports(&mut self, all: bool, out: &mut Vec<AgentAction>) {
         self.reports.queue_gathered(|id, due_heartbeat| {
             all && due_heartbeat <= self.heartbeats.count() || !self.attempts.contains_key(&id)

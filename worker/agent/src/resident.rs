@@ -67,7 +67,8 @@ impl ResidentValues {
         self.copies.forget_partners();
     }
 
-    /// Whether the cluster still needs values that this worker stores. If so, the worker must not exit after draining.
+    /// Whether the cluster still needs values that this worker stores. If so, the worker must not
+    /// exit after draining.
     pub(crate) fn are_needed(&self) -> bool {
         !self.may_leave && self.store.has_replicas()
     }
@@ -124,7 +125,9 @@ impl Agent {
                 fetcher.record_response(now, worker);
                 match response {
                     FromReplica::Value(value) => self.receive_input(Some(worker), &value, out),
-                    FromReplica::Kept { id, replica } => copies.handle_response(now, worker, id, replica),
+                    FromReplica::Kept { id, replica } => {
+                        copies.handle_response(now, worker, id, replica)
+                    }
                 }
             }
         }
@@ -143,7 +146,8 @@ impl Agent {
                 out.extend(self.requested_values(ids, None).map(FromReplica::Value).map(respond));
             }
             ToReplica::Keep { owner, value } => {
-                // Refuse a value from a newer term: this worker's leader may not know the value's batch, and would order the value to be dropped.
+                // Refuse a value from a newer term: this worker's leader may not know the value's
+                // batch, and would order the value to be dropped.
                 let may_keep =
                     !self.draining.is_active() && value.id.attempt.term <= self.registration.term();
                 let store = &mut self.residents.store;
@@ -165,17 +169,25 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         let ToReplica::Want(ids) = request else { return };
-        out.extend(self.requested_values(ids, Some(&client.owner)).map(|value| AgentAction::SendToClient {
-            client: client.clone(),
-            message: WorkerToClient::Resident(FromReplica::Value(value)),
+        out.extend(self.requested_values(ids, Some(&client.owner)).map(|value| {
+            AgentAction::SendToClient {
+                client: client.clone(),
+                message: WorkerToClient::Resident(FromReplica::Value(value)),
+            }
         }));
     }
 
     pub(crate) fn serve_leader(&self, ids: Vec<ValueId>, out: &mut Vec<AgentAction>) {
-        out.extend(self.requested_values(ids, None).map(FromWorker::Value).map(AgentAction::SendToLeader));
+        out.extend(
+            self.requested_values(ids, None).map(FromWorker::Value).map(AgentAction::SendToLeader),
+        );
     }
 
-    fn requested_values(&self, ids: Vec<ValueId>, owner: Option<&str>) -> impl Iterator<Item = Value> {
+    fn requested_values(
+        &self,
+        ids: Vec<ValueId>,
+        owner: Option<&str>,
+    ) -> impl Iterator<Item = Value> {
         ids.into_iter().map(move |id| Value::new(id, self.residents.store.get_replica(&id, owner)))
     }
 

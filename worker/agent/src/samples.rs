@@ -71,7 +71,8 @@ pub(crate) struct SampledTasks {
     tasks: SortedMap<TaskKey, Instant>,
     call_texts: SortedMap<TaskKey, String>,
     stacks: SortedMap<TaskKey, (Instant, String)>,
-    /// The time of the last sample and the executor's processor time then. `None` if it was running no task.
+    /// The time of the last sample and the executor's processor time then. `None` if it was running
+    /// no task.
     last_sample: Option<(Instant, u64)>,
     /// The time and the processor time at the start of the current interval.
     interval_start: Option<(Instant, u64)>,
@@ -172,7 +173,13 @@ impl Agent {
         out.extend(theirs.map(|(id, _)| AgentAction::CaptureStacks { executor: *id }));
     }
 
-    pub(crate) fn record_stack(&mut self, now: Instant, id: ExecutorId, task: TaskKey, text: String) {
+    pub(crate) fn record_stack(
+        &mut self,
+        now: Instant,
+        id: ExecutorId,
+        task: TaskKey,
+        text: String,
+    ) {
         if let Some(executor) = self.executors.get_mut(&id) {
             executor.task_samples.stacks.insert(task, (now, text));
             self.unreported_usage.next_task_list_at = now;
@@ -209,15 +216,21 @@ impl Agent {
     pub(crate) fn take_measurements(&mut self, now: Instant) -> [Option<Measurement>; 3] {
         let used = core::mem::take(&mut self.unreported_usage.by_function).into_iter();
         let used: Vec<_> = used.map(|((job, function), used)| (job, function, used)).collect();
-        let running =
-            (self.unreported_usage.next_task_list_at <= now).then(|| self.running_tasks(now)).flatten();
+        let running = (self.unreported_usage.next_task_list_at <= now)
+            .then(|| self.running_tasks(now))
+            .flatten();
         if running.is_some() {
             self.unreported_usage.next_task_list_at = now + REPORT_INTERVAL;
         }
-        [self.memory_needs(), (!used.is_empty()).then_some(Measurement::ResourcesUsed(used)), running]
+        [
+            self.memory_needs(),
+            (!used.is_empty()).then_some(Measurement::ResourcesUsed(used)),
+            running,
+        ]
     }
 
-    /// The estimated memory needs of this worker's batches, except for needs that are too small to report.
+    /// The estimated memory needs of this worker's batches, except for needs that are too small to
+    /// report.
     fn memory_needs(&self) -> Option<Measurement> {
         let least = REPORTED_MEMORY_BYTES_MIN.min(self.memory.reserve_bytes());
         // Return early, to avoid looking up thousands of blocked attempts at each heartbeat.

@@ -15,10 +15,12 @@ use super::executors::{Executor, ExecutorKind};
 use super::holdings::{Attempt, Piece};
 use super::{Agent, AgentAction, Load, SpawnParams, gpus};
 
-/// Pieces may queue at one executor until their total expected run time reaches this, which is about the cost of a few messages.
+/// Pieces may queue at one executor until their total expected run time reaches this, which is
+/// about the cost of a few messages.
 const QUEUED_NS_MAX: u64 = 1_000_000;
 
-/// How many executors may stay alive beyond one per slot, so that alternating programs need not restart theirs.
+/// How many executors may stay alive beyond one per slot, so that alternating programs need not
+/// restart theirs.
 pub(crate) const SPARE_EXECUTORS: usize = 4;
 
 /// No piece is given to an executor while more bytes of outcomes than this wait for their commit.
@@ -79,7 +81,8 @@ impl Agent {
             let is_free = |e: &Executor| if custom { e.can_be_stopped() } else { e.is_idle() };
             let idle = self.executors.iter().filter(|(_, e)| is_free(e) && e.kind == kind);
             let idle = idle.min_by_key(|(_, e)| (e.phase.lends_slots(), !e.suspended.is_empty()));
-            // Avoid an executor with blocked tasks if this piece could kill them by a timeout, or if one of them must not run twice, since any task may crash the process.
+            // Avoid an executor with blocked tasks if this piece could kill them by a timeout, or
+            // if one of them must not run twice, since any task may crash the process.
             let may_be_killed = self.has_time_limit(piece);
             let spares = |e: &Executor| {
                 let is_at_risk =
@@ -103,7 +106,8 @@ impl Agent {
         if custom || self.attempts.get(&piece.attempt).is_some_and(|attempt| attempt.runs_alone) {
             return false;
         }
-        // Stop queuing pieces while an executor waits for slots, because an executor with a queued piece never frees its slots.
+        // Stop queuing pieces while an executor waits for slots, because an executor with a queued
+        // piece never frees its slots.
         let slots_are_wanted = self.executors.values().any(Executor::is_awaiting_slots);
         let busy = self.executors.iter().filter(|(_, e)| {
             !e.is_stopping
@@ -153,7 +157,9 @@ impl Agent {
         self.batches.get(&attempt.batch).map(|batch| &batch.data)
     }
 
-    /// Whether only one executor at a time may work on an attempt. This holds if the call limits `n_jobs` or needs resources other than slots, because the leader counts those once per range.
+    /// Whether only one executor at a time may work on an attempt. This holds if the call limits
+    /// `n_jobs` or needs resources other than slots, because the leader counts those once per
+    /// range.
     pub(crate) fn needs_single_executor(&self, attempt: AttemptId) -> bool {
         let batch = self
             .attempts
@@ -172,12 +178,14 @@ impl Agent {
         let policy = &shared.spec.policy;
         let threads = if attempt.runs_alone { 1 } else { attempt.threads };
         let cpus = match policy.prefer {
-            // A threaded executor takes all slots, because `n_jobs` counts threads. This also holds for a task that runs alone because it may have caused a crash.
+            // A threaded executor takes all slots, because `n_jobs` counts threads. This also holds
+            // for a task that runs alone because it may have caused a crash.
             Prefer::Threads => self.config.resources.cpus,
             Prefer::Processes => policy.resources.cpus,
         };
         let mut options = shared.spec.options.for_executors();
-        // Sort the environment variables so that kinds compare equal: nested calls list the same variables in another order.
+        // Sort the environment variables so that kinds compare equal: nested calls list the same
+        // variables in another order.
         options.env.sort_by(|(one, _), (other, _)| one.cmp(other));
         let kind = ExecutorKind {
             program: shared.program.id,
@@ -215,7 +223,8 @@ impl Agent {
         })
     }
 
-    /// The limit on the number of executors. Executors that a blocked task has reserved do not count.
+    /// The limit on the number of executors. Executors that a blocked task has reserved do not
+    /// count.
     pub(crate) const fn executors_max(&self) -> usize {
         self.config.resources.cpus as usize + SPARE_EXECUTORS
     }
@@ -237,10 +246,13 @@ impl Agent {
         let program = shared.program.clone();
         let first_job = shared.job;
         if !self.has_room_for_executors() {
-            // If no executor can be stopped, the limit may be exceeded in two cases: blocked tasks may be waiting for this piece, or a slowly starting executor has lent its slots.
+            // If no executor can be stopped, the limit may be exceeded in two cases: blocked tasks
+            // may be waiting for this piece, or a slowly starting executor has lent its slots.
             let is_in_the_way = |e: &Executor| !e.suspended.is_empty() || e.phase.lends_slots();
             let oldest = self.executors.iter_mut().filter(|(_, e)| e.can_be_stopped());
-            if let Some((id, executor)) = oldest.min_by_key(|(_, executor)| executor.work_changed_at) {
+            if let Some((id, executor)) =
+                oldest.min_by_key(|(_, executor)| executor.work_changed_at)
+            {
                 executor.is_stopping = true;
                 out.push(AgentAction::Stop { executor: *id });
             } else if !self.executors.values().any(is_in_the_way) {

@@ -1,6 +1,8 @@
 //! Executors that are slow to start lend their slots to others.
 //!
-//! An executor's start may spend minutes installing dependencies. The executor keeps its assigned tasks, memory and GPUs meanwhile. Once it has started, it is first in line for slots, and runs its tasks only when it has slots again.
+//! An executor's start may spend minutes installing dependencies. The executor keeps its assigned
+//! tasks, memory and GPUs meanwhile. Once it has started, it is first in line for slots, and runs
+//! its tasks only when it has slots again.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -15,16 +17,20 @@ use super::holdings::Piece;
 use super::schedule::SPARE_EXECUTORS;
 use super::{Agent, AgentAction};
 
-/// How long a starting executor holds its slots. An ordinary start finishes within this time, and needs the slots' cores.
+/// How long a starting executor holds its slots. An ordinary start finishes within this time, and
+/// needs the slots' cores.
 const SLOT_LENDING_DELAY: Duration = Duration::from_millis(500);
 
-/// How long a starting executor holds its slots if another user also has executors here. The delay is longer, because that user's tasks could keep a lent slot for hours.
+/// How long a starting executor holds its slots if another user also has executors here. The delay
+/// is longer, because that user's tasks could keep a lent slot for hours.
 const MULTI_USER_LENDING_DELAY: Duration = Duration::from_secs(3);
 
-/// How long free slots are reserved for an executor that needs several. The limit prevents a deadlock: tasks on the other slots may be polling for a task that needs a reserved slot.
+/// How long free slots are reserved for an executor that needs several. The limit prevents a
+/// deadlock: tasks on the other slots may be polling for a task that needs a reserved slot.
 const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many executors per slot may be starting with work assigned. A few more are allowed, if no other executor of their kind is starting.
+/// How many executors per slot may be starting with work assigned. A few more are allowed, if no
+/// other executor of their kind is starting.
 const STARTS_PER_SLOT: usize = 2;
 
 /// How far an executor's start has come.
@@ -34,7 +40,8 @@ pub(crate) enum Phase {
     Starting(Instant),
     /// The executor is still starting, and has lent its slots.
     StartingSlowly,
-    /// The executor has started, and waits for slots. If a time is given, free slots are reserved for the executor until then.
+    /// The executor has started, and waits for slots. If a time is given, free slots are reserved
+    /// for the executor until then.
     AwaitingSlots(Option<Instant>),
     /// The executor runs the tasks that it is given.
     Ready,
@@ -94,13 +101,20 @@ impl Agent {
                     executor.phase = Phase::StartingSlowly;
                     self.free.cpus += core::mem::take(&mut executor.allocated.cpus);
                 }
-                Phase::AwaitingSlots(Some(until)) if until <= now => executor.phase = Phase::AwaitingSlots(None),
-                Phase::Starting(_) | Phase::StartingSlowly | Phase::AwaitingSlots(_) | Phase::Ready => {}
+                Phase::AwaitingSlots(Some(until)) if until <= now => {
+                    executor.phase = Phase::AwaitingSlots(None)
+                }
+                Phase::Starting(_)
+                | Phase::StartingSlowly
+                | Phase::AwaitingSlots(_)
+                | Phase::Ready => {}
             }
         }
         loop {
-            let mut parked =
-                self.executors.iter_mut().filter(|(_, executor_state)| executor_state.is_awaiting_slots());
+            let mut parked = self
+                .executors
+                .iter_mut()
+                .filter(|(_, executor_state)| executor_state.is_awaiting_slots());
             let fits =
                 parked.find(|(_, executor_state)| executor_state.lent_slots() <= self.free.cpus);
             let Some((&id, executor)) = fits else { return };
@@ -121,10 +135,13 @@ impl Agent {
 
     /// Whether free slots are kept for an executor that has started.
     pub(crate) fn is_reserving_slots(&self) -> bool {
-        self.executors.values().any(|executor| matches!(executor.phase, Phase::AwaitingSlots(Some(_))))
+        self.executors
+            .values()
+            .any(|executor| matches!(executor.phase, Phase::AwaitingSlots(Some(_))))
     }
 
-    /// Whether another executor of `kind` may start. It may not use slots that starting executors of the same kind have lent.
+    /// Whether another executor of `kind` may start. It may not use slots that starting executors
+    /// of the same kind have lent.
     pub(crate) fn may_start(&self, kind: &ExecutorKind, need: &Resources) -> bool {
         let unready = || self.executors.values().filter(|one| !one.is_ready() && one.is_busy());
         let alike = || unready().filter(|one| one.kind == *kind);
@@ -133,7 +150,8 @@ impl Agent {
             && unready().count() < STARTS_PER_SLOT * self.config.resources.cpus as usize + spare
     }
 
-    /// The attempts that wait only for their program to be fetched, or for a slow executor to start.
+    /// The attempts that wait only for their program to be fetched, or for a slow executor to
+    /// start.
     pub(crate) fn starting_attempts(&self) -> Vec<AttemptId> {
         let slow =
             || self.executors.values().filter(|executor| executor.phase == Phase::StartingSlowly);

@@ -40,7 +40,8 @@ impl SuspendedTasks {
     /// Adds outcomes to those that a task waits for.
     pub(crate) fn add_awaited(&mut self, task: TaskKey, on: &[Awaited], since: Instant) {
         self.by_outcome.extend(on.iter().map(|awaited| (*awaited, task)));
-        let wait = self.tasks.entry(task).or_insert_with(|| Wait { awaited: SortedSet::new(), since });
+        let wait =
+            self.tasks.entry(task).or_insert_with(|| Wait { awaited: SortedSet::new(), since });
         wait.awaited.extend(on.iter().copied());
     }
 
@@ -110,7 +111,10 @@ impl SuspendedTasks {
     }
 
     /// The blocked tasks of an attempt.
-    pub(crate) fn tasks_of_attempt(&self, attempt: AttemptId) -> impl Iterator<Item = (u32, &Wait)> {
+    pub(crate) fn tasks_of_attempt(
+        &self,
+        attempt: AttemptId,
+    ) -> impl Iterator<Item = (u32, &Wait)> {
         let theirs = self.tasks.range((attempt, 0)..=(attempt, u32::MAX));
         theirs.map(|((_, index), wait)| (*index, wait))
     }

@@ -68,7 +68,11 @@ fn reports(actions: Vec<AgentAction>) -> Vec<Vec<RangeReport>> {
         codec::encode(&message, &mut head).unwrap();
         Header::new(FromWorker::KIND, head.len(), bulk).unwrap();
         let FromWorker::Report { ranges, .. } = message else { unreachable!() };
-        assert!(ranges.len() == 1 || bulk <= BUNDLE_BYTES_MAX, "{} ends, {bulk} bytes", ranges.len());
+        assert!(
+            ranges.len() == 1 || bulk <= BUNDLE_BYTES_MAX,
+            "{} ends, {bulk} bytes",
+            ranges.len()
+        );
         ranges
     })
     .collect()

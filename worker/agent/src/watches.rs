@@ -16,7 +16,8 @@ use super::{Agent, AgentAction};
 /// The most watches that are resent per heartbeat and executor. They take 5 KiB.
 const RESENT_WATCHES_MAX: usize = 256;
 
-/// A poll is resent after this many heartbeats without a response. The delay is short, because the polling task waits meanwhile.
+/// A poll is resent after this many heartbeats without a response. The delay is short, because the
+/// polling task waits meanwhile.
 const RESEND_HEARTBEATS: u64 = 2;
 
 impl Agent {

@@ -2,7 +2,8 @@
 //! delivers the outcomes.
 //!
 //! * [`caller`] accepts the calls; `children` handles the calls of a `Parallel`.
-//! * `outcomes` delivers an outcome to a waiting task; `prefetch` requests the outcomes that the task will probably want next.
+//! * `outcomes` delivers an outcome to a waiting task; `prefetch` requests the outcomes that the
+//!   task will probably want next.
 
 mod children;
 mod outcomes;
@@ -27,14 +28,16 @@ use crate::tasks::{self, CallBatch, TaskCallError};
 use children::ChildCalls;
 pub use outcomes::{park, poll_outcome, when_done};
 
-/// How long a task gives up its slot at a time, while it polls for an outcome or has too many unfinished calls.
+/// How long a task gives up its slot at a time, while it polls for an outcome or has too many
+/// unfinished calls.
 const YIELD_TIME: Duration = Duration::from_millis(50);
 
 /// Submits the calls of tasks through this executor's worker.
 #[derive(Debug)]
 struct WorkerCaller;
 
-/// Returns the `Caller` through which this executor's tasks make calls. Each call belongs to the task that runs on the calling thread.
+/// Returns the `Caller` through which this executor's tasks make calls. Each call belongs to the
+/// task that runs on the calling thread.
 pub fn caller() -> Arc<dyn Caller> {
     static WORKER: LazyLock<Arc<dyn Caller>> = LazyLock::new(|| Arc::new(WorkerCaller));
     Arc::clone(&WORKER)
@@ -45,7 +48,8 @@ impl Caller for WorkerCaller {
         Arc::new(ChildCalls::new(inbox))
     }
 
-    /// Each call gets its own batch, so that a retried task can find its earlier call by the batch's id.
+    /// Each call gets its own batch, so that a retried task can find its earlier call by the
+    /// batch's id.
     fn submit(
         self: Arc<Self>,
         call: Submission<'_>,
@@ -69,7 +73,9 @@ impl Caller for WorkerCaller {
     }
 }
 
-/// Blocks this thread's task while too many of its calls are unfinished. Some calls may never finish, so the task checks them in groups and waits only briefly for each group. The calls are not reported as its dependencies.
+/// Blocks this thread's task while too many of its calls are unfinished. Some calls may never
+/// finish, so the task checks them in groups and waits only briefly for each group. The calls are
+/// not reported as its dependencies.
 fn throttle_calls() -> Result<(), TaskCallError> {
     loop {
         let promises =

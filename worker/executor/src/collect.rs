@@ -1,6 +1,10 @@
 //! Buffers outcomes and sends them to the worker.
 //!
-//! A *load* is a range of tasks given to this executor. Outcomes are sent when no further load is waiting, when [`FLUSH_BYTES`] have accumulated, and at the end of a load if the oldest outcome has waited for [`HOLD_TIME`]. Otherwise a flush thread sends them as their [`Urgency`] demands, even while a task runs for hours. That thread is woken only when outcomes stay buffered while other tasks run, so a single task never pays for it.
+//! A *load* is a range of tasks given to this executor. Outcomes are sent when no further load is
+//! waiting, when [`FLUSH_BYTES`] have accumulated, and at the end of a load if the oldest outcome
+//! has waited for [`HOLD_TIME`]. Otherwise a flush thread sends them as their [`Urgency`] demands,
+//! even while a task runs for hours. That thread is woken only when outcomes stay buffered while
+//! other tasks run, so a single task never pays for it.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,10 +24,12 @@ use crate::link::Writer;
 use crate::watch;
 use crate::workspace::LookupLists;
 
-/// The number of buffered bytes that triggers a send. It amortizes the cost of a frame, and is a quarter of a control connection's flow-control window.
+/// The number of buffered bytes that triggers a send. It amortizes the cost of a frame, and is a
+/// quarter of a control connection's flow-control window.
 const FLUSH_BYTES: usize = 256 << 10;
 
-/// How long a finished load's outcomes may be held to share a message with the next load's. This is twice the time that a send takes.
+/// How long a finished load's outcomes may be held to share a message with the next load's. This is
+/// twice the time that a send takes.
 const HOLD_TIME: Duration = Duration::from_micros(100);
 
 /// How long an outcome may stay buffered before it is sent.
@@ -83,12 +89,14 @@ struct SharedState(Mutex<State>);
 
 struct State {
     writer: Writer,
-    /// The running loads, in order. There are several only if the executor runs tasks on several threads.
+    /// The running loads, in order. There are several only if the executor runs tasks on several
+    /// threads.
     loads: Vec<LoadOutcomes>,
     /// Outcomes that are ready to be sent.
     ready: Vec<Outcomes>,
     ready_bytes: usize,
-    /// The files and environment variables that tasks have tried to access. They are sent before the next message, so that a warning about them precedes the result.
+    /// The files and environment variables that tasks have tried to access. They are sent before
+    /// the next message, so that a warning about them precedes the result.
     lookups: LookupLists,
     /// When the oldest entry of `ready` was added.
     ready_since: Option<Instant>,
@@ -166,7 +174,8 @@ impl OutcomeCollector {
         }
     }
 
-    /// Restarts the clock of load `sequence` when a thread starts to run it, so that its time in the queue does not count.
+    /// Restarts the clock of load `sequence` when a thread starts to run it, so that its time in
+    /// the queue does not count.
     pub(super) fn restart_clock(&self, sequence: u32) {
         let mut state = self.shared.lock();
         for load in state.loads.iter_mut().filter(|load| load.sequence == sequence) {
@@ -197,10 +206,14 @@ impl OutcomeCollector {
         if !executions.is_empty() {
             load.add_dependencies(index, &executions);
         }
-        // If tasks are slow, no further outcome would arrive before the flush is due, so send this outcome at once.
-        let is_slow =
-            state.pending_flush.is_none() && index + 1 < load.task_count && load.has_run_for(urgency.max_delay());
-        if urgency == Urgency::AtOnce || is_slow || load.closed_part_bytes + load.builder.estimated_bytes() >= FLUSH_BYTES
+        // If tasks are slow, no further outcome would arrive before the flush is due, so send this
+        // outcome at once.
+        let is_slow = state.pending_flush.is_none()
+            && index + 1 < load.task_count
+            && load.has_run_for(urgency.max_delay());
+        if urgency == Urgency::AtOnce
+            || is_slow
+            || load.closed_part_bytes + load.builder.estimated_bytes() >= FLUSH_BYTES
         {
             let part = load.take(false);
             state.push_ready(part);
@@ -210,7 +223,8 @@ impl OutcomeCollector {
         }
     }
 
-    /// Records the files and environment variables that a task has tried to access. The task's outcome must be pushed next.
+    /// Records the files and environment variables that a task has tried to access. The task's
+    /// outcome must be pushed next.
     pub(super) fn push_lookups(&self, task: StartedTaskRef, lookups: &[Lookup]) {
         self.shared.lock().lookups.add(task, lookups);
     }
@@ -304,7 +318,8 @@ impl State {
         self.write(message);
     }
 
-    /// Writes `message` to the worker. A failed write means that the worker is gone, and ends this process.
+    /// Writes `message` to the worker. A failed write means that the worker is gone, and ends this
+    /// process.
     fn write(&mut self, message: FromExecutor) {
         for mut message in std::iter::from_fn(|| self.lookups.take()).chain([message]) {
             if self.writer.write(&mut message).is_err() {
@@ -366,7 +381,8 @@ impl LoadOutcomes {
         }
     }
 
-    /// The run time of the current task so far. It is known only if there is one task thread and `builder` is empty.
+    /// The run time of the current task so far. It is known only if there is one task thread and
+    /// `builder` is empty.
     fn current_task_us(&self) -> Option<u64> {
         match self.clock {
             Clock::Since(before) if self.builder_range.is_empty() => {
@@ -376,7 +392,8 @@ impl LoadOutcomes {
         }
     }
 
-    /// Whether the tasks in `builder` have run for `time`. Always `false` with several task threads.
+    /// Whether the tasks in `builder` have run for `time`. Always `false` with several task
+    /// threads.
     fn has_run_for(&self, time: Duration) -> bool {
         matches!(self.clock, Clock::Since(before) if before.elapsed() >= time)
     }
@@ -395,7 +412,10 @@ impl LoadOutcomes {
             }
             Clock::Sum(sum) => std::mem::take(sum),
         };
-        let range = TaskRange::new(self.first_task + self.builder_range.start, self.first_task + self.builder_range.end);
+        let range = TaskRange::new(
+            self.first_task + self.builder_range.start,
+            self.first_task + self.builder_range.end,
+        );
         let dependencies = std::mem::take(&mut self.dependencies);
         self.parts.push(OutcomePart { range, segment: segment.into(), run_us, dependencies });
         self.builder_range.start = self.builder_range.end;
@@ -411,8 +431,15 @@ impl LoadOutcomes {
 }
 
 /// Builds a dependency of task `dependent_index` on each execution that its result refers to.
-fn dependencies(dependent_index: u32, executions: &[TaskId]) -> impl Iterator<Item = Dependency> + '_ {
-    executions.iter().map(move |on| Dependency { dependent_index, target: *on, kind: DependencyKind::Handle })
+fn dependencies(
+    dependent_index: u32,
+    executions: &[TaskId],
+) -> impl Iterator<Item = Dependency> + '_ {
+    executions.iter().map(move |on| Dependency {
+        dependent_index,
+        target: *on,
+        kind: DependencyKind::Handle,
+    })
 }
 
 /// Sorts `parts` and merges adjacent ones.
@@ -489,7 +516,8 @@ mod tests {
         let [OutcomePart { range, segment, run_us, .. }] = &parts[..] else { panic!("{parts:?}") };
         assert_eq!((*range, *run_us), (TaskRange::new(2, 5), 3));
         let segment = Segment::parse(segment.bytes.clone()).unwrap();
-        let all: Vec<_> = (0..3).map(|row| (segment.tag_and_value(row), segment.result_refs(row))).collect();
+        let all: Vec<_> =
+            (0..3).map(|row| (segment.tag_and_value(row), segment.result_refs(row))).collect();
         let value = |string: &'static [u8]| Some((0, string));
         assert_eq!(
             all,

@@ -1,6 +1,8 @@
-//! Gives tasks the calling program's working directory, locale, time zone and log level, and the environment variables that it has set.
+//! Gives tasks the calling program's working directory, locale, time zone and log level, and the
+//! environment variables that it has set.
 //!
-//! These settings are passed as environment variables. Executors of an embedded cluster get a snapshot of the program's whole environment instead; see [`SnapshotId`].
+//! These settings are passed as environment variables. Executors of an embedded cluster get a
+//! snapshot of the program's whole environment instead; see [`SnapshotId`].
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -9,7 +11,8 @@ use std::path::{self, Path, PathBuf};
 use std::sync::{LazyLock, Once};
 
 use allhands_common::options::environment::{
-    SUBPROCESS_LIBRARY_PATH, WORKING_DIRECTORY, WORKING_DIRECTORY_HEX, DIRECTORY_FINGERPRINT, LIBRARY_PATH,
+    DIRECTORY_FINGERPRINT, LIBRARY_PATH, SUBPROCESS_LIBRARY_PATH, WORKING_DIRECTORY,
+    WORKING_DIRECTORY_HEX,
 };
 use allhands_common::options::variables::{
     FILES_TREE, LIBRARIES_TREE, tree_libraries_variable, tree_root_variable,
@@ -32,7 +35,8 @@ const STACK_VARIABLE: &str = "ALLHANDS_STACK";
 /// The stack size in bytes if `ulimit -s` is unlimited. Only the part that is used takes memory.
 const UNLIMITED_STACK_BYTES: usize = 64 << 20;
 
-/// Environment variables that are always forwarded from the program. Others may hold secrets, so they are forwarded only if the program sets or lists them.
+/// Environment variables that are always forwarded from the program. Others may hold secrets, so
+/// they are forwarded only if the program sets or lists them.
 const FORWARDED_VARIABLES: [&str; 17] = [
     "LANG",
     "LANGUAGE",
@@ -54,7 +58,8 @@ const FORWARDED_VARIABLES: [&str; 17] = [
 ];
 
 /// The time zone of this machine, such as `Europe/Berlin`.
-static TIME_ZONE: LazyLock<Option<String>> = LazyLock::new(|| time_zone_of(Path::new("/etc/localtime")));
+static TIME_ZONE: LazyLock<Option<String>> =
+    LazyLock::new(|| time_zone_of(Path::new("/etc/localtime")));
 
 /// `LD_LIBRARY_PATH` as the dynamic loader saw it when the process started, with absolute paths.
 static INITIAL_LIBRARY_PATH: LazyLock<Option<String>> = LazyLock::new(|| {
@@ -75,7 +80,8 @@ fn time_zone_of(link: &Path) -> Option<String> {
     Some(file.to_str()?.split_once("zoneinfo/")?.1.to_owned())
 }
 
-/// The stack size of a task thread, in bytes. It is at least that of the program's main thread, so that a recursion that works in `main` works in a task.
+/// The stack size of a task thread, in bytes. It is at least that of the program's main thread, so
+/// that a recursion that works in `main` works in a task.
 pub(crate) fn stack_bytes() -> usize {
     let setting =
         [STACK_VARIABLE, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
@@ -111,7 +117,10 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
         all.push((STACK_VARIABLE, MAIN_STACK_BYTES.to_string()));
         all.extend(command_line::environment_variable());
     } else {
-        all.extend(SnapshotId::capture().map(|now| (env_snapshot::SNAPSHOT_ID_VARIABLE, now.to_env_value())));
+        all.extend(
+            SnapshotId::capture()
+                .map(|now| (env_snapshot::SNAPSHOT_ID_VARIABLE, now.to_env_value())),
+        );
     }
     let all = all.into_iter().map(|(name, value)| (name.to_owned(), value));
     // An interpreter sends its changed variables with each call instead.
@@ -119,7 +128,8 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
     all.chain(assigned.into_iter().flatten()).collect()
 }
 
-/// The environment variables that the program has set itself. Those that are not UTF-8 are skipped, with a warning.
+/// The environment variables that the program has set itself. Those that are not UTF-8 are skipped,
+/// with a warning.
 fn assigned_variables() -> impl Iterator<Item = (String, String)> {
     static WARNED: Once = Once::new();
     variables::assigned().into_iter().filter_map(|(name, value)| {
@@ -159,11 +169,14 @@ fn max_log_level() -> LevelFilter {
 
 /// The working directory of the program that this executor serves, if that is on another machine.
 pub(crate) fn program_directory() -> Option<PathBuf> {
-    let in_hex = || hex::decode(&std::env::var(WORKING_DIRECTORY_HEX).ok()?).map(OsString::from_vec);
+    let in_hex =
+        || hex::decode(&std::env::var(WORKING_DIRECTORY_HEX).ok()?).map(OsString::from_vec);
     std::env::var_os(WORKING_DIRECTORY).or_else(in_hex).map(PathBuf::from)
 }
 
-/// Removes the program's copies of system libraries from `LD_LIBRARY_PATH`, so that commands started by tasks use the worker's libraries. This process is unaffected, because its loader has already read the path.
+/// Removes the program's copies of system libraries from `LD_LIBRARY_PATH`, so that commands
+/// started by tasks use the worker's libraries. This process is unaffected, because its loader has
+/// already read the path.
 fn hide_shipped_libraries() {
     let variable = |name: &str| std::env::var(name).ok();
     let ours = variable(&tree_libraries_variable(LIBRARIES_TREE)).filter(|ours| !ours.is_empty());

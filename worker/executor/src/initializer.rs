@@ -1,11 +1,14 @@
 //! Runs the function that prepares a process for the tasks of a `Parallel`.
 //!
-//! The initializer's call is encoded in an environment variable of the batch. So a worker of any release keeps tasks with different initializers in different processes, and nested calls inherit the initializer.
+//! The initializer's call is encoded in an environment variable of the batch. So a worker of any
+//! release keeps tasks with different initializers in different processes, and nested calls inherit
+//! the initializer.
 //!
 //! ```text
 //! scope | module | offset | arguments | label        with spaces between them
 //! ```
-//! The scope only serves to give calls with different scopes different processes. The arguments are a one-row segment in hexadecimal, or `@` and a reference to the blob that holds that segment.
+//! The scope only serves to give calls with different scopes different processes. The arguments are
+//! a one-row segment in hexadecimal, or `@` and a reference to the blob that holds that segment.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -39,7 +42,8 @@ pub enum Arguments<'a> {
     Stored(BlobRef),
 }
 
-/// Builds the environment variable that makes executors call the function `name`, which is shown as `label`. `scope` must contain no space.
+/// Builds the environment variable that makes executors call the function `name`, which is shown as
+/// `label`. `scope` must contain no space.
 pub fn encode_variable(
     scope: &str,
     name: FunctionName,
@@ -50,10 +54,14 @@ pub fn encode_variable(
         Arguments::Inline(segment) => hex::encode(segment),
         Arguments::Stored(blob) => format!("@{}", hex::encode(&blob.to_bytes())),
     };
-    (INITIALIZER_VARIABLE.into(), format!("{scope} {} {} {arguments} {label}", name.module, name.offset))
+    (
+        INITIALIZER_VARIABLE.into(),
+        format!("{scope} {} {} {arguments} {label}", name.module, name.offset),
+    )
 }
 
-/// Whether a task's calls inherit this environment variable. Calls made by an initializer do not inherit the initializer, because they would wait for it to finish.
+/// Whether a task's calls inherit this environment variable. Calls made by an initializer do not
+/// inherit the initializer, because they would wait for it to finish.
 pub(crate) fn is_inherited(variable: &str) -> bool {
     variable != INITIALIZER_VARIABLE || !IS_RUNNING.load(Ordering::SeqCst)
 }
@@ -93,12 +101,15 @@ fn call(module: &str, offset: &str, arguments: &str) -> Result<(), String> {
             self.0.mapped_bytes()
         }
     }
-    let damaged = || format!("the variable {INITIALIZER_VARIABLE} is damaged: leave it to allhands");
+    let damaged =
+        || format!("the variable {INITIALIZER_VARIABLE} is damaged: leave it to allhands");
     let (module, offset) = module.parse().ok().zip(offset.parse().ok()).ok_or_else(damaged)?;
     let function = program::find(FunctionName { module, offset })?.entry_point();
     let bytes = hex::decode(arguments.trim_start_matches('@')).ok_or_else(damaged)?;
     let bytes = match arguments.starts_with('@') {
-        true => Bytes::from_owner(Mapped(mapping::map_encoded_reference(&bytes).map_err(cause_text)?)),
+        true => {
+            Bytes::from_owner(Mapped(mapping::map_encoded_reference(&bytes).map_err(cause_text)?))
+        }
         false => bytes.into(),
     };
     let segment = Segment::parse(bytes).map_err(|_| damaged())?;

@@ -26,13 +26,15 @@ pub fn record(text: impl FnOnce() -> String) {
     }
 }
 
-/// Sets the text for the error that the running task is about to return. It overrides the text from [`record`].
+/// Sets the text for the error that the running task is about to return. It overrides the text from
+/// [`record`].
 pub fn record_verbatim(text: String) {
     ERROR_TEXT.set(text);
     IS_SET_BY_TASK.set(true);
 }
 
-/// Records which call has failed in a task that bundles several. `text` is shown instead of the task's own function and arguments.
+/// Records which call has failed in a task that bundles several. `text` is shown instead of the
+/// task's own function and arguments.
 pub fn note_failed_call(text: &str) {
     // The call must fit on the first line of the failure's description.
     FAILED_CALL.set(Some(text.replace('\n', " ")));

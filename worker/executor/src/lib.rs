@@ -15,13 +15,15 @@
 //!   `last_error` holds the text of a task's error.
 //! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and
 //!   sockets of all `async` tasks.
-//! * `stacks` gives the worker the stack traces of tasks. `subprocesses` notices that the kernel may have killed a task's child process.
+//! * `stacks` gives the worker the stack traces of tasks. `subprocesses` notices that the kernel
+//!   may have killed a task's child process.
 //! * `initializer` runs the program's function that prepares the process.
 //! * `environment` gives the process the directory, locale and log level of the calling program.
 //!   [`workspace`] manages the files of tasks on a worker that lacks that directory. `stdout`
 //!   flushes what they have printed.
 //!
-//! If an executor crashes, its unsent results are lost unless they were written to a spool file. The worker reads from the cell, their shared memory, which tasks the executor had started.
+//! If an executor crashes, its unsent results are lost unless they were written to a spool file.
+//! The worker reads from the cell, their shared memory, which tasks the executor had started.
 
 pub mod calls;
 mod collect;
@@ -55,7 +57,8 @@ use rustix::process::{Pid, Resource, Rlimit, Signal};
 use program::Program;
 use run::threads;
 
-/// The exit code of a process that was started as an executor, but used the cluster before calling `init()`.
+/// The exit code of a process that was started as an executor, but used the cluster before calling
+/// `init()`.
 const EXIT_NOT_INITIALIZED: i32 = 70;
 
 static IS_EXECUTOR: AtomicBool = AtomicBool::new(false);
@@ -75,7 +78,9 @@ pub fn enter_on_this_thread(program: &'static dyn Program) -> bool {
     enter(program, threads::run_on_this_thread)
 }
 
-/// Lets an interpreter write the stack traces of its tasks, instead of native ones. Call this before becoming an executor. Returns the file to write to, and the signals that request a trace. The interpreter's signal handlers must call the handlers that they replace.
+/// Lets an interpreter write the stack traces of its tasks, instead of native ones. Call this
+/// before becoming an executor. Returns the file to write to, and the signals that request a trace.
+/// The interpreter's signal handlers must call the handlers that they replace.
 pub fn leave_stacks_to_interpreter() -> Option<(RawFd, [i32; 2])> {
     Some((
         stacks::serve_requests(&parent_worker()?.1, None)?,
@@ -131,7 +136,8 @@ pub fn is_executor() -> bool {
     IS_EXECUTOR.load(Ordering::Relaxed)
 }
 
-/// Exits if this process was started as an executor, but uses the cluster API without having called `init()`. That means that the program's `main` is running a second time.
+/// Exits if this process was started as an executor, but uses the cluster API without having called
+/// `init()`. That means that the program's `main` is running a second time.
 pub fn exit_if_uninitialized_executor() {
     if !is_executor() && parent_worker().is_some() {
         exit_with(

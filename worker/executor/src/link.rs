@@ -26,7 +26,8 @@ const READ_BYTES: usize = 16 << 10;
 /// buffer.
 const COPIED_BYTES_MAX: usize = 1 << 10;
 
-/// The size of the socket's send buffer, which holds a few flushes of large outcomes. With the default size, each such flush would stall the tasks until the worker had read it.
+/// The size of the socket's send buffer, which holds a few flushes of large outcomes. With the
+/// default size, each such flush would stall the tasks until the worker had read it.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
 
 /// A connection to the worker, after the handshake.

@@ -1,7 +1,11 @@
 //! Runs the future of an `async` task to completion on the task's thread. Used for futures not
 //! known to be `Send`.
 //!
-//! The future of a `delayed` call need not be `Send`, because the compiler could not infer that bound for a recursive `async fn`. So each thread has its own current-thread runtime with a local set. A thread that is already inside a runtime, as with `n_jobs(1)` in an `async main`, may not enter a second one. Such a thread polls the future and parks in between, while a background thread drives the timers and sockets.
+//! The future of a `delayed` call need not be `Send`, because the compiler could not infer that
+//! bound for a recursive `async fn`. So each thread has its own current-thread runtime with a local
+//! set. A thread that is already inside a runtime, as with `n_jobs(1)` in an `async main`, may not
+//! enter a second one. Such a thread polls the future and parks in between, while a background
+//! thread drives the timers and sockets.
 
 use std::future::Future;
 use std::pin::pin;

@@ -1,6 +1,8 @@
 //! Catches panics of tasks, with their message, location and backtrace.
 //!
-//! Only the panic hook sees the location, so the hook stores it in a thread-local. Outside of tasks, the previous hook is called. A panic that cannot unwind, as under `panic = "abort"`, is printed as the fatal error of the process, which the task's error quotes.
+//! Only the panic hook sees the location, so the hook stores it in a thread-local. Outside of
+//! tasks, the previous hook is called. A panic that cannot unwind, as under `panic = "abort"`, is
+//! printed as the fatal error of the process, which the task's error quotes.
 
 use std::any::Any;
 use std::backtrace::Backtrace;
@@ -40,7 +42,8 @@ pub fn install() {
     INSTALLED.call_once(|| {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            // Record the message for every thread of an executor, because a backtrace may push it out of the tail of stderr that the task's error quotes.
+            // Record the message for every thread of an executor, because a backtrace may push it
+            // out of the tail of stderr that the task's error quotes.
             if IN_TASK.get() || crate::is_executor() {
                 abort_message::record(&summary(info), STDERR_TAIL_BYTES_MAX);
             }

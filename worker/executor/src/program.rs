@@ -58,7 +58,8 @@ pub type CallFuture = Pin<Box<dyn Future<Output = (CallStatus, Vec<u8>)> + Send>
 pub enum CallStatus {
     /// `out` holds the result.
     Done,
-    /// [`store_pieces`](crate::store_pieces) has put the result in the worker's blob store; `out` holds a reference to the blob.
+    /// [`store_pieces`](crate::store_pieces) has put the result in the worker's blob store; `out`
+    /// holds a reference to the blob.
     Stored,
     /// The function returned `Err`; `out` holds the whole `Result`.
     Failed,
@@ -113,7 +114,8 @@ pub trait Callable: fmt::Debug + Sync {
     /// The constructor of the function's future, if that future may move between threads.
     fn future_constructor(&'static self) -> Option<FutureConstructor>;
 
-    /// Formats a call's arguments for display, in parentheses. `stand_ins` has a bit set for each argument that is only a reference to a blob or to other tasks' results.
+    /// Formats a call's arguments for display, in parentheses. `stand_ins` has a bit set for each
+    /// argument that is only a reference to a blob or to other tasks' results.
     fn format_arguments(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String;
 }
 

@@ -11,7 +11,8 @@ use rustix::process::Pid;
 
 use crate::panics;
 
-/// Installs the signal handlers that write stack traces for the worker at `socket`. Returns the trace file, or `None` if it cannot be opened.
+/// Installs the signal handlers that write stack traces for the worker at `socket`. Returns the
+/// trace file, or `None` if it cannot be opened.
 pub(crate) fn serve_requests(socket: &Path, describe: Option<FormatStack>) -> Option<RawFd> {
     Some(stack::install_handlers(
         File::options().append(true).open(stack::dump_path(socket)).ok()?,

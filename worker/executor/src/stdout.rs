@@ -1,4 +1,5 @@
-//! Flushes the unfinished line that a Rust task may have left in the buffer of stdout. A flush at exit would come too late, because the program does not wait for executors to exit.
+//! Flushes the unfinished line that a Rust task may have left in the buffer of stdout. A flush at
+//! exit would come too late, because the program does not wait for executors to exit.
 //!
 //! A dedicated thread flushes, because another thread may hold std's lock for ever.
 

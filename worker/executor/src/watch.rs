@@ -30,11 +30,13 @@ static WORKER_STATUS_FILE: OnceLock<Option<File>> = OnceLock::new();
 /// Whether the worker is known to be in good health. Ends this process if a signal is killing the
 /// worker.
 ///
-/// A large worker process dies slowly. Tasks can see its children die and its sockets close while it still exists.
+/// A large worker process dies slowly. Tasks can see its children die and its sockets close while
+/// it still exists.
 pub(super) fn is_worker_alive() -> bool {
     let open = || proc::open_status_file(WORKER_PID.get()?.as_raw_pid());
     let mut status = [0; 8 << 10];
-    let read = WORKER_STATUS_FILE.get_or_init(open).as_ref().map(|file| file.read_at(&mut status, 0));
+    let read =
+        WORKER_STATUS_FILE.get_or_init(open).as_ref().map(|file| file.read_at(&mut status, 0));
     let status = String::from_utf8_lossy(&status[..read.and_then(Result::ok).unwrap_or(0)]);
     if is_being_killed(&status) {
         kill_process_group();

@@ -1,11 +1,14 @@
-//! Manages the files of tasks that run on a different machine from their program. If the worker cannot see the program's directory, the tasks run in a private directory, the *workspace*.
+//! Manages the files of tasks that run on a different machine from their program. If the worker
+//! cannot see the program's directory, the tasks run in a private directory, the *workspace*.
 //!
-//! * `outputs` collects what a task has written to the program's declared output paths, and attaches it to the task's outcome.
+//! * `outputs` collects what a task has written to the program's declared output paths, and
+//!   attaches it to the task's outcome.
 //! * `strays` finds files that tasks have left elsewhere, and `lookups` finds files that they have
 //!   searched for without success. Both become warnings in the program. `budget` limits how many
 //!   lookups are sent, and `lists` joins them.
 //!
-//! Paths here are as the program sees them. Each file is stored at that path below the workspace's root. If the worker can use a mount namespace, the file also appears at the path itself.
+//! Paths here are as the program sees them. Each file is stored at that path below the workspace's
+//! root. If the worker can use a mount namespace, the file also appears at the path itself.
 
 mod budget;
 mod lists;
@@ -27,8 +30,8 @@ use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::environment::{
-    RELOCATION_REASON, MOUNT_SETUP_DIRECTORY, WORKSPACE, COPIED_FILES_LIST, WORKER_FILES_LIST, PRIVATE_DIRECTORIES_LIST,
-    WORKSPACE_ROOT,
+    COPIED_FILES_LIST, MOUNT_SETUP_DIRECTORY, PRIVATE_DIRECTORIES_LIST, RELOCATION_REASON,
+    WORKER_FILES_LIST, WORKSPACE, WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, OUTPUT_PATHS, tree_copy_variable};
 use allhands_common::wire::executor::StartedTaskRef;
@@ -83,12 +86,14 @@ pub(crate) struct Warning {
     text: String,
 }
 
-/// Mounts the program's files at their original paths. Only an executor that was forked from a template process calls this; other executors get their mounts before they are executed.
+/// Mounts the program's files at their original paths. Only an executor that was forked from a
+/// template process calls this; other executors get their mounts before they are executed.
 ///
 /// # Errors
 /// The same as those of [`view::enter`].
 pub fn enter_view() -> io::Result<()> {
-    std::env::var_os(MOUNT_SETUP_DIRECTORY).map_or(Ok(()), |directory| view::enter(directory.as_ref()))
+    std::env::var_os(MOUNT_SETUP_DIRECTORY)
+        .map_or(Ok(()), |directory| view::enter(directory.as_ref()))
 }
 
 /// Opens the workspace of this executor, if it is on a real cluster.
@@ -96,7 +101,9 @@ pub fn enter_view() -> io::Result<()> {
 /// # Errors
 /// The workspace's lists of paths or its outputs cannot be read.
 pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
-    let Some(program_directory) = environment::program_directory().filter(|_| environment::is_remote()) else {
+    let Some(program_directory) =
+        environment::program_directory().filter(|_| environment::is_remote())
+    else {
         return Ok(());
     };
     let outputs = hex::decode_paths(&std::env::var(OUTPUT_PATHS).unwrap_or_default());
@@ -124,7 +131,8 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let outputs = (!layout.outputs.is_empty()).then(|| OutputTracker::new(&layout).map(Mutex::new));
     let outputs = outputs.transpose()?;
     let stray_scanner = Mutex::new(StrayScanner::new(&layout, private));
-    let lookups = LookupRecorder::new(&layout, owners.collect(), program.interpreter_directories())?;
+    let lookups =
+        LookupRecorder::new(&layout, owners.collect(), program.interpreter_directories())?;
     let workspace = CURRENT.get_or_init(|| Workspace { layout, outputs, stray_scanner, lookups });
     if !observe::start(observe_call, workspace.layout.root.is_some()) {
         workspace.lookups.note_unobservable(&workspace.layout, "the program is linked statically");
@@ -160,7 +168,8 @@ pub fn note_file_check(path: &Path) {
     (!path.contains(&0)).then(|| observe_call(Call::Reads(path)));
 }
 
-/// Called by an interpreter when a task searches for a glob pattern. A relative pattern starts in `directory`.
+/// Called by an interpreter when a task searches for a glob pattern. A relative pattern starts in
+/// `directory`.
 pub fn note_pattern(directory: &Path, pattern: &Path) {
     if let Some(workspace) = current() {
         workspace.lookups.note_pattern(&workspace.layout, directory, pattern);
@@ -184,14 +193,17 @@ pub fn add_module(path: &Path, text: &[u8]) -> io::Result<()> {
 }
 
 fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
-    let Some((workspace, root)) = current().and_then(|workspace| Some((workspace, workspace.layout.root.as_ref()?))) else {
+    let Some((workspace, root)) =
+        current().and_then(|workspace| Some((workspace, workspace.layout.root.as_ref()?)))
+    else {
         return Ok(());
     };
     let missing =
         path.ancestors().take_while(|one| under_root(root, one).symlink_metadata().is_err());
     let missing: Vec<&Path> = missing.collect();
-    let is_private =
-        |directory| workspace.layout.is_output(directory) || lock(&workspace.stray_scanner).watches(directory);
+    let is_private = |directory| {
+        workspace.layout.is_output(directory) || lock(&workspace.stray_scanner).watches(directory)
+    };
     if !missing.last().and_then(|top| top.parent()).is_some_and(is_private) {
         return Ok(());
     }
@@ -201,7 +213,8 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
         .try_for_each(|directory| fs::create_dir(under_root(root, directory)))?;
     let mut file = File::create_new(under_root(root, path))?;
     file.write_all(text)?;
-    // Cached bytecode and numba's cache are valid only while the source's modification time is unchanged. So derive the time from the text's hash, as a date between 1980 and 2014.
+    // Cached bytecode and numba's cache are valid only while the source's modification time is
+    // unchanged. So derive the time from the text's hash, as a date between 1980 and 2014.
     let [a, b, c, d, ..] = *blake3::hash(text).as_bytes();
     let seconds = 315_705_600 + u64::from(u32::from_le_bytes([a, b, c, d]) >> 2);
     file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))?;
@@ -224,14 +237,16 @@ impl Layout {
         self.outputs.iter().any(|output| path.starts_with(output))
     }
 
-    /// Shortens `path` for messages, by making it relative to the program's directory if it is inside.
+    /// Shortens `path` for messages, by making it relative to the program's directory if it is
+    /// inside.
     fn display_path<'a>(&self, path: &'a Path) -> &'a Path {
         path.strip_prefix(&self.program_directory).ok().filter(|rest| *rest != "").unwrap_or(path)
     }
 }
 
 impl Workspace {
-    /// Whether [`Self::end_task`] must be called after the running task, even if more tasks follow at once.
+    /// Whether [`Self::end_task`] must be called after the running task, even if more tasks follow
+    /// at once.
     #[inline]
     pub(crate) fn needs_end_task(&self) -> bool {
         self.outputs.is_some() || self.lookups.has_new_records()
@@ -242,19 +257,22 @@ impl Workspace {
         self.lookups.enter_batch(batch);
     }
 
-    /// Records that the running task has submitted a batch. `is_single` marks a single call, which the task might never wait for.
+    /// Records that the running task has submitted a batch. `is_single` marks a single call, which
+    /// the task might never wait for.
     pub(crate) fn record_calls(&self, batch: BatchId, is_single: bool) {
         for outputs in &self.outputs {
             lock(outputs).record_calls(batch, is_single);
         }
     }
 
-    /// Unpacks the output files that come with the outcomes of a task's calls. Returns the updated outcomes, if there are any.
+    /// Unpacks the output files that come with the outcomes of a task's calls. Returns the updated
+    /// outcomes, if there are any.
     pub(crate) fn receive_outputs(&self, given: &OutcomeReply) -> Option<OutcomeReply> {
         unobserved(|| lock(self.outputs.as_ref()?).receive(given))
     }
 
-    /// Ends a task. Returns its output files if they are to be sent. Adds its file accesses to `lookups`, and warnings for the program to `lines`.
+    /// Ends a task. Returns its output files if they are to be sent. Adds its file accesses to
+    /// `lookups`, and warnings for the program to `lines`.
     pub(crate) fn end_task(
         &self,
         end: TaskEnd<'_>,

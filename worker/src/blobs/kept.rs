@@ -1,9 +1,16 @@
 //! Blobs that the leader tells this worker to keep: for sessions' handles, detached jobs, calls of
 //! tasks, or the result cache. In an embedded cluster this includes the client's files.
 //!
-//! Blobs that only the cache needs never displace other blobs. They are fetched only if there is space, and evicted if nothing else can free space. The leader is told of the eviction, and has the result recomputed on demand.
+//! Blobs that only the cache needs never displace other blobs. They are fetched only if there is
+//! space, and evicted if nothing else can free space. The leader is told of the eviction, and has
+//! the result recomputed on demand.
 //!
-//! A missing blob is fetched first. That is how replicas are made, and how a leaving worker's blobs move. The leader sends the list of blobs to keep to each worker that registers. The previous leader's list stays valid for [`PIN_GRACE_MS`](allhands_common::limit::PIN_GRACE_MS), so that sessions can reconnect and report their handles. A detached job's blobs are synced to disk, and stay pinned across a restart until a leader has sent its list. All other blobs lose their pins at a restart.
+//! A missing blob is fetched first. That is how replicas are made, and how a leaving worker's blobs
+//! move. The leader sends the list of blobs to keep to each worker that registers. The previous
+//! leader's list stays valid for [`PIN_GRACE_MS`](allhands_common::limit::PIN_GRACE_MS), so that
+//! sessions can reconnect and report their handles. A detached job's blobs are synced to disk, and
+//! stay pinned across a restart until a leader has sent its list. All other blobs lose their pins
+//! at a restart.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -145,7 +152,8 @@ impl Blobs {
         task.abort_handle()
     }
 
-    /// Removes a blob's entry after the current tokio task has failed to fetch the blob. Returns `false` if the entry has been removed or replaced meanwhile.
+    /// Removes a blob's entry after the current tokio task has failed to fetch the blob. Returns
+    /// `false` if the entry has been removed or replaced meanwhile.
     fn remove_failed(&self, blob: &BlobId) -> bool {
         let mut kept = self.kept();
         let state = kept.blobs.get(blob).map(|entry| &entry.state);
@@ -204,7 +212,8 @@ impl Blobs {
         }
     }
 
-    /// Notes that a leader has accepted the worker's registration, and will send its list of blobs to keep.
+    /// Notes that a leader has accepted the worker's registration, and will send its list of blobs
+    /// to keep.
     pub(crate) fn begin_registration(&self) {
         self.kept().registration_count += 1;
     }
@@ -213,7 +222,8 @@ impl Blobs {
     pub(crate) fn release_unrequested(&self) {
         let mut kept = self.kept();
         let round = kept.registration_count;
-        let gone: Vec<_> = kept.blobs.extract_if(.., |_, entry| entry.requested_in_registration < round).collect();
+        let gone: Vec<_> =
+            kept.blobs.extract_if(.., |_, entry| entry.requested_in_registration < round).collect();
         if !gone.is_empty() {
             tracing::info!(
                 blobs = gone.len(),

@@ -25,7 +25,8 @@ use rustix::process::geteuid;
 
 use super::Blobs;
 
-/// How many ids of dropped batches are remembered. Cancelled tasks run on for a while, and their late results must be recognised and discarded.
+/// How many ids of dropped batches are remembered. Cancelled tasks run on for a while, and their
+/// late results must be recognised and discarded.
 const FORGOTTEN_BATCHES_MAX: usize = 1024;
 
 /// The blobs held on behalf of tasks.
@@ -65,12 +66,17 @@ impl ResultBlobs {
     ) {
         if !self.forgotten_batches.contains(&batch) {
             let new = || TaskBlobs { batch, ended: false, blobs: Vec::new() };
-            self.by_task.entry((attempt, index)).or_insert_with(new).blobs.push((blob, is_referenced));
+            self.by_task
+                .entry((attempt, index))
+                .or_insert_with(new)
+                .blobs
+                .push((blob, is_referenced));
             self.by_batch.entry(batch).or_default().insert((index, attempt));
         }
     }
 
-    /// Removes and returns a task's blobs, except those for which `stay` is true. Drop the returned blobs only after unlocking, because dropping them closes files.
+    /// Removes and returns a task's blobs, except those for which `stay` is true. Drop the returned
+    /// blobs only after unlocking, because dropping them closes files.
     fn take(
         &mut self,
         key: (AttemptId, u32),
@@ -103,7 +109,12 @@ impl ResultBlobs {
 impl Blobs {
     /// Stores a large result: the first `bytes` bytes of a file. It stays until it is claimed or no
     /// longer needed. The leader learns that this worker holds it.
-    pub(crate) fn store_result(&self, producer: Producer, file: OwnedFd, bytes: u64) -> Result<BlobRef, Cause> {
+    pub(crate) fn store_result(
+        &self,
+        producer: Producer,
+        file: OwnedFd,
+        bytes: u64,
+    ) -> Result<BlobRef, Cause> {
         let bad = |what: &str| Cause::BadResult { message: what.to_owned() };
         // Without seals the executor could change the bytes after they are hashed. An executor that
         // runs as the worker's user needs none, since it could change any file of the store anyway.
@@ -125,7 +136,8 @@ impl Blobs {
         Ok(self.register_new_blob(producer, stored.map_err(|error| store_failure(&error))?))
     }
 
-    /// Like [`Self::store_result`], for a result that only the program reads. In an embedded cluster that result stays on this machine, so it is not hashed.
+    /// Like [`Self::store_result`], for a result that only the program reads. In an embedded
+    /// cluster that result stays on this machine, so it is not hashed.
     pub(crate) fn store_result_for_program(
         &self,
         producer: Producer,
@@ -139,8 +151,13 @@ impl Blobs {
         }
     }
 
-    /// Stores an array that a task writes through a pipe, however long that takes. An unfinished array is discarded. The array stays as long as a [large result](Self::store_result) does.
-    pub(crate) fn store_from_pipe(&self, producer: Producer, pipe: OwnedFd) -> Result<BlobRef, Cause> {
+    /// Stores an array that a task writes through a pipe, however long that takes. An unfinished
+    /// array is discarded. The array stays as long as a [large result](Self::store_result) does.
+    pub(crate) fn store_from_pipe(
+        &self,
+        producer: Producer,
+        pipe: OwnedFd,
+    ) -> Result<BlobRef, Cause> {
         let store = self.store().map_err(|error| store_failure(&error))?;
         let streamed = store.put_single_threaded(PiecesReader::new(File::from(pipe)));
         Ok(self.register_new_blob(producer, streamed.map_err(|error| store_failure(&error))?))
@@ -187,12 +204,16 @@ impl Blobs {
         }
     }
 
-    /// Releases these tasks' blobs, except those that their outcomes refer to. Call this after the leader has acknowledged the outcomes, if there are any, and has said which blobs the tasks' calls need.
+    /// Releases these tasks' blobs, except those that their outcomes refer to. Call this after the
+    /// leader has acknowledged the outcomes, if there are any, and has said which blobs the tasks'
+    /// calls need.
     pub(crate) fn release_unreferenced(&self, attempt: AttemptId, tasks: TaskRange) {
         let mut results = self.results();
         let theirs = results.by_task.range((attempt, tasks.start)..(attempt, tasks.end));
         let theirs: Vec<_> = theirs.map(|(key, _)| *key).collect();
-        let gone = theirs.into_iter().flat_map(|key| results.take(key, |(_, is_referenced)| *is_referenced));
+        let gone = theirs
+            .into_iter()
+            .flat_map(|key| results.take(key, |(_, is_referenced)| *is_referenced));
         let gone: Vec<_> = gone.collect();
         drop(results);
         drop(gone);
@@ -201,7 +222,9 @@ impl Blobs {
     /// Whether space will be freed as soon as the leader has decided on the reported outcomes.
     pub(super) fn will_free_space(&self) -> bool {
         let results = self.results();
-        let goes = |held: &TaskBlobs| held.ended && held.blobs.iter().any(|(_, is_referenced)| !is_referenced);
+        let goes = |held: &TaskBlobs| {
+            held.ended && held.blobs.iter().any(|(_, is_referenced)| !is_referenced)
+        };
         results.by_task.values().any(goes)
     }
 
@@ -250,7 +273,8 @@ impl Blobs {
     }
 }
 
-/// Whether `file` could serve as a file of the store: it belongs to this user, is read-only, and has the length `bytes`.
+/// Whether `file` could serve as a file of the store: it belongs to this user, is read-only, and
+/// has the length `bytes`.
 fn is_usable_as_store_file(file: &OwnedFd, bytes: u64) -> bool {
     fstat(file).is_ok_and(|stat| {
         let is_own = stat.st_uid == geteuid().as_raw();

@@ -1,4 +1,5 @@
-//! Decides how much of a blob an executor may map at once. It gets a *window*, an aligned range around one task's bytes, so that it need not ask again for the next task.
+//! Decides how much of a blob an executor may map at once. It gets a *window*, an aligned range
+//! around one task's bytes, so that it need not ask again for the next task.
 //!
 //! A map costs the same whatever its length, and untouched pages cost nothing. But mapped bytes
 //! cannot be evicted, and an executor limits its cached maps by length
@@ -11,7 +12,8 @@ use allhands_common::blob::CHUNK_BYTES;
 /// The largest window size. It is an eighth of the bytes that an executor keeps mapped.
 pub(super) const BYTES_MAX: u64 = 1 << 30;
 
-/// Windows are sized so that at least this many fit in the store, which is usually more than the number of running tasks.
+/// Windows are sized so that at least this many fit in the store, which is usually more than the
+/// number of running tasks.
 const WINDOWS_PER_STORE_MIN: u64 = 64;
 
 /// The window length for a store with this quota.

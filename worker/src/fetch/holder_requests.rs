@@ -1,6 +1,7 @@
 //! Blobs that this worker waits for, and the leader's responses about their holders.
 //!
-//! All waiters for one blob share one request. The request is sent for the first waiter, to each new leader, and again if the holders that the leader listed fail to deliver.
+//! All waiters for one blob share one request. The request is sent for the first waiter, to each
+//! new leader, and again if the holders that the leader listed fail to deliver.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::worker::FromWorker;
-use allhands_transfer::inquiry::{HolderUpdates, HolderInquiry, NoHolderReason};
+use allhands_transfer::inquiry::{HolderInquiry, HolderUpdates, NoHolderReason};
 use allhands_transfer::obtain::HolderLookup;
 use tokio::sync::{mpsc, watch};
 

@@ -11,7 +11,8 @@ use allhands_transfer::store::AssemblyGuard;
 
 use super::Fetcher;
 
-/// An ongoing download of a program. The chunks that have arrived are already served to other workers.
+/// An ongoing download of a program. The chunks that have arrived are already served to other
+/// workers.
 #[derive(Debug)]
 pub(crate) struct ProgramFetch {
     transfer: Transfer,
@@ -20,13 +21,19 @@ pub(crate) struct ProgramFetch {
 }
 
 impl Fetcher {
-    /// Prepares the download of a program. Returns `None` if the same bytes are being fetched as an ordinary blob, because a blob can have only one destination at a time.
+    /// Prepares the download of a program. Returns `None` if the same bytes are being fetched as an
+    /// ordinary blob, because a blob can have only one destination at a time.
     pub(crate) fn begin_program_fetch(&self, assembly: &Arc<Assembly>) -> Option<ProgramFetch> {
         let blob = BlobRef { id: assembly.manifest().id(), bytes: assembly.manifest().bytes() };
-        // Register first, and then check for an ordinary fetch of the same blob. That fetch uses the same order, so at least one of the two sees the other and yields.
+        // Register first, and then check for an ordinary fetch of the same blob. That fetch uses
+        // the same order, so at least one of the two sees the other and yields.
         let _assembly_guard = self.programs.register_assembly(Arc::clone(assembly));
         let transfer = self.transfer.clone();
-        (!self.requests.has_waiters(blob.id)).then_some(ProgramFetch { transfer, blob, _assembly_guard })
+        (!self.requests.has_waiters(blob.id)).then_some(ProgramFetch {
+            transfer,
+            blob,
+            _assembly_guard,
+        })
     }
 }
 

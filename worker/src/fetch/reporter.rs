@@ -27,7 +27,8 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The blobs reported so far, each with whether it is complete. The next registration lists them in this order: pinned blobs first, then the most recently used.
+    /// The blobs reported so far, each with whether it is complete. The next registration lists
+    /// them in this order: pinned blobs first, then the most recently used.
     reported: Vec<(BlobRef, bool)>,
     /// The blobs listed in the last registration.
     registered: Vec<(BlobRef, bool)>,
@@ -47,7 +48,8 @@ impl BlobReporter {
         state.reported.clone()
     }
 
-    /// The changes to the store since the last registration was built. The new leader may have missed their reports, because it was not leading yet.
+    /// The changes to the store since the last registration was built. The new leader may have
+    /// missed their reports, because it was not leading yet.
     pub(super) fn changes_since_registration(&self) -> Vec<FromWorker> {
         let state = self.state();
         change_messages(&state.registered, &state.reported, &BTreeSet::new())
@@ -173,7 +175,10 @@ mod tests {
         let reporter = BlobReporter::default();
         let kept = BlobInfo { owners: vec![Owner::Lease(0)], ..info(1, 2, 1) };
         reporter.record_scan(vec![info(2, 2, 2), kept, info(3, 2, 3)]);
-        assert_eq!(reporter.list_for_registration(), listed(&[(id(1), true), (id(3), true), (id(2), true)]));
+        assert_eq!(
+            reporter.list_for_registration(),
+            listed(&[(id(1), true), (id(3), true), (id(2), true)])
+        );
     }
 
     #[test]

@@ -21,7 +21,7 @@ use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::id::ExecutorId;
 use allhands_common::wire::executor::{
-    BLOB_REQUEST_BYTES_MAX, BlobRequest, RELEASE_MAPPED_BLOBS, BlobReply, WRITERS_MAX,
+    BLOB_REQUEST_BYTES_MAX, BlobReply, BlobRequest, RELEASE_MAPPED_BLOBS, WRITERS_MAX,
 };
 use allhands_common::wire::history::Observation;
 use allhands_os::cell::LANES_MAX;
@@ -35,10 +35,12 @@ use tokio::task::{JoinSet, spawn_blocking};
 use super::handle::{ExecutorHandle, StartedTask};
 use crate::blobs::{Blobs, LentRange, Producer};
 
-/// The most requests in progress at once. Each running task has at most one, since it waits for the response.
+/// The most requests in progress at once. Each running task has at most one, since it waits for the
+/// response.
 const REQUESTS_MAX: usize = LANES_MAX as usize;
 
-/// The most arrays that one executor may write at once, including abandoned ones that are still closing. Each occupies a thread of the worker.
+/// The most arrays that one executor may write at once, including abandoned ones that are still
+/// closing. Each occupies a thread of the worker.
 const STREAMS_MAX: usize = 2 * WRITERS_MAX;
 
 /// Shorter waits for data are not recorded in the history.
@@ -145,14 +147,18 @@ pub(super) async fn serve(
                     let keep =
                         move |(of, file)| spawn_blocking(move || keep(&blobs, of, file, bytes));
                     (
-                        reply_when_stored(check_deposit(handle.find_task(task), file).map(keep)).await,
+                        reply_when_stored(check_deposit(handle.find_task(task), file).map(keep))
+                            .await,
                         None,
                     )
                 }
                 BlobRequest::Stream { task } => {
-                    let stream = move |(of, file)| run_on_new_thread(move || blobs.store_from_pipe(of, file));
+                    let stream = move |(of, file)| {
+                        run_on_new_thread(move || blobs.store_from_pipe(of, file))
+                    };
                     (
-                        reply_when_stored(check_deposit(handle.find_task(task), file).map(stream)).await,
+                        reply_when_stored(check_deposit(handle.find_task(task), file).map(stream))
+                            .await,
                         None,
                     )
                 }
@@ -228,8 +234,11 @@ async fn reply_when_stored<E: Display>(
     stored.map_or_else(BlobReply::Refused, BlobReply::Stored)
 }
 
-/// Runs `job` on a new thread. A user's task controls how long the job takes, so the job must not occupy tokio's limited blocking pool.
-async fn run_on_new_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+/// Runs `job` on a new thread. A user's task controls how long the job takes, so the job must not
+/// occupy tokio's limited blocking pool.
+async fn run_on_new_thread<T: Send + 'static>(
+    job: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
     let (sender, receiver) = oneshot::channel();
     // Sending fails only if the executor is gone.
     let job = move || drop(sender.send(job()));

@@ -22,7 +22,8 @@ use crate::helper;
 use crate::users::{NOBODY, Users};
 use crate::workspace::{self, Workspace};
 
-/// Environment variables that tell libraries how many threads to start. They are set to the task's number of CPUs; otherwise every executor would start a thread per core.
+/// Environment variables that tell libraries how many threads to start. They are set to the task's
+/// number of CPUs; otherwise every executor would start a thread per core.
 const THREAD_VARIABLES: [&str; 10] = [
     "RAYON_NUM_THREADS",
     "OMP_NUM_THREADS",
@@ -39,12 +40,14 @@ const THREAD_VARIABLES: [&str; 10] = [
 /// How long a program may take from its start to `init()`.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The environment variable with which a program overrides the start timeout, in seconds. A script may have to install its dependencies first.
+/// The environment variable with which a program overrides the start timeout, in seconds. A script
+/// may have to install its dependencies first.
 const START_TIMEOUT_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 
 /// How long this executor may take to reach `init()`.
 pub(super) fn start_timeout(spawn: &SpawnParams) -> Duration {
-    let seconds = spawn.options.env_value(START_TIMEOUT_VARIABLE).and_then(|it| it.parse::<u16>().ok());
+    let seconds =
+        spawn.options.env_value(START_TIMEOUT_VARIABLE).and_then(|it| it.parse::<u16>().ok());
     seconds.map_or(START_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
 }
 
@@ -60,7 +63,8 @@ fn socket_variable_value(socket: &Path) -> OsString {
 pub enum Launch {
     /// Embedded cluster: always this command, which runs the client's own program.
     Embedded(ExecutorCommand),
-    /// A worker daemon starts executables from its program store, through a helper process that prepares their mounts and limits.
+    /// A worker daemon starts executables from its program store, through a helper process that
+    /// prepares their mounts and limits.
     Daemon(DaemonLaunch),
 }
 
@@ -93,7 +97,8 @@ impl ExecutorCommand {
 /// The base environment of an executor, to which the job's and the pool's variables are added.
 #[derive(Debug, Clone)]
 pub enum Environment {
-    /// The executor inherits this process's environment as it was when the task was submitted. Test runners and `LD_LIBRARY_PATH` rely on that.
+    /// The executor inherits this process's environment as it was when the task was submitted. Test
+    /// runners and `LD_LIBRARY_PATH` rely on that.
     Inherited,
     /// Only these variables.
     Cleared(Vec<(OsString, OsString)>),
@@ -117,14 +122,16 @@ pub struct DaemonLaunch {
     pub helper: PathBuf,
     /// The Unix users that tasks run as, if the worker is root.
     pub users: Users,
-    /// Whether the files of programs keep their original paths. See [`DaemonLaunch::probe_path_mode`].
+    /// Whether the files of programs keep their original paths. See
+    /// [`DaemonLaunch::probe_path_mode`].
     pub path_mode: PathMode,
     /// Environment variables that every executor gets.
     pub variables: Vec<(OsString, OsString)>,
 }
 
 impl PoolConfig {
-    /// Builds the command for an executor that connects to `socket`. Without `tmpdir`, the executor uses this process's temporary directory.
+    /// Builds the command for an executor that connects to `socket`. Without `tmpdir`, the executor
+    /// uses this process's temporary directory.
     pub(super) fn command(
         &self,
         spawn: &SpawnParams,
@@ -142,7 +149,8 @@ impl PoolConfig {
                 }
                 match &own.environment {
                     Environment::Inherited => {
-                        is_restored = env_snapshot::apply_to_command(&spawn.options.env, &mut command);
+                        is_restored =
+                            env_snapshot::apply_to_command(&spawn.options.env, &mut command);
                     }
                     Environment::Cleared(variables) => {
                         command.env_clear().envs(variables.iter().cloned());
@@ -207,7 +215,11 @@ impl DaemonLaunch {
         let probe = || {
             workspace::write_identity_mounts(&directory)?;
             let mut command = Command::new(&self.helper);
-            command.arg(helper::SUBCOMMAND).env_clear().env(MOUNT_SETUP_DIRECTORY, &directory).current_dir("/");
+            command
+                .arg(helper::SUBCOMMAND)
+                .env_clear()
+                .env(MOUNT_SETUP_DIRECTORY, &directory)
+                .current_dir("/");
             if let Some((user, group)) = self.users.least_privileged() {
                 command.uid(user).gid(group);
             }
@@ -225,16 +237,22 @@ impl DaemonLaunch {
         }
     }
 
-    fn command(&self, SpawnParams { program, owner, .. }: &SpawnParams, tmpdir: Option<&Path>) -> Command {
+    fn command(
+        &self,
+        SpawnParams { program, owner, .. }: &SpawnParams,
+        tmpdir: Option<&Path>,
+    ) -> Command {
         let file = allhands_store::program::path(&self.programs_dir, program.id);
         let mut command = Command::new(&self.helper);
         command.args(helper::arguments(&file, &program.name));
-        // Change the directory, so that a task's files do not end up in the worker's own working directory.
+        // Change the directory, so that a task's files do not end up in the worker's own working
+        // directory.
         command.current_dir(tmpdir.unwrap_or_else(|| "/".as_ref()));
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin");
         command.envs(gpus::worker_variables()).envs(self.variables.iter().cloned());
         if let Users::PerIdentity(_) = self.users {
-            // Without these variables, libraries search the user database, and fail because it has no entry for this user.
+            // Without these variables, libraries search the user database, and fail because it has
+            // no entry for this user.
             command.envs([("USER", &**owner), ("LOGNAME", owner)]);
             command.env("HOME", tmpdir.unwrap_or_else(|| "/".as_ref()));
         }

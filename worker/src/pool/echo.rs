@@ -1,6 +1,7 @@
 //! Passes what executors print to their program, through the worker's [`OutputForwarder`].
 //!
-//! A limited number of lines per second also go to the leader as log notes, for the job's history. If the worker has no link to the program, the program prints those notes instead.
+//! A limited number of lines per second also go to the leader as log notes, for the job's history.
+//! If the worker has no link to the program, the program prints those notes instead.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -31,7 +32,8 @@ use crate::output_forwarder::OutputForwarder;
 /// The most lines per stream and second that are sent to the leader.
 const LINES_PER_SECOND_MAX: u32 = 200;
 
-/// A pipe's default capacity, and its enlarged capacity under heavy output. Each round trip to the program carries at most one pipe's contents.
+/// A pipe's default capacity, and its enlarged capacity under heavy output. Each round trip to the
+/// program carries at most one pipe's contents.
 const PIPE_CAPACITIES: [usize; 2] = [64 << 10, 1 << 20];
 
 /// Where the output of an executor goes.
@@ -45,7 +47,10 @@ pub(super) struct Route {
 
 impl Route {
     /// `None` if the program does not want what its tasks print.
-    pub(super) fn for_executor(spawn: &SpawnParams, forwarder: Option<&Rc<OutputForwarder>>) -> Option<Self> {
+    pub(super) fn for_executor(
+        spawn: &SpawnParams,
+        forwarder: Option<&Rc<OutputForwarder>>,
+    ) -> Option<Self> {
         let is_own = forwarder.is_some_and(|forwarder| forwarder.links().is_none());
         let session = spawn.options.env_value(SESSION);
         let is_wanted =
@@ -147,7 +152,8 @@ impl Echo {
         }
     }
 
-    /// Waits until the output so far has reached the program, so that it appears before the task's outcome and before the program exits.
+    /// Waits until the output so far has reached the program, so that it appears before the task's
+    /// outcome and before the program exits.
     pub(super) async fn flush(&self) {
         if self.has_unprinted.get() || ioctl_fionread(&self.pipe).is_ok_and(|bytes| bytes > 0) {
             let (done, is_done) = oneshot::channel();
@@ -206,7 +212,8 @@ impl Echo {
 }
 
 impl LineSampler {
-    /// Converts the lines that `bytes` complete into notes of `task`. `is_copy` means that the program has already received them.
+    /// Converts the lines that `bytes` complete into notes of `task`. `is_copy` means that the
+    /// program has already received them.
     fn notes(
         &mut self,
         bytes: &[u8],
@@ -238,7 +245,8 @@ impl LineSampler {
             left_out += usize::from(!is_told || self.partial_line.len() == LINE_BYTES_MAX);
             self.partial_line.clear();
         }
-        // Dropped lines count only if the program did not get them directly. The count is reported with other lines or at a flush, so that the reports do not become a flood.
+        // Dropped lines count only if the program did not get them directly. The count is reported
+        // with other lines or at a flush, so that the reports do not become a flood.
         self.dropped_lines += if is_copy { 0 } else { left_out };
         let missing = (self.dropped_lines > 0 && (is_flush || is_last || !texts.is_empty())).then(|| {
             let lines = std::mem::take(&mut self.dropped_lines);

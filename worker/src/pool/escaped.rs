@@ -1,7 +1,8 @@
 //! Processes that a task has started and that left the process group of their executor, as `setsid`
 //! and daemons do.
 //!
-//! Such processes are recognised by the environment variable with the executor's socket path, which is unique to the executor and inherited by its descendants.
+//! Such processes are recognised by the environment variable with the executor's socket path, which
+//! is unique to the executor and inherited by its descendants.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;

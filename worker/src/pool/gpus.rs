@@ -1,17 +1,26 @@
-//! The environment variables that tell an executor which GPUs it may use. The executor inherits its worker's settings, because otherwise it would see every GPU of the machine.
+//! The environment variables that tell an executor which GPUs it may use. The executor inherits its
+//! worker's settings, because otherwise it would see every GPU of the machine.
 
 use std::ffi::{OsStr, OsString};
 
-/// The environment variable that lists the GPUs for CUDA. AMD's HIP reads it too, unless `HIP_VISIBLE_DEVICES` is set.
+/// The environment variable that lists the GPUs for CUDA. AMD's HIP reads it too, unless
+/// `HIP_VISIBLE_DEVICES` is set.
 const CUDA_VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
 const HIP_VARIABLE: &str = "HIP_VISIBLE_DEVICES";
 
-/// The environment variable that lists the GPUs for AMD's ROCm runtime, below HIP. The indices in the CUDA and HIP lists refer to positions in this list.
+/// The environment variable that lists the GPUs for AMD's ROCm runtime, below HIP. The indices in
+/// the CUDA and HIP lists refer to positions in this list.
 const ROCR_VARIABLE: &str = "ROCR_VISIBLE_DEVICES";
 
 /// The variables that hide GPUs, or decide what an index means.
-const SELECTION_VARIABLES: [&str; 6] =
-    [CUDA_VARIABLE, HIP_VARIABLE, ROCR_VARIABLE, "CUDA_DEVICE_ORDER", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"];
+const SELECTION_VARIABLES: [&str; 6] = [
+    CUDA_VARIABLE,
+    HIP_VARIABLE,
+    ROCR_VARIABLE,
+    "CUDA_DEVICE_ORDER",
+    "GPU_DEVICE_ORDINAL",
+    "ZE_AFFINITY_MASK",
+];
 
 /// The GPU selection variables that are set for this worker.
 pub(super) fn worker_variables() -> impl Iterator<Item = (&'static str, OsString)> {
@@ -32,8 +41,8 @@ fn restricting_variables_with(
     if gpus.is_empty() {
         return Vec::new();
     }
-    let [cuda, hip, rocr] =
-        [CUDA_VARIABLE, HIP_VARIABLE, ROCR_VARIABLE].map(|name| variable(name).as_deref().map(parse_device_list));
+    let [cuda, hip, rocr] = [CUDA_VARIABLE, HIP_VARIABLE, ROCR_VARIABLE]
+        .map(|name| variable(name).as_deref().map(parse_device_list));
     let cuda = cuda.or_else(|| hip.clone()).unwrap_or_else(|| {
         let count = rocr.map_or_else(device_count, |rocr| rocr.len());
         // If no device is found, trust the number of GPUs that the worker offers.

@@ -1,11 +1,12 @@
-//! The state of an executor that the pool and the executor's supervisor share: its *cell* (shared memory), its *loads* (assigned ranges of tasks), and its outgoing messages.
+//! The state of an executor that the pool and the executor's supervisor share: its *cell* (shared
+//! memory), its *loads* (assigned ranges of tasks), and its outgoing messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::time::Duration;
 
-use allhands_agent::{Load, TakeBackAmount, SpawnParams};
+use allhands_agent::{Load, SpawnParams, TakeBackAmount};
 use allhands_common::bulk::Bulk;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, TaskId};
@@ -37,7 +38,8 @@ pub(super) struct ExecutorHandle {
     pub(super) changed: Notify,
     pub(super) kill_reason: RefCell<Option<KillReason>>,
     pub(super) loads: RefCell<Vec<OutstandingLoad>>,
-    /// Unfinished tasks that have blocked at least once. They are tracked here because their load may already have finished.
+    /// Unfinished tasks that have blocked at least once. They are tracked here because their load
+    /// may already have finished.
     pub(super) once_blocked: RefCell<BTreeMap<StartedTaskRef, StartedTask>>,
     pub(super) lent_files: LentFiles,
     /// The file to which the executor writes stack traces. The lock allows one capture at a time.
@@ -45,7 +47,8 @@ pub(super) struct ExecutorHandle {
     /// Whether the cluster records a history of jobs.
     has_history: bool,
     last_sequence: Cell<u32>,
-    /// The batches whose shared data was sent to the executor, each with whether only the program reads its results.
+    /// The batches whose shared data was sent to the executor, each with whether only the program
+    /// reads its results.
     known_batches: RefCell<BTreeMap<BatchId, bool>>,
 }
 
@@ -76,7 +79,8 @@ pub(super) struct StartedTask {
 pub(super) enum KillReason {
     /// The worker's loop asked for it.
     Requested,
-    /// Some tasks have run longer than `limit_ms`. Each is given as its load's sequence number and its index in that load.
+    /// Some tasks have run longer than `limit_ms`. Each is given as its load's sequence number and
+    /// its index in that load.
     TimedOut { culprits: Vec<(u32, u32)>, limit_ms: u64 },
     /// The executor failed to start, or violated the protocol.
     Broken(String),
@@ -120,12 +124,21 @@ impl ExecutorHandle {
     }
 
     pub(super) fn send_load(&self, load: Load) {
-        let Load { attempt, range, batch_data, segments, chained, inputs, earlier_tries, deadlines } =
-            load;
+        let Load {
+            attempt,
+            range,
+            batch_data,
+            segments,
+            chained,
+            inputs,
+            earlier_tries,
+            deadlines,
+        } = load;
         let batch = batch_data.batch;
         let timeout_ms = batch_data.spec.policy.timeout_ms;
         self.job.set(batch_data.job);
-        let is_only_for_program = !batch_data.keeps_outcomes && batch_data.spec.policy.caching.is_none();
+        let is_only_for_program =
+            !batch_data.keeps_outcomes && batch_data.spec.policy.caching.is_none();
         if self.known_batches.borrow_mut().insert(batch, is_only_for_program).is_none() {
             self.send(&mut ToExecutor::Batch(executor::BatchData {
                 batch,
@@ -192,7 +205,8 @@ impl ExecutorHandle {
         next
     }
 
-    /// Takes back unstarted tasks of `attempt`. If the attempt has several loads, the newest is tried first, because it would start last.
+    /// Takes back unstarted tasks of `attempt`. If the attempt has several loads, the newest is
+    /// tried first, because it would start last.
     pub(super) fn take_back(&self, attempt: AttemptId, share: TakeBackAmount) -> Option<TaskRange> {
         let loads = self.loads.borrow();
         let theirs = loads.iter().rev().filter(|load| load.attempt == attempt);
@@ -201,7 +215,8 @@ impl ExecutorHandle {
                 TakeBackAmount::All => next,
                 TakeBackAmount::Half => next + limit.saturating_sub(next) / 2,
             });
-            // If the executor has already given up the rest of the load, the limit stays, so that its own report returns those tasks.
+            // If the executor has already given up the rest of the load, the limit stays, so that
+            // its own report returns those tasks.
             if from < to {
                 load.task_limit.set(from);
             }
@@ -282,14 +297,15 @@ impl ExecutorHandle {
 
     /// Whether neither another task nor the cache will get the result of `task`.
     pub(super) fn is_only_for_program(&self, task: StartedTaskRef) -> bool {
-        self.find_task(task).is_some_and(|it| self.known_batches.borrow().get(&it.task.batch) == Some(&true))
+        self.find_task(task)
+            .is_some_and(|it| self.known_batches.borrow().get(&it.task.batch) == Some(&true))
     }
 
     /// The task that output is attributed to: a running one, or else the last one started.
     pub(super) fn current_task(&self) -> Option<StartedTask> {
         let running = self.cell.running_tasks(self.lanes);
-        let running =
-            running.map(|task| StartedTaskRef { load_sequence: task.sequence, position: task.index });
+        let running = running
+            .map(|task| StartedTaskRef { load_sequence: task.sequence, position: task.index });
         let loads = self.loads.borrow();
         let last = loads.iter().filter_map(|load| {
             let (taken, _) = self.cell.taken_and_limit(load.sequence);
@@ -300,10 +316,10 @@ impl ExecutorHandle {
 
     /// The started, unfinished tasks of an attempt.
     pub(super) fn started_tasks(&self, attempt: AttemptId) -> Vec<StartedTaskRef> {
-        let running = self
-            .cell
-            .running_tasks(self.lanes)
-            .map(|running| StartedTaskRef { load_sequence: running.sequence, position: running.index });
+        let running = self.cell.running_tasks(self.lanes).map(|running| StartedTaskRef {
+            load_sequence: running.sequence,
+            position: running.index,
+        });
         let mut all: Vec<StartedTaskRef> = self.once_blocked.borrow().keys().copied().collect();
         all.extend(running);
         all.retain(|task| self.find_task(*task).is_some_and(|entry| entry.attempt == attempt));

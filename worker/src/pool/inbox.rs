@@ -61,7 +61,8 @@ impl Inbox {
         }
     }
 
-    /// Grows the buffer only when it is nearly full, so that small frames share one allocation. A buffer per frame would stay allocated for as long as that frame's outcomes are kept.
+    /// Grows the buffer only when it is nearly full, so that small frames share one allocation. A
+    /// buffer per frame would stay allocated for as long as that frame's outcomes are kept.
     fn make_room(&mut self) {
         if self.buffer.capacity() - self.buffer.len() < READ_BYTES / 2 {
             self.buffer.reserve(READ_BYTES);

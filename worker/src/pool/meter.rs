@@ -37,7 +37,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(25);
 /// Roughly how much memory one process can allocate in a millisecond.
 const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 
-/// The pause after a sample is at least this many times the processor time that sampling took. This bounds the overhead with many processes.
+/// The pause after a sample is at least this many times the processor time that sampling took. This
+/// bounds the overhead with many processes.
 const PAUSE_TO_COST_RATIO: u32 = 20;
 
 /// An executor's sample with its usage still to be measured, and the executor's process id.
@@ -46,9 +47,11 @@ pub(crate) type SampleTarget = (ExecutorSample, Pid);
 /// Decides when samples are taken.
 #[derive(Debug)]
 pub(crate) struct Meter {
-    /// Whether this is a worker daemon, which lowers the [`priority`] of CPU-bound executors. In an embedded cluster they keep the program's priority, as in joblib.
+    /// Whether this is a worker daemon, which lowers the [`priority`] of CPU-bound executors. In an
+    /// embedded cluster they keep the program's priority, as in joblib.
     is_daemon: bool,
-    /// The sampler's state. It is `None` before the first sample, and while a blocking thread has it.
+    /// The sampler's state. It is `None` before the first sample, and while a blocking thread has
+    /// it.
     sampler: Option<Sampler>,
     pending_sample: Option<JoinHandle<(Sampler, Sample)>>,
     next_sample_at: Option<Instant>,
@@ -73,7 +76,8 @@ impl Meter {
         if let Some(reader) = self.sampler.as_mut().filter(|reader| reader.steady_samples > 0) {
             reader.steady_samples = 0;
             reader.pause = reader.pause.min(PAUSE_MAX);
-            self.next_sample_at = self.next_sample_at.map(|due| due.min(Instant::now() + reader.pause));
+            self.next_sample_at =
+                self.next_sample_at.map(|due| due.min(Instant::now() + reader.pause));
         }
     }
 
@@ -177,8 +181,11 @@ impl Sampler {
     /// Notes what the executors hold now. Returns how long the next pause may be.
     fn longest_pause(&mut self, held_bytes: u64) -> Duration {
         let change = std::mem::replace(&mut self.held_bytes, held_bytes).abs_diff(held_bytes);
-        self.steady_samples =
-            if change < STEADY_CHANGE_BYTES_MAX { self.steady_samples.saturating_add(1) } else { 0 };
+        self.steady_samples = if change < STEADY_CHANGE_BYTES_MAX {
+            self.steady_samples.saturating_add(1)
+        } else {
+            0
+        };
         (PAUSE_MAX * (1 + self.steady_samples / 4)).min(STEADY_PAUSE_MAX)
     }
 }
@@ -215,7 +222,8 @@ mod tests {
         let executor = ExecutorId(0);
         let running = vec![Default::default()];
         let empty = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
-        let mut meter = Meter { is_daemon: true, sampler: None, pending_sample: None, next_sample_at: None };
+        let mut meter =
+            Meter { is_daemon: true, sampler: None, pending_sample: None, next_sample_at: None };
         let niceness = || rustix::process::getpriority_process(Some(id)).unwrap();
         let low = (niceness() + 10).min(19);
         let mut cpu_us = 0;

@@ -18,10 +18,12 @@ const IO_SLICES_MAX: usize = 32;
 /// buffer.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 
-/// The space reserved for each frame, enough for a few small calls. Without it, the encoder would reallocate an empty buffer five times.
+/// The space reserved for each frame, enough for a few small calls. Without it, the encoder would
+/// reallocate an empty buffer five times.
 const SMALL_FRAME_BYTES: usize = 256;
 
-/// The queue of frames for one executor. It needs no limit, because an executor is given only a few ranges of tasks at a time.
+/// The queue of frames for one executor. It needs no limit, because an executor is given only a few
+/// ranges of tasks at a time.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     waiting: RefCell<VecDeque<Bytes>>,
@@ -93,7 +95,8 @@ impl Outbox {
         }
     }
 
-    /// Writes without blocking. Returns `true` if the queue is then empty. If the executor has closed the socket, the queue is discarded.
+    /// Writes without blocking. Returns `true` if the queue is then empty. If the executor has
+    /// closed the socket, the queue is discarded.
     fn write(&self, stream: &OwnedWriteHalf) -> bool {
         let mut waiting = self.waiting.borrow_mut();
         while !waiting.is_empty() {

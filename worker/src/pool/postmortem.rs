@@ -45,7 +45,8 @@ pub(super) fn ran_out_of_memory(status: Option<ExitStatus>, kills_before: u64) -
         && machine::out_of_memory_kills() > kills_before
 }
 
-/// Works out why the executor died. `status` is `None` if it never started. `changed` returns the path of a file that was modified while the executor had it mapped.
+/// Works out why the executor died. `status` is `None` if it never started. `changed` returns the
+/// path of a file that was modified while the executor had it mapped.
 pub(super) fn cause_of_death(
     kill_reason: Option<KillReason>,
     status: Option<ExitStatus>,

@@ -24,7 +24,8 @@ struct Request {
 }
 
 impl Spawner {
-    /// Starts the spawner thread. If the worker may not lower the priority of other users' processes later, all executors start at a low priority.
+    /// Starts the spawner thread. If the worker may not lower the priority of other users'
+    /// processes later, all executors start at a low priority.
     pub(super) fn start(launch: &Launch) -> io::Result<Self> {
         let starts_low = matches!(launch, Launch::Daemon(stored) if stored.users.least_privileged().is_some())
             && !priority::can_lower_other_users();

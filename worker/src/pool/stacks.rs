@@ -41,10 +41,13 @@ pub(super) fn create(socket: &Path) -> io::Result<File> {
 /// The tasks that run now.
 pub(super) fn running_tasks(handle: &ExecutorHandle) -> Vec<StartedTaskRef> {
     let running = handle.cell.running_tasks(handle.lanes).take(THREADS_MAX);
-    running.map(|task| StartedTaskRef { load_sequence: task.sequence, position: task.index }).collect()
+    running
+        .map(|task| StartedTaskRef { load_sequence: task.sequence, position: task.index })
+        .collect()
 }
 
-/// Captures the stack trace of a running task, as an event. If `is_final` is set, the task's thread halts afterwards.
+/// Captures the stack trace of a running task, as an event. If `is_final` is set, the task's thread
+/// halts afterwards.
 pub(super) async fn capture(
     handle: &ExecutorHandle,
     task: StartedTaskRef,

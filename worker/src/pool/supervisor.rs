@@ -56,13 +56,15 @@ const EXIT_GRACE: Duration = Duration::from_secs(1);
 /// open.
 const STDERR_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// How long the report of an executor's death waits for its last output to be forwarded. Output that takes longer is still forwarded afterwards.
+/// How long the report of an executor's death waits for its last output to be forwarded. Output
+/// that takes longer is still forwarded afterwards.
 const OUTPUT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The tokio task that owns an executor's process and socket.
 pub(super) struct Supervisor {
     pub(super) handle: Rc<ExecutorHandle>,
-    /// The forwarders of the executor's stdout and stderr. Empty unless the program wants that output.
+    /// The forwarders of the executor's stdout and stderr. Empty unless the program wants that
+    /// output.
     pub(super) echoes: RefCell<Vec<Rc<Echo>>>,
     pub(super) spawner: Spawner,
     pub(super) template: Option<TemplateRef>,
@@ -74,7 +76,8 @@ pub(super) struct Supervisor {
 
 /// A started process.
 struct Process {
-    /// The child handle. It is `None` if the process was forked from a template (a preloaded interpreter), which is then its parent.
+    /// The child handle. It is `None` if the process was forked from a template (a preloaded
+    /// interpreter), which is then its parent.
     child: Option<Child>,
     /// A pidfd that becomes readable when the process exits.
     exit_fd: AsyncFd<OwnedFd>,
@@ -97,7 +100,11 @@ enum WakeReason {
 
 impl Supervisor {
     /// Supervises the executor from start to end, then reports `Died`.
-    pub(super) async fn run(self, mut spawn: SpawnParams, job_directory: io::Result<Option<Arc<Directory>>>) {
+    pub(super) async fn run(
+        self,
+        mut spawn: SpawnParams,
+        job_directory: io::Result<Option<Arc<Directory>>>,
+    ) {
         let scratch =
             temporary::make(format!("x{}", self.handle.executor), &spawn.owner, &self.config);
         let provided = self.provide_trees(&mut spawn).await;
@@ -117,7 +124,8 @@ impl Supervisor {
                         Some(job_directory.as_deref().unwrap_or(scratch).path())
                     }
                 };
-                self.run_process(&spawn, provided, &scratch.path().join(SOCKET_FILE_NAME), tmpdir).await
+                self.run_process(&spawn, provided, &scratch.path().join(SOCKET_FILE_NAME), tmpdir)
+                    .await
             }
         };
         let (running, culprit) = postmortem::running_tasks(&self.handle);
@@ -125,8 +133,14 @@ impl Supervisor {
         let was_requested = kill_reason == Some(KillReason::Requested);
         let changed = || self.handle.lent_files.find_modified(&self.config.blobs);
         let ran_out = kill_reason.is_none() && postmortem::ran_out_of_memory(status, kills_before);
-        let cause =
-            postmortem::cause_of_death(kill_reason, status, was_ready, ran_out, stderr_tail, changed);
+        let cause = postmortem::cause_of_death(
+            kill_reason,
+            status,
+            was_ready,
+            ran_out,
+            stderr_tail,
+            changed,
+        );
         if ran_out {
             self.emit(ExecutorEvent::OutOfMemory).await;
         }
@@ -149,7 +163,8 @@ impl Supervisor {
         });
     }
 
-    /// Fetches the program's files that the executor needs. Returns `None` if that fails, or if the executor is stopped meanwhile.
+    /// Fetches the program's files that the executor needs. Returns `None` if that fails, or if the
+    /// executor is stopped meanwhile.
     async fn provide_trees(&self, spawn: &mut SpawnParams) -> Option<ProvidedFiles> {
         let Some(trees) = &self.trees else { return Some(ProvidedFiles::default()) };
         let ended = async {
@@ -236,9 +251,10 @@ impl Supervisor {
         self.handle.pid.set(Some(id));
         self.config.chown_pipes(spawn, &output);
         match self.watch((id, output), Route::for_executor(spawn, self.forwarder.as_ref())) {
-            Ok((exit_fd, stderr_tail, stderr_task)) => {
-                Ok((listener, Process { child, exit_fd, stderr_tail, stderr_task, _workspace: workspace }))
-            }
+            Ok((exit_fd, stderr_tail, stderr_task)) => Ok((
+                listener,
+                Process { child, exit_fd, stderr_tail, stderr_task, _workspace: workspace },
+            )),
             Err(error) => {
                 // No descriptor is left to watch the process with. Kill and reap it, or it would
                 // stay a zombie.
@@ -263,7 +279,8 @@ impl Supervisor {
         Workspace::make(directory, spawn, provided, user, &stored.path_mode, own).await
     }
 
-    /// Forks the executor from a template, a preloaded interpreter process. Returns `None` if a template is not worthwhile or has failed.
+    /// Forks the executor from a template, a preloaded interpreter process. Returns `None` if a
+    /// template is not worthwhile or has failed.
     async fn fork(
         &self,
         spawn: &SpawnParams,
@@ -277,7 +294,8 @@ impl Supervisor {
             let workspace = self.create_workspace(spawn, provided, "t").await?;
             Ok((self.config.command(&template_params(spawn), &workspace, mark, tmpdir), workspace))
         };
-        let ready = template.ensure_ready(&self.spawner, command, socket.with_file_name("template"));
+        let ready =
+            template.ensure_ready(&self.spawner, command, socket.with_file_name("template"));
         tokio::select! {
             ready = timeout(start_timeout(spawn), ready) => ready.ok()?,
             () = self.wait_until_killed() => return None,
@@ -298,7 +316,11 @@ impl Supervisor {
     }
 
     /// Opens a pidfd for the process's exit, and starts forwarding its output.
-    fn watch(&self, (id, [out, err]): ForkedProcess, route: Option<Route>) -> io::Result<ProcessWatch> {
+    fn watch(
+        &self,
+        (id, [out, err]): ForkedProcess,
+        route: Option<Route>,
+    ) -> io::Result<ProcessWatch> {
         let exit = pidfd_open(id, PidfdFlags::empty())?;
         let tail = Rc::new(RefCell::new(Tail::default()));
         self.forward_output(out, Stream::Out, None, route.clone())?;
@@ -354,7 +376,8 @@ impl Supervisor {
         }
     }
 
-    /// Waits for the executor to connect, and sends it the descriptor of the shared memory. Returns `None` if that fails.
+    /// Waits for the executor to connect, and sends it the descriptor of the shared memory. Returns
+    /// `None` if that fails.
     async fn handshake(
         &self,
         listener: &UnixListener,
@@ -386,7 +409,10 @@ impl Supervisor {
                     return Some(reading);
                 }
                 Err(error) => {
-                    format!("cannot send the welcome message to the executor: {}", explain_error(&error))
+                    format!(
+                        "cannot send the welcome message to the executor: {}",
+                        explain_error(&error)
+                    )
                 }
             },
             Ok(Err(error)) => {
@@ -407,7 +433,9 @@ impl Supervisor {
         peer.is_some() && peer == self.handle.pid.get()
     }
 
-    /// Sends the first frame, with the descriptors of the shared memory and the blob socket, and starts serving the blob socket. One write suffices, because the new socket's buffer is empty.
+    /// Sends the first frame, with the descriptors of the shared memory and the blob socket, and
+    /// starts serving the blob socket. One write suffices, because the new socket's buffer is
+    /// empty.
     fn send_welcome(&self, stream: &UnixStream) -> io::Result<()> {
         let mut head = Vec::new();
         let mut bulk = Vec::new();
@@ -506,7 +534,8 @@ impl Supervisor {
         self.handle.mark_killed(kill_reason);
         let stack = match culprit {
             Some((load_sequence, position)) => {
-                stacks::capture(&self.handle, StartedTaskRef { load_sequence, position }, true).await
+                stacks::capture(&self.handle, StartedTaskRef { load_sequence, position }, true)
+                    .await
             }
             None => None,
         };

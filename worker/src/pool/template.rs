@@ -1,4 +1,5 @@
-//! Forks executors from a *template*: an interpreter process that has loaded only allhands' task runner. Forking is ten times as fast as starting a new interpreter.
+//! Forks executors from a *template*: an interpreter process that has loaded only allhands' task
+//! runner. Forking is ten times as fast as starting a new interpreter.
 //!
 //! The template gets a socket as its standard input, and sends 0 when it is ready. Then it answers
 //! each request with an `i32`:
@@ -33,7 +34,10 @@ use super::escaped;
 use super::spawner::Spawner;
 use crate::workspace::Workspace;
 
-/// The environment variable by which a program says that it can act as a template. Its value is a comma-separated list of the variables that the program reads only after the fork. Executors that differ only in those variables share a template. In the template itself, the worker sets the value to `serve`.
+/// The environment variable by which a program says that it can act as a template. Its value is a
+/// comma-separated list of the variables that the program reads only after the fork. Executors that
+/// differ only in those variables share a template. In the template itself, the worker sets the
+/// value to `serve`.
 const TEMPLATE_VARIABLE: &str = "ALLHANDS_TEMPLATE";
 
 /// How long a template that is ready may take to respond.
@@ -70,9 +74,11 @@ struct TemplateProcess {
     child: Option<Child>,
     socket: AsyncFd<OwnedFd>,
     is_ready: bool,
-    /// The socket path in the template's environment. Descendants that have not called `exec` still show this path, so they can be found and killed.
+    /// The socket path in the template's environment. Descendants that have not called `exec` still
+    /// show this path, so they can be found and killed.
     marker_socket: PathBuf,
-    /// The private directory through which the template sees the program's Python environment. Each fork gets a directory of its own.
+    /// The private directory through which the template sees the program's Python environment. Each
+    /// fork gets a directory of its own.
     _workspace: Workspace,
 }
 
@@ -80,7 +86,8 @@ struct TemplateProcess {
 pub(super) type ForkedProcess = (Pid, [OwnedFd; 2]);
 
 impl Templates {
-    /// Returns the template for this kind of executor, or `None` if the program cannot act as a template.
+    /// Returns the template for this kind of executor, or `None` if the program cannot act as a
+    /// template.
     pub(super) fn get_or_create(&mut self, spawn: &SpawnParams) -> Option<TemplateRef> {
         spawn.options.env_value(TEMPLATE_VARIABLE)?;
         self.0.retain(|(_, template)| template.strong_count() > 0);
@@ -95,7 +102,8 @@ impl Templates {
     }
 }
 
-/// Splits an executor's environment variables into those that are set after the fork, and those that the template starts with.
+/// Splits an executor's environment variables into those that are set after the fork, and those
+/// that the template starts with.
 fn split_variables(spawn: &SpawnParams) -> (Variables, Variables) {
     let list = spawn.options.env_value(TEMPLATE_VARIABLE).unwrap_or_default();
     spawn.options.env.iter().cloned().partition(|(name, _)| list.split(',').any(|own| own == name))
@@ -118,7 +126,8 @@ impl Template {
     ) {
         let mut state = self.0.lock().await;
         if let State::Unstarted = *state {
-            let started = async { TemplateProcess::start(spawner, command(&mark).await?, mark).await }.await;
+            let started =
+                async { TemplateProcess::start(spawner, command(&mark).await?, mark).await }.await;
             *state = started.map_or(State::Failed, State::Running);
         }
         if let State::Running(server @ TemplateProcess { is_ready: false, .. }) = &mut *state {
@@ -159,7 +168,9 @@ impl Template {
     /// Sends a request. Returns the response and the template's process id.
     async fn request(&self, request: &[u8], files: &[BorrowedFd<'_>]) -> Option<(i32, u32)> {
         let mut state = self.0.lock().await;
-        let State::Running(server @ TemplateProcess { is_ready: true, .. }) = &*state else { return None };
+        let State::Running(server @ TemplateProcess { is_ready: true, .. }) = &*state else {
+            return None;
+        };
         let process = server.child.as_ref()?.id();
         let response = match fd_passing::try_send(&server.socket, request, files) {
             Ok(_) => {

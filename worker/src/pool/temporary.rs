@@ -1,6 +1,8 @@
 //! Where tasks keep their temporary files (`TMPDIR`).
 //!
-//! In an embedded cluster, tasks use the program's own temporary directory. Otherwise each executor has its own directory. Executors that are dedicated to one job share that job's directory instead, which stays until the job and all its executors have ended.
+//! In an embedded cluster, tasks use the program's own temporary directory. Otherwise each executor
+//! has its own directory. Executors that are dedicated to one job share that job's directory
+//! instead, which stays until the job and all its executors have ended.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -21,7 +23,8 @@ use super::{Launch, PoolConfig};
 pub(super) struct JobDirectories(BTreeMap<JobId, Arc<Directory>>);
 
 impl JobDirectories {
-    /// Returns the directory of `job`, and creates it if needed. Returns `None` in an embedded cluster.
+    /// Returns the directory of `job`, and creates it if needed. Returns `None` in an embedded
+    /// cluster.
     pub(super) fn get_or_create(
         &mut self,
         job: JobId,
@@ -62,7 +65,8 @@ fn recreate_pool_directory(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a subdirectory of the pool's directory. It belongs to the Unix user that runs the tasks of `owner`.
+/// Creates a subdirectory of the pool's directory. It belongs to the Unix user that runs the tasks
+/// of `owner`.
 pub(super) fn make(name: String, owner: &str, config: &PoolConfig) -> io::Result<Directory> {
     if matches!(config.launch, Launch::Embedded(_)) {
         recreate_pool_directory(&config.directory)?;

@@ -1,4 +1,5 @@
-//! Finds tasks that exceed their timeout. The executor records each task's start time in the *cell*, its shared memory, so no messages are needed.
+//! Finds tasks that exceed their timeout. The executor records each task's start time in the
+//! *cell*, its shared memory, so no messages are needed.
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
     let mut next = None;
     let loads = handle.loads.borrow();
     let loads = loads.iter().filter_map(|load| Some((load.sequence, load.timeout_ms?)));
-    // Resumed tasks are checked separately, because the load that they came with may have finished. Blocked tasks need no check until they resume.
+    // Resumed tasks are checked separately, because the load that they came with may have finished.
+    // Blocked tasks need no check until they resume.
     let begun = handle.once_blocked.borrow();
     let begun = handle.cell.running_tasks(handle.lanes).filter_map(|task| {
         let running =

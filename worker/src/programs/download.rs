@@ -1,6 +1,9 @@
 //! Brings one program onto this worker.
 //!
-//! The manifest comes from the leader. Chunks that another stored program already has are copied locally. The rest is fetched from a *holder*, a node that the leader suggests, and is passed on to further workers as it arrives. Chunks that no holder delivers come from the leader, because a firewall may block every other connection.
+//! The manifest comes from the leader. Chunks that another stored program already has are copied
+//! locally. The rest is fetched from a *holder*, a node that the leader suggests, and is passed on
+//! to further workers as it arrives. Chunks that no holder delivers come from the leader, because a
+//! firewall may block every other connection.
 
 use std::io;
 use std::path::PathBuf;
@@ -64,7 +67,8 @@ impl Download {
         let (assembly, holders) = self.fetch_piece(Piece::Manifest, begin).await?;
         let assembly = Arc::new(assembly);
         // Keep this until the end, so that chunks from the leader are served to other workers too.
-        let fetch = self.fetcher.as_ref().and_then(|fetcher| fetcher.begin_program_fetch(&assembly));
+        let fetch =
+            self.fetcher.as_ref().and_then(|fetcher| fetcher.begin_program_fetch(&assembly));
         if let Some(fetch) = &fetch {
             self.fetch_from_holders(fetch, &assembly, holders).await?;
         }
@@ -136,12 +140,15 @@ impl Download {
         }
     }
 
-    /// Asks the leader for a piece. For the manifest, this also returns the holders that the leader suggests.
+    /// Asks the leader for a piece. For the manifest, this also returns the holders that the leader
+    /// suggests.
     async fn request_piece(&mut self, piece: Piece) -> Result<(Bytes, Holders), DownloadError> {
         // Discard the responses to earlier requests.
         while self.from_leader.try_recv().is_ok() {}
         loop {
-            self.steps.send(ProgramStep::RequestPiece(self.id, piece)).map_err(|_| DownloadError::Stopped)?;
+            self.steps
+                .send(ProgramStep::RequestPiece(self.id, piece))
+                .map_err(|_| DownloadError::Stopped)?;
             let mut holders = Holders::default();
             loop {
                 match self.from_leader.recv().await.ok_or(DownloadError::Stopped)? {

@@ -1,4 +1,5 @@
-//! Chooses whether a program is downloaded from another worker or through the relay, and remembers which of the two was unreachable.
+//! Chooses whether a program is downloaded from another worker or through the relay, and remembers
+//! which of the two was unreachable.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,7 +8,8 @@ use std::time::{Duration, Instant};
 use allhands_common::role::Role;
 use allhands_common::wire::data::Holder;
 
-/// How long an unreachable kind of source is avoided. Behind a firewall each try takes three seconds, which would otherwise delay every new program.
+/// How long an unreachable kind of source is avoided. Behind a firewall each try takes three
+/// seconds, which would otherwise delay every new program.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_mins(10);
 
 /// The nodes from which the leader suggests downloading a program.

@@ -143,7 +143,9 @@ async fn oversized_or_wrong_platform_programs_are_refused() {
     assert!(message.contains("declared only 3"), "{message}");
     let mut newer = program(b"xyz");
     newer.platform.glibc = Some((2, 99));
-    let ProgramStep::Failed(_, Cause::Program { message }) = programs.fetch(newer) else { panic!() };
+    let ProgramStep::Failed(_, Cause::Program { message }) = programs.fetch(newer) else {
+        panic!()
+    };
     assert!(message.contains("2.99"), "{message}");
 }
 
@@ -168,6 +170,8 @@ async fn program_download_asks_a_new_leader_again_and_fails_if_it_lacks_the_prog
     programs.resend_requests();
     assert_eq!(request(&mut programs).await, Piece::Chunk(0));
     programs.deliver(wanted.id, LeaderMessage::Unknown);
-    let ProgramStep::Failed(_, Cause::Program { message }) = programs.next().await else { panic!() };
+    let ProgramStep::Failed(_, Cause::Program { message }) = programs.next().await else {
+        panic!()
+    };
     assert!(message.contains("no coordinator has the program"), "{message}");
 }

@@ -1,4 +1,5 @@
-//! Downloads a tree of a program's files. It asks the program which blobs hold the tree's packs (archives), fetches those blobs, and unpacks them.
+//! Downloads a tree of a program's files. It asks the program which blobs hold the tree's packs
+//! (archives), fetches those blobs, and unpacks them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -12,7 +13,7 @@ use allhands_common::id::{JobId, PackId, TreeId};
 use allhands_common::wire::tree::{FromProgram, LISTING_PACK_ID, ToProgram};
 use allhands_common::wire::worker::FromWorker;
 use allhands_store::blobs::Claim;
-use allhands_store::tree::shelf::{ShelfItem, Key};
+use allhands_store::tree::shelf::{Key, ShelfItem};
 use allhands_store::tree::{ListedPack, Listing, digest, pack};
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;
@@ -22,12 +23,14 @@ use super::{TreeError, Trees, run_blocking};
 use crate::fetch::Fetcher;
 
 /// The first and the longest pause between requests.
-const REQUEST_PAUSE_BOUNDS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+const REQUEST_PAUSE_BOUNDS: (Duration, Duration) =
+    (Duration::from_millis(10), Duration::from_millis(250));
 
 /// The limit on packs in flight. Packs are usually small, and each takes several round trips.
 const PACKS_IN_FLIGHT_MAX: usize = 32;
 
-/// The most packs in one request. Requests must stay small, because every worker sends them repeatedly.
+/// The most packs in one request. Requests must stay small, because every worker sends them
+/// repeatedly.
 const PACKS_PER_REQUEST_MAX: usize = 256;
 
 pub(super) struct Download<'a> {
@@ -53,20 +56,28 @@ impl<'a> Download<'a> {
         Self { trees, owner, job, tree, responses, blobs, next_request_at, pause }
     }
 
-    /// Fetches the tree's listing. `kept` is the listing's blob if that is already known, because the cluster stores the tree for a detached job.
-    pub(super) async fn fetch_listing(&mut self, kept: Option<BlobRef>) -> Result<Listing, TreeError> {
+    /// Fetches the tree's listing. `kept` is the listing's blob if that is already known, because
+    /// the cluster stores the tree for a detached job.
+    pub(super) async fn fetch_listing(
+        &mut self,
+        kept: Option<BlobRef>,
+    ) -> Result<Listing, TreeError> {
         self.blobs.extend(kept.map(|blob| (LISTING_PACK_ID, blob)));
         while !self.blobs.contains_key(&LISTING_PACK_ID) {
             self.poll_program(vec![LISTING_PACK_ID], 0).await?;
         }
         let fetcher = self.trees.fetcher.clone();
-        let (listing, blobs) = fetch_and_read(fetcher, self.blobs[&LISTING_PACK_ID], pack::decode_listing).await?;
+        let (listing, blobs) =
+            fetch_and_read(fetcher, self.blobs[&LISTING_PACK_ID], pack::decode_listing).await?;
         self.blobs.extend(listing.packs.iter().map(|pack| pack.id).zip(blobs));
         Ok(listing)
     }
 
     /// All packs of the listing, unpacked.
-    pub(super) async fn fetch_packs(&mut self, listing: &Listing) -> Result<Vec<Arc<ShelfItem>>, TreeError> {
+    pub(super) async fn fetch_packs(
+        &mut self,
+        listing: &Listing,
+    ) -> Result<Vec<Arc<ShelfItem>>, TreeError> {
         let shelf = Arc::clone(&self.trees.shelf);
         let all: Vec<_> = listing.packs.iter().map(|pack| (*pack, self.pack_key(pack))).collect();
         let find = move |(pack, key): (ListedPack, Key)| shelf.get(&key).ok_or(pack);
@@ -150,7 +161,8 @@ impl<'a> Download<'a> {
             Some((_, FromProgram::Failed { tree, cause })) if tree == self.tree => {
                 return Err(TreeError::SendFailed(cause));
             }
-            // Check the job too, because another job with the same tree may have ended while this job's program is still reachable.
+            // Check the job too, because another job with the same tree may have ended while this
+            // job's program is still reachable.
             Some((job, FromProgram::Unreachable { tree, cause }))
                 if (job, tree) == (self.job, self.tree) =>
             {

@@ -46,7 +46,8 @@ pub(super) struct Layout<'a> {
 struct Source {
     path: PathBuf,
     stat: Metadata,
-    /// Whether the entry belongs to the worker's machine, rather than to a copy of the program's files.
+    /// Whether the entry belongs to the worker's machine, rather than to a copy of the program's
+    /// files.
     is_from_worker: bool,
 }
 
@@ -94,9 +95,10 @@ impl<'a> Layout<'a> {
             Some(Requirement::Link(target)) if is_in_opened => return self.link(path, target),
             Some(Requirement::Link(_)) => return Ok(()),
             Some(Requirement::Copy(from)) => (Source::at(from.clone(), false), false),
-            Some(Requirement::WorkerDirectory) => {
-                (Source::at(path.into(), true), is_shown && below.is_some_and(|it| it.is_from_worker))
-            }
+            Some(Requirement::WorkerDirectory) => (
+                Source::at(path.into(), true),
+                is_shown && below.is_some_and(|it| it.is_from_worker),
+            ),
             _ => (below.filter(|below| !(below.is_from_worker && is_output)), is_shown),
         };
         let is_needed = !names.is_empty() || want == Some(&Requirement::Directory);
@@ -119,36 +121,50 @@ impl<'a> Layout<'a> {
             self.expose_whole(path, &source, is_in_opened)?;
         }
         names.into_iter().try_for_each(|name| {
-            self.expose(&path.join(name), Source::at(source.path.join(name), source.is_from_worker), false)
+            self.expose(
+                &path.join(name),
+                Source::at(source.path.join(name), source.is_from_worker),
+                false,
+            )
         })
     }
 
     /// Whether the entry required at `path` can be mounted on `mount_point`, or is already there.
     fn can_mount_on(&self, mount_point: &Path, path: &Path) -> bool {
         mount_point.symlink_metadata().is_ok_and(|stat| match self.requirements.get(path) {
-            Some(Requirement::Link(target)) => mount_point.read_link().is_ok_and(|its| its == *target),
+            Some(Requirement::Link(target)) => {
+                mount_point.read_link().is_ok_and(|its| its == *target)
+            }
             Some(Requirement::Copy(from)) => !stat.is_symlink() && stat.is_dir() == from.is_dir(),
             _ => stat.is_dir(),
         })
     }
 
-    fn recreate_directory(&mut self, path: &Path, source: Option<Source>, is_in_opened: bool) -> io::Result<()> {
+    fn recreate_directory(
+        &mut self,
+        path: &Path,
+        source: Option<Source>,
+        is_in_opened: bool,
+    ) -> io::Result<()> {
         let place = under_root(self.root, path);
         make_directories(&place)?;
         self.chown_to_user(&place)?;
         if !is_in_opened {
             self.binds.push(Bind { kind: Kind::Writable, from: place, to: path.into() });
         }
-        if self.requirements.is_private(path) || source.as_ref().is_none_or(|source| !source.is_from_worker)
+        if self.requirements.is_private(path)
+            || source.as_ref().is_none_or(|source| !source.is_from_worker)
         {
             self.private_directories.push(path.into());
         }
-        let source = source.filter(|source| !source.is_from_worker || may_enter(self.user, &source.path));
+        let source =
+            source.filter(|source| !source.is_from_worker || may_enter(self.user, &source.path));
         let entries = source.iter().filter_map(|source| fs::read_dir(&source.path).ok());
         let had = entries.flatten().flatten().map(|entry| entry.file_name());
         let wanted = self.requirements.required_names_in(path).into_iter().map(OsString::from);
         had.chain(wanted).collect::<BTreeSet<_>>().into_iter().try_for_each(|name| {
-            let below = source.as_ref().and_then(|it| Source::at(it.path.join(&name), it.is_from_worker));
+            let below =
+                source.as_ref().and_then(|it| Source::at(it.path.join(&name), it.is_from_worker));
             let entry = path.join(name);
             if self.requirements.is_private(path)
                 && below.as_ref().is_some_and(|below| below.is_from_worker)
@@ -201,7 +217,12 @@ impl<'a> Layout<'a> {
     }
 
     /// Copies a file with its modification time, and adds the bits `extra_mode` to its permissions.
-    fn copy(&self, Source { path, stat, .. }: &Source, place: &Path, extra_mode: u32) -> io::Result<()> {
+    fn copy(
+        &self,
+        Source { path, stat, .. }: &Source,
+        place: &Path,
+        extra_mode: u32,
+    ) -> io::Result<()> {
         let mut copy = File::create_new(place)?;
         io::copy(&mut File::open(path)?, &mut copy)?;
         copy.set_modified(stat.modified()?)?;

@@ -21,7 +21,8 @@ type Links = BTreeMap<PathBuf, PathBuf>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Requirement {
-    /// This copy of one of the program's files or directories, which hides whatever the worker has at the path.
+    /// This copy of one of the program's files or directories, which hides whatever the worker has
+    /// at the path.
     Copy(PathBuf),
     /// A symbolic link with this target.
     Link(PathBuf),
@@ -69,7 +70,8 @@ impl Requirements {
         path.ancestors().any(|directory| self.outputs.contains(directory))
     }
 
-    /// Adds a requirement. An existing requirement for the path is kept, unless it is [`Requirement::Directory`].
+    /// Adds a requirement. An existing requirement for the path is kept, unless it is
+    /// [`Requirement::Directory`].
     pub(super) fn add(&mut self, path: &Path, requirement: Requirement) -> io::Result<()> {
         let mut components = path.components();
         if components.next() != Some(Component::RootDir)

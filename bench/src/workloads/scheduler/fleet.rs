@@ -207,7 +207,8 @@ impl Executor {
     /// When it next reports, and how many tasks. Like a real one, it collects the outcomes of short
     /// tasks.
     fn next_report(&self) -> Option<(Instant, u32)> {
-        let collected = Duration::from_millis(RANGE_TARGET_MS).div_duration_f64(self.task) as u32 + 1;
+        let collected =
+            Duration::from_millis(RANGE_TARGET_MS).div_duration_f64(self.task) as u32 + 1;
         let tasks = self.loads.front()?.1.len().min(collected);
         Some((self.since + self.task * tasks, tasks))
     }
@@ -229,7 +230,12 @@ impl Executor {
     }
 
     /// Gives back tasks that have not begun.
-    fn take(&mut self, now: Instant, attempt: AttemptId, share: TakeBackAmount) -> Option<TaskRange> {
+    fn take(
+        &mut self,
+        now: Instant,
+        attempt: AttemptId,
+        share: TakeBackAmount,
+    ) -> Option<TaskRange> {
         let place = self.loads.iter().rposition(|(id, _)| *id == attempt)?;
         let begun = now.since(self.since).div_duration_f64(self.task) as u32 + 1;
         let left = &mut self.loads[place].1;

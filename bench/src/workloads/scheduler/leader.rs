@@ -134,7 +134,10 @@ impl<W: World> Leader<W> {
                     self.world.send(worker, ToWorker::Registered { term: TERM });
                 }
                 Action::Order { worker, message_number, orders } => {
-                    self.world.send(worker, ToWorker::Orders { term: TERM, number: message_number, orders });
+                    self.world.send(
+                        worker,
+                        ToWorker::Orders { term: TERM, number: message_number, orders },
+                    );
                 }
                 Action::SendToClient { message: ToClient::Ended { .. }, .. } => self.over = true,
                 Action::DeliverOutcomes { is_last, .. } => self.over |= is_last,

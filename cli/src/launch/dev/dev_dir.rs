@@ -83,7 +83,8 @@ impl DevDir {
                 fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
             let saved: SavedCluster = serde_json::from_slice(&text)
                 .with_context(|| format!("{} is damaged", file.display()))?;
-            // A failed claim is ignored: if a port is really in use, the coordinator that needs it reports the error.
+            // A failed claim is ignored: if a port is really in use, the coordinator that needs it
+            // reports the error.
             let ports = saved.coordinators.iter().map(SocketAddr::port);
             let claims = ports.filter_map(PortClaim::acquire).collect();
             (saved, claims)
@@ -140,7 +141,8 @@ impl DevDir {
     /// Returns the lines that tell the user the URLs of the metrics and the dashboard.
     pub(crate) fn url_lines(&self) -> impl Iterator<Item = String> {
         let metrics = self.http_addresses.iter().filter(|_| self.print_metrics_urls);
-        let dashboard = self.http_addresses.first().map(|address| format!("dashboard: http://{address}"));
+        let dashboard =
+            self.http_addresses.first().map(|address| format!("dashboard: http://{address}"));
         metrics.map(|address| format!("http://{address}/metrics")).chain(dashboard)
     }
 
@@ -161,7 +163,8 @@ impl DevDir {
                     ("--listen", address.to_string()),
                     ("--members", members.join(",")),
                     ("--durability", self.durability.as_str().into()),
-                    // Use any free port, because the default (`--listen` plus one) may belong to another coordinator.
+                    // Use any free port, because the default (`--listen` plus one) may belong to
+                    // another coordinator.
                     ("--data-listen", SocketAddr::new(address.ip(), 0).to_string()),
                 ],
             );
@@ -187,7 +190,12 @@ impl DevDir {
         coordinators.chain(workers).collect()
     }
 
-    fn daemon_spec<const N: usize>(&self, role: Role, name: String, own: [(&str, String); N]) -> DaemonSpec {
+    fn daemon_spec<const N: usize>(
+        &self,
+        role: Role,
+        name: String,
+        own: [(&str, String); N],
+    ) -> DaemonSpec {
         let paths =
             [("--identity", self.dir.join(&name)), ("--dir", self.dir.join("data").join(&name))];
         let own = own.into_iter().map(|(flag, value)| (flag, OsString::from(value)));

@@ -18,7 +18,8 @@ use crate::operator::AdminClient;
 /// The longest interval between two polls.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// The minimum and maximum time that a host waits for unreachable coordinators. Within these bounds, the idle timeout applies.
+/// The minimum and maximum time that a host waits for unreachable coordinators. Within these
+/// bounds, the idle timeout applies.
 const UNREACHABLE_TIMEOUT_BOUNDS: (Duration, Duration) =
     (Duration::from_secs(10), Duration::from_secs(600));
 
@@ -69,7 +70,8 @@ fn poll_interval(timeout: Duration) -> Duration {
     (timeout / 4).min(POLL_INTERVAL_MAX)
 }
 
-/// Decides why the host stops. `unused` is how long the cluster is known to have had no job. Up to three missed polls still count as idle, because the other coordinators may have stopped first.
+/// Decides why the host stops. `unused` is how long the cluster is known to have had no job. Up to
+/// three missed polls still count as idle, because the other coordinators may have stopped first.
 fn stop_reason(unused: Duration, timeout: Duration) -> StopReason {
     if unused + 3 * poll_interval(timeout) >= timeout {
         StopReason::Idle
@@ -78,7 +80,8 @@ fn stop_reason(unused: Duration, timeout: Duration) -> StopReason {
     }
 }
 
-/// Whether the cluster has a job, or has finished a newer one than `last_job`. A detached job counts as long as it holds results. Returns `None` if no leader responds.
+/// Whether the cluster has a job, or has finished a newer one than `last_job`. A detached job
+/// counts as long as it holds results. Returns `None` if no leader responds.
 async fn has_recent_jobs(operator: &AdminClient, last_job: &mut Option<JobId>) -> Option<bool> {
     let Ok(AdminResponse::Jobs(jobs)) = operator.request(&AdminRequest::Jobs).await else {
         return None;

@@ -1,4 +1,5 @@
-//! Handles orphaned processes that tasks have left behind, such as daemons. The supervisor process becomes their parent, and kills them before it exits.
+//! Handles orphaned processes that tasks have left behind, such as daemons. The supervisor process
+//! becomes their parent, and kills them before it exits.
 
 use allhands_os::proc::{self, Stat};
 use rustix::process::{

@@ -1,6 +1,9 @@
-//! The supervisor process, which runs a host's daemons and restarts those that exit. The daemons exit with the supervisor, even if the supervisor is killed.
+//! The supervisor process, which runs a host's daemons and restarts those that exit. The daemons
+//! exit with the supervisor, even if the supervisor is killed.
 //!
-//! When the cluster is [idle](super::idle) or its Slurm job ends, the supervisor stops the daemons and removes the host's directory. Outside Slurm, a SIGTERM may mean a reboot, so the files are kept.
+//! When the cluster is [idle](super::idle) or its Slurm job ends, the supervisor stops the daemons
+//! and removes the host's directory. Outside Slurm, a SIGTERM may mean a reboot, so the files are
+//! kept.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -27,7 +30,8 @@ pub(super) const HANDOVER_SIGNAL: Signal = Signal::USR1;
 /// The pause before a daemon is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 
-/// How long the supervisor may take to exit. This covers its daemons' grace period and the time to delete a large blob store.
+/// How long the supervisor may take to exit. This covers its daemons' grace period and the time to
+/// delete a large blob store.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Runs on the main thread only, because children are killed when the thread that started them
@@ -65,7 +69,8 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         };
         supervisor.stop_all().await;
         orphans::kill_all();
-        // One of the orphans just killed was the process that cleans up a dead worker's scratch directory. Creating a new scratch directory does that cleanup instead.
+        // One of the orphans just killed was the process that cleans up a dead worker's scratch
+        // directory. Creating a new scratch directory does that cleanup instead.
         _ = Directory::for_sockets();
         if is_over { force_remove_dir(dir) } else { Ok(()) }
     })
@@ -89,7 +94,8 @@ async fn supervise(
             }
         };
         if let Some(failure) = ended.failure_message() {
-            // This write fails if the disk is full. That is ignored, because the daemon's log also has the error.
+            // This write fails if the disk is full. That is ignored, because the daemon's log also
+            // has the error.
             _ = directory::write_private(&dir.join(FAILURE_FILE), failure.as_bytes());
         }
         sleep(RESTART_DELAY).await;

@@ -1,6 +1,8 @@
 //! Counts the workers of a pool, and decides whether it needs another.
 //!
-//! Each starting worker is represented by a join token with the worker's name. The token exists from before the start command runs until the worker has joined. All state is thus in the cluster, and `allhands scale` may exit at any time.
+//! Each starting worker is represented by a join token with the worker's name. The token exists
+//! from before the start command runs until the worker has joined. All state is thus in the
+//! cluster, and `allhands scale` may exit at any time.
 
 use std::time::Duration;
 
@@ -27,7 +29,9 @@ pub(super) struct PoolCensus {
 }
 
 impl PoolCensus {
-    /// Counts the pool's workers. `tokens` must have been read before `status`, or a worker that has just joined may appear in neither. A lost worker is counted until `idle_timeout` has passed, since it exits by then.
+    /// Counts the pool's workers. `tokens` must have been read before `status`, or a worker that
+    /// has just joined may appear in neither. A lost worker is counted until `idle_timeout` has
+    /// passed, since it exits by then.
     pub(super) fn take(
         pool: &str,
         idle_timeout: Duration,
@@ -47,12 +51,16 @@ impl PoolCensus {
         };
         let mut census = Self {
             worker_count: pool_workers().filter(counts).count() as u64,
-            largest_capacity: pool_workers().map(|one| (one.resources.cpus, one.resources.memory_bytes)).max(),
+            largest_capacity: pool_workers()
+                .map(|one| (one.resources.cpus, one.resources.memory_bytes))
+                .max(),
             ..Self::default()
         };
         for (id, Token { name, expires_at, uses, .. }) in tokens {
             match name.filter(|name| is_in_pool(name)) {
-                Some(name) if pool_workers().any(|one| one.name == name) => census.joined_starts.push((id, name)),
+                Some(name) if pool_workers().any(|one| one.name == name) => {
+                    census.joined_starts.push((id, name))
+                }
                 Some(name) if expires_at < now => census.expired_starts.push((id, name, uses == 0)),
                 Some(_) => census.starting_count += 1,
                 None => {}
@@ -65,7 +73,8 @@ impl PoolCensus {
         self.worker_count + self.starting_count
     }
 
-    /// Whether to start another worker. `wanted` is the number of additional workers that the waiting tasks could use.
+    /// Whether to start another worker. `wanted` is the number of additional workers that the
+    /// waiting tasks could use.
     pub(super) const fn needs_another_worker(&self, wanted: u64, max: u64) -> bool {
         self.size() < max && self.starting_count < wanted
     }

@@ -17,7 +17,8 @@ pub(super) struct Build {
 /// Builds by architecture, as `uname -m` prints it.
 pub(super) type Builds = BTreeMap<String, Build>;
 
-/// Loads this executable, and the `allhands` executables for other CPU architectures from `archives`.
+/// Loads this executable, and the `allhands` executables for other CPU architectures from
+/// `archives`.
 pub(super) fn load_builds(archives: &[PathBuf]) -> anyhow::Result<Builds> {
     let others = archives.iter().map(|archive| {
         extract_executable(archive).with_context(|| {
@@ -31,7 +32,13 @@ pub(super) fn load_builds(archives: &[PathBuf]) -> anyhow::Result<Builds> {
     let machine = rustix::system::uname().machine().to_string_lossy().into_owned();
     let all = others.chain([Ok((machine, own))]).map(|one| {
         let (machine, executable) = one?;
-        Ok((machine, Build { executable_hash: blake3::hash(&executable).to_hex()[..16].to_owned(), executable }))
+        Ok((
+            machine,
+            Build {
+                executable_hash: blake3::hash(&executable).to_hex()[..16].to_owned(),
+                executable,
+            },
+        ))
     });
     all.collect()
 }

@@ -40,7 +40,8 @@ pub(super) struct SavedCluster {
     pub(super) hosts: Vec<Host>,
     /// The highest number that has been assigned to a host.
     pub(super) numbers: u32,
-    /// The host number and address of each coordinator, ordered by coordinator id. The list is empty until the cluster is created.
+    /// The host number and address of each coordinator, ordered by coordinator id. The list is
+    /// empty until the cluster is created.
     pub(super) coordinators: Vec<(u32, String)>,
     /// Whether the coordinators' hosts have no worker.
     pub(super) dedicated: bool,

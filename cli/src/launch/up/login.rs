@@ -1,4 +1,5 @@
-//! A shell on a host, reached through `ssh` or `srun`. All steps share one login, so the user enters a two-factor code only once.
+//! A shell on a host, reached through `ssh` or `srun`. All steps share one login, so the user
+//! enters a two-factor code only once.
 //!
 //! The login shell only starts `sh`, which reads a script from its standard input. So any login
 //! shell will do.
@@ -21,7 +22,8 @@ use super::cluster_dir::Host;
 use crate::launch::host::RESPONSE_LINE_PREFIX;
 use crate::output::quote;
 
-/// How long to wait for a host's response. This leaves time for the user to type a two-factor code, or for the host to stop its daemons.
+/// How long to wait for a host's response. This leaves time for the user to type a two-factor code,
+/// or for the host to stop its daemons.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long `ssh` may take to exit after its input is closed.
@@ -40,7 +42,8 @@ const SSH_ERROR_ADVICE: [(&str, &str); 3] = [
     ("Host key verification", "check the host's key with `ssh HOST`"),
 ];
 
-/// The environment variables through which a Slurm step inherits its job's GPU request. They are unset, because the job's values are wrong for a step with one task on one node.
+/// The environment variables through which a Slurm step inherits its job's GPU request. They are
+/// unset, because the job's values are wrong for a step with one task on one node.
 const GPU_REQUEST_VARIABLES: [&str; 8] = [
     "SLURM_GPUS",
     "SLURM_GPUS_PER_NODE",
@@ -70,7 +73,8 @@ pub(super) struct Login {
 }
 
 impl Login {
-    /// Logs in to `host`, and runs `common.sh` followed by `script`. `id` distinguishes this cluster's directory from those of other clusters.
+    /// Logs in to `host`, and runs `common.sh` followed by `script`. `id` distinguishes this
+    /// cluster's directory from those of other clusters.
     pub(super) fn run(
         host: &Host,
         id: &str,
@@ -102,7 +106,8 @@ impl Login {
         let own = [("name", &*name), ("base", base.unwrap_or("")), ("job", job.unwrap_or(""))];
         let set =
             own.iter().chain(variables).map(|(name, value)| format!("{name}={}\n", quote(value)));
-        // The braces make the script one compound command. `sh` thus reads the whole script before running it, and never consumes the input that follows.
+        // The braces make the script one compound command. `sh` thus reads the whole script before
+        // running it, and never consumes the input that follows.
         let set = set.collect::<String>();
         let common = include_str!("common.sh");
         login.write(format!("{{\n{set}{common}{script}exit\n}}\n").as_bytes());
@@ -149,13 +154,18 @@ impl Login {
             match stream.read_until(b'\n', &mut line) {
                 Ok(1..) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return Err(
-                        self.log_out_with_error(&format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()))
-                    );
+                    return Err(self.log_out_with_error(&format!(
+                        "no answer within {} s",
+                        RESPONSE_TIMEOUT.as_secs()
+                    )));
                 }
-                Ok(0) | Err(_) => return Err(self.log_out_with_error("the shell on the host has exited")),
+                Ok(0) | Err(_) => {
+                    return Err(self.log_out_with_error("the shell on the host has exited"));
+                }
             }
-            if let Some(response) = String::from_utf8_lossy(&line).strip_prefix(RESPONSE_LINE_PREFIX) {
+            if let Some(response) =
+                String::from_utf8_lossy(&line).strip_prefix(RESPONSE_LINE_PREFIX)
+            {
                 return Ok(response.trim_end().to_owned());
             }
         }
@@ -169,10 +179,14 @@ impl Login {
         _ = self.process.wait();
         let log_text =
             String::from_utf8_lossy(&fs::read(&self.stderr_path).unwrap_or_default()).into_owned();
-        // With a jump host, the last line only says that the connection was closed, so search the earlier lines for the cause too.
+        // With a jump host, the last line only says that the connection was closed, so search the
+        // earlier lines for the cause too.
         let mut lines = log_text.lines().rev().map(|line| line.trim().trim_end_matches('.'));
         let diagnosis = lines.clone().find_map(|line| {
-            SSH_ERROR_ADVICE.iter().find(|(words, _)| line.contains(words)).map(|(_, advice)| (line, *advice))
+            SSH_ERROR_ADVICE
+                .iter()
+                .find(|(words, _)| line.contains(words))
+                .map(|(_, advice)| (line, *advice))
         });
         let last = lines.find(|line| !line.is_empty()).unwrap_or(otherwise);
         let (cause, advice) = match self.is_slurm_step {
@@ -183,7 +197,8 @@ impl Login {
         anyhow!("{cause}; {}", advice.replace("=HOST", &format!("={}", self.host_name)))
     }
 
-    /// Closes the shell's input, and waits briefly for `ssh` to exit. If `ssh` keeps running, it is the control master for the user's other SSH sessions, and exits when they end.
+    /// Closes the shell's input, and waits briefly for `ssh` to exit. If `ssh` keeps running, it is
+    /// the control master for the user's other SSH sessions, and exits when they end.
     #[expect(clippy::disallowed_methods, reason = "a child cannot be awaited with a deadline")]
     fn log_out(&mut self) {
         // The shutdown fails only if the process has already exited.
@@ -226,7 +241,8 @@ fn remote_shell_command(host: &Host) -> Command {
     // Without this, the step would not even have a `PATH` after `sbatch --export=NONE`.
     srun.arg("--export=ALL");
     if host.gpus > 0 {
-        // Use `--gpus`, because Slurm refuses `--gres=gpu:N` if another node of the job has fewer than N GPUs.
+        // Use `--gpus`, because Slurm refuses `--gres=gpu:N` if another node of the job has fewer
+        // than N GPUs.
         srun.arg(format!("--gpus={}", host.gpus));
         for name in &GPU_REQUEST_VARIABLES {
             srun.env_remove(name);

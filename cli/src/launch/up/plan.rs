@@ -46,7 +46,12 @@ impl ClusterDir {
     }
 
     /// Builds the plan for `host`, with its daemons' arguments and identities.
-    pub(super) fn build_plan(&self, host: &Host, info: &HostInfo, executable_hash: &str) -> anyhow::Result<Plan> {
+    pub(super) fn build_plan(
+        &self,
+        host: &Host,
+        info: &HostInfo,
+        executable_hash: &str,
+    ) -> anyhow::Result<Plan> {
         let issuer = Issuer::load(&self.dir, IDENTITY_VALID_DAYS)?;
         issuer.issue_missing(vec![(Certified::Worker, worker_name(host.number))])?;
         let mut files = BTreeMap::new();
@@ -61,10 +66,12 @@ impl ClusterDir {
             let words = std::iter::once(name.to_owned()).chain(flags).chain(more.iter().cloned());
             daemons.push((role, words.collect()));
         };
-        let listen_address = |address: &str, port| SocketAddr::new(listen_ip(address), port).to_string();
+        let listen_address =
+            |address: &str, port| SocketAddr::new(listen_ip(address), port).to_string();
         if let Some((id, at)) = self.coordinator_on(host) {
             let (address, port) = host_port::split_host_port(at)?;
-            let members = (1..).zip(self.coordinator_addresses()).map(|(id, at)| format!("{id}={at}"));
+            let members =
+                (1..).zip(self.coordinator_addresses()).map(|(id, at)| format!("{id}={at}"));
             let flags = vec![
                 ("id", id.to_string()),
                 ("members", members.collect::<Vec<_>>().join(",")),
@@ -82,7 +89,8 @@ impl ClusterDir {
             // The worker only stops with the whole cluster, so nobody waits for its results.
             ("leave-after", "1s".to_owned()),
         ];
-        flags.extend(host.port.map(|port| ("data-listen", listen_address(&info.address, port + 2))));
+        flags
+            .extend(host.port.map(|port| ("data-listen", listen_address(&info.address, port + 2))));
         if self.has_worker_on(host) {
             add(Role::Worker, flags, &host.worker_flags);
             self.read_identity(&worker_name(host.number), Role::Worker.subcommand(), &mut files)?;

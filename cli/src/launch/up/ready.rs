@@ -11,13 +11,14 @@ use tokio::runtime::Builder;
 use super::cluster_dir::{ClusterDir, Host};
 use super::{ConnectedHost, report_failure};
 use crate::launch::host::{Report, STATE_DIR};
-use crate::operator::{AdminError, AdminClient};
+use crate::operator::{AdminClient, AdminError};
 use crate::output;
 
 /// How long the hosts may take to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The timeout of one status request. Once this much time has passed, the hosts are also asked whether a daemon has failed.
+/// The timeout of one status request. Once this much time has passed, the hosts are also asked
+/// whether a daemon has failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,12 +26,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A coordinator counts as up if the leader has heard from it within this time.
 const HEARTBEAT_AGE_MS_MAX: u64 = 2_000;
 
-/// Waits for the hosts in `waiting` to join. Returns how many have joined, and prints an error for each of the others.
+/// Waits for the hosts in `waiting` to join. Returns how many have joined, and prints an error for
+/// each of the others.
 pub(super) fn wait_for_hosts(
     cluster_dir: &ClusterDir,
     mut waiting: Vec<&mut ConnectedHost>,
 ) -> anyhow::Result<usize> {
-    // The connections need their own thread, because the current thread blocks while it queries hosts.
+    // The connections need their own thread, because the current thread blocks while it queries
+    // hosts.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         let identity = Identity::load(&cluster_dir.dir.join(ADMIN_IDENTITY))?;

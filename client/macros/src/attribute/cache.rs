@@ -47,7 +47,9 @@ impl CacheOptions {
                 "version" => options.version = Some(parse_number(&part)?),
                 "key" => options.is_keyed_by_program = parse_key(&part)?,
                 "namespace" => options.namespace = Some(parse_name(&part, "a namespace")?),
-                "max_age" => options.max_age_ms = Some(units::parse_millis(&part.value()?.parse()?)?),
+                "max_age" => {
+                    options.max_age_ms = Some(units::parse_millis(&part.value()?.parse()?)?)
+                }
                 "ignore" => options.ignored_parameters = parse_ignore(&part)?,
                 _ => {
                     return Err(part.error(
@@ -85,7 +87,12 @@ impl CacheOptions {
 
     /// The expression for the `TaskCaching`. `ignored` has a bit for each parameter that is left
     /// out of the key. `depends_on` is an `Option<Digest>`.
-    pub(crate) fn quote_task_caching(&self, private: &Tokens, ignored: u8, depends_on: &Tokens) -> Tokens {
+    pub(crate) fn quote_task_caching(
+        &self,
+        private: &Tokens,
+        ignored: u8,
+        depends_on: &Tokens,
+    ) -> Tokens {
         let version = match self.version {
             Some(number) => {
                 quote!(#private::Version::Number { number: #number, depends_on: #depends_on })

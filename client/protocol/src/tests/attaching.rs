@@ -76,7 +76,8 @@ fn client_reads_the_results_of_a_detached_job_a_few_batches_at_a_time() {
     let early = bench.hear(last(id(3), 1));
     assert_eq!(early, [], "the first segment comes later");
     let came = bench.hear(outcomes(id(3), 0, TaskRange::new(0, 1)));
-    let ended = Action::EndBatch { batch: id(3), end: BatchEnd::Complete { remaining_tasks_error: None } };
+    let ended =
+        Action::EndBatch { batch: id(3), end: BatchEnd::Complete { remaining_tasks_error: None } };
     assert!(matches!(came[..], [Action::Deliver { .. }, Action::Deliver { .. }, ..]));
     assert!(came.contains(&ended) && reads(&came).is_empty(), "nobody has taken them");
     let taken = bench.step(Event::Consumed { batch: id(3), segments: 2 });
@@ -156,7 +157,8 @@ fn detached_job_accepts_no_more_calls_once_the_session_that_opened_it_expires() 
     assert!(matches!(&opened[..], [Action::JobOpen(AttachedJob { job: JOB, .. })]));
     let (batch, _) = bench.open();
     let expired = bench.hear(ToClient::SessionExpired);
-    let ended = expired.iter().any(|a| matches!(a, Action::EndBatch { batch: id, .. } if *id == batch));
+    let ended =
+        expired.iter().any(|a| matches!(a, Action::EndBatch { batch: id, .. } if *id == batch));
     let lost = |action: &&Action| matches!(action, Action::JobRefused(why) if why.contains("job 7 accepts no"));
     assert!(ended && expired.iter().filter(lost).count() == 1, "{expired:?}");
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });

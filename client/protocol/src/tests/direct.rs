@@ -101,7 +101,10 @@ fn client_refuses_results_sent_directly_by_workers_while_its_buffer_is_full() {
 fn batch_fails_if_a_result_that_a_worker_sent_directly_to_the_client_never_arrived() {
     let (mut bench, batch) = opened(Some(0));
     let actions = commit(&mut bench, batch, TaskRange::new(0, 1));
-    assert!(matches!(actions[0], Action::EndBatch { end: BatchEnd::Unreadable(_), .. }), "{actions:?}");
+    assert!(
+        matches!(actions[0], Action::EndBatch { end: BatchEnd::Unreadable(_), .. }),
+        "{actions:?}"
+    );
 }
 
 /// A worker replaces a stub only with a segment of as many tasks.

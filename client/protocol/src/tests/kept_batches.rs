@@ -9,7 +9,8 @@ use allhands_common::id::TaskId;
 use super::*;
 
 fn append(bench: &mut Bench, batch: BatchId, names: Option<TaskId>) -> Vec<Action> {
-    let dependencies = names.map(|target| Dependency { dependent_index: 0, target, kind: DependencyKind::Value });
+    let dependencies =
+        names.map(|target| Dependency { dependent_index: 0, target, kind: DependencyKind::Value });
     let segment = Bytes::from_static(b"arg");
     let dependencies = dependencies.into_iter().collect();
     bench.step(Event::Append { batch, tasks: 1, segment, dependencies, needs: None })
@@ -19,7 +20,14 @@ fn open(bench: &mut Bench) -> BatchId {
     let (batch, sequence) = bench.names.next_batch();
     let first_sequence = sequence;
     let context = Bytes::new();
-    bench.step(Event::OpenBatch { batch, sequence, first_sequence, spec: spec().into(), context, keeps_outcomes: true });
+    bench.step(Event::OpenBatch {
+        batch,
+        sequence,
+        first_sequence,
+        spec: spec().into(),
+        context,
+        keeps_outcomes: true,
+    });
     batch
 }
 
@@ -141,8 +149,11 @@ fn client_requests_an_awaited_result_from_each_new_leader_until_it_arrives() {
     assert_eq!(asked(&bench.hear(appended(own, 1, false))), [of_own]);
     let again = bench.hear(ToClient::Attached { term: Term(2), batches: vec![(own, 1)], slots: 2 });
     assert_eq!(asked(&again).len(), 2);
-    let given =
-        OutcomeReply { awaited: foreign, first_task_index: 0, outcome: Bytes::from_static(b"out").into() };
+    let given = OutcomeReply {
+        awaited: foreign,
+        first_task_index: 0,
+        outcome: Bytes::from_static(b"out").into(),
+    };
     let actions = bench.hear(ToClient::AwaitedOutcomes(vec![given.clone()]));
     assert_eq!(actions, [Action::AwaitedOutcomes(vec![given.clone()])]);
     // It comes twice after two leaders were asked.

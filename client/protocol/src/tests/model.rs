@@ -227,7 +227,10 @@ impl Model {
                 let (batch, sequence) = self.names.next_batch();
                 // Every other one.
                 let keeps_outcomes = sequence % 2 == 1;
-                self.mine.push((batch, Mine { kept: keeps_outcomes, held: keeps_outcomes, ..Mine::default() }));
+                self.mine.push((
+                    batch,
+                    Mine { kept: keeps_outcomes, held: keeps_outcomes, ..Mine::default() },
+                ));
                 self.client(Event::OpenBatch {
                     batch,
                     sequence,
@@ -246,8 +249,11 @@ impl Model {
                     mine.given += 2;
                     let segment = Bytes::from_static(b"ab");
                     let named = self.last.into_iter();
-                    let dependencies =
-                        named.map(|target| Dependency { dependent_index, target, kind: DependencyKind::Value });
+                    let dependencies = named.map(|target| Dependency {
+                        dependent_index,
+                        target,
+                        kind: DependencyKind::Value,
+                    });
                     let dependencies = dependencies.collect();
                     if kept {
                         self.last = Some(TaskId { batch, index: dependent_index + 1 });
@@ -469,8 +475,10 @@ impl Model {
     /// Whom tasks name is known before them.
     fn check_dependencies(&self, batch: BatchId, dependencies: &[Dependency]) {
         for Dependency { target, .. } in dependencies {
-            let exists =
-                self.batches.get(&target.batch).is_some_and(|batch_state| batch_state.tasks > target.index);
+            let exists = self
+                .batches
+                .get(&target.batch)
+                .is_some_and(|batch_state| batch_state.tasks > target.index);
             assert!(exists || target.batch == batch, "{target} is named before it is known");
         }
     }
@@ -604,6 +612,9 @@ impl Model {
         for (id, batch_state) in &self.batches {
             assert!(batch_state.acknowledged, "{id} is not acknowledged: {batch_state:?}");
         }
-        assert_eq!((self.core.send_queue.in_flight_bytes, self.core.send_queue.open_batches), (0, 0));
+        assert_eq!(
+            (self.core.send_queue.in_flight_bytes, self.core.send_queue.open_batches),
+            (0, 0)
+        );
     }
 }

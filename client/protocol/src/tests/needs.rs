@@ -5,7 +5,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart, TaskRun, SegmentNeeds};
+use allhands_common::wire::needs::{BlobPart, SegmentNeeds, TaskRun};
 
 use super::*;
 
@@ -15,7 +15,10 @@ fn client_sends_the_list_of_needed_chunks_to_the_leader_ahead_of_the_tasks() {
     let (batch, _) = bench.open();
     let needs = |blob| {
         let parts = vec![BlobPart { blob: 0, chunks: ChunkRange::new(0, 8) }];
-        SegmentNeeds { blobs: vec![BlobId([blob; 32])], task_runs: vec![TaskRun { tasks: 2, parts }] }
+        SegmentNeeds {
+            blobs: vec![BlobId([blob; 32])],
+            task_runs: vec![TaskRun { tasks: 2, parts }],
+        }
     };
     let append = |bench: &mut Bench, blob: Option<u8>| {
         let needs = blob.map(|blob| Box::new(needs(blob)));
@@ -44,8 +47,11 @@ fn client_sends_the_list_of_needed_chunks_to_the_leader_ahead_of_the_tasks() {
     // Of what is committed a new leader is told nothing.
     let message = ToClient::Attached { term: Term(2), batches: vec![(batch, 2)], slots: 2 };
     let actions = bench.hear(message);
-    let [FromClient::Append { first_task: 2, .. }, before, FromClient::Append { first_task: 4, .. }] =
-        sent_messages(&actions)[..]
+    let [
+        FromClient::Append { first_task: 2, .. },
+        before,
+        FromClient::Append { first_task: 4, .. },
+    ] = sent_messages(&actions)[..]
     else {
         panic!("{actions:?}")
     };

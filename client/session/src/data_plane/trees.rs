@@ -1,6 +1,9 @@
-//! Serves the program's [trees](allhands_store::tree) to workers. A tree is a set of files, such as a Python environment, and is sent in archives called packs.
+//! Serves the program's [trees](allhands_store::tree) to workers. A tree is a set of files, such as
+//! a Python environment, and is sent in archives called packs.
 //!
-//! Files are scanned and packed only when a worker requests them. A detached job is the exception, because its program may exit first. Such a program uploads the whole tree in advance, unless all workers share its file system.
+//! Files are scanned and packed only when a worker requests them. A detached job is the exception,
+//! because its program may exit first. Such a program uploads the whole tree in advance, unless all
+//! workers share its file system.
 
 mod progress;
 mod sources;
@@ -48,7 +51,8 @@ pub(super) struct Trees {
 struct ServedTree {
     source: Arc<TreeSource>,
     state: Mutex<PackingState>,
-    /// For a detached job, the blob of the tree's file listing, which workers store. It is `Ok(None)` if the workers see the original files.
+    /// For a detached job, the blob of the tree's file listing, which workers store. It is
+    /// `Ok(None)` if the workers see the original files.
     persisted_listing: OnceLock<Result<Option<BlobRef>, String>>,
 }
 
@@ -103,7 +107,13 @@ impl DataPlane {
         let (tree, packs, missing_bytes) = match message {
             ToProgram::Want { tree, packs, missing_bytes } => (tree, packs, missing_bytes),
             ToProgram::Probed { tree, is_shared, workers } => {
-                _ = self.trees.get(tree)?.state().probe_responses.as_ref()?.send((is_shared, workers));
+                _ = self
+                    .trees
+                    .get(tree)?
+                    .state()
+                    .probe_responses
+                    .as_ref()?
+                    .send((is_shared, workers));
                 return None;
             }
         };
@@ -122,7 +132,9 @@ impl DataPlane {
                 state.to_pack.push_back(*pack);
             }
         }
-        while state.running_threads < pack_thread_count().min(state.to_pack.len()) && state.failure.is_none() {
+        while state.running_threads < pack_thread_count().min(state.to_pack.len())
+            && state.failure.is_none()
+        {
             let served = Arc::clone(&served);
             let plane = Arc::clone(self);
             let thread = std::thread::Builder::new().name("allhands-pack".into());
@@ -160,9 +172,11 @@ impl DataPlane {
             let Some(served) = stamp::tree_id(stamp).and_then(|tree| self.trees.get(tree)) else {
                 continue;
             };
-            let persisted = served.persisted_listing.get_or_init(|| match served.is_visible_to_all_workers(self, stamp) {
-                true => Ok(None),
-                false => served.persist(self).map(Some),
+            let persisted = served.persisted_listing.get_or_init(|| {
+                match served.is_visible_to_all_workers(self, stamp) {
+                    true => Ok(None),
+                    false => served.persist(self).map(Some),
+                }
             });
             *listing_blob = persisted.clone().map_err(Error::files)?;
         }
@@ -181,9 +195,10 @@ impl ServedTree {
         while let Some(id) = state.to_pack.pop_front() {
             drop(state);
             let made = self.source.scan().and_then(|scan| match scan.packs.get(&id) {
-                Some(entries) => {
-                    store_and_offer(plane, pack::encode_files(entries).map_err(|error| chain(&error))?)
-                }
+                Some(entries) => store_and_offer(
+                    plane,
+                    pack::encode_files(entries).map_err(|error| chain(&error))?,
+                ),
                 None => store_and_offer(plane, pack::encode_listing(&scan.listing, &[])),
             });
             state = self.state();
@@ -210,7 +225,8 @@ impl ServedTree {
     fn persist(&self, plane: &DataPlane) -> Result<BlobRef, String> {
         let scan = self.source.scan()?;
         let mut state = self.state();
-        let new: Vec<_> = scan.packs.keys().filter(|id| !state.packed_blobs.contains_key(id)).collect();
+        let new: Vec<_> =
+            scan.packs.keys().filter(|id| !state.packed_blobs.contains_key(id)).collect();
         state.to_pack.extend(new);
         state.running_threads += pack_thread_count();
         drop(state);
@@ -226,7 +242,8 @@ impl ServedTree {
             .ok_or_else(|| state.failure.clone().unwrap_or_default())?;
         drop(state);
         let references: Vec<BlobRef> = blobs.iter().map(|(blob, _)| *blob).collect();
-        let (listing, offered) = store_and_offer(plane, pack::encode_listing(&scan.listing, &references))?;
+        let (listing, offered) =
+            store_and_offer(plane, pack::encode_listing(&scan.listing, &references))?;
         blobs.push((listing, offered));
         for (blob, offered) in blobs {
             let persisted = plane.session().persist_blobs(&[], (&[blob], &[offered as KeepAlive]));
@@ -240,7 +257,10 @@ fn pack_thread_count() -> usize {
     PACK_THREADS_MAX.min(machine::cores() as usize)
 }
 
-fn store_and_offer(plane: &DataPlane, blob: impl Read + Send) -> Result<(BlobRef, Arc<OfferGuard>), String> {
+fn store_and_offer(
+    plane: &DataPlane,
+    blob: impl Read + Send,
+) -> Result<(BlobRef, Arc<OfferGuard>), String> {
     let holdings = plane.holdings().map_err(|error| chain(&error))?;
     let offered = holdings.put(|store| store.put(blob)).map_err(|error| match &error {
         // Report the underlying error, because it names the file that failed.

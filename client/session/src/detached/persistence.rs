@@ -1,4 +1,5 @@
-//! Hands the arrays and large arguments of a detached job over to workers. This process holds each blob until workers have stored copies.
+//! Hands the arrays and large arguments of a detached job over to workers. This process holds each
+//! blob until workers have stored copies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +33,8 @@ struct PersistedBlob {
     keep_alive: Vec<KeepAlive>,
 }
 
-/// Why workers do not have all of a detached job's blobs, so that the job still depends on this process.
+/// Why workers do not have all of a detached job's blobs, so that the job still depends on this
+/// process.
 #[derive(Debug)]
 pub enum PlacementError {
     /// These blobs are still on their way to workers.
@@ -70,7 +72,8 @@ impl JobBlobs {
 }
 
 impl Session {
-    /// In a detached job, asks workers to store a call's arrays (`referenced_arrays`) and large arguments (`large`). `held` keeps the large arguments alive until workers have them.
+    /// In a detached job, asks workers to store a call's arrays (`referenced_arrays`) and large
+    /// arguments (`large`). `held` keeps the large arguments alive until workers have them.
     ///
     /// # Errors
     /// The job would have more than `JOB_BLOBS_MAX` blobs.
@@ -107,7 +110,8 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the event that requests all blobs to be persisted again. This is needed when an expired job for named runs is replaced, so that the new job can outlive this process too.
+    /// Returns the event that requests all blobs to be persisted again. This is needed when an
+    /// expired job for named runs is replaced, so that the new job can outlive this process too.
     pub(crate) fn repersist_event(&self) -> Option<Event> {
         let table = self.detached_job.table();
         let blobs: Vec<_> =
@@ -130,7 +134,8 @@ impl Session {
                 persisted.placement = Some(placement);
             }
         });
-        // The guards are dropped outside the table's lock, because dropping them may take other locks.
+        // The guards are dropped outside the table's lock, because dropping them may take other
+        // locks.
         drop(free);
     }
 

@@ -1,6 +1,10 @@
-//! The job history of a program that runs without a cluster. It is one file in the user's cache directory. While the program runs, it also serves queries on a Unix socket.
+//! The job history of a program that runs without a cluster. It is one file in the user's cache
+//! directory. While the program runs, it also serves queries on a Unix socket.
 //!
-//! The file uses the same [frames](allhands_store::frames) as a coordinator's history, and is locked while the program runs. The file's name contains the job number that users see; inside this process the job is always job 0. A separate thread writes the file, so tasks never wait for the disk.
+//! The file uses the same [frames](allhands_store::frames) as a coordinator's history, and is
+//! locked while the program runs. The file's name contains the job number that users see; inside
+//! this process the job is always job 0. A separate thread writes the file, so tasks never wait for
+//! the disk.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -26,13 +30,15 @@ use tokio::time::{Instant, sleep, timeout};
 /// How many programs' histories are kept, besides those of programs that still run.
 const HISTORY_FILES_MAX: usize = 100;
 
-/// The maximum size of one program's detailed records, which is enough for some 40,000 task attempts.
+/// The maximum size of one program's detailed records, which is enough for some 40,000 task
+/// attempts.
 const DETAILS_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum number of records that wait to be written. Further records are dropped.
 const QUEUED_RECORDS_MAX: usize = 256;
 
-/// The minimum interval between two interim summaries. The interval grows as the program runs, so that a long run writes few summaries.
+/// The minimum interval between two interim summaries. The interval grows as the program runs, so
+/// that a long run writes few summaries.
 const SUMMARY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// How long an exiting program waits for its history to be written.
@@ -58,7 +64,8 @@ enum Record {
 pub(super) struct History(SyncSender<Record>);
 
 impl History {
-    /// Starts the writer thread. Returns `None` if the user has disabled the history, or if the thread cannot be started.
+    /// Starts the writer thread. Returns `None` if the user has disabled the history, or if the
+    /// thread cannot be started.
     pub(super) fn start(socket: PathBuf) -> Option<Self> {
         if std::env::var_os(HISTORY_VARIABLE).is_some_and(|value| value == "0") {
             return None;
@@ -207,7 +214,8 @@ fn write_records(directory: &Path, socket: &Path, records: &Receiver<Record>) ->
     file.unlock()
 }
 
-/// Creates and locks the history file with the next free number, and removes the oldest files beyond the limit.
+/// Creates and locks the history file with the next free number, and removes the oldest files
+/// beyond the limit.
 fn create_history_file(directory: &Path) -> io::Result<(JobId, File)> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let path = |number: u64| directory.join(format!("{number}-0"));

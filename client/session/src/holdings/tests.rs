@@ -78,7 +78,9 @@ fn data_that_tasks_still_need_is_served_after_its_handles_are_dropped() {
     drop(held);
     assert_eq!(told(&session), blobs.map(|blob| (blob, false)));
     assert!(
-        blobs.iter().all(|blob| holdings.retain_offer(*blob).is_none() && read(&holdings, *blob).is_none())
+        blobs
+            .iter()
+            .all(|blob| holdings.retain_offer(*blob).is_none() && read(&holdings, *blob).is_none())
     );
 }
 

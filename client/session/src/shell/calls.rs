@@ -1,7 +1,9 @@
 //! The batches of `Parallel`s, and how they are submitted again when the session's lease has
 //! expired.
 //!
-//! A `Parallel` has one part for each distinct policy among its calls, and each part is normally one batch. After the lease expires, a part becomes several batches: one for each range of unfinished tasks, and one for the tasks still to be submitted. The caller sees no difference.
+//! A `Parallel` has one part for each distinct policy among its calls, and each part is normally
+//! one batch. After the lease expires, a part becomes several batches: one for each range of
+//! unfinished tasks, and one for the tasks still to be submitted. The caller sees no difference.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,13 +32,16 @@ pub(super) struct ParallelBatch {
     opened_at: Instant,
     /// The index, within the part, of this batch's first task.
     pub(super) first_task: u32,
-    /// The index, within the part, of the next task to be appended. It is `None` once the batch is sealed.
+    /// The index, within the part, of the next task to be appended. It is `None` once the batch is
+    /// sealed.
     next_task: Option<u32>,
     /// The tasks without an outcome, by their indices in the part.
     unfinished: RangeSet,
-    /// The number of outcome segments delivered so far, if they are acknowledged on delivery. It is `None` if the caller reports what it has consumed.
+    /// The number of outcome segments delivered so far, if they are acknowledged on delivery. It is
+    /// `None` if the caller reports what it has consumed.
     consumed_segments: Option<u32>,
-    /// Whether the batch's tasks depend on other executions. Those are lost when the session expires, so such a batch cannot be resubmitted.
+    /// Whether the batch's tasks depend on other executions. Those are lost when the session
+    /// expires, so such a batch cannot be resubmitted.
     has_dependencies: bool,
 }
 
@@ -81,7 +86,8 @@ impl ParallelBatch {
         Self { next_task: None, unfinished: RangeSet::from_range(TaskRange::new(0, 1)), ..self }
     }
 
-    /// Delivers outcomes to the caller. If delivered outcomes are acknowledged at once, returns the new total of consumed segments.
+    /// Delivers outcomes to the caller. If delivered outcomes are acknowledged at once, returns the
+    /// new total of consumed segments.
     pub(super) fn deliver(&mut self, range: TaskRange, outcomes: Outcomes) -> Option<u32> {
         let range = TaskRange::new(self.first_task + range.start, self.first_task + range.end);
         self.unfinished.remove(range);
@@ -103,7 +109,12 @@ impl ParallelBatch {
 
     /// The argument segments of `tasks`. `None` if some were dropped to save memory.
     fn argument_segments(&self, tasks: TaskRange) -> Option<ArgumentSegments> {
-        let pending = self.outbox.inbox.lock_state().pending_arguments_mut(self.outbox.part_index).segments_covering(tasks);
+        let pending = self
+            .outbox
+            .inbox
+            .lock_state()
+            .pending_arguments_mut(self.outbox.part_index)
+            .segments_covering(tasks);
         let cut = pending.into_iter().filter(|_| !tasks.is_empty()).map(|pending| {
             let own = pending.range.intersection(tasks);
             let from = pending.range.start;
@@ -129,7 +140,8 @@ impl ParallelBatch {
                 first_task: tasks.start,
                 next_task: (!is_sealed).then_some(tasks.end),
                 unfinished: RangeSet::from_range(tasks),
-                // Acknowledge outcomes on delivery, because the caller's count of consumed segments does not distinguish the part's batches.
+                // Acknowledge outcomes on delivery, because the caller's count of consumed segments
+                // does not distinguish the part's batches.
                 consumed_segments: Some(0),
                 ..Self::new(Arc::clone(&self.outbox), spec, self.context.clone(), now)
             };
@@ -146,7 +158,14 @@ impl Shell {
         let spec = Arc::clone(&call.spec);
         let context = call.context.clone();
         let number = call.outbox.inbox.get_or_init_call_number(sequence);
-        self.events.push(Event::OpenBatch { batch, sequence, first_sequence: number, spec, context, keeps_outcomes: false });
+        self.events.push(Event::OpenBatch {
+            batch,
+            sequence,
+            first_sequence: number,
+            spec,
+            context,
+            keeps_outcomes: false,
+        });
         self.batches.insert(batch, ActiveBatch::Parallel(call));
         Some(batch)
     }
@@ -156,8 +175,14 @@ impl Shell {
         self.resubmitted_batches.get(&outbox_key(outbox)).cloned()
     }
 
-    /// Turns a caller's changes to `outbox` into events for the `batches` that carry the outbox's tasks.
-    pub(super) fn apply_outbox_changes(&mut self, outbox: &Arc<Outbox>, batches: &[BatchId], taken: OutboxChanges) {
+    /// Turns a caller's changes to `outbox` into events for the `batches` that carry the outbox's
+    /// tasks.
+    pub(super) fn apply_outbox_changes(
+        &mut self,
+        outbox: &Arc<Outbox>,
+        batches: &[BatchId],
+        taken: OutboxChanges,
+    ) {
         if let Some(&batch) = batches.last()
             && let Some(ActiveBatch::Parallel(call)) = self.batches.get_mut(&batch)
         {
@@ -189,14 +214,17 @@ impl Shell {
         }
     }
 
-    /// Records that one of a part's batches has ended. Returns whether the whole part has now ended.
+    /// Records that one of a part's batches has ended. Returns whether the whole part has now
+    /// ended.
     pub(super) fn record_batch_end(
         &mut self,
         outbox: &Arc<Outbox>,
         batch: BatchId,
         end: &BatchEnd,
     ) -> bool {
-        let Some(mut others) = self.resubmitted_batches.remove(&outbox_key(outbox)) else { return true };
+        let Some(mut others) = self.resubmitted_batches.remove(&outbox_key(outbox)) else {
+            return true;
+        };
         others.retain(|other| *other != batch);
         if *end == (BatchEnd::Complete { remaining_tasks_error: None }) && !others.is_empty() {
             self.resubmitted_batches.insert(outbox_key(outbox), others);
@@ -213,7 +241,9 @@ impl Shell {
         for batch in self.batches.keys().copied().collect::<Vec<_>>() {
             let calls = match self.remove_batch(&batch) {
                 Some(ActiveBatch::Parallel(call)) => vec![call],
-                Some(ActiveBatch::SingleCalls(singles)) => singles.into_separate_batches(self.now()),
+                Some(ActiveBatch::SingleCalls(singles)) => {
+                    singles.into_separate_batches(self.now())
+                }
                 None => continue,
             };
             for it in calls {
@@ -232,7 +262,9 @@ impl Shell {
                 calls.iter().map(|call| call.resubmissions(self.now()).filter(|_| is_allowed));
             let end = match again.collect::<Option<Vec<_>>>() {
                 None => BatchEnd::Expired,
-                Some(again) if again.iter().all(Vec::is_empty) => BatchEnd::Complete { remaining_tasks_error: None },
+                Some(again) if again.iter().all(Vec::is_empty) => {
+                    BatchEnd::Complete { remaining_tasks_error: None }
+                }
                 Some(again) => {
                     tasks += calls.iter().map(|call| u64::from(call.unfinished.len())).sum::<u64>();
                     let opened =
@@ -253,7 +285,10 @@ impl Shell {
         }
     }
 
-    fn open_resubmission(&mut self, (call, arguments): (ParallelBatch, ArgumentSegments)) -> Option<BatchId> {
+    fn open_resubmission(
+        &mut self,
+        (call, arguments): (ParallelBatch, ArgumentSegments),
+    ) -> Option<BatchId> {
         let is_sealed = call.next_task.is_none();
         let batch = self.open_parallel_batch(call)?;
         for (tasks, segment) in arguments {

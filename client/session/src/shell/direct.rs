@@ -16,7 +16,8 @@ use crate::direct::{DirectEvent, LinkRequest};
 /// The event loop's state for the direct links to workers.
 #[derive(Debug, Default)]
 pub(super) struct DirectLinks {
-    /// The send queue of each link. A queue holds at most one response for each of the worker's requests, so it stays small.
+    /// The send queue of each link. A queue holds at most one response for each of the worker's
+    /// requests, so it stays small.
     senders: BTreeMap<WorkerLinkId, UnboundedSender<ClientToWorker>>,
     /// For each output stream of an executor, the number of the last piece that was printed.
     last_printed_piece: BTreeMap<u64, u64>,
@@ -55,15 +56,25 @@ impl Shell {
 
     /// Prints a piece of a task's output, and then tells the worker to send the next piece.
     fn print_task_output(&mut self, link: WorkerLinkId, piece: PrintedOutput) {
-        let PrintedOutput { stream: stream_id, sequence, is_stderr, is_last: flushes_partial_line, bytes } = piece;
+        let PrintedOutput {
+            stream: stream_id,
+            sequence,
+            is_stderr,
+            is_last: flushes_partial_line,
+            bytes,
+        } = piece;
         let Some(out) = self.direct_links.senders.get(&link).cloned() else { return };
-        let is_repeated = self.direct_links.last_printed_piece.insert(stream_id, sequence) == Some(sequence);
+        let is_repeated =
+            self.direct_links.last_printed_piece.insert(stream_id, sequence) == Some(sequence);
         let bytes = if is_repeated { Vec::new() } else { bytes.bytes.into() };
         let done = move || _ = out.send(ClientToWorker::Printed { stream: stream_id });
-        self.session.listeners.print(Piece { stream_id, is_stderr: is_stderr, flushes_partial_line, bytes }, done);
+        self.session
+            .listeners
+            .print(Piece { stream_id, is_stderr, flushes_partial_line, bytes }, done);
     }
 
-    /// Starts the data plane if needed, and asks it to open a link through `node`. If that fails, the data goes through the coordinators' log instead.
+    /// Starts the data plane if needed, and asks it to open a link through `node`. If that fails,
+    /// the data goes through the coordinators' log instead.
     pub(super) fn dial(&self, node: Holder, link: LinkRequest) {
         match self.blobs.data_plane().map(|data_plane| data_plane.holdings()) {
             Some(Err(error)) => {

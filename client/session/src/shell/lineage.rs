@@ -1,6 +1,10 @@
-//! Reruns a task whose result was lost with a worker. The task's saved function and arguments are called its lineage.
+//! Reruns a task whose result was lost with a worker. The task's saved function and arguments are
+//! called its lineage.
 //!
-//! The rerun is a new task in its own batch, because the original task's outcome is committed and cannot change. The rerun must produce identical bytes, because the original result may already have been read. The exception is an undelivered large result of a `Parallel`: nobody has read it, so any new outcome may replace it.
+//! The rerun is a new task in its own batch, because the original task's outcome is committed and
+//! cannot change. The rerun must produce identical bytes, because the original result may already
+//! have been read. The exception is an undelivered large result of a `Parallel`: nobody has read
+//! it, so any new outcome may replace it.
 //!
 //! ```text
 //! a caller reads it ──────────► recompute ─── batch of one task ──► leader
@@ -56,8 +60,12 @@ impl Shell {
     /// The lineage of a task whose outcome this process has not delivered yet.
     pub(super) fn task_lineage(&self, task: TaskId) -> Option<Lineage> {
         let called = match self.batches.get(&task.batch) {
-            Some(ActiveBatch::Parallel(call)) => call.outbox.arguments_of(call.first_task + task.index),
-            Some(ActiveBatch::SingleCalls(singles)) => singles.outbox_of(task.index)?.arguments_of(0),
+            Some(ActiveBatch::Parallel(call)) => {
+                call.outbox.arguments_of(call.first_task + task.index)
+            }
+            Some(ActiveBatch::SingleCalls(singles)) => {
+                singles.outbox_of(task.index)?.arguments_of(0)
+            }
             None => self.session.submitted_arguments(task),
         };
         let (spec, context) = self.client.spec_and_context(&task.batch)?;
@@ -77,7 +85,9 @@ impl Shell {
 
     /// Reruns the task that produced the lost `lost_blob`, unless a rerun is under way.
     pub(super) fn recompute(&mut self, lost_blob: BlobId, requester: Requester) {
-        if let Some(running) = self.reruns.values_mut().find(|running| running.lost_blob == lost_blob) {
+        if let Some(running) =
+            self.reruns.values_mut().find(|running| running.lost_blob == lost_blob)
+        {
             return running.requesters.push(requester);
         }
         let (lineage, is_unread) = match self.blob_lineage(&lost_blob) {
@@ -91,7 +101,14 @@ impl Shell {
         let first_sequence = sequence;
         let dependencies = lineage.dependencies();
         self.events.extend([
-            Event::OpenBatch { batch, sequence, first_sequence, spec, context, keeps_outcomes: false },
+            Event::OpenBatch {
+                batch,
+                sequence,
+                first_sequence,
+                spec,
+                context,
+                keeps_outcomes: false,
+            },
             Event::Append { batch, tasks: 1, segment, dependencies, needs: None },
             Event::Seal { batch },
         ]);
@@ -103,17 +120,24 @@ impl Shell {
     pub(super) fn on_rerun_outcome(&mut self, batch: BatchId, segment: &Bytes) -> bool {
         let Some(rerun) = self.reruns.remove(&batch) else { return false };
         let Rerun { lost_blob, requesters, is_unread, _lineage } = rerun;
-        let outcome = Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1);
+        let outcome =
+            Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1);
         let Some(outcome) = outcome else {
-            self.fail_recompute(lost_blob, requesters, "An automatic rerun returned an unreadable result");
+            self.fail_recompute(
+                lost_blob,
+                requesters,
+                "An automatic rerun returned an unreadable result",
+            );
             return true;
         };
         let (made, by) = produced_blobs(&outcome);
         let result = large_result_of(&outcome, 0);
         if made.contains(&lost_blob) {
-            // All blobs of the first run were lost together. Pin the new copies before the rerun's batch ends, because workers would then release them.
+            // All blobs of the first run were lost together. Pin the new copies before the rerun's
+            // batch ends, because workers would then release them.
             self.events.extend(made.into_iter().map(|blob| Event::Recomputed { blob, by }));
-            let is_fetched = requesters.iter().any(Requester::is_queued_outcomes) && self.is_awaited(&lost_blob);
+            let is_fetched =
+                requesters.iter().any(Requester::is_queued_outcomes) && self.is_awaited(&lost_blob);
             for requester in requesters {
                 requester.notify(Ok(()));
             }
@@ -143,7 +167,9 @@ impl Shell {
             return false;
         };
         let why = match (end, error_of_end(end)) {
-            (BatchEnd::Complete { remaining_tasks_error: Some(failed) }, _) => failed.cause.to_string(),
+            (BatchEnd::Complete { remaining_tasks_error: Some(failed) }, _) => {
+                failed.cause.to_string()
+            }
             (_, Some(error)) => chain(&error),
             (_, None) => "the cluster sent neither a result nor an error".into(),
         };
@@ -168,9 +194,10 @@ impl Shell {
     /// Replaces a task's outcome by that of its rerun. This is for a lost large result that had no
     /// reader.
     fn replace_outcome(&mut self, blob: BlobId, batch: BatchId, outcome: Segment) {
-        let replaced = self
-            .pin_arrays(batch, TaskRange::new(0, 1), outcome)
-            .and_then(|(outcome, named)| self.deliveries.replace_producer_outcome(&blob, &outcome, named));
+        let replaced =
+            self.pin_arrays(batch, TaskRange::new(0, 1), outcome).and_then(|(outcome, named)| {
+                self.deliveries.replace_producer_outcome(&blob, &outcome, named)
+            });
         match replaced {
             Ok(ready) => self.deliver_ready(ready),
             Err(error) => {
@@ -204,7 +231,9 @@ impl Requester {
 
 /// Returns the blobs that a task has produced, and the worker that stores them.
 fn produced_blobs(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
-    let Some(Ok(names)) = outcome.result_refs(0).map(ResultRefs::decode) else { return (Vec::new(), None) };
+    let Some(Ok(names)) = outcome.result_refs(0).map(ResultRefs::decode) else {
+        return (Vec::new(), None);
+    };
     let arrays = names.referenced_data.iter().filter_map(|(content, made)| match content {
         Content::Blob { id, .. } if *made => Some(*id),
         Content::Blob { .. } | Content::File(_) => None,

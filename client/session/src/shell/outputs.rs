@@ -1,4 +1,5 @@
-//! Tags batches for a remote cluster with this session's id, and routes outcomes that have output files through the [thread](crate::outputs) that writes the files.
+//! Tags batches for a remote cluster with this session's id, and routes outcomes that have output
+//! files through the [thread](crate::outputs) that writes the files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,14 +21,16 @@ use crate::warnings::Warnings;
 /// The loop's handle on the thread that writes outputs.
 #[derive(Debug)]
 pub(super) struct OutputWriter {
-    /// The value of the environment variable [`SESSION`], which identifies this session to its tasks.
+    /// The value of the environment variable [`SESSION`], which identifies this session to its
+    /// tasks.
     session_tag: String,
     /// The channel to the writer thread, or `None` until that thread is first needed.
     commands: Option<Sender<WriterCommand>>,
     has_outputs: bool,
     /// For each batch, how many outcome segments and ends the writer thread is still processing.
     pending_arrivals: BTreeMap<BatchId, usize>,
-    /// How many lists of lookups (files that tasks tried to access) the writer thread is still checking.
+    /// How many lists of lookups (files that tasks tried to access) the writer thread is still
+    /// checking.
     pending_lookups: usize,
     /// The sequence number of the next list of lookups from each executor.
     next_lookup_numbers: BTreeMap<u64, u64>,
@@ -54,7 +57,9 @@ impl OutputWriter {
         }
     }
 
-    /// Whether the list of file lookups with this [`LOOKUPS_FIELD`] value has arrived before. Checking a list twice could give a false warning, because a file that the task missed may since have arrived here as an output.
+    /// Whether the list of file lookups with this [`LOOKUPS_FIELD`] value has arrived before.
+    /// Checking a list twice could give a false warning, because a file that the task missed may
+    /// since have arrived here as an output.
     fn is_duplicate_lookup_list(&mut self, list: &str) -> bool {
         let mut numbers = list.split(' ').flat_map(str::parse::<u64>);
         let Some((executor, number)) = numbers.next().zip(numbers.next()) else { return false };
@@ -68,7 +73,8 @@ impl OutputWriter {
 }
 
 impl Shell {
-    /// Adds the session's environment variable to each batch that is about to open on a remote cluster, and registers the batch's output paths.
+    /// Adds the session's environment variable to each batch that is about to open on a remote
+    /// cluster, and registers the batch's output paths.
     pub(super) fn prepare_batches(&mut self) {
         if self.blobs.data_plane().is_none() {
             return;
@@ -111,7 +117,8 @@ impl Shell {
         }
     }
 
-    /// Handles tasks' log lines and progress reports. Notes about missing files or environment variables become warnings, and do not reach the user's callbacks.
+    /// Handles tasks' log lines and progress reports. Notes about missing files or environment
+    /// variables become warnings, and do not reach the user's callbacks.
     pub(super) fn on_notes(&mut self, mut notes: Vec<Note>) {
         notes.retain(|note| {
             let TaskMessage::Line(line) = &note.said else { return true };
@@ -131,7 +138,8 @@ impl Shell {
         self.session.listeners.dispatch(notes);
     }
 
-    /// Delivers `arrival` to the caller, after its output files and those of earlier outcomes have been written.
+    /// Delivers `arrival` to the caller, after its output files and those of earlier outcomes have
+    /// been written.
     pub(super) fn route_arrival(&mut self, arrival: Arrival) {
         let has_files = |segment: &Segment| Outputs::of_all_rows(segment).next().is_some();
         let (batch, has_files) = match &arrival {
@@ -155,7 +163,8 @@ impl Shell {
     /// Delivers the arrivals whose output files the writer thread has finished writing.
     pub(super) fn deliver_written(&mut self, written: Vec<Arrival>) {
         if self.output_writer.has_outputs && !written.is_empty() {
-            // A task may overwrite only output files that arrived before its batch was opened. Seal the open batches, so that later calls may overwrite these files.
+            // A task may overwrite only output files that arrived before its batch was opened. Seal
+            // the open batches, so that later calls may overwrite these files.
             self.session.seal_open_batches();
         }
         for arrival in written {
@@ -174,7 +183,9 @@ impl Shell {
             Arrival::Outcomes { batch, range, segment, arrays } => {
                 self.route_outcomes(batch, range, segment, arrays);
             }
-            Arrival::AwaitedOutcome(given, named) => self.session.settle_requested(vec![(given, named)]),
+            Arrival::AwaitedOutcome(given, named) => {
+                self.session.settle_requested(vec![(given, named)])
+            }
             Arrival::End(batch, end) => self.end_after_deliveries(batch, end),
             Arrival::Lookups(_) => self.output_writer.pending_lookups -= 1,
         }

@@ -43,11 +43,13 @@ impl Shell {
             let Some(Ok(names)) = names else { continue };
             let task = TaskId { batch, index: range.start + row };
             let producer = Producer { worker: names.worker, batch, task_index: task.index };
-            // An execution's large result can be passed to other tasks, so it is pinned like an array.
+            // An execution's large result can be passed to other tasks, so it is pinned like an
+            // array.
             let is_kept = || self.blobs.data_plane().is_some() && self.session.is_kept_batch(batch);
             // A result that contains arrays must be fetched: a task that gets only the result's
             // blob could not find them.
-            let stays_on_worker = || self.leaves_results_on_workers(batch) && names.referenced_data.is_empty();
+            let stays_on_worker =
+                || self.leaves_results_on_workers(batch) && names.referenced_data.is_empty();
             let large = large_result_of(&segment, row).filter(|_| is_kept() || stays_on_worker());
             let made_any = large.is_some() || names.referenced_data.iter().any(|(_, made)| *made);
             let lineage = match made_any && !names.has_called_tasks {
@@ -60,7 +62,8 @@ impl Shell {
                     Err(why) => _ = lost.insert(row, why),
                 }
             }
-            // A failure to pin is ignored: even at the limit on pins, the worker keeps the result as long as the execution exists.
+            // A failure to pin is ignored: even at the limit on pins, the worker keeps the result
+            // as long as the execution exists.
             let large = large.map(|large| large.content());
             let kept = large
                 .map(|large| self.pin_array(large, true, producer, lineage.as_ref(), &mut pins));
@@ -102,7 +105,8 @@ impl Shell {
         lineage: Option<&Arc<Lineage>>,
         pins: &mut Vec<KeepRequest>,
     ) -> Result<Option<Arc<Mapping>>, String> {
-        // This process may already hold the array, if the array was one of the task's arguments or another task's result.
+        // This process may already hold the array, if the array was one of the task's arguments or
+        // another task's result.
         let held = mapping::find_for_cluster(self.blobs.cluster(), content);
         let Content::Blob { id, bytes } = content else { return Ok(held) };
         if held.is_some() {
@@ -134,7 +138,8 @@ impl Shell {
         )))))
     }
 
-    /// Whether the caller of `batch` wants large results to stay on workers, and receives array handles instead.
+    /// Whether the caller of `batch` wants large results to stay on workers, and receives array
+    /// handles instead.
     pub(super) fn leaves_results_on_workers(&self, batch: BatchId) -> bool {
         let opened = self.batches.get(&batch);
         matches!(opened, Some(ActiveBatch::Parallel(call)) if call.outbox.inbox.defers_large_results())

@@ -1,4 +1,5 @@
-//! Reports the program's [expected number of tasks](crate::plan) and its exit status to the leader, for the job history.
+//! Reports the program's [expected number of tasks](crate::plan) and its exit status to the leader,
+//! for the job history.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use allhands_protocol::Peer;
 
 use super::Shell;
 
-/// The minimum interval between two checks of the expected task count. The count is only for display, so checking it must not slow down short calls.
+/// The minimum interval between two checks of the expected task count. The count is only for
+/// display, so checking it must not slow down short calls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
@@ -42,7 +44,9 @@ impl Shell {
         }
     }
 
-    /// Sends the expected task count if the leader does not have the current value. This runs after each step of the loop, so a change that did not wake the loop is sent with the next heartbeat.
+    /// Sends the expected task count if the leader does not have the current value. This runs after
+    /// each step of the loop, so a change that did not wake the loop is sent with the next
+    /// heartbeat.
     pub(super) fn report_expected_tasks(&mut self) {
         self.reporting.is_check_pending = false;
         let Some(leader) = self.leader_with_history() else { return };

@@ -86,7 +86,11 @@ impl Shell {
             return self.deliver_outcomes(batch, range, Ok(outcomes.with_arrays(arrays)));
         }
         if names.is_empty() && !self.deliveries.has_queued(&batch) {
-            return self.deliver_outcomes(batch, range, Ok(Outcomes::from_segment(segment).with_arrays(arrays)));
+            return self.deliver_outcomes(
+                batch,
+                range,
+                Ok(Outcomes::from_segment(segment).with_arrays(arrays)),
+            );
         }
         self.deliveries.push_outcomes(batch, range, (segment, arrays), names);
         self.start_queued_fetches();
@@ -98,7 +102,8 @@ impl Shell {
         fetched: Vec<(BlobId, Result<Arc<ReceivedBlob>, LoadError>)>,
     ) {
         for (blob, result) in fetched {
-            // Rerun the task only once: if the rerun's result cannot be fetched either, another rerun would not help.
+            // Rerun the task only once: if the rerun's result cannot be fetched either, another
+            // rerun would not help.
             let was_recomputed = self.release_rerun(&blob);
             match result {
                 Err(LoadError::Lost(why)) if !was_recomputed && self.is_awaited(&blob) => {
@@ -109,11 +114,13 @@ impl Shell {
         }
     }
 
-    /// Keeps serving `blobs` for calls that tasks have made if `held` is set, and releases the blobs otherwise.
+    /// Keeps serving `blobs` for calls that tasks have made if `held` is set, and releases the
+    /// blobs otherwise.
     pub(super) fn set_blobs_held(&mut self, blobs: Vec<BlobId>, held: bool) {
         let holdings = self.blobs.data_plane().and_then(|data_plane| data_plane.holdings().ok());
         for blob in blobs {
-            let offered = holdings.as_ref().filter(|_| held).and_then(|here| here.retain_offer(blob));
+            let offered =
+                holdings.as_ref().filter(|_| held).and_then(|here| here.retain_offer(blob));
             match offered {
                 Some(offered) => self.held_blobs.insert(blob, offered),
                 None => self.held_blobs.remove(&blob),
@@ -199,7 +206,8 @@ impl Shell {
         });
     }
 
-    /// Ends a batch. A batch that completed normally ends only after its queued outcomes are delivered; any other batch ends at once.
+    /// Ends a batch. A batch that completed normally ends only after its queued outcomes are
+    /// delivered; any other batch ends at once.
     pub(super) fn end_after_deliveries(&mut self, batch: BatchId, end: BatchEnd) {
         match end {
             BatchEnd::Complete { .. } if self.deliveries.has_queued(&batch) => {

@@ -1,4 +1,6 @@
-//! A `Parallel` with only one task does not get its own batch, but joins a shared batch, as a `submit` call does. The caller sees no difference: it receives one outcome, and then the end. Cancelling such a `Parallel` cancels only its task in the shared batch.
+//! A `Parallel` with only one task does not get its own batch, but joins a shared batch, as a
+//! `submit` call does. The caller sees no difference: it receives one outcome, and then the end.
+//! Cancelling such a `Parallel` cancels only its task in the shared batch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,14 +26,17 @@ use super::{ActiveBatch, Shell};
 #[derive(Debug)]
 pub(super) struct SingleCalls {
     spec: Arc<BatchSpec>,
-    /// The outbox of each call, starting at task index `first_task`. A call that has ended leaves a `None`.
+    /// The outbox of each call, starting at task index `first_task`. A call that has ended leaves a
+    /// `None`.
     outboxes: VecDeque<Option<Arc<Outbox>>>,
     first_task: u32,
     /// The number of delivered outcome segments.
     pub(super) delivered_segments: u32,
 }
 
-/// Returns the specification of a shared batch that this call can join, or `None` if the call needs its own batch. Options that do not matter for a single task (concurrency, range size, failure limit) are normalized, so that more calls can share a batch.
+/// Returns the specification of a shared batch that this call can join, or `None` if the call needs
+/// its own batch. Options that do not matter for a single task (concurrency, range size, failure
+/// limit) are normalized, so that more calls can share a batch.
 pub(super) fn shared_batch_spec(outbox: &Outbox, taken: &OutboxChanges) -> Option<BatchSpec> {
     let (spec, context) = taken.batch_to_open.as_ref()?;
     let lone = |cut: &CallSegment| cut.task_count == 1 && cut.dependencies.is_empty();
@@ -54,7 +59,12 @@ pub(super) fn shared_batch_spec(outbox: &Outbox, taken: &OutboxChanges) -> Optio
 
 impl SingleCalls {
     fn new(spec: &BatchSpec) -> Self {
-        Self { spec: Arc::new(spec.clone()), outboxes: VecDeque::new(), first_task: 0, delivered_segments: 0 }
+        Self {
+            spec: Arc::new(spec.clone()),
+            outboxes: VecDeque::new(),
+            first_task: 0,
+            delivered_segments: 0,
+        }
     }
 
     /// Converts each remaining call into a batch of its own, for resubmission.
@@ -133,7 +143,9 @@ impl Shell {
             ..Submission::new(spec, arguments.codec(), tag, &strings[..arity])
         };
         // Cannot fail: `init_batch_ids` runs before the loop.
-        let Some(task) = self.session.add_single_parallel_call(submission, &|| spec.clone()) else { return };
+        let Some(task) = self.session.add_single_parallel_call(submission, &|| spec.clone()) else {
+            return;
+        };
         call.set_destination(Destination::SharedBatch(task.batch, task.index));
         let opened = self.batches.entry(task.batch);
         if let ActiveBatch::SingleCalls(singles) =

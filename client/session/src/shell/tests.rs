@@ -11,13 +11,18 @@ use super::*;
 use crate::submits::tests::{spec, submit};
 use crate::thread::{JobSpec, SessionTimeouts, session_config};
 
-/// A session that is about to begin with `coordinator_count` coordinators, and what it hears of its links.
+/// A session that is about to begin with `coordinator_count` coordinators, and what it hears of its
+/// links.
 fn beginning(coordinator_count: usize) -> (LoopParameters, UnboundedSender<LinkEvent>) {
     let (events, link_events) = unbounded_channel();
     let cluster = allhands_common::id::ClusterId([9; 16]);
-    let (config, executable) =
-        session_config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), Executable::for_remote())
-            .unwrap();
+    let (config, executable) = session_config(
+        cluster,
+        JobSpec::ORDINARY,
+        SessionTimeouts::default(),
+        Executable::for_remote(),
+    )
+    .unwrap();
     (
         LoopParameters {
             config,
@@ -125,7 +130,12 @@ fn idle_client_uses_little_cpu() {
 fn periodic_flush_never_sends_a_task_before_its_dependency() {
     let session = Arc::new(Session::default());
     let (mut shell, _) = Shell::new(Arc::clone(&session), beginning(1).0);
-    let rules = OutcomeRules { holds_all_outcomes: true, failure_limit: None, err_is_failure: false, replicas: None };
+    let rules = OutcomeRules {
+        holds_all_outcomes: true,
+        failure_limit: None,
+        err_is_failure: false,
+        replicas: None,
+    };
     let outbox = Arc::new(Outbox::new(
         spec(),
         Bytes::new(),
@@ -140,7 +150,11 @@ fn periodic_flush_never_sends_a_task_before_its_dependency() {
 
     let promise = submit(&session, "one", &[]).unwrap();
     let named = promise.awaited().task.batch;
-    let needs = [ReferencedExecution { promise, dependency_kind: DependencyKind::Value, argument_index: 0 }];
+    let needs = [ReferencedExecution {
+        promise,
+        dependency_kind: DependencyKind::Value,
+        argument_index: 0,
+    }];
     push(&needs);
     for _ in 0..2 {
         shell.next_flush_at = Some(Instant(0));

@@ -1,4 +1,5 @@
-//! Uploads the program's executable to coordinators that request it. The chunks are read and compressed on blocking threads, so that the session's loop is not held up.
+//! Uploads the program's executable to coordinators that request it. The chunks are read and
+//! compressed on blocking threads, so that the session's loop is not held up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,7 +30,8 @@ impl Upload {
         Arc::new(Self { executable, sent_bytes: 0.into(), has_saved_copy: false.into() })
     }
 
-    /// Sends a piece of the executable from a blocking thread. The coordinator requests only a few pieces at a time, which limits the number of threads.
+    /// Sends a piece of the executable from a blocking thread. The coordinator requests only a few
+    /// pieces at a time, which limits the number of threads.
     pub(super) fn send_piece(self: &Arc<Self>, piece: Piece, out: UnboundedSender<FromClient>) {
         let upload = Arc::clone(self);
         spawn_blocking(move || upload.send_blocking(piece, &out));

@@ -1,4 +1,5 @@
-//! The client's state for one kept batch: a batch of `submit` calls, whose outcomes the cluster keeps while handles on them exist.
+//! The client's state for one kept batch: a batch of `submit` calls, whose outcomes the cluster
+//! keeps while handles on them exist.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -24,13 +25,16 @@ use bytes::Bytes;
 
 use super::unobserved::{UnobservedFailures, root_cause};
 
-/// A batch takes no more calls once its results reach this size. The cluster frees results batch by batch, so without this limit a loop of sequential calls would pile up hundreds of large results.
+/// A batch takes no more calls once its results reach this size. The cluster frees results batch by
+/// batch, so without this limit a loop of sequential calls would pile up hundreds of large results.
 const BATCH_RESULT_BYTES_MAX: u64 = 4 << 20;
 
-/// The largest outcome that is copied out of its segment. A larger outcome shares the segment's buffer, and so keeps the whole buffer alive.
+/// The largest outcome that is copied out of its segment. A larger outcome shares the segment's
+/// buffer, and so keeps the whole buffer alive.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
-/// A batch of `submit` calls. It is tracked while it accepts calls, has unfinished tasks, or has `Execution` handles.
+/// A batch of `submit` calls. It is tracked while it accepts calls, has unfinished tasks, or has
+/// `Execution` handles.
 #[derive(Debug)]
 pub(super) struct KeptBatch {
     pub(super) group: Option<String>,
@@ -52,13 +56,15 @@ pub(super) struct KeptBatch {
     pub(super) ended_tasks: u32,
     /// Tasks whose outcome is here, or that this process has cancelled.
     pub(super) settled_tasks: RangeSet,
-    /// The tasks that were settled early from the result cache, and whose outcomes the cluster has not committed yet.
+    /// The tasks that were settled early from the result cache, and whose outcomes the cluster has
+    /// not committed yet.
     pub(super) uncommitted_hits: RangeSet,
     /// The number of live promises that hold a reference to this batch.
     pub(super) live_promises: usize,
     /// The share of `live_promises` that belongs to each task, by task index.
     live_promises_by_task: Vec<u32>,
-    /// The size of each task's results on workers. An entry is removed when the task's last promise is dropped.
+    /// The size of each task's results on workers. An entry is removed when the task's last promise
+    /// is dropped.
     bytes_on_workers: BTreeMap<u32, u64>,
     /// Whether calls may still join the batch.
     pub(super) is_open: bool,
@@ -72,11 +78,14 @@ pub(super) struct KeptBatch {
 #[derive(Debug)]
 struct UncommittedCall {
     argument_bytes: usize,
-    /// The promises that the call depends on. Holding them keeps their outcomes in the cluster until the call is committed; from then on, the coordinators keep those outcomes for the call.
+    /// The promises that the call depends on. Holding them keeps their outcomes in the cluster
+    /// until the call is committed; from then on, the coordinators keep those outcomes for the
+    /// call.
     dependencies: Vec<Arc<Promise>>,
 }
 
-/// Calls that were just committed, and so no longer count against the limits on uncommitted calls. Drop this value while no lock is held, because it may hold the last reference to a promise.
+/// Calls that were just committed, and so no longer count against the limits on uncommitted calls.
+/// Drop this value while no lock is held, because it may hold the last reference to a promise.
 #[derive(Debug, Default)]
 pub(super) struct CommittedCalls {
     pub(super) call_count: usize,
@@ -98,7 +107,8 @@ pub(super) struct ArrivedOutcomes {
     pub(super) root_causes: Vec<TaskId>,
 }
 
-/// The promises and resources that were left when a batch ended. They are settled and dropped after the lock is released.
+/// The promises and resources that were left when a batch ended. They are settled and dropped after
+/// the lock is released.
 #[derive(Debug)]
 pub(super) struct EndedBatch {
     promises: Vec<Arc<Promise>>,
@@ -130,7 +140,8 @@ impl EndedBatch {
                      the task again"
                         .into(),
                 };
-                let remaining_tasks_error = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
+                let remaining_tasks_error =
+                    Some(Failed { cause, worker: None, attempt: None, tries: 0 });
                 BatchEnd::Complete { remaining_tasks_error }
             }
             end => end.clone(),
@@ -167,8 +178,8 @@ impl KeptBatch {
         }
     }
 
-    /// Whether the batch's results have reached [`BATCH_RESULT_BYTES_MAX`], so that no more calls may
-    /// join it.
+    /// Whether the batch's results have reached [`BATCH_RESULT_BYTES_MAX`], so that no more calls
+    /// may join it.
     pub(super) const fn has_reached_result_limit(&self) -> bool {
         self.result_bytes >= BATCH_RESULT_BYTES_MAX
     }
@@ -218,11 +229,13 @@ impl KeptBatch {
     /// Records that the first `tasks` tasks are committed.
     pub(super) fn commit(&mut self, tasks: u32) -> CommittedCalls {
         let tasks = tasks.min(self.task_count);
-        let call_count = (tasks.saturating_sub(self.committed_tasks) as usize).min(self.uncommitted.len());
+        let call_count =
+            (tasks.saturating_sub(self.committed_tasks) as usize).min(self.uncommitted.len());
         self.committed_tasks = self.committed_tasks.max(tasks);
         self.arguments.mark_committed(tasks, 1);
         let mut committed = CommittedCalls { call_count, ..CommittedCalls::default() };
-        for UncommittedCall { argument_bytes, dependencies } in self.uncommitted.drain(..call_count) {
+        for UncommittedCall { argument_bytes, dependencies } in self.uncommitted.drain(..call_count)
+        {
             committed.argument_bytes += argument_bytes;
             committed.dependencies.extend(dependencies);
         }
@@ -239,7 +252,8 @@ impl KeptBatch {
         self.settled_tasks.insert(TaskRange::new(0, self.task_count));
     }
 
-    /// Pairs cached outcomes with their promises, so that they can be settled before the cluster has committed the outcomes.
+    /// Pairs cached outcomes with their promises, so that they can be settled before the cluster
+    /// has committed the outcomes.
     pub(super) fn record_cache_hits(
         &mut self,
         range: TaskRange,
@@ -247,7 +261,10 @@ impl KeptBatch {
     ) -> Vec<(Arc<Promise>, Settled)> {
         self.settled_tasks.insert(range);
         let settled = (0u32..).zip(range.start..range.end).filter_map(|(row, task)| {
-            let promise = self.promises.get(task.checked_sub(self.first_promise_index)? as usize)?.upgrade()?;
+            let promise = self
+                .promises
+                .get(task.checked_sub(self.first_promise_index)? as usize)?
+                .upgrade()?;
             let (tag, string) = segment.tag_and_value(row)?;
             self.uncommitted_hits.insert(TaskRange::new(task, task + 1));
             let codec = segment.codec();
@@ -295,12 +312,18 @@ impl KeptBatch {
             let (bytes, arrays) = data_on_workers(segment, row, &arrays);
             if bytes > 0 {
                 self.bytes_on_workers.insert(task, bytes);
-                settlements.drop_events.extend(self.drop_value_if_unreferenced(TaskId { batch: id, index: task }));
+                settlements
+                    .drop_events
+                    .extend(self.drop_value_if_unreferenced(TaskId { batch: id, index: task }));
             }
             let at = task.checked_sub(self.first_promise_index).map(|at| at as usize);
             let promise = at.and_then(|at| self.promises.get_mut(at)).map(std::mem::take);
             let Some(promise) = promise.and_then(|promise| promise.upgrade()) else {
-                settlements.unobserved_failures.record(TaskId { batch: id, index: task }, segment, row);
+                settlements.unobserved_failures.record(
+                    TaskId { batch: id, index: task },
+                    segment,
+                    row,
+                );
                 continue;
             };
             let settled = match segment.tag_and_value(row) {
@@ -350,7 +373,9 @@ impl KeptBatch {
     }
 }
 
-/// Returns how many bytes the task in `row` has stored on workers, and those `arrays` that its value refers to. If each outcome held all of the segment's arrays, a small result would keep other tasks' large results alive.
+/// Returns how many bytes the task in `row` has stored on workers, and those `arrays` that its
+/// value refers to. If each outcome held all of the segment's arrays, a small result would keep
+/// other tasks' large results alive.
 fn data_on_workers(
     segment: &Segment,
     row: u32,
@@ -360,7 +385,8 @@ fn data_on_workers(
     match segment.row(row, &mut strings) {
         Some((tag, 2)) => {
             let contents = referenced_contents(tag, &strings);
-            // A file that is used in place has a different id in the outcome and cannot be matched, so every outcome holds all such files.
+            // A file that is used in place has a different id in the outcome and cannot be matched,
+            // so every outcome holds all such files.
             let in_place = arrays.values().filter(|it| it.is_in_place());
             let own = contents.iter().filter_map(|content| arrays.get(content)).chain(in_place);
             (contents.iter().map(|content| content.bytes()).sum(), own.copied().cloned().collect())

@@ -1,4 +1,6 @@
-//! The batches that single calls can still join. Sharing a batch saves each call the overhead of a batch of its own. Only this module opens, fills and seals these batches, both for `submit` and for a `Parallel` of one task.
+//! The batches that single calls can still join. Sharing a batch saves each call the overhead of a
+//! batch of its own. Only this module opens, fills and seals these batches, both for `submit` and
+//! for a `Parallel` of one task.
 //!
 //! Calls with the same [`BatchingKey`] join one batch, until it is idle or full. No task is sent
 //! before its dependencies.
@@ -22,19 +24,25 @@ use crate::append::append_event;
 /// The maximum number of open batches. There is one for each key in current use.
 pub(super) const OPEN_BATCHES_MAX: usize = 16;
 
-/// A batch is sealed after this long without a new call, so that it does not appear to run forever. The pauses between calls in a typical loop are shorter.
+/// A batch is sealed after this long without a new call, so that it does not appear to run forever.
+/// The pauses between calls in a typical loop are shorter.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// On a high-latency link, the session collects calls for the round-trip time divided by this number before it sends them. Otherwise each call from a slow submitter, such as a Python loop, would need its own log entry.
+/// On a high-latency link, the session collects calls for the round-trip time divided by this
+/// number before it sends them. Otherwise each call from a slow submitter, such as a Python loop,
+/// would need its own log entry.
 const FLUSHES_PER_ROUND_TRIP: u32 = 8;
 
-/// The shortest delay for collecting calls. A shorter delay is skipped, because timers are not precise enough.
+/// The shortest delay for collecting calls. A shorter delay is skipped, because timers are not
+/// precise enough.
 const BATCHING_DELAY_MIN: Duration = Duration::from_millis(2);
 
-/// The maximum number of segments appended to one batch. Each segment leaves a record in the coordinators' state until its tasks have ended.
+/// The maximum number of segments appended to one batch. Each segment leaves a record in the
+/// coordinators' state until its tasks have ended.
 const APPENDS_PER_BATCH_MAX: u32 = 512;
 
-/// The maximum number of tasks in one batch. A single `Execution` handle makes the cluster keep the outcomes of its whole batch, so batches must stay small.
+/// The maximum number of tasks in one batch. A single `Execution` handle makes the cluster keep the
+/// outcomes of its whole batch, so batches must stay small.
 const TASKS_PER_BATCH_MAX: u32 = 1 << 13;
 
 /// A batch that calls may join.
@@ -47,7 +55,8 @@ pub(super) struct OpenBatch {
     keeps_outcomes: bool,
     writer: Writer,
     append_count: u32,
-    /// The batch's task count when the session's loop last saw it grow, and the time of that observation.
+    /// The batch's task count when the session's loop last saw it grow, and the time of that
+    /// observation.
     last_growth: Option<(u32, Instant)>,
 }
 
@@ -58,7 +67,8 @@ impl OpenBatch {
 
     /// Whether `task` is in this batch's open segment.
     fn is_in_open_segment(&self, task: TaskId) -> bool {
-        self.id == task.batch && task.index >= self.writer.tasks_written() - self.writer.open_segment_tasks()
+        self.id == task.batch
+            && task.index >= self.writer.tasks_written() - self.writer.open_segment_tasks()
     }
 }
 
@@ -71,15 +81,22 @@ impl SubmitTable {
         spec: &dyn Fn() -> BatchSpec,
         kept: bool,
     ) -> Option<TaskId> {
-        let at = self.find_open_batch(call.batching_key, kept).or_else(|| self.open_batch(call.batching_key, spec(), kept))?;
+        let at = self
+            .find_open_batch(call.batching_key, kept)
+            .or_else(|| self.open_batch(call.batching_key, spec(), kept))?;
         let id = self.open_batches[at].id;
-        if !self.open_batches[at].writer.fits(call.codec, call.encoded_bytes(), call.dependencies.len()) {
+        if !self.open_batches[at].writer.fits(
+            call.codec,
+            call.encoded_bytes(),
+            call.dependencies.len(),
+        ) {
             self.flush_segment_at(at);
         }
         for named in call.dependencies {
             let on = named.promise.awaited().task;
             if on.batch != id
-                && let Some(other) = self.open_batches.iter().position(|open| open.is_in_open_segment(on))
+                && let Some(other) =
+                    self.open_batches.iter().position(|open| open.is_in_open_segment(on))
             {
                 self.flush_segment_at(other);
             }
@@ -99,7 +116,10 @@ impl SubmitTable {
 
     /// Finds the open batch for `key`. If it is full, seals it instead.
     fn find_open_batch(&mut self, key: &dyn BatchingKey, kept: bool) -> Option<usize> {
-        let at = self.open_batches.iter().position(|open| open.keeps_outcomes == kept && open.key.can_share_batch(key))?;
+        let at = self
+            .open_batches
+            .iter()
+            .position(|open| open.keeps_outcomes == kept && open.key.can_share_batch(key))?;
         let OpenBatch { id, writer, append_count, .. } = &self.open_batches[at];
         let is_full = *append_count >= APPENDS_PER_BATCH_MAX
             || writer.tasks_written() >= TASKS_PER_BATCH_MAX
@@ -110,22 +130,42 @@ impl SubmitTable {
         (!is_full).then_some(at)
     }
 
-    fn open_batch(&mut self, key: &dyn BatchingKey, spec: BatchSpec, keeps_outcomes: bool) -> Option<usize> {
+    fn open_batch(
+        &mut self,
+        key: &dyn BatchingKey,
+        spec: BatchSpec,
+        keeps_outcomes: bool,
+    ) -> Option<usize> {
         if self.open_batches.len() >= OPEN_BATCHES_MAX {
             self.seal(0);
         }
         let (id, sequence) = self.batch_ids.as_mut()?.next_batch();
-        let first_sequence = key.call_number().map_or(sequence, |call| *call.get_or_init(|| sequence));
+        let first_sequence =
+            key.call_number().map_or(sequence, |call| *call.get_or_init(|| sequence));
         if keeps_outcomes {
             self.batches.insert(id, KeptBatch::new(key.group()));
             self.unfinished_batches += 1;
         }
         let spec = Arc::new(spec);
         let context = Bytes::new();
-        self.events.push(Event::OpenBatch { batch: id, sequence, first_sequence, spec, context, keeps_outcomes: keeps_outcomes });
+        self.events.push(Event::OpenBatch {
+            batch: id,
+            sequence,
+            first_sequence,
+            spec,
+            context,
+            keeps_outcomes,
+        });
         let key = key.to_box();
         let writer = Writer::default();
-        self.open_batches.push(OpenBatch { id, key, keeps_outcomes, writer, append_count: 0, last_growth: None });
+        self.open_batches.push(OpenBatch {
+            id,
+            key,
+            keeps_outcomes,
+            writer,
+            append_count: 0,
+            last_growth: None,
+        });
         Some(self.open_batches.len() - 1)
     }
 
@@ -163,7 +203,9 @@ impl SubmitTable {
 }
 
 impl Session {
-    /// Adds the only task of a `Parallel` to a shared batch, whose outcomes the cluster drops after delivery. This runs on the loop's thread, and the next `take_submit_events` returns the call's events.
+    /// Adds the only task of a `Parallel` to a shared batch, whose outcomes the cluster drops after
+    /// delivery. This runs on the loop's thread, and the next `take_submit_events` returns the
+    /// call's events.
     pub(crate) fn add_single_parallel_call(
         &self,
         mut call: Submission<'_>,
@@ -193,10 +235,16 @@ impl Session {
         std::mem::take(&mut table.events)
     }
 
-    /// When the loop must next check the submitted calls: at the end of its batching delay, or when an open batch becomes idle.
+    /// When the loop must next check the submitted calls: at the end of its batching delay, or when
+    /// an open batch becomes idle.
     pub(crate) fn next_submit_deadline(&self) -> Option<Instant> {
         let table = self.submits.table();
-        table.open_batches.iter().filter_map(OpenBatch::idle_deadline).chain(table.next_poll_at).min()
+        table
+            .open_batches
+            .iter()
+            .filter_map(OpenBatch::idle_deadline)
+            .chain(table.next_poll_at)
+            .min()
     }
 
     /// Seals all open batches.

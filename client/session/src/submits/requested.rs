@@ -1,4 +1,7 @@
-//! Requests the outcomes that the leader does not send by itself: those of tasks that other processes submitted, and those that one task forwards from another. Also fetches large results when their value is needed. Each outcome or result is requested once, however many promises wait for it.
+//! Requests the outcomes that the leader does not send by itself: those of tasks that other
+//! processes submitted, and those that one task forwards from another. Also fetches large results
+//! when their value is needed. Each outcome or result is requested once, however many promises wait
+//! for it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -63,7 +66,8 @@ impl Session {
         }
     }
 
-    /// Withdraws the request for the outcome `awaited`, if all promises for that outcome were dropped.
+    /// Withdraws the request for the outcome `awaited`, if all promises for that outcome were
+    /// dropped.
     pub fn stop_awaiting(&self, awaited: Awaited) {
         let mut table = self.submits.table();
         if table.requested_outcomes.remove_dropped(awaited) {
@@ -92,10 +96,16 @@ impl Session {
     }
 
     /// Fetches the large result `reference` into `promise`.
-    pub fn fetch_large_result(&self, data: &SessionBlobs, promise: &Arc<Promise>, reference: BlobRef) {
+    pub fn fetch_large_result(
+        &self,
+        data: &SessionBlobs,
+        promise: &Arc<Promise>,
+        reference: BlobRef,
+    ) {
         let Some(data_plane) = data.data_plane() else {
             let gone = "the worker that ran the task no longer has its result";
-            let here = data.local_result(&reference.id).map(|blob| FetchedValue::Stored(blob, None));
+            let here =
+                data.local_result(&reference.id).map(|blob| FetchedValue::Stored(blob, None));
             return promise.set_large_result(here.ok_or_else(|| gone.into()));
         };
         let mut table = self.submits.table();
@@ -118,9 +128,11 @@ impl Session {
     pub(crate) fn deliver_to_promises(&self, blob: BlobId, result: &FetchedResult) {
         let waiting = self.submits.table().fetch_waiters.remove(&blob).unwrap_or_default();
         for promise in waiting.iter().filter_map(Weak::upgrade) {
-            promise.set_large_result(result.clone().and_then(|received| match received.blob().cloned() {
-                Some(blob) => Ok(FetchedValue::Stored(blob, Some(received))),
-                None => Err("the local copy has disappeared: was TMPDIR cleaned?".into()),
+            promise.set_large_result(result.clone().and_then(|received| {
+                match received.blob().cloned() {
+                    Some(blob) => Ok(FetchedValue::Stored(blob, Some(received))),
+                    None => Err("the local copy has disappeared: was TMPDIR cleaned?".into()),
+                }
             }));
         }
     }

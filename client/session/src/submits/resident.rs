@@ -1,6 +1,9 @@
-//! Decides when a program fetches [resident values](allhands_common::resident), which are results held in workers' memory.
+//! Decides when a program fetches [resident values](allhands_common::resident), which are results
+//! held in workers' memory.
 //!
-//! A value is normally fetched as soon as its task ends. If the execution was passed to another call, the value is fetched only when the program reads it, so a pipeline's intermediate results stay on workers.
+//! A value is normally fetched as soon as its task ends. If the execution was passed to another
+//! call, the value is fetched only when the program reads it, so a pipeline's intermediate results
+//! stay on workers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, Weak};
@@ -58,7 +61,8 @@ impl SubmitTable {
         }
     }
 
-    /// Cancels the early fetch of the value of `task`, unless a caller is waiting for it. This is called when a handle on the task is passed to another call or dropped.
+    /// Cancels the early fetch of the value of `task`, unless a caller is waiting for it. This is
+    /// called when a handle on the task is passed to another call or dropped.
     pub(super) fn cancel_prefetch(&mut self, task: TaskId) {
         let Some(missing) = self.unfetched_values.0.get_mut(&task) else { return };
         missing.promises.retain(|promise| promise.strong_count() > 0);
@@ -100,13 +104,15 @@ impl Session {
     /// Fetches the values of all executions that are still held, so that they can be read after the
     /// session's end.
     pub(crate) fn fetch_remaining_values(&self) {
-        let all: Vec<_> = self.submits.table().unfetched_values.0.values().map(|it| it.value).collect();
+        let all: Vec<_> =
+            self.submits.table().unfetched_values.0.values().map(|it| it.value).collect();
         for value in &all {
             self.fetch_value_urgently(*value);
         }
         let mut table = self.submits.table();
         for value in all.iter().rev() {
-            let is_missing = |table: &mut SubmitTable| table.unfetched_values.0.contains_key(&value.id.task);
+            let is_missing =
+                |table: &mut SubmitTable| table.unfetched_values.0.contains_key(&value.id.task);
             let waited =
                 self.submits.calls_ended.wait_timeout_while(table, FINAL_FETCH_TIMEOUT, is_missing);
             let waited = waited.unwrap_or_else(PoisonError::into_inner);

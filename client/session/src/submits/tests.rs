@@ -46,7 +46,10 @@ fn submit_with(
     let needs: Vec<ReferencedExecution> = names.iter().map(named).collect();
     let key = &BatchSpec { name: function.into(), ..spec() };
     let strings = &[argument];
-    session.submit_call(Submission { dependencies: &needs, ..Submission::new(key, 1, 0, strings) }, &spec)
+    session.submit_call(
+        Submission { dependencies: &needs, ..Submission::new(key, 1, 0, strings) },
+        &spec,
+    )
 }
 
 /// What the loop sees, in short.
@@ -100,7 +103,9 @@ fn calls_of_the_same_function_share_a_batch_and_are_sent_after_their_dependencie
 #[test]
 fn batch_that_combines_separate_calls_is_forgotten_once_closed() {
     let session = session();
-    let join = || session.add_single_parallel_call(Submission::new(&spec(), 1, 0, &[b"7"]), &spec).unwrap();
+    let join = || {
+        session.add_single_parallel_call(Submission::new(&spec(), 1, 0, &[b"7"]), &spec).unwrap()
+    };
     let batch = join().batch;
     assert_eq!(join(), TaskId { batch, index: 1 });
     let events = session.take_submit_events(Instant(0));
@@ -131,7 +136,10 @@ fn idle_batch_is_closed_and_then_freed_when_its_last_task_handle_is_dropped() {
     session.seal_idle_batches(idle);
     assert_eq!(seen(&session, 9), []);
     session.seal_idle_batches(Instant(9) + IDLE_TIMEOUT);
-    assert_eq!((seen(&session, 10), session.next_submit_deadline()), (vec![("seal", batch, 0)], None));
+    assert_eq!(
+        (seen(&session, 10), session.next_submit_deadline()),
+        (vec![("seal", batch, 0)], None)
+    );
     drop(promise);
     assert_eq!(seen(&session, 10), [("release", batch, 0)]);
     assert!(session.is_kept_batch(batch), "it is not over");

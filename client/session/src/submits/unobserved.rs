@@ -25,7 +25,8 @@ impl UnobservedFailures {
 
     /// Records the outcome of `task`, in `row` of `segment`, if it is a failure.
     pub(super) fn record(&mut self, task: TaskId, segment: &Segment, row: u32) {
-        let Some((tag, bytes)) = segment.tag_and_value(row).filter(|(tag, _)| !is_value(*tag)) else {
+        let Some((tag, bytes)) = segment.tag_and_value(row).filter(|(tag, _)| !is_value(*tag))
+        else {
             return;
         };
         let (call, error) = segment
@@ -55,7 +56,8 @@ impl UnobservedFailures {
         }
     }
 
-    /// Removes the failed tasks `roots` from the list, because the program learns of their failures through a dependent call that failed too.
+    /// Removes the failed tasks `roots` from the list, because the program learns of their failures
+    /// through a dependent call that failed too.
     pub(super) fn mark_observed(&mut self, roots: &[TaskId]) {
         if !roots.is_empty() {
             self.examples.retain(|(task, _)| !roots.contains(task));

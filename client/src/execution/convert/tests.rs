@@ -27,11 +27,10 @@ fn filling_of<R>(call: &Delayed<R>) -> (ArgumentRecipe, Vec<(TaskId, DependencyK
     assert_eq!(call.call.arguments.stand_in_mask(), 1);
     let string = call.call.arguments.iter().next().unwrap();
     let Some(StandIn::Outcomes(filling)) = StandIn::from_bytes(string) else { panic!() };
-    let needs = call
-        .call
-        .dependencies()
-        .iter()
-        .map(|named| (named.promise.awaited().task, named.dependency_kind, named.argument_index));
+    let needs =
+        call.call.dependencies().iter().map(|named| {
+            (named.promise.awaited().task, named.dependency_kind, named.argument_index)
+        });
     (filling, needs.collect())
 }
 
@@ -72,7 +71,10 @@ fn dependency_result_is_unwrapped_unless_the_parameter_type_is_std_result() {
     assert_eq!((value.is_passthrough, needs), (false, vec![(task(1), DependencyKind::Value, 0)]));
     assert_eq!(made::<u64, Loaded>(&value, &[Ok(7)]), [7; 4]);
     let (whole, needs) = filling_of(&given::<Loaded>(&execution));
-    assert_eq!((whole.is_passthrough, needs), (true, vec![(task(1), DependencyKind::ValueOrErr, 0)]));
+    assert_eq!(
+        (whole.is_passthrough, needs),
+        (true, vec![(task(1), DependencyKind::ValueOrErr, 0)])
+    );
     for loaded in [Ok(7), Err("no".to_owned())] {
         assert_eq!(made::<Loaded, Loaded>(&whole, std::slice::from_ref(&loaded)), vec![loaded; 4]);
     }

@@ -15,22 +15,26 @@ use crate::function::entry::Entry;
 use crate::function::registry::{CacheSettings, TASKS};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, compact_form_is_lossy};
 
-/// The environment variable that passes an [`InputsDigest`] to tasks, so that the calls that they submit inherit the digest.
+/// The environment variable that passes an [`InputsDigest`] to tasks, so that the calls that they
+/// submit inherit the digest.
 const INPUTS_DIGEST_VARIABLE: &str = "ALLHANDS_GIVEN";
 
-/// A digest of what a call depends on besides its arguments: environment variables, input files, output paths and the initializer.
+/// A digest of what a call depends on besides its arguments: environment variables, input files,
+/// output paths and the initializer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct InputsDigest(blake3::Hash);
 
 /// In an executor, the digest that its tasks inherit from their caller.
 pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
-    static INHERITED: LazyLock<Option<InputsDigest>> =
-        LazyLock::new(|| std::env::var(INPUTS_DIGEST_VARIABLE).ok()?.parse().ok().map(InputsDigest));
+    static INHERITED: LazyLock<Option<InputsDigest>> = LazyLock::new(|| {
+        std::env::var(INPUTS_DIGEST_VARIABLE).ok()?.parse().ok().map(InputsDigest)
+    });
     executor::is_executor().then(|| *INHERITED).flatten()
 }
 
 impl InputsDigest {
-    /// Computes the digest, reading the contents of `files`. Returns `None` if all inputs are empty and no digest is inherited.
+    /// Computes the digest, reading the contents of `files`. Returns `None` if all inputs are empty
+    /// and no digest is inherited.
     pub(crate) fn compute(
         env: &[(String, String)],
         files: &[PathBuf],
@@ -41,7 +45,8 @@ impl InputsDigest {
         if env.is_empty() && files.is_empty() && outputs.is_empty() && initializer.is_none() {
             return Ok(inherited);
         }
-        // The map sorts the environment variables, so their order does not affect the digest. For a repeated name, the last value wins.
+        // The map sorts the environment variables, so their order does not affect the digest. For a
+        // repeated name, the last value wins.
         let env: BTreeMap<_, _> = env.iter().map(|(name, value)| (name, value)).collect();
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 given to a call");
         let mut add = |bytes: &[u8]| _ = hasher.update(&bytes.len().to_le_bytes()).update(bytes);
@@ -59,7 +64,8 @@ impl InputsDigest {
         Ok(Some(Self(hasher.finalize())))
     }
 
-    /// Whether a task of this program can make a cached call. Only `#[task(cache)]` matters here, because tasks cannot use a `Memory`.
+    /// Whether a task of this program can make a cached call. Only `#[task(cache)]` matters here,
+    /// because tasks cannot use a `Memory`.
     pub(crate) fn is_needed_by_tasks() -> bool {
         TASKS.iter().any(|task| task.caching.is_some())
     }
@@ -92,7 +98,8 @@ fn extend_for_lossy_arguments(
             && (ignored | arguments.stand_in_mask()) & 1 << place == 0
             && arguments.large_argument(place).is_none()
     };
-    let values = entry.argument_round_trips.iter().enumerate().filter(|(place, _)| is_value(*place));
+    let values =
+        entry.argument_round_trips.iter().enumerate().filter(|(place, _)| is_value(*place));
     values.fold(key, |key, (place, echo)| match arguments.string_at(place) {
         bytes if compact_form_is_lossy(bytes, *echo) => {
             extend_key(extend_key(key, &[place as u8]), bytes)
@@ -101,7 +108,9 @@ fn extend_for_lossy_arguments(
     })
 }
 
-/// Sets the cache key in `arguments`. `execution_mask` has a bit for each argument that refers to an execution. The value of such an argument is not known yet, so the call gets no key unless the cache ignores that argument.
+/// Sets the cache key in `arguments`. `execution_mask` has a bit for each argument that refers to
+/// an execution. The value of such an argument is not known yet, so the call gets no key unless the
+/// cache ignores that argument.
 pub(super) fn set_cache_key(
     entry: &'static Entry,
     cached: &CacheSettings,
@@ -117,13 +126,19 @@ pub(super) fn set_cache_key(
             return Err(argument_error(entry, writer.position(), &error));
         }
         let of_values = cached.cache_key(values.canonical_bytes());
-        key = Some(extend_for_lossy_arguments(of_values, entry, arguments, cached.ignored_arguments_mask));
+        key = Some(extend_for_lossy_arguments(
+            of_values,
+            entry,
+            arguments,
+            cached.ignored_arguments_mask,
+        ));
     }
     let position = arguments.arity() as u8;
     arguments.set_cache_key(key).map_err(|error| argument_error(entry, position, &error))
 }
 
-/// Computes the cache key of a call from its encoded arguments. The arguments are decoded first, because the order of a map's entries must not affect the key.
+/// Computes the cache key of a call from its encoded arguments. The arguments are decoded first,
+/// because the order of a map's entries must not affect the key.
 pub(super) fn from_encoded(
     entry: &'static Entry,
     cached: &CacheSettings,
@@ -139,7 +154,8 @@ pub(super) fn from_encoded(
     }
     let mut values = Arguments::for_cache_key(0);
     let mut writer = ArgWriter::new(&mut values);
-    let read = |args: &[&[u8]]| entry.reencode_arguments(arguments.codec(), args, skipped, &mut writer);
+    let read =
+        |args: &[&[u8]]| entry.reencode_arguments(arguments.codec(), args, skipped, &mut writer);
     arguments.with_slices(read).map_err(|bad| argument_error(entry, bad.position, &bad.message))?;
     let key = cached.cache_key(&[&[skipped], &canonical[..], values.canonical_bytes()].concat());
     Ok(extend_for_lossy_arguments(key, entry, arguments, 0))

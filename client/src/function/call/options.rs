@@ -1,6 +1,7 @@
 //! The options of a call, and their encoding for the cluster.
 //!
-//! `Parallel`, `#[task]`, single calls and Python's keyword arguments all store their options in [`CallOptions`].
+//! `Parallel`, `#[task]`, single calls and Python's keyword arguments all store their options in
+//! [`CallOptions`].
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -99,7 +100,8 @@ impl CallOptions {
         }
     }
 
-    /// Splits the options into the two types that the cluster reads. The wire format of `Policy` is frozen, so newer options go into `BatchOptions`.
+    /// Splits the options into the two types that the cluster reads. The wire format of `Policy` is
+    /// frozen, so newer options go into `BatchOptions`.
     pub(crate) fn encode(
         self,
         caching: Option<Caching>,
@@ -180,7 +182,8 @@ impl CallOptions {
     }
 }
 
-/// The resources that a call needs. `#[task]` uses the constant form, because a [`Resources`] allocates and so cannot be built in a `static`.
+/// The resources that a call needs. `#[task]` uses the constant form, because a [`Resources`]
+/// allocates and so cannot be built in a `static`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallResources {
     Constant(TaskResources),
@@ -214,7 +217,8 @@ impl From<TaskResources> for Resources {
     }
 }
 
-/// The name by which other processes find a predicate. An error is ignored here, because `Call::function_name` reports it before a policy is built.
+/// The name by which other processes find a predicate. An error is ignored here, because
+/// `Call::function_name` reports it before a policy is built.
 fn predicate_name(predicate: Option<Predicate>) -> Option<FunctionName> {
     predicate.and_then(|predicate| predicate.name().ok())
 }

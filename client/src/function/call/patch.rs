@@ -1,4 +1,5 @@
-//! The settings of one call: its own options, its cache settings, and the options of the `Parallel` that submits it.
+//! The settings of one call: its own options, its cache settings, and the options of the `Parallel`
+//! that submits it.
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,19 +19,23 @@ pub(crate) struct CallOverrides {
     pub(crate) parallel_options: Option<Arc<ParallelOptions>>,
 }
 
-/// The options of a `Parallel` that submits its calls one by one. Options on the `#[task]` or on the call take precedence.
+/// The options of a `Parallel` that submits its calls one by one. Options on the `#[task]` or on
+/// the call take precedence.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ParallelOptions {
     pub(crate) call_options: CallOptions,
     /// The environment variables and files that the tasks get.
     pub(crate) batch_options: BatchOptions,
     pub(crate) call_number: Option<CallNumber>,
-    /// The digest of files, environment variables and other inputs besides the arguments. It is mixed into cache keys.
+    /// The digest of files, environment variables and other inputs besides the arguments. It is
+    /// mixed into cache keys.
     pub(crate) inputs_digest: Option<InputsDigest>,
 }
 
 impl ParallelOptions {
-    /// Adapts the options to calls that are submitted one by one. Such calls share long-lived batches, so the deadline applies to each task instead of the batch, and there is no fixed batch size.
+    /// Adapts the options to calls that are submitted one by one. Such calls share long-lived
+    /// batches, so the deadline applies to each task instead of the batch, and there is no fixed
+    /// batch size.
     pub(crate) fn new(
         mut call_options: CallOptions,
         batch_options: BatchOptions,
@@ -47,7 +52,8 @@ impl CallOverrides {
         *self == Self::default()
     }
 
-    /// The number that identifies this call's `Parallel`. The cluster applies `n_jobs` to all calls with the same number together.
+    /// The number that identifies this call's `Parallel`. The cluster applies `n_jobs` to all calls
+    /// with the same number together.
     pub(crate) fn call_number(&self) -> Option<&OnceLock<u32>> {
         self.parallel_options.as_ref()?.call_number.as_deref()
     }

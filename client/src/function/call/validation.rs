@@ -49,12 +49,15 @@ impl Call {
     }
 }
 
-/// Sets `refresh` on each call whose validator rejects its cached result. If the cache cannot be queried, every call with a validator is refreshed.
+/// Sets `refresh` on each call whose validator rejects its cached result. If the cache cannot be
+/// queried, every call with a validator is refreshed.
 pub(crate) fn validate_cached_results(calls: &mut [Call], on: Option<&Cluster>) {
-    let key_to_validate = |call: &Call| call.active_cache_validator().and_then(|_| call.arguments.cache_key());
-    let found = find_cached_results(calls.iter().filter_map(key_to_validate).collect(), on).inspect_err(|error| {
-        tracing::debug!(%error, "cannot query the result cache; recomputing");
-    });
+    let key_to_validate =
+        |call: &Call| call.active_cache_validator().and_then(|_| call.arguments.cache_key());
+    let found = find_cached_results(calls.iter().filter_map(key_to_validate).collect(), on)
+        .inspect_err(|error| {
+            tracing::debug!(%error, "cannot query the result cache; recomputing");
+        });
     let mut found = found.unwrap_or_default().into_iter();
     for call in calls {
         let Some(CacheValidator(is_good)) = call.active_cache_validator() else { continue };
@@ -67,7 +70,10 @@ pub(crate) fn validate_cached_results(calls: &mut [Call], on: Option<&Cluster>) 
 }
 
 /// Queries the cache for `keys`. Returns an empty list in a task, which cannot query the cache.
-pub(crate) fn find_cached_results(keys: Vec<CacheKey>, on: Option<&Cluster>) -> Result<Vec<Option<CachedResult>>> {
+pub(crate) fn find_cached_results(
+    keys: Vec<CacheKey>,
+    on: Option<&Cluster>,
+) -> Result<Vec<Option<CachedResult>>> {
     if keys.is_empty() || executor::is_executor() {
         return Ok(Vec::new());
     }

@@ -8,7 +8,7 @@ use allhands_common::policy::EqualCalls;
 use allhands_common::resources::Resources;
 
 use super::Delayed;
-use crate::function::call::{CallResources, CacheValidator, ceil_millis};
+use crate::function::call::{CacheValidator, CallResources, ceil_millis};
 use crate::function::entry;
 use crate::function::predicate::{Recurs, RetryWhen};
 use crate::payload::Decoder;
@@ -16,7 +16,8 @@ use crate::payload::Decoder;
 impl<R> Delayed<R> {
     /// Sets how often the task runs again after a panic, a timeout or an `Err`.
     ///
-    /// If the task submits calls of its own, a retry reuses the results of the successful calls, and repeats the failed calls.
+    /// If the task submits calls of its own, a retry reuses the results of the successful calls,
+    /// and repeats the failed calls.
     pub fn retries(self, retries: u32) -> Self {
         self.with_overrides(|patch| patch.options.retries = Some(retries))
     }
@@ -46,7 +47,8 @@ impl<R> Delayed<R> {
 
     /// Starts the task no earlier than `time`, or at once if `time` has passed.
     ///
-    /// `time` is converted to a delay now, by this machine's clock, but the delay starts only when the call is submitted. So submit the call soon.
+    /// `time` is converted to a delay now, by this machine's clock, but the delay starts only when
+    /// the call is submitted. So submit the call soon.
     #[expect(
         clippy::disallowed_methods,
         reason = "the moment is one of the caller's clock on the wall"
@@ -60,7 +62,8 @@ impl<R> Delayed<R> {
 
     /// Limits the time from submit to result, including all waits, retries and rounds.
     ///
-    /// In contrast, the deadline of a [`Parallel`](crate::Parallel::deadline) counts from the start of the whole run.
+    /// In contrast, the deadline of a [`Parallel`](crate::Parallel::deadline) counts from the start
+    /// of the whole run.
     pub fn deadline(self, deadline: Duration) -> Self {
         self.with_overrides(|patch| patch.options.task_deadline_ms = Some(ceil_millis(deadline)))
     }
@@ -95,7 +98,8 @@ impl<R> Delayed<R> {
     /// holds no resources during the pause. Set a [`deadline`](Self::deadline) if the task might
     /// never return `Some`: otherwise it runs until it is cancelled.
     ///
-    /// If the task submits other calls, each round submits them anew. Calls from an earlier round keep running.
+    /// If the task submits other calls, each round submits them anew. Calls from an earlier round
+    /// keep running.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -119,7 +123,10 @@ impl<R> Delayed<R> {
 
     /// Runs equal calls only once, and shares the result.
     ///
-    /// Two submitted calls are equal if both use `memo`, have the same function and arguments, and come from this session or its tasks. The later call shares the earlier call's result, unless the earlier call has failed or all handles on it were dropped. Executions in the arguments are compared by identity.
+    /// Two submitted calls are equal if both use `memo`, have the same function and arguments, and
+    /// come from this session or its tasks. The later call shares the earlier call's result, unless
+    /// the earlier call has failed or all handles on it were dropped. Executions in the arguments
+    /// are compared by identity.
     ///
     /// The shared call is cancelled only when all the calls that share it are cancelled.
     pub fn memo(self) -> Self {
@@ -162,7 +169,9 @@ impl<R> Delayed<R> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// `is_good` runs in this process, when the call is sent. A [`Parallel`](crate::Parallel) queries many results at once, and runs `is_good` on another thread. Where the cache cannot be queried, as in a task, the call is always recomputed.
+    /// `is_good` runs in this process, when the call is sent. A [`Parallel`](crate::Parallel)
+    /// queries many results at once, and runs `is_good` on another thread. Where the cache cannot
+    /// be queried, as in a task, the call is always recomputed.
     ///
     /// To limit only the age, use `max_age`, which needs no extra request.
     pub fn cache_validation(

@@ -155,7 +155,11 @@ fn wait_option_makes_a_call_wait_for_the_tasks_whose_handles_are_its_arguments()
     let call = call(take, (&a, vec![b.clone()], &b));
     let needs = |waits: u8| -> Vec<DependencyKind> {
         let needs = apply_wait_mask(call.call.dependencies().to_vec(), waits);
-        (0..3).map(|place| needs.iter().find(|one| one.argument_index == place).unwrap().dependency_kind).collect()
+        (0..3)
+            .map(|place| {
+                needs.iter().find(|one| one.argument_index == place).unwrap().dependency_kind
+            })
+            .collect()
     };
     assert_eq!(
         needs(0),

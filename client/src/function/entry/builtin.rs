@@ -11,9 +11,11 @@ use super::{CallFn, CallStatus, Entry, MAGIC, NotATask, ResultType};
 use crate::function::predicate::{self, Predicate, Recurs};
 
 impl Entry {
-    /// The record of a library function that `trampoline` runs. `F` gives its display name, and `W` is
-    /// its result type.
-    pub(crate) const fn builtin<F: 'static, W: Serialize + DeserializeOwned>(trampoline: CallFn) -> Self {
+    /// The record of a library function that `trampoline` runs. `F` gives its display name, and `W`
+    /// is its result type.
+    pub(crate) const fn builtin<F: 'static, W: Serialize + DeserializeOwned>(
+        trampoline: CallFn,
+    ) -> Self {
         Self {
             magic: MAGIC,
             trampoline,
@@ -34,7 +36,8 @@ impl Entry {
 struct RecurrenceEntry<R>(PhantomData<R>);
 
 impl<R: Recurs> RecurrenceEntry<R> {
-    const ENTRY: &'static Entry = &Entry::builtin::<R, R::Value>(predicate::unwrap_recurrent_result::<R>);
+    const ENTRY: &'static Entry =
+        &Entry::builtin::<R, R::Value>(predicate::unwrap_recurrent_result::<R>);
 }
 
 /// The entry of the function that extracts the final value from a recurrent task's result `R`.

@@ -1,4 +1,5 @@
-//! The functions of the Python extension module. A function is identified by its index in a list, because the program and its executors may have different builds of the module.
+//! The functions of the Python extension module. A function is identified by its index in a list,
+//! because the program and its executors may have different builds of the module.
 
 use std::any::TypeId;
 use std::sync::OnceLock;
@@ -12,7 +13,8 @@ use crate::payload::decode;
 
 const EXTENSION_MODULE_ID: u16 = 1;
 
-/// The position of the extra argument in which Python passes a readable description of the call's arguments.
+/// The position of the extra argument in which Python passes a readable description of the call's
+/// arguments.
 const TEXT_ARGUMENT_INDEX: usize = 3;
 
 /// The functions of the extension module. The list is unset in a Rust program.
@@ -28,7 +30,8 @@ pub(super) fn find(name: FunctionName) -> Option<&'static Entry> {
     list.get(usize::try_from(name.offset).ok()?).copied()
 }
 
-/// Leaks a copy of `entry` that has the name and policy of `task`. The copy displays a call by the description that Python has passed, because Rust cannot decode the real arguments.
+/// Leaks a copy of `entry` that has the name and policy of `task`. The copy displays a call by the
+/// description that Python has passed, because Rust cannot decode the real arguments.
 pub(crate) fn copy_with_task(entry: &Entry, task: Task) -> &'static Entry {
     let task = Some(&*Box::leak(Box::new(task)));
     let argument_formatter: TextFn = |codec, args, _| {
@@ -43,8 +46,13 @@ pub(crate) fn copy_named_like(entry: &Entry, other: &Entry) -> &'static Entry {
     Box::leak(Box::new(Entry { task, argument_formatter, type_name, ..*entry }))
 }
 
-/// Leaks a copy of `entry` that runs `trampoline` on the encoded arguments. The marker type `K` gives the copy a distinct type id.
-pub(crate) fn copy_with_trampoline<K: 'static>(entry: &Entry, trampoline: CallFn, argument_formatter: TextFn) -> &'static Entry {
+/// Leaks a copy of `entry` that runs `trampoline` on the encoded arguments. The marker type `K`
+/// gives the copy a distinct type id.
+pub(crate) fn copy_with_trampoline<K: 'static>(
+    entry: &Entry,
+    trampoline: CallFn,
+    argument_formatter: TextFn,
+) -> &'static Entry {
     let type_id = TypeId::of::<K>;
     let arity = ARITY_MAX as u8;
     Box::leak(Box::new(Entry { trampoline, argument_formatter, type_id, arity, ..*entry }))

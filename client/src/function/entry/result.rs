@@ -12,7 +12,8 @@ use super::{CallStatus, Entry};
 use crate::function::registry::state_of;
 use crate::payload::released::shape::{self, Shape};
 use crate::payload::{
-    Codec, Echo, EncodeFn, call_status_of, echo, encoder, error_text, decodes_losslessly, register_echo,
+    Codec, Echo, EncodeFn, call_status_of, decodes_losslessly, echo, encoder, error_text,
+    register_echo,
 };
 
 /// The type of a function's result.
@@ -37,13 +38,15 @@ impl ResultType {
         }
     }
 
-    /// Registers the function that decodes and re-encodes this type (its echo), so that code with only a `Deserialize` bound can use it.
+    /// Registers the function that decodes and re-encodes this type (its echo), so that code with
+    /// only a `Deserialize` bound can use it.
     pub(crate) fn register_echo(&self) {
         register_echo((self.type_id)(), self.echo);
     }
 }
 
-/// Appends an encoded result to `out`. If the result will be cached, `cached` is the function's entry.
+/// Appends an encoded result to `out`. If the result will be cached, `cached` is the function's
+/// entry.
 #[inline]
 pub(crate) fn write<R: Serialize>(
     cached: Option<&'static Entry>,
@@ -76,7 +79,8 @@ fn append_encoded(codec: Codec, encode: EncodeFn<'_>, out: &mut Vec<u8>) -> Resu
     })
 }
 
-/// Decodes and re-encodes a result that will later be checked for staleness. Otherwise a field with `skip_deserializing` would be mistaken for a change of the type.
+/// Decodes and re-encodes a result that will later be checked for staleness. Otherwise a field with
+/// `skip_deserializing` would be mistaken for a change of the type.
 #[cold]
 fn normalize_for_cache(entry: &'static Entry, start: usize, out: &mut Vec<u8>) {
     if state_of(entry).may_have_stale_results(entry)

@@ -51,7 +51,8 @@ fn function_outside_the_executable_cannot_be_given_an_id() {
 fn forged_function_ids_are_refused() {
     let honest = entry(twin_a).name().unwrap();
     let forge = |offset| FunctionName { module: 0, offset };
-    let code = (entry(twin_a).trampoline as usize - ElfImage::current().unwrap().header_address) as u64;
+    let code =
+        (entry(twin_a).trampoline as usize - ElfImage::current().unwrap().header_address) as u64;
     for name in [
         FunctionName { module: 1, ..honest },
         forge(0),

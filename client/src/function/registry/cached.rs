@@ -38,7 +38,8 @@ impl CacheSettings {
         Self::new(entry, state, Some(declared), declared.namespace, declared.max_age_ms)
     }
 
-    /// Builds the cache settings for any function. A `namespace` or `max_age_ms` of `None` falls back to the function's `#[task]`.
+    /// Builds the cache settings for any function. A `namespace` or `max_age_ms` of `None` falls
+    /// back to the function's `#[task]`.
     pub(crate) fn with_overrides(
         entry: &'static Entry,
         namespace: Option<&str>,
@@ -52,7 +53,8 @@ impl CacheSettings {
         Self::new(entry, state, declared, namespace, max_age_ms)
     }
 
-    /// The cache settings of a function in the named run named `run`. `shared` describes the inputs that all its calls have in common.
+    /// The cache settings of a function in the named run named `run`. `shared` describes the inputs
+    /// that all its calls have in common.
     pub(crate) fn for_named_run(
         run: &str,
         keep_ms: u64,
@@ -63,7 +65,9 @@ impl CacheSettings {
         let namespace = format!("{RUN_PREFIX}{run}");
         let max_age_ms = Some(keep_ms);
         Self {
-            function_hash: function_hasher([&namespace, &function, &version, shared]).finalize().into(),
+            function_hash: function_hasher([&namespace, &function, &version, shared])
+                .finalize()
+                .into(),
             caching: Caching { function, version, namespace, max_age_ms, refresh: false },
             ignored_arguments_mask: 0,
             may_be_stale: false,
@@ -137,9 +141,11 @@ impl CacheSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum KeyCollision {
     None,
-    /// Another task has the same name, which happens with tasks that are nested in different functions. The full paths tell the tasks apart.
+    /// Another task has the same name, which happens with tasks that are nested in different
+    /// functions. The full paths tell the tasks apart.
     SameName,
-    /// Another task has the same name and path, which happens with tasks in different blocks of one function. Only their offsets in this executable tell the tasks apart.
+    /// Another task has the same name and path, which happens with tasks in different blocks of one
+    /// function. Only their offsets in this executable tell the tasks apart.
     SamePath,
 }
 

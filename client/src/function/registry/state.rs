@@ -1,4 +1,6 @@
-//! This process's state for each function: its `#[task]` attribute, its cache settings, and where it was passed to `delayed`. There is one state for each `Entry`. States are never freed, because functions are few and live as long as the program.
+//! This process's state for each function: its `#[task]` attribute, its cache settings, and where
+//! it was passed to `delayed`. There is one state for each `Entry`. States are never freed, because
+//! functions are few and live as long as the program.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -52,14 +54,18 @@ impl FunctionState {
         self.codec
     }
 
-    /// The structure of the function's result type, computed on first use. `entry` must be this function's entry.
+    /// The structure of the function's result type, computed on first use. `entry` must be this
+    /// function's entry.
     pub(crate) fn result_shape(&self, entry: &Entry) -> Shape {
         *self.result_shape.get_or_init(entry.result_type.shape)
     }
 
-    /// Whether another build may have cached a result of a different type under the same key. That requires `#[task]`, because the keys of other functions change with every build.
+    /// Whether another build may have cached a result of a different type under the same key. That
+    /// requires `#[task]`, because the keys of other functions change with every build.
     pub(crate) fn may_have_stale_results(&self, entry: &Entry) -> bool {
-        self.task.is_some() && self.codec == Codec::Described && !self.result_shape(entry).detects_all_changes
+        self.task.is_some()
+            && self.codec == Codec::Described
+            && !self.result_shape(entry).detects_all_changes
     }
 
     /// Records the first place where `delayed` was called with the function.
@@ -78,11 +84,17 @@ impl FunctionState {
 
 /// Describes a function for a batch's spec.
 pub(crate) fn function_spec(entry: &'static Entry, name: FunctionName, label: String) -> Function {
-    // The shape lets another program check the result type before decoding. Only bincode needs that check, and never for calls that a task submits, whose results no other program reads.
+    // The shape lets another program check the result type before decoding. Only bincode needs that
+    // check, and never for calls that a task submits, whose results no other program reads.
     let state = state_of(entry);
     let needs_shape = state.codec == Codec::Bincode && !executor::is_executor();
     let return_type_hash = if needs_shape { state.result_shape(entry).digest.to_u64() } else { 0 };
-    Function { name, label, return_type_name: entry.truncated_result_type_name().to_owned(), return_type_hash }
+    Function {
+        name,
+        label,
+        return_type_name: entry.truncated_result_type_name().to_owned(),
+        return_type_hash,
+    }
 }
 
 thread_local! {

@@ -11,20 +11,22 @@ use super::merged::{ForwardFn, MergeableCalls};
 use super::piece::{Long, Piece};
 use super::tree::FAN_IN;
 use crate::cluster::Cluster;
-use crate::error::{Error, RunFailure, Result, RunError};
+use crate::error::{Error, Result, RunError, RunFailure};
 use crate::function::call::CallSource;
 use crate::parallel::intake::CallReader;
 use crate::parallel::iter::ClusterEngine;
-use crate::parallel::run::{MapContext, RunConfig, Run};
+use crate::parallel::run::{MapContext, Run, RunConfig};
 use crate::parallel::{Options, run_error};
 use crate::payload::{Codec, DecodeFn, Decoder};
 use crate::progress::ProgressDisplay;
 use crate::shared::{Shared, put};
 
-/// When a reduction runs inside a task, a result above this size is stored as a blob. Otherwise a group of results could exceed the size limit on arguments.
+/// When a reduction runs inside a task, a result above this size is stored as a blob. Otherwise a
+/// group of results could exceed the size limit on arguments.
 const IN_TASK_RESULT_BYTES_MAX: usize = CALL_BYTES_MAX / FAN_IN / 2;
 
-/// The running calls of one level of the reduction tree. Each result is read as a value or, if large, as a handle.
+/// The running calls of one level of the reduction tree. Each result is read as a value or, if
+/// large, as a handle.
 pub(super) struct LevelRun {
     /// This is `None` after `fail` has ended or detached the run.
     engine: Option<ClusterEngine>,
@@ -34,7 +36,8 @@ pub(super) struct LevelRun {
     failure_limit: Option<u32>,
 }
 
-/// A result's index, its handle if it is large, and the bytes that it counts towards the buffer limit.
+/// A result's index, its handle if it is large, and the bytes that it counts towards the buffer
+/// limit.
 type ResultInfo = (usize, Option<Box<Long>>, usize);
 
 impl LevelRun {
@@ -59,7 +62,8 @@ impl LevelRun {
         self.engine.as_ref()?.run.outcomes.run.backend.cluster()
     }
 
-    /// Waits for the next result. Returns its index, the result, and the bytes that it counts towards the buffer limit.
+    /// Waits for the next result. Returns its index, the result, and the bytes that it counts
+    /// towards the buffer limit.
     pub(super) fn next<R>(
         &mut self,
         source: &mut dyn CallSource,
@@ -102,7 +106,11 @@ impl LevelRun {
                     decode(codec, bytes)
                 })
             };
-            match cluster.try_advance(&mut self.calls, &mut (&mut self.mergeable_calls, &mut *source), read) {
+            match cluster.try_advance(
+                &mut self.calls,
+                &mut (&mut self.mergeable_calls, &mut *source),
+                read,
+            ) {
                 Poll::Pending => {
                     cluster.run.outcomes.run.show_progress(&mut self.display);
                     cluster.run.wait(self.display.as_ref().map(ProgressDisplay::until_next_update));
@@ -128,14 +136,16 @@ impl LevelRun {
                 }
                 Poll::Ready(None) => {
                     cluster.run.outcomes.run.finish_progress(self.display.take());
-                    let error = first.map(Error::from).or_else(|| self.mergeable_calls.submit_error.take());
+                    let error =
+                        first.map(Error::from).or_else(|| self.mergeable_calls.submit_error.take());
                     return error.map_or(Ok(None), Err);
                 }
             }
         }
     }
 
-    /// Ends the run after a failure. With `keep_running`, the remaining calls are still sent and run, and their results are discarded.
+    /// Ends the run after a failure. With `keep_running`, the remaining calls are still sent and
+    /// run, and their results are discarded.
     pub(super) fn fail(&mut self, source: &mut dyn CallSource, keep_running: bool) {
         let Some(mut cluster) = self.engine.take() else { return };
         let skip = &mut |_: &Run, _: &ArrivedSegment, _, _| Ok(());
@@ -162,7 +172,8 @@ impl LevelRun {
         };
         match (keep_running, is_task) {
             (false, _) => {}
-            // Drain on this thread, because only a task's own thread receives the outcomes of the calls that the task submitted.
+            // Drain on this thread, because only a task's own thread receives the outcomes of the
+            // calls that the task submitted.
             (true, true) => drain(),
             // If the thread cannot start, the calls are cancelled.
             (true, false) => _ = std::thread::Builder::new().spawn(drain),
@@ -177,7 +188,8 @@ fn large_result_handle(arrived: &ArrivedSegment, row: u32) -> Option<Long> {
     Some(Long { codec: Codec::from_byte(arrived.outcomes.codec())?.byte(), bytes })
 }
 
-/// Whether the result in `row` contains handles on arrays. Such a result cannot be passed on as raw bytes, because the next call keeps an array alive only if it has encoded the handle itself.
+/// Whether the result in `row` contains handles on arrays. Such a result cannot be passed on as raw
+/// bytes, because the next call keeps an array alive only if it has encoded the handle itself.
 fn has_arrays(arrived: &ArrivedSegment, row: u32) -> bool {
     let names = arrived.outcomes.result_refs(row).map(ResultRefs::decode);
     names.is_some_and(|names| !names.is_ok_and(|names| names.referenced_data.is_empty()))

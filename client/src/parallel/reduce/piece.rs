@@ -1,4 +1,5 @@
-//! An intermediate result of a reduction: the value itself or, for a large value, a handle on its stored bytes.
+//! An intermediate result of a reduction: the value itself or, for a large value, a handle on its
+//! stored bytes.
 
 use serde::{Deserialize, Serialize};
 

@@ -13,15 +13,17 @@ use super::piece::Piece;
 use crate::error::Result;
 use crate::function::Arg;
 use crate::function::call::{CallSource, ceil_millis};
-use crate::function::delayed::{TypedCallSource, Delayed};
+use crate::function::delayed::{Delayed, TypedCallSource};
 use crate::function::entry::Entry;
 use crate::parallel::run::MapContext;
 use crate::parallel::{FailFast, OnError, Options, Parallel, run_error};
 
-/// The number of results that one task combines. A smaller number needs more tasks, and a larger number makes each task wait longer for its inputs.
+/// The number of results that one task combines. A smaller number needs more tasks, and a larger
+/// number makes each task wait longer for its inputs.
 pub(super) const FAN_IN: usize = 16;
 
-/// A round of combining tasks starts when the complete groups hold this many results. That amortises the round trip, and still bounds the number of results in memory.
+/// A round of combining tasks starts when the complete groups hold this many results. That
+/// amortises the round trip, and still bounds the number of results in memory.
 const RESULTS_PER_ROUND: usize = 16 << 10;
 
 /// A round also begins when the complete groups hold this many bytes.
@@ -29,12 +31,14 @@ const BYTES_PER_ROUND: usize = 32 << 20;
 
 /// The results on one level of the tree that have not been combined yet.
 struct Level<R> {
-    /// The groups that are still filling, starting with number `first_open_group`. `None` marks a group that has moved to `complete_groups`.
+    /// The groups that are still filling, starting with number `first_open_group`. `None` marks a
+    /// group that has moved to `complete_groups`.
     open_groups: VecDeque<Option<ResultGroup<R>>>,
     first_open_group: usize,
     /// Complete groups, each with its number.
     complete_groups: Vec<(usize, ResultGroup<R>)>,
-    /// The total size of the complete groups. A result that stays on a worker counts only with a fraction of its size.
+    /// The total size of the complete groups. A result that stays on a worker counts only with a
+    /// fraction of its size.
     complete_bytes: usize,
     /// The number of results so far.
     result_count: usize,
@@ -56,7 +60,8 @@ impl<R> Level<R> {
         }
     }
 
-    /// Adds result number `index`. Returns whether enough groups are complete to start a round of combining tasks.
+    /// Adds result number `index`. Returns whether enough groups are complete to start a round of
+    /// combining tasks.
     fn add(&mut self, index: usize, piece: Piece<R>, bytes: usize) -> bool {
         let number = index / FAN_IN;
         let place = index % FAN_IN;
@@ -76,13 +81,15 @@ impl<R> Level<R> {
                 self.first_open_group += 1;
             }
         }
-        self.complete_groups.len() * FAN_IN >= RESULTS_PER_ROUND || self.complete_bytes >= BYTES_PER_ROUND
+        self.complete_groups.len() * FAN_IN >= RESULTS_PER_ROUND
+            || self.complete_bytes >= BYTES_PER_ROUND
     }
 
     /// Marks the last group as complete, once all results have arrived.
     fn close_last_group(&mut self) {
-        self.complete_groups
-            .extend(self.open_groups.pop_front().flatten().map(|group| (self.first_open_group, group)));
+        self.complete_groups.extend(
+            self.open_groups.pop_front().flatten().map(|group| (self.first_open_group, group)),
+        );
     }
 }
 
@@ -107,10 +114,17 @@ impl ReductionTree {
         let mut options = parallel.options.clone();
         let failure_limit = parallel.mode.stop_after();
         options.validate(failure_limit).map_err(run_error)?;
-        // A shared call number makes one `n_jobs` limit cover both the user's calls and the combining tasks.
+        // A shared call number makes one `n_jobs` limit cover both the user's calls and the
+        // combining tasks.
         options.call_number = Some(Arc::default());
         let keeps_running_on_failure = TypeId::of::<M>() == TypeId::of::<FailFast>();
-        Ok(Self { options, map_context, failure_limit, keeps_running_on_failure, started_at: Instant::now() })
+        Ok(Self {
+            options,
+            map_context,
+            failure_limit,
+            keeps_running_on_failure,
+            started_at: Instant::now(),
+        })
     }
 
     /// Runs `calls`, and combines their results with the function `join`.
@@ -122,7 +136,8 @@ impl ReductionTree {
         self.fold(calls, &join_call_builder(join), join)
     }
 
-    /// Runs `calls` and combines the results. `lowest` builds the combining calls for the first level of the tree, and `join` is the function for all higher levels.
+    /// Runs `calls` and combines the results. `lowest` builds the combining calls for the first
+    /// level of the tree, and `join` is the function for all higher levels.
     pub(super) fn fold<R: Arg, A: Arg>(
         mut self,
         calls: impl Iterator<Item = Delayed<R>>,
@@ -150,7 +165,8 @@ impl ReductionTree {
         all().inspect_err(|_| run.fail(source, self.keeps_running_on_failure))
     }
 
-    /// Combines the complete groups of `level`, and adds the results to `levels[to]`. Repeats this upwards for each level that fills up in turn.
+    /// Combines the complete groups of `level`, and adds the results to `levels[to]`. Repeats this
+    /// upwards for each level that fills up in turn.
     fn combine_upwards<R: Arg, A: Arg>(
         &self,
         level: &mut Level<R>,
@@ -179,7 +195,8 @@ impl ReductionTree {
             let mut level = levels.remove(0);
             level.close_last_group();
             if level.result_count <= 1 {
-                let root = level.complete_groups.pop().and_then(|(_, mut it)| it.pieces.swap_remove(0));
+                let root =
+                    level.complete_groups.pop().and_then(|(_, mut it)| it.pieces.swap_remove(0));
                 return root.map(Piece::into_value).transpose();
             }
             self.combine_upwards(&mut level, &join_call_builder(join), &mut levels, 0, join)?;
@@ -187,7 +204,8 @@ impl ReductionTree {
         Ok(None)
     }
 
-    /// Combines the complete groups of `level`. Returns the group number, the result and the result's size for each group.
+    /// Combines the complete groups of `level`. Returns the group number, the result and the
+    /// result's size for each group.
     fn run_round<R, A: Arg>(
         &self,
         level: &mut Level<R>,
@@ -199,7 +217,8 @@ impl ReductionTree {
         }
         level.complete_bytes = 0;
         let numbers: Vec<usize> = level.complete_groups.iter().map(|(number, _)| *number).collect();
-        let call = |(_, it): (_, ResultGroup<R>)| combine(it.pieces.into_iter().flatten().collect());
+        let call =
+            |(_, it): (_, ResultGroup<R>)| combine(it.pieces.into_iter().flatten().collect());
         let source = &mut TypedCallSource::new(level.complete_groups.drain(..).map(call));
         let decoder = source.decoder();
         let mut run = self.open_round(source, submit_and_forward::<A>)?;
@@ -210,18 +229,29 @@ impl ReductionTree {
     }
 
     /// Opens the run of the user's calls, and then adjusts the options for the combining rounds.
-    fn open_leaf_run(&mut self, source: &mut dyn CallSource, forward: ForwardFn) -> Result<LevelRun> {
-        let run =
-            LevelRun::open(&self.options, self.map_context.clone(), self.failure_limit, source, forward)?;
+    fn open_leaf_run(
+        &mut self,
+        source: &mut dyn CallSource,
+        forward: ForwardFn,
+    ) -> Result<LevelRun> {
+        let run = LevelRun::open(
+            &self.options,
+            self.map_context.clone(),
+            self.failure_limit,
+            source,
+            forward,
+        )?;
         let options = &mut self.options;
-        // Use the same session for the combining tasks. A named run has a separate session, which owns the large results.
+        // Use the same session for the combining tasks. A named run has a separate session, which
+        // owns the large results.
         options.cluster = run.cluster().cloned();
         options.resume_name = None;
         options.pre_dispatch = None;
         options.call_options.batch_size = None;
         options.verbose = 0;
         options.progress = None;
-        // Always store large arguments as blobs, because a group of results may exceed the size limit of a call.
+        // Always store large arguments as blobs, because a group of results may exceed the size
+        // limit of a call.
         options.max_nbytes.get_or_insert(CALL_BYTES_MAX / 2);
         Ok(run)
     }

@@ -416,8 +416,9 @@ impl Batch {
             let ran = filled(&strings[..arity], stand_ins, codec, &dependencies, outcomes);
             let ran = ran.and_then(|strings| {
                 let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
-                let (ran, _) =
-                    referenced::collect_executions(|| panics::catch(|| call(codec, &strings, &mut out)));
+                let (ran, _) = referenced::collect_executions(|| {
+                    panics::catch(|| call(codec, &strings, &mut out))
+                });
                 ran
             });
             let tag = match ran {
@@ -474,8 +475,9 @@ fn filled(
         let Some(StandIn::Outcomes(filling)) = StandIn::from_bytes(string) else { panic!() };
         let mut given = Vec::new();
         for task in filling.tasks {
-            let is_it =
-                |dependency: &&&Dependency| dependency.target == task && dependency.kind.takes_value();
+            let is_it = |dependency: &&&Dependency| {
+                dependency.target == task && dependency.kind.takes_value()
+            };
             let takes_errors =
                 dependencies.iter().rfind(is_it).unwrap().kind == DependencyKind::ValueOrErr;
             match lead(outcomes, task).unwrap() {

@@ -1,4 +1,6 @@
-//! The canonical form of an array of numbers: the element type, and the content hash (blob id) of its bytes. So a `Vec`, a slice and a [`Shared`](crate::Shared) with equal contents get the same cache key. A `Shared` already knows its blob id, and need not be read.
+//! The canonical form of an array of numbers: the element type, and the content hash (blob id) of
+//! its bytes. So a `Vec`, a slice and a [`Shared`](crate::Shared) with equal contents get the same
+//! cache key. A `Shared` already knows its blob id, and need not be read.
 
 use std::num::NonZero;
 use std::sync::mpsc::{TrySendError, sync_channel};
@@ -88,11 +90,15 @@ pub(super) fn hash_numbers(
     numbers: impl Iterator<Item: Serialize>,
 ) -> Result<ArrayDigest, Refused> {
     let expected = numbers.size_hint().0.saturating_mul(number.size_bytes);
-    let manifest = compute_manifest(&mut buffer_filler(number.size_bytes, numbers), expected.max(number.size_bytes))?;
+    let manifest = compute_manifest(
+        &mut buffer_filler(number.size_bytes, numbers),
+        expected.max(number.size_bytes),
+    )?;
     Ok(ArrayDigest { element_type: number, byte_len: manifest.bytes(), blob_id: manifest.id() })
 }
 
-/// Hashes an array that is given as little-endian bytes, without copying it. A large array is hashed by several threads.
+/// Hashes an array that is given as little-endian bytes, without copying it. A large array is
+/// hashed by several threads.
 pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<ArrayDigest, Refused> {
     let mut chunks = vec![ChunkId([0; 32]); bytes.len().div_ceil(CHUNK_SIZE)];
     let threads = match chunks.len() {
@@ -117,7 +123,8 @@ pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<ArrayDigest
     Ok(ArrayDigest { element_type: number, byte_len: manifest.bytes(), blob_id: manifest.id() })
 }
 
-/// Hashes the numbers that `fill` produces, copying one chunk at a time. `expected` is an estimate of their total size in bytes.
+/// Hashes the numbers that `fill` produces, copying one chunk at a time. `expected` is an estimate
+/// of their total size in bytes.
 fn compute_manifest(fill: FillBufferFn<'_>, expected: usize) -> Result<Manifest, Refused> {
     if expected <= SINGLE_THREAD_CHUNKS_MAX * CHUNK_SIZE {
         let mut bytes = 0;
@@ -142,7 +149,9 @@ fn compute_manifest(fill: FillBufferFn<'_>, expected: usize) -> Result<Manifest,
     hash_in_parallel(fill)
 }
 
-/// Hashes a large array: the current thread copies chunks, and other threads hash them. If those threads fall behind, the current thread hashes too. Buffers are reused, because allocating a buffer takes longer than filling it.
+/// Hashes a large array: the current thread copies chunks, and other threads hash them. If those
+/// threads fall behind, the current thread hashes too. Buffers are reused, because allocating a
+/// buffer takes longer than filling it.
 fn hash_in_parallel(fill: FillBufferFn<'_>) -> Result<Manifest, Refused> {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let others = cores.min(HASH_THREADS_MAX) - 1;
@@ -153,7 +162,8 @@ fn hash_in_parallel(fill: FillBufferFn<'_>) -> Result<Manifest, Refused> {
         lock(&hashed).push((index, id));
         lock(&spare).push(buffer);
     };
-    // The channel holds enough chunks to keep the other threads busy while this thread hashes a chunk itself.
+    // The channel holds enough chunks to keep the other threads busy while this thread hashes a
+    // chunk itself.
     let (sender, receiver) = sync_channel(2 * others);
     let receiver = Mutex::new(receiver);
     let hash_chunks = || {

@@ -7,11 +7,13 @@ use serde::ser::{Serialize, SerializeMap};
 
 use super::{CanonicalSerializer, Kind, Refused, hash_full_page, write_nested};
 
-/// Collection types whose order is arbitrary, or determined by their contents. A type matches only if it also comes from one of `COLLECTION_CRATES`.
+/// Collection types whose order is arbitrary, or determined by their contents. A type matches only
+/// if it also comes from one of `COLLECTION_CRATES`.
 const UNORDERED_TYPES: [&str; 4] = ["HashMap", "HashSet", "BTreeMap", "BTreeSet"];
 const COLLECTION_CRATES: [&str; 6] = ["std", "alloc", "hashbrown", "im", "im_rc", "imbl"];
 
-/// The size of `serde_json::Value` when its objects keep their keys sorted. The feature `preserve_order` makes the type larger, so the size reveals that feature.
+/// The size of `serde_json::Value` when its objects keep their keys sorted. The feature
+/// `preserve_order` makes the type larger, so the size reveals that feature.
 const SORTED_JSON_VALUE_SIZE: usize = 32;
 
 /// Whether the iteration order of this type carries no meaning. Unknown types count as ordered: at
@@ -80,9 +82,11 @@ impl<'a> EntryCollector<'a> {
     }
 }
 
-/// Serialises a map that serde passes entry by entry. The map's type is then unknown, and so is whether its order matters.
+/// Serialises a map that serde passes entry by entry. The map's type is then unknown, and so is
+/// whether its order matters.
 ///
-/// Releases up to 0.1.1 ignored the order of all such maps. The cache keys of those releases stay valid where only one order is possible: for a single entry, and for serde_json's sorted objects.
+/// Releases up to 0.1.1 ignored the order of all such maps. The cache keys of those releases stay
+/// valid where only one order is possible: for a single entry, and for serde_json's sorted objects.
 pub(super) struct UntypedMapSerializer<'a> {
     entries: EntryCollector<'a>,
     may_be_sorted_json: bool,

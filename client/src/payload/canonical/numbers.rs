@@ -165,7 +165,8 @@ mod tests {
         let numbers = [0x0102u16, 0x0304, 0x0506];
         assert_eq!(copy_numbers::<2, _>(&mut buffer, numbers.iter()).unwrap().0, 6);
         assert_eq!(buffer, [2, 1, 4, 3, 6, 5, 0, 0, 0]);
-        let (filled, mut rest) = copy_numbers::<4, _>(&mut buffer, [1.5f32, 2.5, 3.5].iter()).unwrap();
+        let (filled, mut rest) =
+            copy_numbers::<4, _>(&mut buffer, [1.5f32, 2.5, 3.5].iter()).unwrap();
         assert_eq!((filled, rest.next()), (8, Some(&3.5)), "the rest has no room");
         assert_eq!(buffer[..4], 1.5f32.to_le_bytes());
         assert!(copy_numbers::<4, _>(&mut buffer, [1u64].iter()).is_err());

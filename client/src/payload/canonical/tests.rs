@@ -219,10 +219,20 @@ fn map_and_set_order_does_not_affect_the_hash() {
 
 #[test]
 fn cache_key_ignores_element_order_only_for_hash_maps_and_hash_sets() {
-    assert!(is_unordered_collection("&std::collections::hash::map::HashMap<alloc::string::String, u8>"));
-    assert!(is_unordered_collection("&hashbrown::set::HashSet<u8>") && !is_unordered_collection("own::HashSet"));
-    assert!(!is_unordered_collection("&indexmap::map::IndexMap<std::collections::HashMap<u8, u8>, u8>"));
-    assert!(!is_unordered_collection("&hashlink::LinkedHashMap<u8, u8>") && !is_unordered_collection("&[u8]"));
+    assert!(is_unordered_collection(
+        "&std::collections::hash::map::HashMap<alloc::string::String, u8>"
+    ));
+    assert!(
+        is_unordered_collection("&hashbrown::set::HashSet<u8>")
+            && !is_unordered_collection("own::HashSet")
+    );
+    assert!(!is_unordered_collection(
+        "&indexmap::map::IndexMap<std::collections::HashMap<u8, u8>, u8>"
+    ));
+    assert!(
+        !is_unordered_collection("&hashlink::LinkedHashMap<u8, u8>")
+            && !is_unordered_collection("&[u8]")
+    );
 }
 
 #[test]

@@ -7,10 +7,12 @@ use super::depth;
 use super::error::Result;
 use super::parse::{Parser, ValueHeader};
 
-/// Whether two encodings hold the same value, ignoring the order of collections. A `HashSet`, for example, has a different order each time it is decoded.
+/// Whether two encodings hold the same value, ignoring the order of collections. A `HashSet`, for
+/// example, has a different order each time it is decoded.
 pub(crate) fn is_same_value(one: &[u8], other: &[u8]) -> bool {
     one == other
-        || one.len() == other.len() && unordered_digest(one).is_some_and(|one| Some(one) == unordered_digest(other))
+        || one.len() == other.len()
+            && unordered_digest(one).is_some_and(|one| Some(one) == unordered_digest(other))
 }
 
 fn unordered_digest(bytes: &[u8]) -> Option<u64> {

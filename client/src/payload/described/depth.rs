@@ -1,8 +1,10 @@
-//! Limits how deeply values may be nested. serde is recursive, so a value that is too deep for the caller's stack is processed again on a larger stack.
+//! Limits how deeply values may be nested. serde is recursive, so a value that is too deep for the
+//! caller's stack is processed again on a larger stack.
 
 use super::error::{Error, Result};
 
-/// The maximum nesting depth of a value. Each struct, variant, collection, newtype and `Some` is a level.
+/// The maximum nesting depth of a value. Each struct, variant, collection, newtype and `Some` is a
+/// level.
 pub(super) const NESTING_DEPTH_MAX: u32 = 32_768;
 
 /// The levels of nesting that run on the caller's own stack. This equals serde_json's recursion
@@ -50,7 +52,8 @@ impl DepthBudget {
     }
 }
 
-/// Calls `attempt` on a larger stack with a larger depth budget. If the value is still too deep, tries once more with the maximum.
+/// Calls `attempt` on a larger stack with a larger depth budget. If the value is still too deep,
+/// tries once more with the maximum.
 #[cold]
 pub(super) fn retry_on_larger_stack(
     attempt: &mut dyn FnMut(DepthBudget) -> Result<()>,
@@ -73,7 +76,8 @@ pub(super) fn with_enough_stack(attempt: &mut dyn FnMut(DepthBudget) -> Result<(
     }
 }
 
-/// Like `with_enough_stack`, for a serializer that counts its own depth. `attempt` gets the number of levels that the stack can hold, and returns `false` if the value is deeper.
+/// Like `with_enough_stack`, for a serializer that counts its own depth. `attempt` gets the number
+/// of levels that the stack can hold, and returns `false` if the value is deeper.
 ///
 /// # Errors
 /// The value is too deep.

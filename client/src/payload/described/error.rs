@@ -4,7 +4,8 @@ use std::fmt::{self, Display};
 
 use super::depth::NESTING_DEPTH_MAX;
 
-/// An encoding or decoding error. It is boxed, so that a `Result` of a small value fits in registers.
+/// An encoding or decoding error. It is boxed, so that a `Result` of a small value fits in
+/// registers.
 #[derive(Debug)]
 pub(crate) struct Error(Box<Cause>);
 

@@ -1,6 +1,10 @@
 //! Decodes a value, and falls back to other read modes if the usual one does not work.
 //!
-//! The usual mode suits nearly all types. But a `Deserialize` need not mirror its `Serialize`: it may know a field by another name, accept only a map, or have a compact form that loses data. Such a type may still work with serde_json or with bincode. So if the usual mode fails or is ambiguous, modes that imitate those formats are tried. A mode is right if encoding its value again (the *echo*) reproduces the input.
+//! The usual mode suits nearly all types. But a `Deserialize` need not mirror its `Serialize`: it
+//! may know a field by another name, accept only a map, or have a compact form that loses data.
+//! Such a type may still work with serde_json or with bincode. So if the usual mode fails or is
+//! ambiguous, modes that imitate those formats are tried. A mode is right if encoding its value
+//! again (the *echo*) reproduces the input.
 
 use std::any::TypeId;
 use std::cell::Cell;
@@ -22,7 +26,8 @@ use super::write::encode;
 /// The rules by which an encoded value is presented to a type's `Deserialize`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadMode {
-    /// Matches fields by name. If a value was written in both compact and human-readable form, serde's internal buffers get the readable form, and other types get the compact form.
+    /// Matches fields by name. If a value was written in both compact and human-readable form,
+    /// serde's internal buffers get the readable form, and other types get the compact form.
     Usual,
     /// Like `Usual`, but every type gets the compact form.
     Compact,
@@ -35,17 +40,20 @@ pub enum ReadMode {
     Bincode,
 }
 
-/// A round trip for one type: decodes a value, and encodes it again. Returns `None` if either step fails.
+/// A round trip for one type: decodes a value, and encodes it again. Returns `None` if either step
+/// fails.
 pub(crate) type Echo = fn(&[u8], Option<ReadMode>) -> Option<Vec<u8>>;
 
-/// Decodes `bytes` as a `T`, and encodes the value again. Without a `mode`, the mode is chosen as in [`decode`].
+/// Decodes `bytes` as a `T`, and encodes the value again. Without a `mode`, the mode is chosen as
+/// in [`decode`].
 pub(crate) fn echo<T: Serialize + DeserializeOwned>(
     bytes: &[u8],
     mode: Option<ReadMode>,
 ) -> Option<Vec<u8>> {
     let mut value = None;
     let mut again = Vec::new();
-    let read = &mut |reader: AnyDeserializer<'_, '_>| reader.read::<T>().map(|read| value = Some(read));
+    let read =
+        &mut |reader: AnyDeserializer<'_, '_>| reader.read::<T>().map(|read| value = Some(read));
     match mode {
         Some(mode) => read_in_mode(bytes, mode, read).map(drop),
         None => decode_with(bytes, read, &|| Some(echo::<T>)),
@@ -54,19 +62,22 @@ pub(crate) fn echo<T: Serialize + DeserializeOwned>(
     encode(&value?, &mut again).ok().map(|()| again)
 }
 
-/// Whether the value's compact form loses data. For example, a compact `SocketAddrV6` omits its scope. `echo` is the round trip for the value's type.
+/// Whether the value's compact form loses data. For example, a compact `SocketAddrV6` omits its
+/// scope. `echo` is the round trip for the value's type.
 pub(crate) fn compact_form_is_lossy(bytes: &[u8], echo: Echo) -> bool {
     let mut has_two_forms = false;
     _ = depth::with_enough_stack(&mut |levels| {
         let mut parser = Parser::new(bytes, levels);
         let tag = parser.read_tag()?;
-        parser.walk(tag, &mut |part| has_two_forms |= matches!(part, ValueHeader::CompactAndReadable))
+        parser
+            .walk(tag, &mut |part| has_two_forms |= matches!(part, ValueHeader::CompactAndReadable))
     });
     has_two_forms
         && !echo(bytes, Some(ReadMode::Compact)).is_some_and(|again| is_same_value(bytes, &again))
 }
 
-/// The round-trip function of each result type in this process. The registry is needed because code that reads a result has no `Serialize` bound.
+/// The round-trip function of each result type in this process. The registry is needed because code
+/// that reads a result has no `Serialize` bound.
 static ECHOES_BY_TYPE: Mutex<BTreeMap<TypeId, Echo>> = Mutex::new(BTreeMap::new());
 
 /// Registers a type's round-trip function, with which [`decode`] checks a read mode.
@@ -82,16 +93,19 @@ thread_local! {
     static SKIP_FALLBACKS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Tells the decoder on this thread not to try other read modes. Call this when decoding fails for an external reason, such as a missing array.
+/// Tells the decoder on this thread not to try other read modes. Call this when decoding fails for
+/// an external reason, such as a missing array.
 pub(crate) fn skip_fallbacks() {
     SKIP_FALLBACKS.set(true);
 }
 
-/// Decodes one value. Trailing bytes are an error. `echo` is the round-trip function of `T`, if the caller has it.
+/// Decodes one value. Trailing bytes are an error. `echo` is the round-trip function of `T`, if the
+/// caller has it.
 #[inline]
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], echo: Option<Echo>) -> Result<T> {
     let mut value = None;
-    let read = &mut |reader: AnyDeserializer<'_, '_>| reader.read::<T>().map(|read| value = Some(read));
+    let read =
+        &mut |reader: AnyDeserializer<'_, '_>| reader.read::<T>().map(|read| value = Some(read));
     decode_with(bytes, read, &|| echo.or_else(|| registered_echo(typeid::of::<T>())))?;
     value.ok_or_else(Error::malformed)
 }
@@ -112,11 +126,16 @@ impl AnyDeserializer<'_, '_> {
     }
 }
 
-/// A closure that deserialises a value, and stores it for the caller. Code that takes this closure is not generic, and so is compiled only once.
+/// A closure that deserialises a value, and stores it for the caller. Code that takes this closure
+/// is not generic, and so is compiled only once.
 type DeserializeFn<'a> = &'a mut dyn FnMut(AnyDeserializer<'_, '_>) -> Result<()>;
 
 #[inline]
-fn decode_with(bytes: &[u8], read: DeserializeFn<'_>, echo: &dyn Fn() -> Option<Echo>) -> Result<()> {
+fn decode_with(
+    bytes: &[u8],
+    read: DeserializeFn<'_>,
+    echo: &dyn Fn() -> Option<Echo>,
+) -> Result<()> {
     SKIP_FALLBACKS.set(false);
     match try_read(bytes, ReadMode::Usual, DepthBudget::ON_CALLER_STACK, read) {
         Ok(Ambiguity::None) => Ok(()),
@@ -155,7 +174,8 @@ fn read_in_mode(bytes: &[u8], mode: ReadMode, read: DeserializeFn<'_>) -> Result
     Ok(ambiguity)
 }
 
-/// Decodes the value again in other modes if `usual`, the result of the usual mode, is an error or is ambiguous.
+/// Decodes the value again in other modes if `usual`, the result of the usual mode, is an error or
+/// is ambiguous.
 #[cold]
 fn try_other_modes(
     bytes: &[u8],
@@ -169,14 +189,16 @@ fn try_other_modes(
     }
     let echo = echo();
     let is_right = |mode: &ReadMode| {
-        echo.and_then(|echo| echo(bytes, Some(*mode))).is_some_and(|again| is_same_value(bytes, &again))
+        echo.and_then(|echo| echo(bytes, Some(*mode)))
+            .is_some_and(|again| is_same_value(bytes, &again))
     };
     let all =
         [ReadMode::Usual, ReadMode::Readable, ReadMode::Compact, ReadMode::Json, ReadMode::Bincode];
     let ambiguity = match (all.into_iter().skip(usual.is_err().into()).find(is_right), usual) {
         (Some(ReadMode::Usual), _) => return Ok(()),
         (Some(other), _) => return read_in_mode(bytes, other, read).map(drop),
-        // No mode reproduces the input, so the type itself loses data, as with `skip_deserializing`. Keep the usual mode's value, which matched fields by name.
+        // No mode reproduces the input, so the type itself loses data, as with
+        // `skip_deserializing`. Keep the usual mode's value, which matched fields by name.
         (None, Ok(ambiguity)) => ambiguity,
         (None, Err(error)) => read_in_mode(bytes, ReadMode::Compact, read)
             .or_else(|_| read_in_mode(bytes, ReadMode::Json, read))

@@ -1,6 +1,9 @@
-//! Builds the table of layouts (the field names of structs, and the names of variants) while a value is written.
+//! Builds the table of layouts (the field names of structs, and the names of variants) while a
+//! value is written.
 //!
-//! serde reveals a struct's field names one at a time, as it writes the fields. So the layouts are stored in a trie, with a node for each name. Each thread reuses its trie for all values, so a struct that was written before costs one pointer comparison for each field.
+//! serde reveals a struct's field names one at a time, as it writes the fields. So the layouts are
+//! stored in a trie, with a node for each name. Each thread reuses its trie for all values, so a
+//! struct that was written before costs one pointer comparison for each field.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -10,10 +13,12 @@ use rustc_hash::FxBuildHasher;
 use super::error::{Error, Result};
 use super::{NAME_BYTES_MAX, write_varint};
 
-/// A thread discards its trie once it has more nodes than this. Only a type that creates and leaks names at run time can reach the limit.
+/// A thread discards its trie once it has more nodes than this. Only a type that creates and leaks
+/// names at run time can reach the limit.
 const TRIE_NODES_MAX: usize = 1 << 16;
 
-/// The index of a trie node. The node represents the sequence of field names that a struct has written so far.
+/// The index of a trie node. The node represents the sequence of field names that a struct has
+/// written so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct NamePath(u32);
 
@@ -27,7 +32,8 @@ struct TrieNode {
     parent: (NamePath, &'static str),
     /// The child that was visited last, with its name.
     last_child: Option<(&'static str, NamePath)>,
-    /// Caches the most recent layout that ended at this node: its kind, its field count or variant index, and its index in [`LayoutTableBuilder::layouts`].
+    /// Caches the most recent layout that ended at this node: its kind, its field count or variant
+    /// index, and its index in [`LayoutTableBuilder::layouts`].
     last_layout: Option<(u8, u32, u32)>,
 }
 
@@ -58,7 +64,8 @@ thread_local! {
 }
 
 impl LayoutTableBuilder {
-    /// Takes this thread's builder, with an empty table. A nested encoding that starts before the builder is put back gets a new builder.
+    /// Takes this thread's builder, with an empty table. A nested encoding that starts before the
+    /// builder is put back gets a new builder.
     #[inline]
     pub(super) fn take() -> Box<Self> {
         let mut names =

@@ -6,12 +6,13 @@ use smallvec::SmallVec;
 use super::depth::DepthBudget;
 use super::error::{Error, Result};
 use super::{
-    BYTES, CHAR, ERR, FALSE, EXTENDED_LAYOUT, GAP, FIRST_LAYOUT_TAG, MAP, NAME_BYTES_MAX, NONE, OK, ROW_TAG_OFFSET, SEQUENCE,
-    SOME, STRUCT_WITH_GAPS, TEXT, TRUE, TUPLE, TUPLE_ROW_TAG_OFFSET, COMPACT_AND_READABLE, Tag, UNIT, UNIT_VARIANT,
-    DATA_VARIANT, number_width,
+    BYTES, CHAR, COMPACT_AND_READABLE, DATA_VARIANT, ERR, EXTENDED_LAYOUT, FALSE, FIRST_LAYOUT_TAG,
+    GAP, MAP, NAME_BYTES_MAX, NONE, OK, ROW_TAG_OFFSET, SEQUENCE, SOME, STRUCT_WITH_GAPS, TEXT,
+    TRUE, TUPLE, TUPLE_ROW_TAG_OFFSET, Tag, UNIT, UNIT_VARIANT, number_width,
 };
 
-/// A pseudo-tag which says that the current value is the field or variant name in [`Parser::current_name`]. It never occurs in encoded bytes.
+/// A pseudo-tag which says that the current value is the field or variant name in
+/// [`Parser::current_name`]. It never occurs in encoded bytes.
 pub(super) const NAME_TAG: Tag = Tag::MAX;
 
 /// The unread part of a byte slice. Each read consumes bytes from the front.
@@ -82,7 +83,8 @@ pub(super) struct Layout<'de> {
     /// The count of fields, or the index of the variant.
     pub(super) count_or_index: u32,
     pub(super) names: Cursor<'de>,
-    /// Caches the list of fields, from the type being deserialised, that was last found to match `names`.
+    /// Caches the list of fields, from the type being deserialised, that was last found to match
+    /// `names`.
     pub(super) matched_fields: Option<&'static [&'static str]>,
 }
 
@@ -101,7 +103,8 @@ impl Layout<'_> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SequenceHeader {
     pub(super) count: usize,
-    /// For a packed sequence of numbers (a row), the tag that all elements share. `None` if each element has its own tag.
+    /// For a packed sequence of numbers (a row), the tag that all elements share. `None` if each
+    /// element has its own tag.
     pub(super) element_tag: Option<Tag>,
     pub(super) is_tuple: bool,
 }
@@ -134,7 +137,8 @@ impl ValueHeader<'_> {
 
 #[derive(Debug)]
 pub(super) struct Parser<'de> {
-    /// The unread bytes. They include the trailing table of layouts until that table has been parsed.
+    /// The unread bytes. They include the trailing table of layouts until that table has been
+    /// parsed.
     pub(super) rest: Cursor<'de>,
     pub(super) depth_budget: DepthBudget,
     /// The name of a field or variant that is being read as a value.
@@ -192,9 +196,12 @@ impl<'de> Parser<'de> {
         let mut table = Cursor(&rest[start..]);
         *rest = &rest[..start];
         while let Some(&kind) = table.0.split_off_first() {
-            let count_or_index = u32::try_from(table.read_varint()?).map_err(|_| Error::malformed())?;
+            let count_or_index =
+                u32::try_from(table.read_varint()?).map_err(|_| Error::malformed())?;
             let names = Cursor(table.read_string()?);
-            if kind > DATA_VARIANT || kind <= STRUCT_WITH_GAPS && count_or_index as usize > names.0.len() {
+            if kind > DATA_VARIANT
+                || kind <= STRUCT_WITH_GAPS && count_or_index as usize > names.0.len()
+            {
                 return Err(Error::malformed());
             }
             self.layouts.push(Layout { kind, count_or_index, names, matched_fields: None });
@@ -213,13 +220,18 @@ impl<'de> Parser<'de> {
         })
     }
 
-    /// Reads the element count if `tag` denotes a sequence, a tuple or a packed row of numbers. Returns `None` otherwise.
+    /// Reads the element count if `tag` denotes a sequence, a tuple or a packed row of numbers.
+    /// Returns `None` otherwise.
     #[inline]
     pub(super) fn read_sequence_header(&mut self, tag: Tag) -> Result<Option<SequenceHeader>> {
         let (element_tag, is_tuple) = match tag {
             SEQUENCE | TUPLE => (None, tag == TUPLE),
-            _ if number_width(tag.wrapping_sub(ROW_TAG_OFFSET)).is_some() => (Some(tag - ROW_TAG_OFFSET), false),
-            _ if number_width(tag.wrapping_sub(TUPLE_ROW_TAG_OFFSET)).is_some() => (Some(tag - TUPLE_ROW_TAG_OFFSET), true),
+            _ if number_width(tag.wrapping_sub(ROW_TAG_OFFSET)).is_some() => {
+                (Some(tag - ROW_TAG_OFFSET), false)
+            }
+            _ if number_width(tag.wrapping_sub(TUPLE_ROW_TAG_OFFSET)).is_some() => {
+                (Some(tag - TUPLE_ROW_TAG_OFFSET), true)
+            }
             _ => return Ok(None),
         };
         Ok(Some(SequenceHeader { count: self.rest.read_count()?, element_tag, is_tuple }))
@@ -227,8 +239,15 @@ impl<'de> Parser<'de> {
 
     /// Reads the bytes of all elements at once, if they are packed numbers.
     #[inline]
-    pub(super) fn read_packed_numbers(&mut self, items: SequenceHeader) -> Result<Option<&'de [u8]>> {
-        items.element_tag.and_then(number_width).map(|width| self.rest.take(items.count * width)).transpose()
+    pub(super) fn read_packed_numbers(
+        &mut self,
+        items: SequenceHeader,
+    ) -> Result<Option<&'de [u8]>> {
+        items
+            .element_tag
+            .and_then(number_width)
+            .map(|width| self.rest.take(items.count * width))
+            .transpose()
     }
 
     /// Reads the outermost level of the value with this tag, and leaves nested values unread.
@@ -241,14 +260,21 @@ impl<'de> Parser<'de> {
             SOME => ValueHeader::Some,
             MAP => ValueHeader::Map(self.rest.read_count()?),
             COMPACT_AND_READABLE => ValueHeader::CompactAndReadable,
-            _ if let Some(width) = number_width(tag) => ValueHeader::Leaf(tag, self.rest.take(width)?),
+            _ if let Some(width) = number_width(tag) => {
+                ValueHeader::Leaf(tag, self.rest.take(width)?)
+            }
             _ if let Some(items) = self.read_sequence_header(tag)? => ValueHeader::Sequence(items),
             _ => ValueHeader::StructOrVariant(self.try_layout(tag)?.ok_or_else(Error::malformed)?),
         })
     }
 
-    /// Reads the value with this tag, and calls `visit` for it and for every nested value, except for packed numbers.
-    pub(super) fn walk(&mut self, tag: Tag, visit: &mut dyn FnMut(&ValueHeader<'de>)) -> Result<()> {
+    /// Reads the value with this tag, and calls `visit` for it and for every nested value, except
+    /// for packed numbers.
+    pub(super) fn walk(
+        &mut self,
+        tag: Tag,
+        visit: &mut dyn FnMut(&ValueHeader<'de>),
+    ) -> Result<()> {
         let part = self.read_header(tag)?;
         visit(&part);
         if let ValueHeader::Sequence(items) = part
@@ -283,7 +309,8 @@ impl<'de> Parser<'de> {
         self.walk(tag, &mut |_| ())
     }
 
-    /// Rewinds to the position `earlier`. If the table of layouts was parsed in the meantime, its bytes stay excluded.
+    /// Rewinds to the position `earlier`. If the table of layouts was parsed in the meantime, its
+    /// bytes stay excluded.
     pub(super) fn rewind(&mut self, earlier: Cursor<'de>) -> Result<()> {
         let length = self.rest.0.as_ptr_range().end.addr() - earlier.0.as_ptr().addr();
         self.rest = Cursor({ earlier }.take(length)?);
@@ -294,7 +321,8 @@ impl<'de> Parser<'de> {
     #[inline]
     pub(super) fn finish(&mut self) -> Result<()> {
         if !self.rest.0.is_empty() && self.layouts.is_empty() {
-            // The remaining bytes may be a table of layouts that nothing refers to. That happens if the writer discarded the only nested value that used a layout.
+            // The remaining bytes may be a table of layouts that nothing refers to. That happens if
+            // the writer discarded the only nested value that used a layout.
             self.layout(FIRST_LAYOUT_TAG)?;
         }
         if self.rest.0.is_empty() { Ok(()) } else { Err(Error::malformed()) }

@@ -1,6 +1,7 @@
 //! A defensive deserializer for bincode's format, with fixed-size integers.
 //!
-//! The input may have been written for a different type. On such input, bincode's own decoder could allocate any length that the bytes claim, count to 2^64 for a `Vec<()>`, or overflow the stack.
+//! The input may have been written for a different type. On such input, bincode's own decoder could
+//! allocate any length that the bytes claim, count to 2^64 for a `Vec<()>`, or overflow the stack.
 
 use serde::de::value::U32Deserializer;
 use serde::de::{
@@ -27,12 +28,17 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
 pub(super) struct BincodeReader<'de> {
     rest: Cursor<'de>,
     depth_budget: DepthBudget,
-    /// How many more elements all collections together may have. The input's length is no limit, because an element may take no bytes.
+    /// How many more elements all collections together may have. The input's length is no limit,
+    /// because an element may take no bytes.
     elements_left: usize,
 }
 
 impl<'de> BincodeReader<'de> {
-    pub(super) const fn new(bytes: &'de [u8], depth_budget: DepthBudget, elements_left: usize) -> Self {
+    pub(super) const fn new(
+        bytes: &'de [u8],
+        depth_budget: DepthBudget,
+        elements_left: usize,
+    ) -> Self {
         Self { rest: Cursor(bytes), depth_budget, elements_left }
     }
 
@@ -142,7 +148,11 @@ impl<'de> Deserializer<'de> for &mut BincodeReader<'de> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.read_bool()? { self.read_nested(|it| visitor.visit_some(it)) } else { visitor.visit_none() }
+        if self.read_bool()? {
+            self.read_nested(|it| visitor.visit_some(it))
+        } else {
+            visitor.visit_none()
+        }
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {

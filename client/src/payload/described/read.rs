@@ -1,6 +1,8 @@
 //! The deserializer of the self-describing format.
 //!
-//! The generic methods here are compiled again for each of a program's types. To keep that code small, each method calls only the visitor methods that suit the requested type, and delegates other cases to non-generic code.
+//! The generic methods here are compiled again for each of a program's types. To keep that code
+//! small, each method calls only the visitor methods that suit the requested type, and delegates
+//! other cases to non-generic code.
 
 mod access;
 mod any;
@@ -13,10 +15,10 @@ use self::access::{ElementAccess, EntryAccess, VariantReader};
 use super::depth::DepthBudget;
 use super::error::{Error, Result};
 use super::fallback::ReadMode;
-use super::parse::{Cursor, SequenceHeader, Layout, NAME_TAG, Parser};
+use super::parse::{Cursor, Layout, NAME_TAG, Parser, SequenceHeader};
 use super::{
-    BYTES, CHAR, F32, F64, FALSE, I8, I16, I32, I64, I128, FIRST_LAYOUT_TAG, MAP, NONE, SOME, STRUCT, TEXT,
-    TRUE, COMPACT_AND_READABLE, Tag, U8, U16, U32, U64, U128, UNIT, rows, number_width,
+    BYTES, CHAR, COMPACT_AND_READABLE, F32, F64, FALSE, FIRST_LAYOUT_TAG, I8, I16, I32, I64, I128,
+    MAP, NONE, SOME, STRUCT, TEXT, TRUE, Tag, U8, U16, U32, U64, U128, UNIT, number_width, rows,
 };
 
 /// Why a successfully decoded value may still differ from the value that was encoded.
@@ -25,7 +27,8 @@ pub(super) enum Ambiguity {
     None,
     /// A part of the value had both a compact and a human-readable form.
     CompactOrReadable,
-    /// The input has a field or variant name that the type does not know, and the type has a different name that may be meant.
+    /// The input has a field or variant name that the type does not know, and the type has a
+    /// different name that may be meant.
     PossiblyRenamed,
 }
 
@@ -34,9 +37,11 @@ pub(super) struct Reader<'de> {
     parser: Parser<'de>,
     /// Whether to read as serde_json would.
     as_json: bool,
-    /// Whether to always choose the human-readable form of a value that was written in both compact and readable form.
+    /// Whether to always choose the human-readable form of a value that was written in both compact
+    /// and readable form.
     forces_readable_form: bool,
-    /// Whether to choose the compact form even for serde's internal buffers, which tagged enums and flattened structs use.
+    /// Whether to choose the compact form even for serde's internal buffers, which tagged enums and
+    /// flattened structs use.
     forces_compact_form: bool,
     /// Whether the key of a map is being read. serde_json has only string keys, so strings and
     /// numbers convert into each other there.
@@ -60,7 +65,8 @@ impl<'de> Reader<'de> {
         }
     }
 
-    /// Completes a deserialisation whose result is `done`. Fails if the value was too deep, or if bytes are left over.
+    /// Completes a deserialisation whose result is `done`. Fails if the value was too deep, or if
+    /// bytes are left over.
     #[inline]
     pub(super) fn finish(&mut self, done: Result<()>) -> Result<Ambiguity> {
         if self.parser.depth_budget.is_exceeded() {
@@ -79,14 +85,19 @@ impl<'de> Reader<'de> {
 
     /// Reads the value whose tag was taken already.
     #[inline(always)]
-    fn read_value_with_tag<S: DeserializeSeed<'de>>(&mut self, tag: Tag, seed: S) -> Result<S::Value> {
+    fn read_value_with_tag<S: DeserializeSeed<'de>>(
+        &mut self,
+        tag: Tag,
+        seed: S,
+    ) -> Result<S::Value> {
         let end = self.end_of_both_forms(tag)?;
         let value = seed.deserialize(Value::new(self, tag));
         self.skip_to(end);
         value
     }
 
-    /// If the value was written in both compact and readable form, returns the position after both. Only one form is read, so the reader must jump to that position afterwards.
+    /// If the value was written in both compact and readable form, returns the position after both.
+    /// Only one form is read, so the reader must jump to that position afterwards.
     #[inline]
     fn end_of_both_forms(&mut self, tag: Tag) -> Result<Option<Cursor<'de>>> {
         if tag == COMPACT_AND_READABLE { self.scan_past_forms().map(Some) } else { Ok(None) }
@@ -201,7 +212,8 @@ impl<'a, 'de> Value<'a, 'de> {
         Self { reader, tag, asked_human_readable: Cell::new(false) }
     }
 
-    /// Unwraps any `Some` layers, and chooses between the compact and the readable form. Returns the tag of the inner value. Use this only for a type that does not expect an option.
+    /// Unwraps any `Some` layers, and chooses between the compact and the readable form. Returns
+    /// the tag of the inner value. Use this only for a type that does not expect an option.
     #[inline]
     fn peel(&mut self) -> Result<Tag> {
         if matches!(self.tag, SOME | COMPACT_AND_READABLE) {
@@ -221,15 +233,18 @@ impl<'a, 'de> Value<'a, 'de> {
         parse_utf8(bytes).map(Some)
     }
 
-    /// Starts to read this value as a sequence, or returns `None` if it is of another type. A byte string counts as a sequence, as in serde_json.
+    /// Starts to read this value as a sequence, or returns `None` if it is of another type. A byte
+    /// string counts as a sequence, as in serde_json.
     #[inline]
     fn try_read_sequence(&mut self) -> Result<Option<SequenceHeader>> {
         let tag = self.peel()?;
         let parser = &mut self.reader.parser;
         match tag {
-            BYTES => {
-                Ok(Some(SequenceHeader { count: parser.rest.read_count()?, element_tag: Some(U8), is_tuple: false }))
-            }
+            BYTES => Ok(Some(SequenceHeader {
+                count: parser.rest.read_count()?,
+                element_tag: Some(U8),
+                is_tuple: false,
+            })),
             _ => parser.read_sequence_header(tag),
         }
     }
@@ -241,7 +256,8 @@ impl<'a, 'de> Value<'a, 'de> {
     }
 }
 
-/// Unwraps any `Some` layers, and chooses between the compact and the readable form. serde_json writes `Some(x)` as plain `x`, so a type may serialise an option and deserialise a plain value.
+/// Unwraps any `Some` layers, and chooses between the compact and the readable form. serde_json
+/// writes `Some(x)` as plain `x`, so a type may serialise an option and deserialise a plain value.
 #[cold]
 fn skip_wrappers(reader: &mut Reader<'_>, mut tag: Tag) -> Result<Tag> {
     while matches!(tag, SOME | COMPACT_AND_READABLE) {
@@ -396,13 +412,17 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
         name: &'static str,
         visitor: V,
     ) -> Result<V::Value> {
-        // serde_json's `RawValue` needs a special case. It serialises as a struct and requests a newtype, but its visitor accepts only a map.
+        // serde_json's `RawValue` needs a special case. It serialises as a struct and requests a
+        // newtype, but its visitor accepts only a map.
         if name == "$serde_json::private::RawValue" {
             return self.deserialize_map(visitor);
         }
         self.reader.parser.depth_budget.enter()?;
-        let inner =
-            Value { reader: self.reader, tag: self.tag, asked_human_readable: self.asked_human_readable };
+        let inner = Value {
+            reader: self.reader,
+            tag: self.tag,
+            asked_human_readable: self.asked_human_readable,
+        };
         let value = visitor.visit_newtype_struct(inner);
         self.reader.parser.depth_budget.leave();
         value
@@ -410,7 +430,9 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
 
     #[inline]
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-        let Some(mut items) = self.try_read_sequence()? else { return Err(self.unexpected_type_error(&visitor)) };
+        let Some(mut items) = self.try_read_sequence()? else {
+            return Err(self.unexpected_type_error(&visitor));
+        };
         let mut row = None;
         if items.element_tag.is_some_and(rows::is_plain_vec_visitor::<V, V::Value>) {
             // Let the visitor build an empty vector, and then copy all numbers into it at once.

@@ -1,6 +1,8 @@
-//! Encodes and decodes vectors and slices of numbers ("rows") with a single memory copy, wherever they are in a value.
+//! Encodes and decodes vectors and slices of numbers ("rows") with a single memory copy, wherever
+//! they are in a value.
 //!
-//! serde passes the numbers one by one, and stable Rust has no specialisation. But the serializer and the deserializer do see the collection's type, so they recognise rows by their `TypeId`.
+//! serde passes the numbers one by one, and stable Rust has no specialisation. But the serializer
+//! and the deserializer do see the collection's type, so they recognise rows by their `TypeId`.
 #![expect(unsafe_code, reason = "casts a generic type to the type that it was found to be")]
 
 use std::any::{Any, TypeId, type_name};
@@ -8,7 +10,9 @@ use std::any::{Any, TypeId, type_name};
 use allhands_os::buffer::allocate_buffer;
 use bytemuck::Pod;
 
-use super::{F32, F64, I8, I16, I32, I64, I128, ROW_TAG_OFFSET, Tag, U8, U16, U32, U64, U128, write_varint};
+use super::{
+    F32, F64, I8, I16, I32, I64, I128, ROW_TAG_OFFSET, Tag, U8, U16, U32, U64, U128, write_varint,
+};
 
 const _: () = assert!(cfg!(target_endian = "little"), "numbers are copied as they are in memory");
 
@@ -35,10 +39,12 @@ pub(crate) struct NumberRow<'a> {
 }
 
 impl<'a> NumberRow<'a> {
-    /// Borrows the numbers of `collection`. Returns `None` unless it is a `Vec`, a `&Vec` or a slice of a primitive number type.
+    /// Borrows the numbers of `collection`. Returns `None` unless it is a `Vec`, a `&Vec` or a
+    /// slice of a primitive number type.
     #[inline]
     pub(super) fn from_collection<C>(collection: &'a C) -> Option<Self> {
-        // SAFETY: the pointer and the type id both come from `collection`, which is borrowed for `'a`.
+        // SAFETY: the pointer and the type id both come from `collection`, which is borrowed for
+        // `'a`.
         unsafe { Self::from_raw(std::ptr::from_ref(collection).cast(), typeid::of::<C>()) }
     }
 
@@ -49,7 +55,8 @@ impl<'a> NumberRow<'a> {
     }
 
     /// # Safety
-    /// `value` must point to a value that is borrowed for `'a`, and whose type id is `kind` when lifetimes are ignored.
+    /// `value` must point to a value that is borrowed for `'a`, and whose type id is `kind` when
+    /// lifetimes are ignored.
     #[inline]
     unsafe fn from_raw(value: *const (), kind: TypeId) -> Option<Self> {
         macro_rules! find {
@@ -104,7 +111,8 @@ pub(crate) fn take_number_vec(value: &mut dyn Any) -> Option<Box<dyn Any + Send 
     None
 }
 
-/// If `value` is a number, passes its encoding to `write` and returns `true`. An optimised build resolves the type test at compile time.
+/// If `value` is a number, passes its encoding to `write` and returns `true`. An optimised build
+/// resolves the type test at compile time.
 #[inline(always)]
 pub(crate) fn write_number(value: &dyn Any, write: impl FnOnce(&[u8])) -> bool {
     macro_rules! find {
@@ -121,7 +129,8 @@ pub(crate) fn write_number(value: &dyn Any, write: impl FnOnce(&[u8])) -> bool {
     false
 }
 
-/// Whether `T` is a vector of the number type `tag`, and `V` is serde's own visitor for it. A custom visitor must not be bypassed, because it may do more than collect the numbers.
+/// Whether `T` is a vector of the number type `tag`, and `V` is serde's own visitor for it. A
+/// custom visitor must not be bypassed, because it may do more than collect the numbers.
 #[inline]
 pub(super) fn is_plain_vec_visitor<V, T>(tag: Tag) -> bool {
     is_number_vec(typeid::of::<T>(), tag) && is_serde_visitor(type_name::<V>())
@@ -145,7 +154,8 @@ fn is_serde_visitor(visitor: &str) -> bool {
     visitor.starts_with("serde_core::") || visitor.starts_with("serde::")
 }
 
-/// Replaces the contents of `vector` by the numbers in `bytes`. `T` must have passed [`is_plain_vec_visitor`].
+/// Replaces the contents of `vector` by the numbers in `bytes`. `T` must have passed
+/// [`is_plain_vec_visitor`].
 #[inline]
 pub(super) fn fill_number_vec<T>(vector: &mut T, bytes: &[u8]) {
     // SAFETY: the pointer and the type id both come from `vector`, which is borrowed mutably.
@@ -153,7 +163,8 @@ pub(super) fn fill_number_vec<T>(vector: &mut T, bytes: &[u8]) {
 }
 
 /// # Safety
-/// `vector` must point to a mutably borrowed value whose type id is `kind` when lifetimes are ignored.
+/// `vector` must point to a mutably borrowed value whose type id is `kind` when lifetimes are
+/// ignored.
 unsafe fn fill_raw_vec(vector: *mut (), kind: TypeId, bytes: &[u8]) {
     macro_rules! find {
         ($number:ident, $tag:ident) => {
@@ -168,7 +179,8 @@ unsafe fn fill_raw_vec(vector: *mut (), kind: TypeId, bytes: &[u8]) {
     each_number!(find);
 }
 
-/// Copies possibly unaligned `bytes` into a new vector of numbers. The loop compiles to a plain copy, without zeroing the memory first.
+/// Copies possibly unaligned `bytes` into a new vector of numbers. The loop compiles to a plain
+/// copy, without zeroing the memory first.
 fn numbers<N: Pod>(bytes: &[u8]) -> Vec<N> {
     bytes.chunks_exact(size_of::<N>()).map(bytemuck::pod_read_unaligned).collect()
 }

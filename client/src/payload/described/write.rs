@@ -13,13 +13,15 @@ use super::error::{Error, Result};
 use super::names::{LayoutTableBuilder, NamePath};
 use super::rows::NumberRow;
 use super::{
-    BYTES, CHAR, ERR, F32, F64, FALSE, EXTENDED_LAYOUT, GAP, I8, I16, I32, I64, I128, FIRST_LAYOUT_TAG, MAP, NONE,
-    OK, ROW_TAG_OFFSET, SEQUENCE, SOME, STRUCT, STRUCT_WITH_GAPS, TEXT, TRUE, TUPLE, TUPLE_ROW_TAG_OFFSET, COMPACT_AND_READABLE,
-    Tag, U8, U16, U32, U64, U128, UNIT, UNIT_VARIANT, DATA_VARIANT, write_varint, number_width,
+    BYTES, CHAR, COMPACT_AND_READABLE, DATA_VARIANT, ERR, EXTENDED_LAYOUT, F32, F64, FALSE,
+    FIRST_LAYOUT_TAG, GAP, I8, I16, I32, I64, I128, MAP, NONE, OK, ROW_TAG_OFFSET, SEQUENCE, SOME,
+    STRUCT, STRUCT_WITH_GAPS, TEXT, TRUE, TUPLE, TUPLE_ROW_TAG_OFFSET, Tag, U8, U16, U32, U64,
+    U128, UNIT, UNIT_VARIANT, number_width, write_varint,
 };
 use crate::payload::locks;
 
-/// A sequence of numbers is packed, without a tag for each element, only from this length on. Most shorter tuples mix types anyway.
+/// A sequence of numbers is packed, without a tag for each element, only from this length on. Most
+/// shorter tuples mix types anyway.
 const PACKED_ELEMENTS_MIN: usize = 8;
 
 /// Appends the encoding of `value` to `out`. After an error, `out` may end with a partial encoding.
@@ -46,7 +48,13 @@ fn encode_with(write: SerializeFn<'_>, out: &mut Vec<u8>) -> Result<()> {
 fn try_encode(write: SerializeFn<'_>, out: &mut Vec<u8>, depth_budget: DepthBudget) -> Result<()> {
     let layout_table = LayoutTableBuilder::take();
     let asked_human_readable = Cell::new(false);
-    let mut writer = Writer { out, layout_table, depth_budget, reports_human_readable: false, asked_human_readable };
+    let mut writer = Writer {
+        out,
+        layout_table,
+        depth_budget,
+        reports_human_readable: false,
+        asked_human_readable,
+    };
     let written = write(&mut writer);
     if writer.depth_budget.is_exceeded() {
         return Err(Error::too_deep());
@@ -76,11 +84,14 @@ impl<'w> Writer<'w> {
         let written = value.serialize(&mut *self);
         match self.asked_human_readable.replace(outer) {
             false => written,
-            true => self.append_readable_form((start, levels), written, &|writer| value.serialize(writer)),
+            true => self
+                .append_readable_form((start, levels), written, &|writer| value.serialize(writer)),
         }
     }
 
-    /// Serialises a value a second time, in human-readable form, after its compact form at `start`. Both forms are needed: inside a tagged enum or a flattened struct, serde always expects the readable form, and the writer cannot tell whether the value is in such a place.
+    /// Serialises a value a second time, in human-readable form, after its compact form at `start`.
+    /// Both forms are needed: inside a tagged enum or a flattened struct, serde always expects the
+    /// readable form, and the writer cannot tell whether the value is in such a place.
     #[cold]
     fn append_readable_form(
         &mut self,
@@ -167,14 +178,21 @@ impl<'w> Writer<'w> {
         Ok(())
     }
 
-    /// Begins a sequence, tuple or map. If `claimed_count` turns out to be wrong, the count is corrected at the end.
+    /// Begins a sequence, tuple or map. If `claimed_count` turns out to be wrong, the count is
+    /// corrected at the end.
     #[inline]
     fn begin_elements(&mut self, tag: Tag, claimed_count: usize) -> Result<Elements<'_, 'w>> {
         self.depth_budget.enter()?;
         let tag_offset = self.out.len();
         self.tag(tag);
         write_varint(self.out, claimed_count);
-        Ok(Elements { first_element_offset: self.out.len(), writer: self, tag_offset, claimed_count, count: 0 })
+        Ok(Elements {
+            first_element_offset: self.out.len(),
+            writer: self,
+            tag_offset,
+            claimed_count,
+            count: 0,
+        })
     }
 
     #[inline]
@@ -182,7 +200,13 @@ impl<'w> Writer<'w> {
         self.depth_budget.enter()?;
         let tag_offset = self.out.len();
         self.tag(FIRST_LAYOUT_TAG);
-        Ok(Fields { writer: self, tag_offset, field_names: NamePath::EMPTY, field_count: 0, kind: STRUCT })
+        Ok(Fields {
+            writer: self,
+            tag_offset,
+            field_names: NamePath::EMPTY,
+            field_count: 0,
+            kind: STRUCT,
+        })
     }
 }
 
@@ -399,7 +423,8 @@ impl Elements<'_, '_> {
     }
 }
 
-/// Packs the `count` elements at offset `first` by removing their tags, if all are numbers of one type. Updates the collection's tag at `start`.
+/// Packs the `count` elements at offset `first` by removing their tags, if all are numbers of one
+/// type. Updates the collection's tag at `start`.
 fn pack_numbers(out: &mut Vec<u8>, start: usize, first: usize, count: usize) {
     fn pack<const WIDTH: usize>(elements: &mut [u8], count: usize) {
         for at in 0..count {
@@ -423,7 +448,8 @@ fn pack_numbers(out: &mut Vec<u8>, start: usize, first: usize, count: usize) {
         _ => pack::<16>(elements, count),
     }
     out.truncate(first + count * width);
-    out[start] = tag + if Tag::from(out[start]) == TUPLE { TUPLE_ROW_TAG_OFFSET } else { ROW_TAG_OFFSET } as u8;
+    out[start] = tag
+        + if Tag::from(out[start]) == TUPLE { TUPLE_ROW_TAG_OFFSET } else { ROW_TAG_OFFSET } as u8;
 }
 
 macro_rules! elements {
@@ -475,7 +501,8 @@ impl SerializeMap for Elements<'_, '_> {
 /// Writes the fields of a struct.
 struct Fields<'a, 'w> {
     writer: &'a mut Writer<'w>,
-    /// The offset of the struct's tag. The tag is filled in at the end, when all field names are known.
+    /// The offset of the struct's tag. The tag is filled in at the end, when all field names are
+    /// known.
     tag_offset: usize,
     field_names: NamePath,
     field_count: u32,
@@ -491,7 +518,11 @@ impl Fields<'_, '_> {
 
     #[inline]
     fn finish(self) -> Result<()> {
-        let layout = self.writer.layout_table.intern_layout(self.kind, self.field_count, self.field_names)?;
+        let layout = self.writer.layout_table.intern_layout(
+            self.kind,
+            self.field_count,
+            self.field_names,
+        )?;
         self.writer.patch_layout_tag(self.tag_offset, layout);
         self.writer.depth_budget.leave();
         Ok(())

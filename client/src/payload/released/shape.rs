@@ -1,7 +1,11 @@
 //! The *shape* of a type: the digest by which releases up to 0.1.1 told result types apart, in
 //! cache keys and in detached jobs.
 //!
-//! The digest is needed to find and check what those releases have stored, and must not change. It is computed in *walks*: each walk runs the type's `Deserialize` on dummy values (zero, "", one element, each variant in turn), and records what the type requests. Some types, such as dates, reject the dummy values, which hides the fields that follow. So this module also determines how far the digest can be trusted.
+//! The digest is needed to find and check what those releases have stored, and must not change. It
+//! is computed in *walks*: each walk runs the type's `Deserialize` on dummy values (zero, "", one
+//! element, each variant in turn), and records what the type requests. Some types, such as dates,
+//! reject the dummy values, which hides the fields that follow. So this module also determines how
+//! far the digest can be trusted.
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -17,20 +21,25 @@ use serde::de::{
 
 use crate::source::Digest;
 
-/// The maximum nesting depth that is explored. Without a limit, the walk of a recursive type would never end.
+/// The maximum nesting depth that is explored. Without a limit, the walk of a recursive type would
+/// never end.
 const DEPTH_MAX: u8 = 12;
-/// The maximum number of values that one walk visits. This stops the walk of a recursive type with many branches.
+/// The maximum number of values that one walk visits. This stops the walk of a recursive type with
+/// many branches.
 const STEPS_PER_WALK_MAX: u32 = 4096;
-/// The maximum number of times that one type is deserialised. Each walk chooses the next variant of every enum.
+/// The maximum number of times that one type is deserialised. Each walk chooses the next variant of
+/// every enum.
 const WALKS_MAX: u32 = 64;
 
 /// The digest of a type, and how far it can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shape {
     pub(crate) digest: Digest,
-    /// Whether results that an old release stored under this digest are safe to use: each is either decoded correctly, or detected as incompatible.
+    /// Whether results that an old release stored under this digest are safe to use: each is either
+    /// decoded correctly, or detected as incompatible.
     pub(crate) trusts_old_results: bool,
-    /// Whether every change of the type changes the digest, so that a cached result need not be checked against the type.
+    /// Whether every change of the type changes the digest, so that a cached result need not be
+    /// checked against the type.
     pub(crate) detects_all_changes: bool,
 }
 
@@ -47,15 +56,25 @@ fn probe_shape(deserialize: &dyn Fn(ShapeProbe<'_, '_>) -> Option<Stop>) -> Shap
     let mut is_accepted = true;
     let _quiet = PanicSilencer::begin();
     while walk < walks {
-        let mut state =
-            Walk { variant_index: walk, steps: 0, max_variants: 1, is_inside_err: false, observations: &mut seen };
+        let mut state = Walk {
+            variant_index: walk,
+            steps: 0,
+            max_variants: 1,
+            is_inside_err: false,
+            observations: &mut seen,
+        };
         let probe = ShapeProbe { walk: &mut state, depth: 0, part: None };
         match catch_unwind(AssertUnwindSafe(|| deserialize(probe))) {
             Ok(None) => {}
-            // The type needs a self-describing format. Old releases stored such results in CBOR, which includes the field names.
+            // The type needs a self-describing format. Old releases stored such results in CBOR,
+            // which includes the field names.
             Ok(Some(Stop::NeedsSelfDescribing)) => {
                 let trusts_old_results = !seen.has_null_in_option;
-                return Shape { digest: Digest(seen.digest), trusts_old_results, detects_all_changes: false };
+                return Shape {
+                    digest: Digest(seen.digest),
+                    trusts_old_results,
+                    detects_all_changes: false,
+                };
             }
             Ok(Some(Stop::Aborted)) | Err(_) => is_accepted &= state.is_inside_err,
         }
@@ -63,7 +82,8 @@ fn probe_shape(deserialize: &dyn Fn(ShapeProbe<'_, '_>) -> Option<Stop>) -> Shap
         walk += 1;
     }
     let trusts_old_results = seen.declared_parts.is_subset(&seen.visited_parts);
-    // With an enum, the digest can miss a change: `skip_deserializing` shifts the variants' indices, which only a real value reveals.
+    // With an enum, the digest can miss a change: `skip_deserializing` shifts the variants'
+    // indices, which only a real value reveals.
     let detects_all_changes = trusts_old_results && is_accepted && !seen.has_enum;
     Shape { digest: Digest(seen.digest), trusts_old_results, detects_all_changes }
 }
@@ -77,7 +97,9 @@ struct PanicSilencer(bool);
 
 impl PanicSilencer {
     fn begin() -> Self {
-        // Install the hook each time, since the program may have replaced it. A hook cannot be set while the thread is unwinding. With `panic = "abort"`, a panic ends the program, so its message must not be hidden.
+        // Install the hook each time, since the program may have replaced it. A hook cannot be set
+        // while the thread is unwinding. With `panic = "abort"`, a panic ends the program, so its
+        // message must not be hidden.
         if cfg!(panic = "unwind") && !std::thread::panicking() {
             let before = panic::take_hook();
             panic::set_hook(Box::new(move |info| {
@@ -120,7 +142,8 @@ struct Walk<'a> {
     steps: u32,
     /// The largest number of variants in an enum so far.
     max_variants: u32,
-    /// Whether this walk is inside the `Err` of a top-level `Result`. Errors are never cached, so their type need not be fully covered.
+    /// Whether this walk is inside the `Err` of a top-level `Result`. Errors are never cached, so
+    /// their type need not be fully covered.
     is_inside_err: bool,
     observations: &'a mut Observations,
 }
@@ -129,7 +152,8 @@ struct Walk<'a> {
 #[derive(Debug, PartialEq)]
 enum Stop {
     NeedsSelfDescribing,
-    /// The walk has exceeded `DEPTH_MAX` or `STEPS_PER_WALK_MAX`, or the type rejects the dummy values.
+    /// The walk has exceeded `DEPTH_MAX` or `STEPS_PER_WALK_MAX`, or the type rejects the dummy
+    /// values.
     Aborted,
 }
 
@@ -167,29 +191,37 @@ impl<'a, 'w> ShapeProbe<'a, 'w> {
         seen.visited_parts.extend(self.part);
     }
 
-    /// Records that the value has `count` fields, elements or variants. `visitor_name` identifies the value's type.
+    /// Records that the value has `count` fields, elements or variants. `visitor_name` identifies
+    /// the value's type.
     fn record_parts(&mut self, visitor_name: &'static str, count: usize) {
-        // Skip this library's own types, such as the handle of a shared array, because their format never changes.
-        let is_ours =
-            ["allhands_common::", "allhands::shared::handle::"].map(|it| visitor_name.starts_with(it));
+        // Skip this library's own types, such as the handle of a shared array, because their format
+        // never changes.
+        let is_ours = ["allhands_common::", "allhands::shared::handle::"]
+            .map(|it| visitor_name.starts_with(it));
         if !self.walk.is_inside_err && !is_ours.contains(&true) {
-            self.walk.observations.declared_parts.extend((0..count).map(|number| (visitor_name, number)));
+            self.walk
+                .observations
+                .declared_parts
+                .extend((0..count).map(|number| (visitor_name, number)));
         }
     }
 
     /// Notes that this value may be written as CBOR's null.
     fn record_nullable(&mut self) {
-        let is_in_option = self.part.is_some_and(|(visitor_name, _)| visitor_name.contains("OptionVisitor<"));
+        let is_in_option =
+            self.part.is_some_and(|(visitor_name, _)| visitor_name.contains("OptionVisitor<"));
         self.walk.observations.has_null_in_option |= is_in_option && !self.walk.is_inside_err;
     }
 
-    /// Descends into the content of an option or a newtype. `visitor_name` identifies the outer type.
+    /// Descends into the content of an option or a newtype. `visitor_name` identifies the outer
+    /// type.
     fn enter(mut self, visitor_name: &'static str) -> Self {
         self.record_parts(visitor_name, 1);
         Self { depth: self.depth + 1, part: Some((visitor_name, 0)), ..self }
     }
 
-    /// Starts a sequence or tuple with `count` dummy elements. `parts` is the number of elements that the type declares.
+    /// Starts a sequence or tuple with `count` dummy elements. `parts` is the number of elements
+    /// that the type declares.
     fn begin_elements(
         mut self,
         visitor_name: &'static str,
@@ -199,7 +231,12 @@ impl<'a, 'w> ShapeProbe<'a, 'w> {
         self.record_parts(visitor_name, parts);
         self.step()?;
         self.saw("parts", "", &vec![""; count.min(usize::from(u8::MAX))]);
-        Ok(DummyElements { walk: self.walk, depth: self.depth + 1, remaining: count, next_part: (visitor_name, 0) })
+        Ok(DummyElements {
+            walk: self.walk,
+            depth: self.depth + 1,
+            remaining: count,
+            next_part: (visitor_name, 0),
+        })
     }
 
     fn step(&mut self) -> Result<(), Stop> {
@@ -251,7 +288,10 @@ impl<'de> Deserializer<'de> for ShapeProbe<'_, '_> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(mut self, _: V) -> Result<V::Value, Stop> {
-        if self.part.is_some_and(|(visitor_name, _)| visitor_name.contains("serde_json::value::Value>")) {
+        if self
+            .part
+            .is_some_and(|(visitor_name, _)| visitor_name.contains("serde_json::value::Value>"))
+        {
             self.record_nullable();
         }
         Err(Stop::NeedsSelfDescribing)
@@ -309,7 +349,8 @@ impl<'de> Deserializer<'de> for ShapeProbe<'_, '_> {
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Stop> {
         let visitor_name = type_name::<V>();
         let Self { walk, depth, part } = self;
-        let elements = ShapeProbe { walk: &mut *walk, depth, part }.begin_elements(visitor_name, len, len)?;
+        let elements =
+            ShapeProbe { walk: &mut *walk, depth, part }.begin_elements(visitor_name, len, len)?;
         let value = visitor.visit_seq(elements)?;
         // serde lists aliases among a struct's fields. They are never visited, so count them as
         // reached.
@@ -333,7 +374,12 @@ impl<'de> Deserializer<'de> for ShapeProbe<'_, '_> {
         let visitor_name = type_name::<V>();
         let remaining = usize::from(!self.is_near_depth_limit());
         self.record_parts(visitor_name, 2);
-        visitor.visit_map(DummyElements { walk: self.walk, depth: self.depth + 1, remaining, next_part: (visitor_name, 0) })
+        visitor.visit_map(DummyElements {
+            walk: self.walk,
+            depth: self.depth + 1,
+            remaining,
+            next_part: (visitor_name, 0),
+        })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -358,7 +404,8 @@ impl<'de> Deserializer<'de> for ShapeProbe<'_, '_> {
         self.walk.observations.has_enum |= name != "Result" && !self.walk.is_inside_err;
         let count = u32::try_from(variants.len()).unwrap_or(u32::MAX);
         self.walk.max_variants = self.walk.max_variants.max(count);
-        // All enums take the same variant index, so the enum with the most variants determines the number of walks.
+        // All enums take the same variant index, so the enum with the most variants determines the
+        // number of walks.
         let variant = self.walk.variant_index % count.max(1);
         let part = Some((type_name::<V>(), variant as usize));
         if (self.depth, name, variant) == (0, "Result", 1) {
@@ -376,7 +423,8 @@ impl<'de> Deserializer<'de> for ShapeProbe<'_, '_> {
     }
 }
 
-/// Supplies dummy values for the elements of a sequence, the fields of a struct, or the entries of a map.
+/// Supplies dummy values for the elements of a sequence, the fields of a struct, or the entries of
+/// a map.
 struct DummyElements<'a, 'w> {
     walk: &'a mut Walk<'w>,
     depth: u8,
@@ -439,7 +487,8 @@ impl<'de, 'a, 'w> EnumAccess<'de> for VariantChoice<'a, 'w> {
         let index: U32Deserializer<Stop> = self.variant.into_deserializer();
         let variant = seed.deserialize(index);
         if variant.is_err() {
-            // serde lists aliases among the variants, so a rejected index belongs to an alias. Count it as visited.
+            // serde lists aliases among the variants, so a rejected index belongs to an alias.
+            // Count it as visited.
             self.probe.walk.observations.visited_parts.extend(self.probe.part);
         }
         Ok((variant?, self.probe))

@@ -17,7 +17,7 @@ use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::wire::executor::{
-    BLOB_REQUEST_BYTES_MAX, BlobRequest, RELEASE_MAPPED_BLOBS, BlobReply, STORE_VARIABLE,
+    BLOB_REQUEST_BYTES_MAX, BlobReply, BlobRequest, RELEASE_MAPPED_BLOBS, STORE_VARIABLE,
     StartedTaskRef, WRITERS_MAX,
 };
 use allhands_os::fd_passing;
@@ -52,7 +52,8 @@ fn start_eviction_listener(socket: &'static OwnedFd) {
                 cache::clear();
             }
         };
-        // If the thread cannot start, the worker must wait until the cache evicts the mappings by itself.
+        // If the thread cannot start, the worker must wait until the cache evicts the mappings by
+        // itself.
         _ = own_threads::spawn(thread, listen);
     });
 }
@@ -63,7 +64,8 @@ pub struct LentRange {
     /// Which bytes of the blob or source file `file` holds.
     pub byte_range: Range<u64>,
     pub file: FileRange,
-    /// The identity of the file, if it is a user's file that is used in place instead of being copied.
+    /// The identity of the file, if it is a user's file that is used in place instead of being
+    /// copied.
     pub in_place_file: Option<FileRef>,
 }
 
@@ -236,7 +238,9 @@ impl BlobStream {
     }
 }
 
-/// Writes `pieces` into an unnamed file in the worker's store directory, so that the worker can keep the file without copying it. Returns `None` if permission is lacking or the disk is full: only the worker can free space.
+/// Writes `pieces` into an unnamed file in the worker's store directory, so that the worker can
+/// keep the file without copying it. Returns `None` if permission is lacking or the disk is full:
+/// only the worker can free space.
 fn write_store_file(pieces: &[&[u8]]) -> Option<OwnedFd> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let store = std::env::var_os(STORE_VARIABLE)?;

@@ -41,11 +41,13 @@ pub fn insert(mapping: &Arc<Mapping>) {
     let mut cached = CACHED_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner);
     // A mapping of a deleted file keeps its disk space in use. Checking for that takes a system
     // call, so only large mappings are checked.
-    let is_stale =
-        |cached: &mut Arc<Mapping>| cached.mapped_len() >= 1 << 20 && cached.check_unchanged().is_err();
+    let is_stale = |cached: &mut Arc<Mapping>| {
+        cached.mapped_len() >= 1 << 20 && cached.check_unchanged().is_err()
+    };
     let mut evicted: Vec<_> = cached.extract_if(.., is_stale).collect();
     while !cached.is_empty()
-        && (cached.len() >= *MAPS_MAX || total_bytes(&cached) + mapping.mapped_len() > CACHED_BYTES_MAX)
+        && (cached.len() >= *MAPS_MAX
+            || total_bytes(&cached) + mapping.mapped_len() > CACHED_BYTES_MAX)
     {
         let oldest = (0..cached.len()).min_by_key(|at| cached[*at].last_used().get()).unwrap_or(0);
         evicted.push(cached.swap_remove(oldest));
@@ -61,7 +63,8 @@ pub fn insert(mapping: &Arc<Mapping>) {
 
 /// Empties the cache. Mappings that tasks still use stay mapped.
 pub fn clear() {
-    let evicted = std::mem::take(&mut *CACHED_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner));
+    let evicted =
+        std::mem::take(&mut *CACHED_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner));
     drop(evicted);
 }
 

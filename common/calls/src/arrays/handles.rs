@@ -60,7 +60,10 @@ pub fn record(mapping: &Arc<Mapping>, range: &Range<u64>) {
                 *byte_range = byte_range.start.min(range.start)..byte_range.end.max(range.end);
             }
             None => {
-                named.push(ReferencedArray { mapping: Arc::clone(mapping), byte_range: range.clone() });
+                named.push(ReferencedArray {
+                    mapping: Arc::clone(mapping),
+                    byte_range: range.clone(),
+                });
             }
         }
     });

@@ -1,6 +1,10 @@
-//! The memory mappings behind array handles, and the registry in which a decoded handle finds its mapping.
+//! The memory mappings behind array handles, and the registry in which a decoded handle finds its
+//! mapping.
 //!
-//! The registry holds every live mapping of this process: in a program, the arrays that it has stored or opened, and in an executor, the arrays that earlier tasks have mapped. If an array is missing there, an executor asks its worker for the open file, and caches the new mapping for later tasks.
+//! The registry holds every live mapping of this process: in a program, the arrays that it has
+//! stored or opened, and in an executor, the arrays that earlier tasks have mapped. If an array is
+//! missing there, an executor asks its worker for the open file, and caches the new mapping for
+//! later tasks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,7 +26,7 @@ use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map, PrivateMap, install_sigbus_handler};
 
 use super::cache::{self, LastUsed};
-use super::transport::{BlobPinner, BlobOfferGuard, RemoteBlob};
+use super::transport::{BlobOfferGuard, BlobPinner, RemoteBlob};
 use super::{handles, task};
 use crate::arrays::blob_socket::{self, LentRange};
 use crate::context;
@@ -42,7 +46,8 @@ pub struct Mapping {
     is_stored_by_local_task: AtomicBool,
     /// Replicas on workers, requested with `replicate`.
     replication: Mutex<Option<ReplicationGuard>>,
-    /// For a user's file that is used in place: its blob id and size, once the file has been hashed.
+    /// For a user's file that is used in place: its blob id and size, once the file has been
+    /// hashed.
     hashed_content: OnceLock<Content>,
     last_used: LastUsed,
 }
@@ -56,7 +61,9 @@ pub enum Origin {
     Remote(Box<dyn RemoteBlob>),
     /// The bytes are in a user's file that this process has opened.
     InPlace { file: Arc<FileInPlace>, offers: FileOfferGuards },
-    /// The worker has passed this executor an open file. The fields are the descriptor, the offset of the mapped bytes in the file, and the file's identity if it is a user's file that is used in place.
+    /// The worker has passed this executor an open file. The fields are the descriptor, the offset
+    /// of the mapped bytes in the file, and the file's identity if it is a user's file that is used
+    /// in place.
     Lent(OwnedFd, u64, Option<FileRef>),
 }
 
@@ -153,19 +160,30 @@ impl Mapping {
         let is_stored_by_local_task = AtomicBool::new(false);
         let map = map.map_or_else(OnceLock::new, OnceLock::from);
         let replication = Mutex::new(None);
-        Self { content, mapped_range, map, origin, is_stored_by_local_task, replication, hashed_content, last_used }
+        Self {
+            content,
+            mapped_range,
+            map,
+            origin,
+            is_stored_by_local_task,
+            replication,
+            hashed_content,
+            last_used,
+        }
     }
 
     pub const fn content(&self) -> Content {
         self.content
     }
 
-    /// How a serialised handle identifies the array's data. If handles may leave this machine, a file that is used in place is hashed and identified as a blob.
+    /// How a serialised handle identifies the array's data. If handles may leave this machine, a
+    /// file that is used in place is hashed and identified as a blob.
     pub fn serialized_content(self: &Arc<Self>) -> Result<Content, InPlaceError> {
         match &self.origin {
             Origin::InPlace { file, .. } if handles_may_leave_machine() => {
                 if let Some(blob) = self.hashed_content.get() {
-                    // Workers fetch the blob's chunks from the file, so the file must be unchanged since it was hashed.
+                    // Workers fetch the blob's chunks from the file, so the file must be unchanged
+                    // since it was hashed.
                     file.check_unchanged()?;
                     return Ok(*blob);
                 }
@@ -180,7 +198,8 @@ impl Mapping {
         }
     }
 
-    /// The array's blob reference. For a file that is used in place, this hashes the file unless the hash is known.
+    /// The array's blob reference. For a file that is used in place, this hashes the file unless
+    /// the hash is known.
     pub fn to_blob_ref(&self) -> Result<BlobRef, InPlaceError> {
         if let Content::Blob { id, bytes } = self.content {
             return Ok(BlobRef { id, bytes });
@@ -214,7 +233,8 @@ impl Mapping {
         }
     }
 
-    /// The bytes in `range`, which must lie within `mapped_range`. Returns `None` if the array is not mapped yet.
+    /// The bytes in `range`, which must lie within `mapped_range`. Returns `None` if the array is
+    /// not mapped yet.
     #[inline]
     pub fn bytes_if_mapped(&self, range: &Range<u64>) -> Option<&[u8]> {
         if range.is_empty() {
@@ -250,10 +270,12 @@ impl Mapping {
         Ok(None)
     }
 
-    /// Keeps the array on the given number of workers for as long as `self` lives. Does nothing in an embedded cluster.
+    /// Keeps the array on the given number of workers for as long as `self` lives. Does nothing in
+    /// an embedded cluster.
     ///
     /// # Errors
-    /// The array is a user's file or was borrowed from the worker, or workers already keep too many arrays for this process.
+    /// The array is a user's file or was borrowed from the worker, or workers already keep too many
+    /// arrays for this process.
     pub fn replicate(&self, workers: u8) -> Result<()> {
         let (pinner, blob) = match &self.origin {
             Origin::Put(stored) => match &stored.offer_guard {
@@ -269,8 +291,12 @@ impl Mapping {
         };
         let mut replication = self.replication.lock().unwrap_or_else(PoisonError::into_inner);
         let replicas = workers.max(1);
-        if !pinner.pin_blob(KeepRequest { blob, replicas, known_holder: None, is_recomputable: false })
-        {
+        if !pinner.pin_blob(KeepRequest {
+            blob,
+            replicas,
+            known_holder: None,
+            is_recomputable: false,
+        }) {
             return Err(Error::new(ErrorKind::Shape(too_many_pins_message())));
         }
         *replication = Some(ReplicationGuard { pinner, blob: blob.id, replica_count: replicas });
@@ -296,7 +322,8 @@ impl Mapping {
         }
     }
 
-    /// Whether the array is a user's file that is used in place, and so may change while it is mapped.
+    /// Whether the array is a user's file that is used in place, and so may change while it is
+    /// mapped.
     pub const fn is_in_place(&self) -> bool {
         match &self.origin {
             Origin::InPlace { .. } | Origin::Lent(_, _, Some(_)) => true,
@@ -355,7 +382,8 @@ impl Mapping {
     }
 
     fn covers(&self, range: &Range<u64>) -> bool {
-        range.is_empty() || self.mapped_range.start <= range.start && range.end <= self.mapped_range.end
+        range.is_empty()
+            || self.mapped_range.start <= range.start && range.end <= self.mapped_range.end
     }
 }
 
@@ -365,7 +393,8 @@ fn path_of(file: &OwnedFd) -> PathBuf {
     std::fs::read_link(&link).unwrap_or(link)
 }
 
-/// The guards that let remote workers fetch a user's file, one for each cluster. They live as long as the file's mapping.
+/// The guards that let remote workers fetch a user's file, one for each cluster. They live as long
+/// as the file's mapping.
 #[derive(Debug, Default)]
 pub struct FileOfferGuards(Mutex<Vec<(ClusterId, Box<dyn BlobOfferGuard>)>>);
 
@@ -405,7 +434,8 @@ fn lock_live_mappings() -> MutexGuard<'static, BTreeMap<Content, Vec<Weak<Mappin
     LIVE_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Clears the registry in the child of a fork, because the mappings belong to the parent's sessions.
+/// Clears the registry in the child of a fork, because the mappings belong to the parent's
+/// sessions.
 pub fn clear_after_fork() {
     lock_live_mappings().clear();
 }
@@ -431,9 +461,11 @@ impl Drop for Mapping {
     }
 }
 
-/// Finds a mapping that covers `range` of `content`. If this process has none, asks the worker for the file and maps it.
+/// Finds a mapping that covers `range` of `content`. If this process has none, asks the worker for
+/// the file and maps it.
 pub fn find_or_borrow(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause> {
-    // These references must be dropped after the registry is unlocked, because dropping a mapping locks the registry.
+    // These references must be dropped after the registry is unlocked, because dropping a mapping
+    // locks the registry.
     let held: Vec<Arc<Mapping>> = {
         let live = lock_live_mappings();
         live.get(&content).into_iter().flatten().filter_map(Weak::upgrade).collect()
@@ -535,7 +567,8 @@ thread_local! {
     static PREFERRED_MAPPINGS: RefCell<Vec<Arc<Mapping>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Runs `read`. Handles that it decodes resolve to `mappings` first, because this process may also have mapped the same data for another cluster.
+/// Runs `read`. Handles that it decodes resolve to `mappings` first, because this process may also
+/// have mapped the same data for another cluster.
 #[inline]
 pub fn with_preferred<R>(mappings: &[Arc<Mapping>], read: impl FnOnce() -> R) -> R {
     struct PreferredMappingsGuard(Vec<Arc<Mapping>>);

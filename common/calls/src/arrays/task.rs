@@ -1,4 +1,5 @@
-//! Tracks the shared arrays of the task on this thread: the user's files that it maps in place, its blob arguments, and any failure to find an array.
+//! Tracks the shared arrays of the task on this thread: the user's files that it maps in place, its
+//! blob arguments, and any failure to find an array.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use crate::context;
 
 #[derive(Debug, Default)]
 struct TaskArrays {
-    /// The user's files that the task maps in place. They are checked for changes when the task ends.
+    /// The user's files that the task maps in place. They are checked for changes when the task
+    /// ends.
     in_place_files: Vec<Arc<Mapping>>,
     /// The mappings of the task's arguments that are blobs.
     blob_arguments: Vec<Arc<Mapping>>,
@@ -28,10 +30,12 @@ thread_local! {
     };
 }
 
-/// Runs a task and tracks the arrays that it uses. `is_refused` tells from the task's result whether an argument could not be decoded.
+/// Runs a task and tracks the arrays that it uses. `is_refused` tells from the task's result
+/// whether an argument could not be decoded.
 ///
 /// # Errors
-/// An argument's array was not found, or a file that the task mapped in place has changed, which voids the result.
+/// An argument's array was not found, or a file that the task mapped in place has changed, which
+/// voids the result.
 #[inline]
 pub fn run<R>(
     blob_arguments: Vec<Arc<Mapping>>,
@@ -40,8 +44,8 @@ pub fn run<R>(
 ) -> Result<R, Cause> {
     // A task may run other tasks inline, each with its own state. `run` is called in one place
     // only, so that it is inlined.
-    let outer =
-        handles::is_enabled().then(|| TASK_ARRAYS.replace(TaskArrays { blob_arguments, ..TaskArrays::default() }));
+    let outer = handles::is_enabled()
+        .then(|| TASK_ARRAYS.replace(TaskArrays { blob_arguments, ..TaskArrays::default() }));
     let ran = run();
     match outer {
         Some(outer) => check_after_run(TASK_ARRAYS.replace(outer), ran, is_refused),
@@ -87,7 +91,11 @@ impl MovableTaskArrays {
     ///
     /// # Errors
     /// As [`run`].
-    pub fn finish_and_check<R>(&mut self, ran: R, is_refused: impl FnOnce(&R) -> bool) -> Result<R, Cause> {
+    pub fn finish_and_check<R>(
+        &mut self,
+        ran: R,
+        is_refused: impl FnOnce(&R) -> bool,
+    ) -> Result<R, Cause> {
         check_after_run(std::mem::take(&mut self.0), ran, is_refused)
     }
 }
@@ -106,13 +114,16 @@ pub fn record_lookup(found: &Result<Arc<Mapping>, Cause>) {
 
 impl TaskArrays {
     fn record_use(&mut self, mapping: &Arc<Mapping>) {
-        if mapping.is_in_place() && !self.in_place_files.iter().any(|file| Arc::ptr_eq(file, mapping)) {
+        if mapping.is_in_place()
+            && !self.in_place_files.iter().any(|file| Arc::ptr_eq(file, mapping))
+        {
             self.in_place_files.push(Arc::clone(mapping));
         }
     }
 }
 
-/// Runs `read`, which decodes a value that later tasks will reuse. Returns the value, and the user's files that the value maps in place.
+/// Runs `read`, which decodes a value that later tasks will reuse. Returns the value, and the
+/// user's files that the value maps in place.
 pub fn track_files<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
     let before = TASK_ARRAYS.with_borrow_mut(|task| std::mem::take(&mut task.in_place_files));
     let value = read();
@@ -139,7 +150,8 @@ pub fn record_reused_files(files: &[Arc<Mapping>]) -> Result<(), Cause> {
     Ok(())
 }
 
-/// Makes the running task fail with `cause`. Given `None`, the task fails with the recorded error of its array lookup.
+/// Makes the running task fail with `cause`. Given `None`, the task fails with the recorded error
+/// of its array lookup.
 pub fn force_failure(cause: Option<Cause>) {
     TASK_ARRAYS.with_borrow_mut(|task| {
         task.must_fail = true;

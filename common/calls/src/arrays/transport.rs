@@ -1,4 +1,5 @@
-//! Traits that the cluster session implements, so that arrays can be pinned on, offered to and fetched from other machines.
+//! Traits that the cluster session implements, so that arrays can be pinned on, offered to and
+//! fetched from other machines.
 
 use std::any::Any;
 use std::fmt::Debug;

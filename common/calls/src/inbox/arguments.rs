@@ -1,11 +1,15 @@
-//! Keeps the argument segments of unfinished tasks, for two purposes: flow control limits their total size, and a failed task's error message shows its arguments. Costs are per segment, never per task.
+//! Keeps the argument segments of unfinished tasks, for two purposes: flow control limits their
+//! total size, and a failed task's error message shows its arguments. Costs are per segment, never
+//! per task.
 
 use std::collections::VecDeque;
 
 use allhands_common::range::TaskRange;
 use bytes::Bytes;
 
-/// Limits the memory for segments that the cluster has already committed. The limit grows with the flow-control window. Beyond it, the oldest segments are dropped, and errors of their tasks show no arguments.
+/// Limits the memory for segments that the cluster has already committed. The limit grows with the
+/// flow-control window. Beyond it, the oldest segments are dropped, and errors of their tasks show
+/// no arguments.
 const COMMITTED_BYTES_MAX: usize = 32 << 20;
 
 /// The argument segments of one batch's unfinished tasks, in task order.
@@ -53,7 +57,9 @@ impl PendingArguments {
         self.segments.push_back(pending);
     }
 
-    /// The bytes that count towards the flow-control window. Segment bytes are divided by `scale`, which enlarges the window. Offloaded arguments count in full, because the blob store does not grow with the window.
+    /// The bytes that count towards the flow-control window. Segment bytes are divided by `scale`,
+    /// which enlarges the window. Offloaded arguments count in full, because the blob store does
+    /// not grow with the window.
     pub const fn scaled_bytes(&self, scale: usize) -> usize {
         (self.total_bytes - self.offloaded_bytes) / scale + self.offloaded_bytes
     }
@@ -64,7 +70,8 @@ impl PendingArguments {
 
     /// Records that the cluster's log has committed the tasks below the index `tasks`.
     pub fn mark_committed(&mut self, tasks: u32, scale: usize) {
-        let from = self.segments.partition_point(|pending| pending.range.end <= self.committed_tasks);
+        let from =
+            self.segments.partition_point(|pending| pending.range.end <= self.committed_tasks);
         self.committed_tasks = self.committed_tasks.max(tasks);
         let newly = self.segments.range(from..).take_while(|pending| pending.range.end <= tasks);
         self.committed_bytes += newly.map(PendingSegment::total_bytes).sum::<usize>();

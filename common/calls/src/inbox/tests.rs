@@ -6,8 +6,12 @@ use allhands_common::segment::{DONE, Segment, SegmentBuilder};
 
 use super::*;
 
-const RULES: OutcomeRules =
-    OutcomeRules { holds_all_outcomes: false, failure_limit: Some(2), err_is_failure: false, replicas: None };
+const RULES: OutcomeRules = OutcomeRules {
+    holds_all_outcomes: false,
+    failure_limit: Some(2),
+    err_is_failure: false,
+    replicas: None,
+};
 
 fn outcomes(tags: &[u16]) -> Outcomes {
     let mut builder = SegmentBuilder::new(1);
@@ -62,7 +66,8 @@ fn waiting_caller_wakes_when_the_result_it_waits_for_arrives() {
     let inbox = Arc::new(Inbox::new(RULES, Default::default()));
     inbox.lock_state().part_count = 1;
     let other = Arc::clone(&inbox);
-    let waiter = std::thread::spawn(move || other.wait(WaitCondition::Finished(3), None).finished_tasks);
+    let waiter =
+        std::thread::spawn(move || other.wait(WaitCondition::Finished(3), None).finished_tasks);
     while inbox.lock_state().blocked_on.is_none() {
         std::thread::yield_now();
     }

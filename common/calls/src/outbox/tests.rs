@@ -16,7 +16,12 @@ use crate::inbox::OutcomeRules;
 use crate::writer::CALL_BYTES_MAX;
 
 fn outbox() -> Outbox {
-    let rules = OutcomeRules { holds_all_outcomes: true, failure_limit: None, err_is_failure: false, replicas: None };
+    let rules = OutcomeRules {
+        holds_all_outcomes: true,
+        failure_limit: None,
+        err_is_failure: false,
+        replicas: None,
+    };
     let spec = BatchSpec {
         name: "b".into(),
         functions: Vec::new(),
@@ -74,10 +79,12 @@ fn list_of_data_that_tasks_need_is_sent_together_with_their_arguments() {
     outbox.set_next_needs(parts(2), Vec::new());
     _ = outbox.push(2, 0, (1, 0), (std::iter::once(&b"d"[..]), &[]), true);
     _ = outbox.seal();
-    let needs: Vec<_> = outbox.take_changes().segments.into_iter().map(|cut| cut.chunk_needs).collect();
+    let needs: Vec<_> =
+        outbox.take_changes().segments.into_iter().map(|cut| cut.chunk_needs).collect();
     let [Some(first), None, Some(last)] = &needs[..] else { panic!("{needs:?}") };
-    let runs =
-        |needs: &SegmentNeeds| needs.task_runs.iter().map(|run| (run.tasks, run.parts.len())).collect();
+    let runs = |needs: &SegmentNeeds| {
+        needs.task_runs.iter().map(|run| (run.tasks, run.parts.len())).collect()
+    };
     let of_first: Vec<_> = runs(first);
     assert_eq!((first.blobs[0], of_first), (BlobId([1; 32]), vec![(1, 0), (1, 1)]));
     let of_last: Vec<_> = runs(last);
@@ -115,7 +122,12 @@ fn arguments_start_a_new_segment_if_the_encoding_changes_or_the_segment_is_full(
 fn no_function_can_be_added_once_the_batch_is_submitted() {
     let outbox = outbox();
     let name = allhands_common::function::FunctionName { module: 0, offset: 8 };
-    let function = || Function { name, label: "f".into(), return_type_name: "u64".into(), return_type_hash: 0 };
+    let function = || Function {
+        name,
+        label: "f".into(),
+        return_type_name: "u64".into(),
+        return_type_hash: 0,
+    };
     assert_eq!(
         (outbox.add_function(function()), outbox.add_function(function())),
         (Some(0), Some(1))
@@ -153,7 +165,8 @@ fn arrays_used_by_queued_tasks_can_be_looked_up_by_task_indices() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), b"abc").unwrap();
     // Two handles on one file are two maps of one array.
-    let open = || Mapping::from_file_in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
+    let open =
+        || Mapping::from_file_in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
     let [one, other] = [open(), open()];
     let outbox = outbox();
     let keep = |array: &Arc<Mapping>| vec![Arc::clone(array) as KeepAlive];

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use allhands_common::codec;
-use allhands_common::outputs::{OutputFileInfo, Entry};
+use allhands_common::outputs::{Entry, OutputFileInfo};
 use allhands_store::map::Map;
 use allhands_store::tree::under_root;
 
@@ -92,7 +92,8 @@ pub(super) fn truncate_hash(hash: blake3::Hash) -> [u8; 16] {
     std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
-/// Reads the list of entries at the start of an archive. The files' contents follow in the same order.
+/// Reads the list of entries at the start of an archive. The files' contents follow in the same
+/// order.
 pub(super) fn read_entries(archive: &mut dyn Read) -> io::Result<Vec<Entry>> {
     let mut length = [0; 8];
     let mut list = Vec::new();
@@ -117,7 +118,8 @@ impl BlobReader {
 
 impl Read for BlobReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let range = self.position..self.mapping.mapped_len().min(self.position + FETCH_WINDOW_BYTES);
+        let range =
+            self.position..self.mapping.mapped_len().min(self.position + FETCH_WINDOW_BYTES);
         if range.is_empty() {
             return Ok(0);
         }

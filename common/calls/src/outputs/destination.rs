@@ -24,7 +24,8 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    /// Opens the parent directory of `path`, creating it if necessary. `output` is the declared output that contains `path`. Unless `root` is empty, both paths are resolved below `root`.
+    /// Opens the parent directory of `path`, creating it if necessary. `output` is the declared
+    /// output that contains `path`. Unless `root` is empty, both paths are resolved below `root`.
     pub(super) fn open(root: &Path, output: &Path, path: &Path) -> io::Result<Self> {
         let above = output.parent().ok_or(io::ErrorKind::InvalidFilename)?;
         let start =
@@ -52,8 +53,13 @@ impl Destination {
         openat(&self.directory, &self.name, flags, Mode::empty()).ok().map(File::from)
     }
 
-    /// Atomically writes the file from `bytes`, and checks its length against `contents`. If a file is replaced, its permissions are preserved.
-    pub(super) fn write(&self, bytes: &mut dyn Read, contents: Option<OutputFileInfo>) -> io::Result<()> {
+    /// Atomically writes the file from `bytes`, and checks its length against `contents`. If a file
+    /// is replaced, its permissions are preserved.
+    pub(super) fn write(
+        &self,
+        bytes: &mut dyn Read,
+        contents: Option<OutputFileInfo>,
+    ) -> io::Result<()> {
         let is_executable = contents.is_some_and(|contents| contents.is_executable);
         let mode = Mode::from_raw_mode(if is_executable { 0o777 } else { 0o666 });
         let temporary = format!(".allhands-{}", rustix::thread::gettid().as_raw_pid());

@@ -49,7 +49,8 @@ impl Program {
         codec::encode(&files.iter().map(entry).collect::<Vec<_>>(), &mut list).unwrap();
         let texts: String = files.iter().map(|(_, text)| *text).collect();
         let archive = [&(list.len() as u64).to_le_bytes(), &list[..], texts.as_bytes()].concat();
-        let none = ResultRefs { worker: None, referenced_data: Vec::new(), has_called_tasks: false };
+        let none =
+            ResultRefs { worker: None, referenced_data: Vec::new(), has_called_tasks: false };
         codec::encode(&none, &mut names).unwrap();
         Outputs::Inline(&archive).append_to(&mut names);
         let mut builder = SegmentBuilder::new(1);

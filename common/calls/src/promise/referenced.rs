@@ -1,4 +1,6 @@
-//! Records which executions (handles on other tasks) a call or a result contains, during serialization. The executions are then declared as dependencies and kept alive. They are recorded by `Execution`'s `Serialize`, and by arguments that stand for other tasks' results.
+//! Records which executions (handles on other tasks) a call or a result contains, during
+//! serialization. The executions are then declared as dependencies and kept alive. They are
+//! recorded by `Execution`'s `Serialize`, and by arguments that stand for other tasks' results.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -30,7 +32,11 @@ pub struct ReferencedExecution {
 impl ReferencedExecution {
     /// The dependency as it is sent to the cluster, for task `dependent_index` of a batch.
     pub fn dependency(&self, dependent_index: u32) -> Dependency {
-        Dependency { dependent_index, target: self.promise.awaited().task, kind: self.dependency_kind }
+        Dependency {
+            dependent_index,
+            target: self.promise.awaited().task,
+            kind: self.dependency_kind,
+        }
     }
 }
 
@@ -53,18 +59,28 @@ pub fn record_handle(promise: &Arc<Promise>) {
 }
 
 /// Records that the argument at `argument_index` depends on `promise`.
-pub fn record_dependency(promise: &Arc<Promise>, dependency_kind: DependencyKind, argument_index: u8) {
+pub fn record_dependency(
+    promise: &Arc<Promise>,
+    dependency_kind: DependencyKind,
+    argument_index: u8,
+) {
     promise.is_passed_to_call.store(true, Ordering::Relaxed);
     RECORDED_EXECUTIONS.with_borrow_mut(|referenced| {
-        referenced.push(ReferencedExecution { promise: Arc::clone(promise), dependency_kind, argument_index });
+        referenced.push(ReferencedExecution {
+            promise: Arc::clone(promise),
+            dependency_kind,
+            argument_index,
+        });
     });
 }
 
-/// Runs `write`, which serialises an argument or a result. Executions in that value are recorded under `argument_index`.
+/// Runs `write`, which serialises an argument or a result. Executions in that value are recorded
+/// under `argument_index`.
 #[inline]
 pub fn recording<R>(argument_index: u8, write: impl FnOnce() -> R) -> R {
     // A `Serialize` implementation may make another call, so this can nest.
-    let _before = is_enabled().then(|| RecordingGuard(CURRENT_ARGUMENT.replace(Some(argument_index))));
+    let _before =
+        is_enabled().then(|| RecordingGuard(CURRENT_ARGUMENT.replace(Some(argument_index))));
     write()
 }
 
@@ -77,7 +93,8 @@ impl Drop for RecordingGuard {
     }
 }
 
-/// Runs `write`, which serialises a call or a result, and also returns the distinct executions that it recorded. Uses of this function can nest without mixing their records.
+/// Runs `write`, which serialises a call or a result, and also returns the distinct executions that
+/// it recorded. Uses of this function can nest without mixing their records.
 #[inline(always)]
 pub fn collect_executions<R>(write: impl FnOnce() -> R) -> (R, Vec<ReferencedExecution>) {
     // `write` is called in one place only, so that it is inlined: this runs for every task.
@@ -94,7 +111,11 @@ pub fn collect_executions<R>(write: impl FnOnce() -> R) -> (R, Vec<ReferencedExe
 
 /// A bit mask of the current call's arguments that contain executions.
 pub fn argument_mask() -> u8 {
-    if is_enabled() { RECORDED_EXECUTIONS.with_borrow(|referenced| argument_mask_of(referenced)) } else { 0 }
+    if is_enabled() {
+        RECORDED_EXECUTIONS.with_borrow(|referenced| argument_mask_of(referenced))
+    } else {
+        0
+    }
 }
 
 /// A bit mask of the arguments that contain any of the given executions.
@@ -104,8 +125,13 @@ pub fn argument_mask_of(referenced: &[ReferencedExecution]) -> u8 {
 
 fn sort_and_dedup(mut referenced: Vec<ReferencedExecution>) -> Vec<ReferencedExecution> {
     if referenced.len() > 1 {
-        let key =
-            |referenced: &ReferencedExecution| (referenced.promise.awaited().task, referenced.dependency_kind, referenced.argument_index);
+        let key = |referenced: &ReferencedExecution| {
+            (
+                referenced.promise.awaited().task,
+                referenced.dependency_kind,
+                referenced.argument_index,
+            )
+        };
         referenced.sort_by_key(key);
         referenced.dedup_by_key(|referenced| key(referenced));
     }

@@ -1,4 +1,5 @@
-//! Lets a thread block until an outcome arrives, using a condition variable instead of an async runtime.
+//! Lets a thread block until an outcome arrives, using a condition variable instead of an async
+//! runtime.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Wake, Waker};

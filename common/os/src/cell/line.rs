@@ -1,4 +1,6 @@
-//! Lock-free operations on the memory that a worker shares with an executor. A *slot* hands out the tasks of one range, and a *lane* shows which task a thread runs. `model.rs` also compiles this file with loom's atomics.
+//! Lock-free operations on the memory that a worker shares with an executor. A *slot* hands out the
+//! tasks of one range, and a *lane* shows which task a thread runs. `model.rs` also compiles this
+//! file with loom's atomics.
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
@@ -75,7 +77,8 @@ impl Line {
     pub(super) fn running(&self) -> Option<Running> {
         let current = self.word.load(Acquire);
         let started_us = self.started_us.load(Acquire);
-        // If the word has changed meanwhile, `started_us` may belong to another task, which could cause a false timeout.
+        // If the word has changed meanwhile, `started_us` may belong to another task, which could
+        // cause a false timeout.
         let is_same_task = self.word.load(Relaxed) == current;
         let (sequence, number) = unpack_word(current);
         let index = number.checked_sub(1).filter(|_| is_same_task)?;
@@ -88,6 +91,7 @@ impl Line {
 
     /// The lane's thread id, if the lane runs the task that `sequence` and `index` identify.
     pub(super) fn thread_of(&self, sequence: u32, index: u32) -> Option<u64> {
-        (self.word.load(Acquire) == pack_word(sequence, index + 1)).then(|| self.thread.load(Acquire))
+        (self.word.load(Acquire) == pack_word(sequence, index + 1))
+            .then(|| self.thread.load(Acquire))
     }
 }

@@ -1,4 +1,5 @@
-//! Checks the cell's lock-free protocol with loom, under weak memory ordering as on Arm. An x86 machine hides ordering bugs, even when it emulates Arm.
+//! Checks the cell's lock-free protocol with loom, under weak memory ordering as on Arm. An x86
+//! machine hides ordering bugs, even when it emulates Arm.
 
 #[expect(clippy::duplicate_mod, reason = "this copy has loom's atomics")]
 #[path = "line.rs"]

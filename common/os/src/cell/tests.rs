@@ -30,7 +30,10 @@ fn executor_takes_tasks_in_order_and_no_more_than_the_worker_assigned() {
     let (worker, executor) = twice();
     assert_eq!(executor.take_next_task(1, 0, false), None, "nothing is armed");
     worker.init_load(1, 3);
-    assert_eq!([0; 4].map(|_| executor.take_next_task(1, 0, false)), [Some(0), Some(1), Some(2), None]);
+    assert_eq!(
+        [0; 4].map(|_| executor.take_next_task(1, 0, false)),
+        [Some(0), Some(1), Some(2), None]
+    );
     assert_eq!(worker.taken_and_limit(1), (3, 3));
 }
 
@@ -41,7 +44,10 @@ fn withdrawal_of_tasks_from_an_executor_affects_only_the_given_group_of_tasks() 
     worker.init_load(2, 2);
     assert_eq!(executor.take_next_task(2, 0, false), Some(0));
     assert_eq!(worker.lower_limit(2, |_, _| 0), (1, 2));
-    assert_eq!((executor.take_next_task(1, 0, false), executor.take_next_task(2, 0, false)), (Some(0), None));
+    assert_eq!(
+        (executor.take_next_task(1, 0, false), executor.take_next_task(2, 0, false)),
+        (Some(0), None)
+    );
 }
 
 #[test]

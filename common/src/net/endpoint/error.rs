@@ -3,8 +3,8 @@
 use std::io;
 use std::net::SocketAddr;
 
-use crate::net::cause::Cause;
 use crate::net::advice_if_kind;
+use crate::net::cause::Cause;
 use crate::net::host_port::HostPortError;
 use crate::net::peer::PeerIdentityError;
 use crate::net::tls::TlsError;

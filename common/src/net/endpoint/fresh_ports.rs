@@ -16,7 +16,8 @@ use super::udp_socket;
 /// The maximum number of fresh ports at a time. Each is an open file.
 const FRESH_PORTS_MAX: usize = 32;
 
-/// The maximum number of remembered addresses. Without a limit, the addresses of departed workers would accumulate.
+/// The maximum number of remembered addresses. Without a limit, the addresses of departed workers
+/// would accumulate.
 const TRACKED_ADDRESSES_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -44,7 +45,8 @@ impl FreshPorts {
     pub(super) fn open_if_needed(&self, address: SocketAddr) -> Option<Endpoint> {
         let mut state = self.lock_state();
         state.open_ports.retain(|port| port.open_connections() > 0);
-        if !state.needing_fresh_port.contains(&address) || state.open_ports.len() >= FRESH_PORTS_MAX {
+        if !state.needing_fresh_port.contains(&address) || state.open_ports.len() >= FRESH_PORTS_MAX
+        {
             return None;
         }
         let socket = udp_socket(self.bind_address, false).ok()?.into();

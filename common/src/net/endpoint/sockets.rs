@@ -1,6 +1,9 @@
-//! The UDP sockets of an endpoint. Each socket is read by a single tokio task, so transfers need several sockets to use several cores.
+//! The UDP sockets of an endpoint. Each socket is read by a single tokio task, so transfers need
+//! several sockets to use several cores.
 //!
-//! The accepting sockets share one port, and the kernel assigns each peer to a socket by the peer's address. These sockets cannot dial, because the response might arrive at another socket. So the dialling sockets have separate ports, which peers never connect to.
+//! The accepting sockets share one port, and the kernel assigns each peer to a socket by the peer's
+//! address. These sockets cannot dial, because the response might arrive at another socket. So the
+//! dialling sockets have separate ports, which peers never connect to.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,20 +15,23 @@ use std::task::Poll;
 use quinn::{Endpoint, EndpointConfig, Incoming, TokioRuntime};
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// The requested size of the send and receive buffers; the kernel may grant less. The default of 208 KiB drops packets as soon as two peers send a large message at once.
+/// The requested size of the send and receive buffers; the kernel may grant less. The default of
+/// 208 KiB drops packets as soon as two peers send a large message at once.
 const BUFFER_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
 pub(super) struct Sockets {
     /// The sockets that accept connections. There is always at least one.
     pub(super) accepting: Vec<Endpoint>,
-    /// The sockets for outgoing connections. Empty if there is only one accepting socket, which then dials too.
+    /// The sockets for outgoing connections. Empty if there is only one accepting socket, which
+    /// then dials too.
     dialling: Vec<Endpoint>,
     dial_count: AtomicUsize,
 }
 
 impl Sockets {
-    /// Binds `count` accepting sockets to `address`. If `count` is above one, also binds `count` dialling sockets.
+    /// Binds `count` accepting sockets to `address`. If `count` is above one, also binds `count`
+    /// dialling sockets.
     pub(super) fn bind(
         config: &EndpointConfig,
         address: SocketAddr,
@@ -66,7 +72,8 @@ impl Sockets {
         turn.map_or(&self.accepting[0], |turn| &self.dialling[turn])
     }
 
-    /// The next incoming connection on any socket, or `None` once the sockets are closed. Cancel-safe.
+    /// The next incoming connection on any socket, or `None` once the sockets are closed.
+    /// Cancel-safe.
     pub(super) async fn accept(&self) -> Option<Incoming> {
         let mut all: Vec<_> = self.accepting.iter().map(|one| Box::pin(one.accept())).collect();
         poll_fn(|context| {
@@ -99,7 +106,8 @@ pub(in crate::net) fn udp_socket(address: SocketAddr, shares_port: bool) -> io::
     Ok(socket)
 }
 
-/// The size of the send or receive buffer, whichever is smaller. Linux silently caps the requested size, and reports twice what it has granted.
+/// The size of the send or receive buffer, whichever is smaller. Linux silently caps the requested
+/// size, and reports twice what it has granted.
 fn granted_buffer_bytes(socket: &Socket) -> io::Result<usize> {
     Ok(socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / 2)
 }

@@ -1,4 +1,5 @@
-//! Gets the coordinators' addresses from a command (`exec:COMMAND`), such as a query for cloud machines with a given tag.
+//! Gets the coordinators' addresses from a command (`exec:COMMAND`), such as a query for cloud
+//! machines with a given tag.
 //!
 //! `sh` runs the command, which prints `HOST:PORT` of all coordinators, separated by commas, blanks
 //! or newlines. The first run fixes the number of addresses. Later runs only replace addresses.
@@ -18,7 +19,8 @@ const LOG_TARGET: &str = "allhands_common::net::place::listing";
 /// Marks a cluster address as a command that prints the addresses.
 const EXEC_PREFIX: &str = "exec:";
 
-/// How long the command's output is reused. A cloud CLI takes about a second to run, too slow to repeat for each redial.
+/// How long the command's output is reused. A cloud CLI takes about a second to run, too slow to
+/// repeat for each redial.
 const REFRESH_AFTER: Duration = Duration::from_secs(10);
 
 /// How long to wait for the command before its previous output is used.
@@ -116,7 +118,8 @@ fn run_command(command: &str) -> Result<Vec<String>, HostPortError> {
     if listed.is_empty() { Err(failed("the command printed nothing".into())) } else { Ok(listed) }
 }
 
-/// Replaces the addresses that are missing from `listed` with new ones. The rest keep their index, whatever the printed order, so no coordinator is dialled twice.
+/// Replaces the addresses that are missing from `listed` with new ones. The rest keep their index,
+/// whatever the printed order, so no coordinator is dialled twice.
 fn replace_stale_addresses(addresses: &mut [String], listed: &[String]) {
     let new: Vec<_> = listed.iter().filter(|name| !addresses.contains(name)).cloned().collect();
     let left = addresses.iter_mut().filter(|name| !listed.contains(name));

@@ -43,14 +43,17 @@ impl IdentityFiles {
             cert_pem: read(CERT_FILE)?,
             key_pem: read(KEY_FILE)?,
             ca_pem: read(CA_FILE)?,
-            reset_key: reset.as_slice().try_into().map_err(|_| IdentityError::BadResetKeyLength {
-                path: directory.join(RESET_KEY_FILE),
-                bytes: reset.len(),
+            reset_key: reset.as_slice().try_into().map_err(|_| {
+                IdentityError::BadResetKeyLength {
+                    path: directory.join(RESET_KEY_FILE),
+                    bytes: reset.len(),
+                }
             })?,
         })
     }
 
-    /// Creates the directory (mode 0700) and writes the files (secrets with mode 0600). Fails if the directory exists, so that no identity is overwritten.
+    /// Creates the directory (mode 0700) and writes the files (secrets with mode 0600). Fails if
+    /// the directory exists, so that no identity is overwritten.
     pub fn save(&self) -> io::Result<()> {
         DirBuilder::new().mode(0o700).create(&self.directory)?;
         write_new(&self.directory.join(CERT_FILE), &self.cert_pem, 0o644)?;

@@ -38,7 +38,9 @@ impl LinkError {
     /// Whether a new link to the same peer may work.
     pub const fn retry_can_help(&self) -> bool {
         match self {
-            Self::AbortedByPeer { .. } | Self::PeerStoppedReading { .. } | Self::AlreadyClosed { .. } => true,
+            Self::AbortedByPeer { .. }
+            | Self::PeerStoppedReading { .. }
+            | Self::AlreadyClosed { .. } => true,
             Self::Lost { source, .. } => source.retry_can_help(),
             Self::Oversized { .. }
             | Self::Encode { .. }

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-/// This keeps about 512 buffers unacknowledged, which quinn walks in under a microsecond. On a LAN the limit still allows half a million flushes per second.
+/// This keeps about 512 buffers unacknowledged, which quinn walks in under a microsecond. On a LAN
+/// the limit still allows half a million flushes per second.
 const BUFFERS_PER_ROUND_TRIP: usize = 512;
 
 /// The shortest pacing interval. Under load, acknowledgements arrive no more often than this, and
@@ -26,7 +27,10 @@ pub(super) struct Pacer {
 
 impl Pacer {
     pub(super) fn new() -> Self {
-        Self { buffers_left: BUFFERS_PER_ROUND_TRIP, refill_at: Instant::now() + PACING_INTERVAL_MIN }
+        Self {
+            buffers_left: BUFFERS_PER_ROUND_TRIP,
+            refill_at: Instant::now() + PACING_INTERVAL_MIN,
+        }
     }
 
     /// Waits until at least one buffer may be handed over.

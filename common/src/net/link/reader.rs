@@ -1,6 +1,9 @@
 //! The receiving half of a QUIC stream.
 //!
-//! A frame's head (the encoded message) is decoded in place from the received packets. Its bulk (the raw payload) is copied into a buffer of its own, because even a small slice of a packet keeps the whole receive buffer (up to 400 KiB) alive. That copy limits throughput, so a caller that copies the bulk anyway can skip it with `read_scattered`.
+//! A frame's head (the encoded message) is decoded in place from the received packets. Its bulk
+//! (the raw payload) is copied into a buffer of its own, because even a small slice of a packet
+//! keeps the whole receive buffer (up to 400 KiB) alive. That copy limits throughput, so a caller
+//! that copies the bulk anyway can skip it with `read_scattered`.
 //!
 //! An invalid frame is a protocol violation, and only this module closes connections for it. A
 //! frame of another protocol version does not close the connection, because the refusal must still
@@ -86,7 +89,8 @@ impl FrameReader {
         }
     }
 
-    /// Like [`Self::read_message`], but returns the bulk as slices of the received packets, without copying.
+    /// Like [`Self::read_message`], but returns the bulk as slices of the received packets, without
+    /// copying.
     pub(super) async fn read_scattered<T: Message>(
         &mut self,
     ) -> Result<Option<(T, Vec<Bytes>)>, LinkError> {
@@ -96,7 +100,8 @@ impl FrameReader {
         Ok(Some((message, pieces.unwrap_or_default())))
     }
 
-    /// Reads the next message and its bulk. Returns `None` if the peer has closed the stream cleanly.
+    /// Reads the next message and its bulk. Returns `None` if the peer has closed the stream
+    /// cleanly.
     pub(in crate::net) async fn read_message<T: Message>(
         &mut self,
     ) -> Result<Option<(T, Bytes)>, LinkError> {
@@ -113,20 +118,35 @@ impl FrameReader {
     }
 
     /// Distributes a frame's bulk over the fields of its message.
-    pub(super) fn attach_bulk<T: HasBulk>(&self, message: &mut T, bulk: Bytes) -> Result<(), LinkError> {
+    pub(super) fn attach_bulk<T: HasBulk>(
+        &self,
+        message: &mut T,
+        bulk: Bytes,
+    ) -> Result<(), LinkError> {
         bulk::attach(message, bulk).map_err(|source| {
-            self.close_on_violation(LinkError::BulkLengthMismatch { peer: self.peer_label(), source })
+            self.close_on_violation(LinkError::BulkLengthMismatch {
+                peer: self.peer_label(),
+                source,
+            })
         })
     }
 
     /// Checks that `message` declares as much bulk as was received. Closes the connection if not.
-    pub(super) fn check_bulk_length<T: HasBulk>(&self, message: &mut T, bytes: usize) -> Result<(), LinkError> {
+    pub(super) fn check_bulk_length<T: HasBulk>(
+        &self,
+        message: &mut T,
+        bytes: usize,
+    ) -> Result<(), LinkError> {
         bulk::check_length(message, bytes).map_err(|source| {
-            self.close_on_violation(LinkError::BulkLengthMismatch { peer: self.peer_label(), source })
+            self.close_on_violation(LinkError::BulkLengthMismatch {
+                peer: self.peer_label(),
+                source,
+            })
         })
     }
 
-    /// Reads the next frame, which must have one of `kinds`. The lengths are checked before anything is allocated.
+    /// Reads the next frame, which must have one of `kinds`. The lengths are checked before
+    /// anything is allocated.
     pub(in crate::net) async fn read_frame(
         &mut self,
         kinds: &[Kind],
@@ -179,7 +199,9 @@ impl FrameReader {
         })
     }
 
-    /// Reads exactly `want` bytes. Returns `None` if the stream ends cleanly before any byte is read. With `copy`, the bytes get their own buffer. Cancel-safe, if the next call has the same arguments.
+    /// Reads exactly `want` bytes. Returns `None` if the stream ends cleanly before any byte is
+    /// read. With `copy`, the bytes get their own buffer. Cancel-safe, if the next call has the
+    /// same arguments.
     async fn read_exact(&mut self, want: usize, copy: bool) -> Result<Option<Bytes>, LinkError> {
         if want == 0 {
             return Ok(Some(Bytes::new()));
@@ -207,7 +229,11 @@ impl FrameReader {
                 return Ok(Some(core::mem::take(&mut self.partial_read).freeze()));
             }
             if !self.receive_packets().await? {
-                return if self.partial_read.is_empty() { Ok(None) } else { Err(self.truncated_error()) };
+                return if self.partial_read.is_empty() {
+                    Ok(None)
+                } else {
+                    Err(self.truncated_error())
+                };
             }
         }
     }

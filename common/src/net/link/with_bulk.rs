@@ -1,4 +1,5 @@
-//! Sends and receives messages with *bulk* fields: raw bytes that follow the encoded message in the frame.
+//! Sends and receives messages with *bulk* fields: raw bytes that follow the encoded message in the
+//! frame.
 
 use bytes::Bytes;
 
@@ -21,7 +22,8 @@ impl<In: Message + HasBulk> LinkReceiver<In> {
     /// Like [`LinkReceiver::recv`], but puts the bulk into the message's fields.
     ///
     /// # Errors
-    /// As for [`LinkReceiver::recv`], or the bulk does not have the length that the message declares.
+    /// As for [`LinkReceiver::recv`], or the bulk does not have the length that the message
+    /// declares.
     pub async fn recv_message(&mut self) -> Result<Option<In>, LinkError> {
         let Some((mut message, bulk)) = self.recv().await? else { return Ok(None) };
         self.reader.attach_bulk(&mut message, bulk)?;
@@ -40,7 +42,9 @@ impl<In: Message + HasBulk> LinkReceiver<In> {
     /// # Errors
     /// As [`Self::recv_message`].
     pub async fn recv_scattered(&mut self) -> Result<Option<(In, Vec<Bytes>)>, LinkError> {
-        let Some((mut message, pieces)) = self.reader.read_scattered().await? else { return Ok(None) };
+        let Some((mut message, pieces)) = self.reader.read_scattered().await? else {
+            return Ok(None);
+        };
         self.reader.check_bulk_length(&mut message, pieces.iter().map(Bytes::len).sum())?;
         Ok(Some((message, pieces)))
     }

@@ -1,4 +1,5 @@
-//! The sending half of a QUIC stream. Messages (a frame's *head*) are encoded into one growing buffer. Large raw payloads (a frame's *bulk*) are passed to QUIC without a copy.
+//! The sending half of a QUIC stream. Messages (a frame's *head*) are encoded into one growing
+//! buffer. Large raw payloads (a frame's *bulk*) are passed to QUIC without a copy.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,10 +13,12 @@ use crate::codec;
 use crate::frame::{HEADER_BYTES, Header, Message};
 use crate::net::connection::Connection;
 
-/// The queue size at which [`FrameWriter::flush_if_full`] flushes. It is a quarter of QUIC's stream buffer, enough to keep the stream busy.
+/// The queue size at which [`FrameWriter::flush_if_full`] flushes. It is a quarter of QUIC's stream
+/// buffer, enough to keep the stream busy.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 
-/// A payload up to this size is copied into the message's buffer, because copying 4 KiB is cheaper than passing QUIC another buffer.
+/// A payload up to this size is copied into the message's buffer, because copying 4 KiB is cheaper
+/// than passing QUIC another buffer.
 const INLINE_BULK_BYTES_MAX: usize = 4 << 10;
 
 /// The error code for resetting a stream that was dropped unfinished. The peer ignores the number.
@@ -53,7 +56,8 @@ impl FrameWriter {
         bulk: Bytes,
     ) -> Result<(), LinkError> {
         let start = self.encode_buffer.len();
-        self.append_head(start, message, bulk.len()).inspect_err(|_| self.encode_buffer.truncate(start))?;
+        self.append_head(start, message, bulk.len())
+            .inspect_err(|_| self.encode_buffer.truncate(start))?;
         if bulk.len() <= INLINE_BULK_BYTES_MAX {
             self.encode_buffer.extend_from_slice(&bulk);
         } else {
@@ -103,11 +107,10 @@ impl FrameWriter {
         self.queue_encode_buffer();
         while !self.queue.is_empty() {
             self.pacer.ready(self.connection.quinn()).await;
-            let written = self
-                .stream
-                .write_chunks(self.queue.make_contiguous())
-                .await
-                .map_err(|error| LinkError::from_write_error(self.connection.peer_label(), error))?;
+            let written =
+                self.stream.write_chunks(self.queue.make_contiguous()).await.map_err(|error| {
+                    LinkError::from_write_error(self.connection.peer_label(), error)
+                })?;
             self.queue.drain(..written.chunks);
             self.pacer.consume(written.chunks.max(1));
             self.queued_bytes -= written.bytes;
@@ -121,14 +124,17 @@ impl FrameWriter {
         match self.stream.stopped().await {
             Ok(None) => Ok(()),
             Ok(Some(_)) => Err(LinkError::PeerStoppedReading { peer: self.peer_label() }),
-            Err(error) => Err(LinkError::from_write_error(self.connection.peer_label(), error.into())),
+            Err(error) => {
+                Err(LinkError::from_write_error(self.connection.peer_label(), error.into()))
+            }
         }
     }
 }
 
 impl Drop for FrameWriter {
     fn drop(&mut self) {
-        // Without a reset, quinn would finish the stream, and the peer would mistake the truncation for a clean end. The reset fails harmlessly if the stream is already closed.
+        // Without a reset, quinn would finish the stream, and the peer would mistake the truncation
+        // for a clean end. The reset fails harmlessly if the stream is already closed.
         let _ = self.stream.reset(STREAM_RESET_CODE);
     }
 }

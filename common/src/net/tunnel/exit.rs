@@ -1,4 +1,5 @@
-//! The remote end of a tunnel. It reads datagrams from a stream and sends them over UDP, and writes the responses back to the stream.
+//! The remote end of a tunnel. It reads datagrams from a stream and sends them over UDP, and writes
+//! the responses back to the stream.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -20,10 +21,12 @@ use super::socket::to_ipv6_mapped;
 use super::stream::{self, BUFFER_BYTES, DATAGRAMS_BYTES_MAX, Datagrams, Frame, GREETING, Outbox};
 use crate::net::endpoint::udp_socket;
 
-/// The tunnel closes after this long without input, because `sshd` may take hours to notice that its client is gone.
+/// The tunnel closes after this long without input, because `sshd` may take hours to notice that
+/// its client is gone.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// If a peer is silent for this long, its QUIC connection has timed out, and further datagrams to it use a new source port.
+/// If a peer is silent for this long, its QUIC connection has timed out, and further datagrams to
+/// it use a new source port.
 const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The maximum number of extra source ports for silent peers. Each takes a file descriptor.
@@ -46,7 +49,11 @@ impl Port {
             .or_else(|_| udp_socket((Ipv4Addr::UNSPECIFIED, 0).into(), false))?;
         let socket = TokioRuntime.wrap_udp_socket(socket.into())?;
         let mut _receive_task = JoinSet::new();
-        _receive_task.spawn(forward_from_udp(Arc::clone(&socket), outbox.clone(), Arc::clone(silent_since)));
+        _receive_task.spawn(forward_from_udp(
+            Arc::clone(&socket),
+            outbox.clone(),
+            Arc::clone(silent_since),
+        ));
         let write_poller = Arc::clone(&socket).create_io_poller();
         let has_ipv6 = socket.local_addr()?.is_ipv6();
         Ok(Self { socket, write_poller, has_ipv6, _receive_task })
@@ -84,21 +91,23 @@ async fn forward_to_udp(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> i
     let mut usual = Port::open(outbox, &silent_since)?;
     let mut fresh = BTreeMap::new();
     loop {
-        let Datagrams { peer, stride, bytes } = match stream::read_frame(&mut input, INPUT_TIMEOUT).await? {
-            Frame::Datagrams(datagrams) => datagrams,
-            Frame::Lookup(name) => {
-                tokio::spawn(resolve_and_reply(name, outbox.clone()));
-                continue;
-            }
-            Frame::Heartbeat | Frame::Resolved(..) => continue,
-        };
+        let Datagrams { peer, stride, bytes } =
+            match stream::read_frame(&mut input, INPUT_TIMEOUT).await? {
+                Frame::Datagrams(datagrams) => datagrams,
+                Frame::Lookup(name) => {
+                    tokio::spawn(resolve_and_reply(name, outbox.clone()));
+                    continue;
+                }
+                Frame::Heartbeat | Frame::Resolved(..) => continue,
+            };
         if record_send_and_check_timeout(&silent_since, peer) {
             fresh.remove(&peer);
             if fresh.len() < FRESH_PORTS_MAX {
                 fresh.insert(peer, Port::open(outbox, &silent_since)?);
             }
         }
-        let Port { socket, write_poller, has_ipv6, .. } = fresh.get_mut(&peer).unwrap_or(&mut usual);
+        let Port { socket, write_poller, has_ipv6, .. } =
+            fresh.get_mut(&peer).unwrap_or(&mut usual);
         let destination = match has_ipv6 {
             true => to_ipv6_mapped(peer),
             false => SocketAddr::new(peer.ip().to_canonical(), peer.port()),
@@ -122,7 +131,11 @@ async fn resolve_and_reply(name: String, outbox: Outbox) {
 
 /// Forwards the socket's datagrams into the tunnel. If the socket fails, its peers seem silent, and
 /// are moved to other ports.
-async fn forward_from_udp(socket: Arc<dyn AsyncUdpSocket>, outbox: Outbox, silent_since: PeerSilenceTimes) {
+async fn forward_from_udp(
+    socket: Arc<dyn AsyncUdpSocket>,
+    outbox: Outbox,
+    silent_since: PeerSilenceTimes,
+) {
     let mut buffer = vec![0; DATAGRAMS_BYTES_MAX];
     let mut metas = [RecvMeta::default()];
     loop {

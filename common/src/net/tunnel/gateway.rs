@@ -1,4 +1,5 @@
-//! Gateways are SSH hosts or commands through which a cluster can be reached. A file in the cluster's directory lists them.
+//! Gateways are SSH hosts or commands through which a cluster can be reached. A file in the
+//! cluster's directory lists them.
 
 use std::path::Path;
 use std::process::Command;
@@ -22,7 +23,9 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Reads the gateways file from the parent of the identity's directory. Workers and coordinators never use gateways. `warn` gets a message for the user if the file or a line cannot be read.
+    /// Reads the gateways file from the parent of the identity's directory. Workers and
+    /// coordinators never use gateways. `warn` gets a message for the user if the file or a line
+    /// cannot be read.
     pub fn load_all(identity: &Identity, warn: impl FnMut(String)) -> Vec<Self> {
         let is_person = matches!(identity.subject().role, Role::Client | Role::Admin);
         let directory = identity.directory().parent();
@@ -30,14 +33,16 @@ impl Gateway {
         directory.map(|one| read_gateways_file(&one.join(GATEWAYS_FILE), warn)).unwrap_or_default()
     }
 
-    /// Builds the command that runs `allhands` on the gateway. `arguments` is interpreted by a shell.
+    /// Builds the command that runs `allhands` on the gateway. `arguments` is interpreted by a
+    /// shell.
     pub fn allhands_command(&self, arguments: &str) -> Command {
         let (mut process, prefix) = match &self.host {
             Some(host) => (Self::ssh_command(host, &["-o", "ClearAllForwardings=yes"]), ""),
             None => {
                 let mut shell = Command::new("sh");
                 shell.arg("-c");
-                // `exec` replaces the shell, so that killing the child process ends the command itself.
+                // `exec` replaces the shell, so that killing the child process ends the command
+                // itself.
                 (shell, "exec env ")
             }
         };

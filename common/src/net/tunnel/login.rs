@@ -1,4 +1,5 @@
-//! Starts the child process behind a tunnel, such as `ssh`. The child exits when its stdin closes, so it also exits if this process is killed.
+//! Starts the child process behind a tunnel, such as `ssh`. The child exits when its stdin closes,
+//! so it also exits if this process is killed.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -16,7 +17,8 @@ use super::stream::{BUFFER_BYTES, GREETING};
 /// How long a login may take. Through a jump host on another continent it takes some four seconds.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// A tunnel that is silent for this long counts as broken. This leaves time to log in again before the cluster expires the session.
+/// A tunnel that is silent for this long counts as broken. This leaves time to log in again before
+/// the cluster expires the session.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum size of the login banner, and of one line of the child's stderr.
@@ -32,7 +34,8 @@ pub(super) struct TunnelProcess {
 struct KillOnDrop(Child);
 
 impl TunnelProcess {
-    /// Starts the child and waits for the remote end's greeting. On failure, returns the last line of the child's stderr.
+    /// Starts the child and waits for the remote end's greeting. On failure, returns the last line
+    /// of the child's stderr.
     pub(super) async fn start(gateway: &Gateway) -> Result<Self, String> {
         let (mut login, errors) = Self::spawn(gateway)
             .map_err(|error| format!("cannot start it ({error}); is it installed?"))?;
@@ -46,7 +49,8 @@ impl TunnelProcess {
         let reason = timeout_at(deadline, last_error).await.ok().and_then(Result::ok).flatten();
         let reason = reason
             .unwrap_or_else(|| format!("`{} tunnel` ended without answering", gateway.command));
-        // `allhands up` copies the executable to the host, and an idle cluster removes that copy when it shuts down. So a missing command suggests that the cluster has ended.
+        // `allhands up` copies the executable to the host, and an idle cluster removes that copy
+        // when it shuts down. So a missing command suggests that the cluster has ended.
         match gateway.host.is_some()
             && gateway.command.contains('/')
             && (reason.contains("No such file") || reason.contains("not found"))
@@ -58,7 +62,8 @@ impl TunnelProcess {
         }
     }
 
-    /// Spawns the child with Unix sockets as its standard streams. `tokio::process` is avoided, because it would take over the program's `SIGCHLD` handler.
+    /// Spawns the child with Unix sockets as its standard streams. `tokio::process` is avoided,
+    /// because it would take over the program's `SIGCHLD` handler.
     fn spawn(gateway: &Gateway) -> io::Result<(Self, UnixStream)> {
         let pair = || {
             let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
@@ -70,7 +75,8 @@ impl TunnelProcess {
         let (errors, stderr) = pair()?;
         let mut command = gateway.allhands_command("tunnel");
         command.stdin(stdin).stdout(stdout).stderr(stderr);
-        // A separate process group keeps Ctrl-C from killing the tunnel, which the program still needs to cancel its job.
+        // A separate process group keeps Ctrl-C from killing the tunnel, which the program still
+        // needs to cancel its job.
         let process = KillOnDrop(command.process_group(0).spawn()?);
         let output = BufReader::with_capacity(BUFFER_BYTES, output);
         Ok((Self { input, output, _process: process }, errors))
@@ -94,7 +100,8 @@ async fn last_line(errors: UnixStream) -> Option<String> {
     let mut last = None;
     loop {
         let mut line = Vec::new();
-        let Ok(1..) = (&mut errors).take(LOGIN_OUTPUT_BYTES_MAX).read_until(b'\n', &mut line).await else {
+        let Ok(1..) = (&mut errors).take(LOGIN_OUTPUT_BYTES_MAX).read_until(b'\n', &mut line).await
+        else {
             return last;
         };
         let line = String::from_utf8_lossy(&line).replace(char::is_control, "");

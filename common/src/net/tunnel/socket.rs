@@ -1,4 +1,5 @@
-//! Presents the local end of a tunnel to quinn as a UDP socket. Sending never blocks: datagrams are dropped if the queue is full.
+//! Presents the local end of a tunnel to quinn as a UDP socket. Sending never blocks: datagrams are
+//! dropped if the queue is full.
 
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr};

@@ -19,7 +19,8 @@ use crate::codec;
 /// The first line that the remote end writes. Anything before it is output of the login shell.
 pub(super) const GREETING: &[u8] = b"allhands tunnel 1\n";
 
-/// The maximum size of one [`Datagrams`] batch, which is the most that the kernel passes in one call.
+/// The maximum size of one [`Datagrams`] batch, which is the most that the kernel passes in one
+/// call.
 pub(super) const DATAGRAMS_BYTES_MAX: usize = 1 << 16;
 
 /// The maximum size of an encoded frame.
@@ -28,10 +29,13 @@ const FRAME_BYTES_MAX: usize = 2 * DATAGRAMS_BYTES_MAX;
 /// The size of the buffer for one read or write.
 pub(super) const BUFFER_BYTES: usize = 256 << 10;
 
-/// The capacity of the send queue. At one Ethernet packet per frame it holds 12 MB, more than `ssh` has in flight.
+/// The capacity of the send queue. At one Ethernet packet per frame it holds 12 MB, more than `ssh`
+/// has in flight.
 const SEND_QUEUE_FRAMES: usize = 8192;
 
-/// Datagrams that have waited this long are dropped. The tunnel's TCP connection loses nothing, so without these drops QUIC would never slow down, and the delay would grow until the connection timed out.
+/// Datagrams that have waited this long are dropped. The tunnel's TCP connection loses nothing, so
+/// without these drops QUIC would never slow down, and the delay would grow until the connection
+/// timed out.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// An idle end of the tunnel sends a heartbeat at this interval.
@@ -76,7 +80,10 @@ impl Outbox {
 
 impl FrameQueue {
     /// Writes frames until all outboxes are dropped.
-    pub(super) async fn write_loop(&mut self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    pub(super) async fn write_loop(
+        &mut self,
+        to: &mut (impl AsyncWrite + Unpin),
+    ) -> io::Result<()> {
         let mut bytes = Vec::new();
         loop {
             let beat = |_| Some((Instant::now(), Frame::Heartbeat));

@@ -1,6 +1,7 @@
 //! An administrative request and response that can gain fields without a new protocol version.
 //!
-//! All fields are optional, and are encoded by name. So a released field must keep its name and type, and each side must tolerate fields that the other does not know.
+//! All fields are optional, and are encoded by name. So a released field must keep its name and
+//! type, and each side must tolerate fields that the other does not know.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -16,15 +17,19 @@ named_fields! {
     pub struct InspectRequest {
         /// Whether to include the details of each worker.
         pub workers: Option<bool>,
-        /// The resources of one worker in an autoscaling pool. Requests the demand for more such workers. While a pool keeps sending this, tasks that need such a worker wait instead of failing.
+        /// The resources of one worker in an autoscaling pool. Requests the demand for more such
+        /// workers. While a pool keeps sending this, tasks that need such a worker wait instead of
+        /// failing.
         pub pool_resources: Option<Resources>,
-        /// The CPU architecture of the pool's workers. If unset, the demand includes tasks for any architecture.
+        /// The CPU architecture of the pool's workers. If unset, the demand includes tasks for any
+        /// architecture.
         pub pool_arch: Option<String>,
     }
 }
 
 named_fields! {
-    /// The information that an [`InspectRequest`] has selected. An older leader omits the fields that it does not know.
+    /// The information that an [`InspectRequest`] has selected. An older leader omits the fields
+    /// that it does not know.
     pub struct InspectResponse {
         pub workers: Option<BTreeMap<WorkerId, WorkerDetails>>,
         /// The waiting work that the pool's workers could run. Missing if `is_dismissed` is true.
@@ -49,7 +54,8 @@ named_fields! {
 }
 
 impl WorkerDetails {
-    /// Why the scheduler avoids this worker. Of several reasons, this returns the one that affects the most tasks.
+    /// Why the scheduler avoids this worker. Of several reasons, this returns the one that affects
+    /// the most tasks.
     pub fn into_refusal_reason(self) -> Option<String> {
         self.disk_fault.or(self.program_failure).or(self.exclusion)
     }

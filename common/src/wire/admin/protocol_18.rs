@@ -1,10 +1,12 @@
-//! Lets the command line query a coordinator that speaks protocol 18. That protocol has a separate request for each part of an [`InspectRequest`].
+//! Lets the command line query a coordinator that speaks protocol 18. That protocol has a separate
+//! request for each part of an [`InspectRequest`].
 
 use super::{AdminRequest, AdminResponse, InspectRequest, InspectResponse, WorkerDetails};
 use crate::frame::INSPECT_VERSION;
 
 impl AdminRequest {
-    /// Converts this request for a link of protocol `version`. Protocol 18 can request either the demand or the workers' path modes, so the response lacks the other fields.
+    /// Converts this request for a link of protocol `version`. Protocol 18 can request either the
+    /// demand or the workers' path modes, so the response lacks the other fields.
     #[must_use]
     pub fn for_protocol(self, version: u16) -> Self {
         match self {
@@ -12,7 +14,9 @@ impl AdminRequest {
                 if version < INSPECT_VERSION =>
             {
                 match (pool_resources, pool_arch) {
-                    (Some(worker_resources), Some(arch)) => Self::DemandForArch { worker_resources, arch },
+                    (Some(worker_resources), Some(arch)) => {
+                        Self::DemandForArch { worker_resources, arch }
+                    }
                     (Some(offer), None) => Self::Demand(offer),
                     (None, _) => Self::PathModes,
                 }
@@ -23,7 +27,8 @@ impl AdminRequest {
 }
 
 impl AdminResponse {
-    /// Converts the response to an [`AdminRequest::Inspect`] into the current form, whichever protocol version was used.
+    /// Converts the response to an [`AdminRequest::Inspect`] into the current form, whichever
+    /// protocol version was used.
     pub fn into_inspection(self) -> Option<InspectResponse> {
         match self {
             Self::Inspect(inspection) => Some(inspection),
@@ -58,8 +63,10 @@ mod tests {
     fn only_protocol_18_gets_the_separate_requests() {
         let worker_resources = Resources::cpus(4);
         let workers = InspectRequest { workers: Some(true), ..InspectRequest::default() };
-        let pool =
-            InspectRequest { pool_resources: Some(worker_resources.clone()), ..InspectRequest::default() };
+        let pool = InspectRequest {
+            pool_resources: Some(worker_resources.clone()),
+            ..InspectRequest::default()
+        };
         let arm_pool = InspectRequest { pool_arch: Some("aarch64".into()), ..pool.clone() };
         for (selection, old) in [
             (workers, AdminRequest::PathModes),

@@ -16,7 +16,9 @@ use super::verified::VerifiedChunk;
 use crate::buffer::Buffer;
 use crate::map::{FileRange, Map, MapError};
 
-/// A handle on a blob, complete or not. The blob is not evicted while a clone of the handle exists. Memory maps stay valid after the handle is dropped. A partial handle ([`Store::reserve_part`]) protects only the chunks that are [in use](InUse).
+/// A handle on a blob, complete or not. The blob is not evicted while a clone of the handle exists.
+/// Memory maps stay valid after the handle is dropped. A partial handle ([`Store::reserve_part`])
+/// protects only the chunks that are [in use](InUse).
 #[derive(Debug, Clone)]
 pub struct Blob {
     pub(super) body: Arc<BlobBody>,
@@ -68,7 +70,9 @@ impl Blob {
         matching_ranges(self.body.chunk_presence(), false)
     }
 
-    /// Allocates disk space for the chunks that cover the byte `range`, so that they can be written however full the disk gets. The returned guard protects them from eviction. If others use the needed space, waits for a limited time, and reserves nothing meanwhile.
+    /// Allocates disk space for the chunks that cover the byte `range`, so that they can be written
+    /// however full the disk gets. The returned guard protects them from eviction. If others use
+    /// the needed space, waits for a limited time, and reserves nothing meanwhile.
     ///
     /// # Errors
     /// There is no room, even after evicting everything possible.
@@ -190,7 +194,10 @@ impl Blob {
 }
 
 /// The ranges of indices at which `flags` equals `wanted`.
-pub(super) fn matching_ranges(flags: impl IntoIterator<Item = bool>, wanted: bool) -> Vec<Range<u32>> {
+pub(super) fn matching_ranges(
+    flags: impl IntoIterator<Item = bool>,
+    wanted: bool,
+) -> Vec<Range<u32>> {
     let mut runs: Vec<Range<u32>> = Vec::new();
     for (index, flag) in (0..).zip(flags) {
         match runs.last_mut() {

@@ -50,7 +50,8 @@ pub(super) struct BlobBody {
     pub(super) id: BlobId,
     pub(super) manifest: Arc<Manifest>,
     pub(super) paths: BlobPaths,
-    /// Whether the blob's file was imported from outside the store (`external.rs`). Such a blob has no metadata file.
+    /// Whether the blob's file was imported from outside the store (`external.rs`). Such a blob has
+    /// no metadata file.
     pub(super) is_external: bool,
     disk: Arc<dyn Disk>,
     checksums: Checksums,
@@ -67,7 +68,8 @@ pub(super) struct BlobBody {
 #[derive(Debug)]
 struct BodyState {
     chunks: ChunkStates,
-    /// Increases when the file is replaced or chunks are evicted. A read that began in an earlier generation does not count as a verification.
+    /// Increases when the file is replaced or chunks are evicted. A read that began in an earlier
+    /// generation does not count as a verification.
     generation: u64,
     /// The start of the current [`RECHECK_AFTER`] period. `None` if the chunks have no hashes.
     verified_since: Option<Instant>,
@@ -192,7 +194,8 @@ impl BlobBody {
         }
     }
 
-    /// Whether `bytes` has the length that chunk `index` must have. A matching hash does not prove this, since the manifest's author may have hashed a chunk of another length.
+    /// Whether `bytes` has the length that chunk `index` must have. A matching hash does not prove
+    /// this, since the manifest's author may have hashed a chunk of another length.
     pub(super) fn has_expected_length(&self, index: u32, bytes: &[u8]) -> bool {
         let range = self.manifest.chunk_byte_range(index);
         range.is_some_and(|range| range.end - range.start == bytes.len() as u64)
@@ -239,7 +242,8 @@ impl BlobBody {
                         state.chunks.set(index, ChunkState::Writing);
                         break file;
                     }
-                    // The file was made read-only when it was complete, and then a crash lost some of the bits that mark its chunks as present.
+                    // The file was made read-only when it was complete, and then a crash lost some
+                    // of the bits that mark its chunks as present.
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !denied => {
                         denied = true;
                         state.chunks.set(index, ChunkState::Damaged);
@@ -252,7 +256,8 @@ impl BlobBody {
         self.write_chunks(index, &[chunk], &*file).map(|()| WriteOutcome::Written)
     }
 
-    /// Like [`Self::write_hashed`], for two consecutive chunks. Uses a single system call if both are missing.
+    /// Like [`Self::write_hashed`], for two consecutive chunks. Uses a single system call if both
+    /// are missing.
     pub(super) fn write_pair(
         &self,
         first: u32,
@@ -264,8 +269,7 @@ impl BlobBody {
         };
         let are_free = is_free(first) && is_free(first + 1) && !state.renewing && !state.removed;
         // If the file cannot be opened, `write_hashed` below reports the error.
-        let file =
-            are_free.then(|| self.disk.open(&self.paths.data, Access::Write).ok()).flatten();
+        let file = are_free.then(|| self.disk.open(&self.paths.data, Access::Write).ok()).flatten();
         if let Some(file) = file {
             for index in first..first + 2 {
                 state.chunks.set(index, ChunkState::Writing);
@@ -324,7 +328,9 @@ impl BlobBody {
     /// Reads a chunk into `bytes` if it is here and intact.
     pub(super) fn read_chunk(&self, index: u32, bytes: &mut Buffer) -> Result<(), ReadError> {
         let id = self.id;
-        let (Some(range), Some(chunk)) = (self.manifest.chunk_byte_range(index), self.chunk_id(index)) else {
+        let (Some(range), Some(chunk)) =
+            (self.manifest.chunk_byte_range(index), self.chunk_id(index))
+        else {
             let at = u64::from(index) * u64::from(CHUNK_BYTES);
             return Err(ReadError::OutOfRange { id, bytes: self.manifest.bytes(), at });
         };
@@ -356,7 +362,8 @@ impl BlobBody {
                 continue;
             }
             let new_state = match seen.0 {
-                // This process never handed the chunk to a reader, so the chunk can be overwritten in place.
+                // This process never handed the chunk to a reader, so the chunk can be overwritten
+                // in place.
                 ChunkState::Claimed if !state.sealed => ChunkState::Absent,
                 _ => ChunkState::Damaged,
             };
@@ -377,7 +384,8 @@ impl BlobBody {
             if let Some(index) = chunks.clone().find(|index| !of(index).is_present()) {
                 return Err(ReadError::Missing { id: self.id, index });
             }
-            let unverified: Vec<u32> = chunks.clone().filter(|index| of(index).needs_check()).collect();
+            let unverified: Vec<u32> =
+                chunks.clone().filter(|index| of(index).needs_check()).collect();
             if unverified.is_empty() {
                 let file = self.open_for_reading(&state)?;
                 let marked = mapped::mark_as_mapped(file.as_fd(), &self.byte_range(&chunks));
@@ -448,7 +456,8 @@ impl BlobBody {
         })
     }
 
-    /// Writes the claim (presence) bits of the group of eight chunks that contains `index` to the entry file. A failure is harmless: at worst the chunk is fetched again after a restart.
+    /// Writes the claim (presence) bits of the group of eight chunks that contains `index` to the
+    /// entry file. A failure is harmless: at worst the chunk is fetched again after a restart.
     fn write_claim_bits(&self, state: &BodyState, index: u32) {
         if state.removed {
             return;
@@ -471,7 +480,8 @@ impl BlobBody {
         }
     }
 
-    /// Writes to the blob's entry (metadata) file. Does nothing for an external blob, which has no such file.
+    /// Writes to the blob's entry (metadata) file. Does nothing for an external blob, which has no
+    /// such file.
     fn write_to_entry(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         match self.is_external {
             true => Ok(()),
@@ -512,7 +522,8 @@ impl BlobBody {
         let mut state = self.lock();
         state.removed = true;
         let file = self.disk.open(&self.paths.data, Access::Read).ok();
-        // Remove the entry file first: a data file without an entry is an orphan, which the next start removes.
+        // Remove the entry file first: a data file without an entry is an orphan, which the next
+        // start removes.
         let entry = (!self.is_external).then_some(&self.paths.entry);
         for path in entry.into_iter().chain([&self.paths.data]) {
             if let Err(error) = self.disk.remove(path) {

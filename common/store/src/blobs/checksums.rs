@@ -54,7 +54,11 @@ impl Checksums {
     /// Whether `bytes` are the chunk `id` at `index`. Uses the checksum if it is known, else the
     /// hash.
     pub(super) fn is_chunk_intact(&self, index: u32, bytes: &[u8], id: &ChunkId) -> bool {
-        match self.0.get(index as usize).map_or(UNKNOWN_CHECKSUM, |stored| stored.load(Ordering::Relaxed)) {
+        match self
+            .0
+            .get(index as usize)
+            .map_or(UNKNOWN_CHECKSUM, |stored| stored.load(Ordering::Relaxed))
+        {
             UNKNOWN_CHECKSUM => {
                 let whole = ChunkId::of(bytes) == *id;
                 if whole {

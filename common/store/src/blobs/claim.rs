@@ -26,7 +26,9 @@ impl Store {
         Ok(Claim { store: self.clone(), bytes })
     }
 
-    /// Sets a callback that the store calls when evicting blobs does not free enough space. The callback drops an unneeded claim, and returns whether it had one. Setting a second callback has no effect.
+    /// Sets a callback that the store calls when evicting blobs does not free enough space. The
+    /// callback drops an unneeded claim, and returns whether it had one. Setting a second callback
+    /// has no effect.
     pub fn set_release_callback(&self, release: impl Fn() -> bool + Send + Sync + 'static) {
         _ = self.inner.full_callbacks.release_claim.set(Box::new(release));
     }

@@ -48,7 +48,8 @@ pub(super) const fn claim_offset(chunks: usize, index: u32) -> u64 {
     (HEADER_BYTES + chunks * CHUNK_ID_BYTES) as u64 + index as u64 / 8
 }
 
-/// Encodes a blob's entry. All chunks are marked as written if `claimed` is set, and none otherwise.
+/// Encodes a blob's entry. All chunks are marked as written if `claimed` is set, and none
+/// otherwise.
 pub(super) fn encode(manifest: &Manifest, last_use: u64, claimed: bool) -> Vec<u8> {
     let chunks = manifest.chunks();
     let mut bytes = Vec::with_capacity(HEADER_BYTES + chunks.len() * (CHUNK_ID_BYTES + 1));

@@ -1,4 +1,5 @@
-//! The errors of the blob store, with one enum for each operation. Their docs say whether a retry can help.
+//! The errors of the blob store, with one enum for each operation. Their docs say whether a retry
+//! can help.
 
 use std::io;
 use std::path::PathBuf;
@@ -28,7 +29,8 @@ pub enum OpenStoreError {
         /// The cluster that it was opened for.
         wanted: ClusterId,
     },
-    /// The store's marker file is damaged, or was written by another release or program. Trying again cannot help.
+    /// The store's marker file is damaged, or was written by another release or program. Trying
+    /// again cannot help.
     #[error(
         "the data store's marker file {path} is damaged, or was written by another release of \
          allhands: remove {dir}; its data will be fetched again"
@@ -184,7 +186,8 @@ pub enum PutError {
         /// The store's directory.
         dir: PathBuf,
     },
-    /// The source is a memory-mapped file, which changed while it was being stored. Trying again helps once nothing writes to the file.
+    /// The source is a memory-mapped file, which changed while it was being stored. Trying again
+    /// helps once nothing writes to the file.
     #[error(
         "a memory-mapped file changed while it was being copied; try again once nothing \
          writes to it"
@@ -246,7 +249,8 @@ pub enum SyncError {
         #[source]
         source: ReadError,
     },
-    /// The blob's file cannot be opened or read now: too many open files, no memory, or a disk error. Nothing is lost, and trying again may help.
+    /// The blob's file cannot be opened or read now: too many open files, no memory, or a disk
+    /// error. Nothing is lost, and trying again may help.
     #[error("cannot flush {path} to disk")]
     Transient {
         id: BlobId,

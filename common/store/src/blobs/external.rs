@@ -1,6 +1,8 @@
 //! Blobs that outlive a store: their files are saved elsewhere, and come back as *external* blobs.
 //!
-//! The store of an embedded cluster is deleted when its program ends, so the result cache keeps blobs in a directory of its own. A later program that finds a blob in the cache hard-links the file into its store, without copying or hashing it.
+//! The store of an embedded cluster is deleted when its program ends, so the result cache keeps
+//! blobs in a directory of its own. A later program that finds a blob in the cache hard-links the
+//! file into its store, without copying or hashing it.
 
 use std::fs::{self, File};
 use std::io;
@@ -64,7 +66,8 @@ impl Store {
 }
 
 impl Store {
-    /// If the store has this blob as an external blob, hashes it for the first time and removes it if it is corrupt. Called before the same blob is stored again.
+    /// If the store has this blob as an external blob, hashes it for the first time and removes it
+    /// if it is corrupt. Called before the same blob is stored again.
     pub(super) fn remove_external_if_corrupt(&self, id: &BlobId) {
         let Some(blob) = self.peek(id).filter(|blob| blob.body.is_external) else { return };
         let found = blob
@@ -75,8 +78,11 @@ impl Store {
             tracing::warn!(blob = %id, "a stored blob is damaged on disk; replacing it with the new copy");
             let mut index = self.lock_index();
             // Another thread may already have replaced it.
-            let damaged =
-                if index.contains_body(&blob.body) { self.remove_locked(&mut index, id) } else { None };
+            let damaged = if index.contains_body(&blob.body) {
+                self.remove_locked(&mut index, id)
+            } else {
+                None
+            };
             drop(index);
             drop(damaged);
         }

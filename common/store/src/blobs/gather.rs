@@ -30,7 +30,9 @@ pub enum GatherError {
 }
 
 impl Blob {
-    /// Reserves the byte `range` as [`Blob::reserve`] does, verifies the chunks that are recorded as stored, and copies missing chunks from other blobs of the store. Afterwards [`Blob::present_chunks`] lists the intact chunks. A damaged chunk counts as missing.
+    /// Reserves the byte `range` as [`Blob::reserve`] does, verifies the chunks that are recorded
+    /// as stored, and copies missing chunks from other blobs of the store. Afterwards
+    /// [`Blob::present_chunks`] lists the intact chunks. A damaged chunk counts as missing.
     ///
     /// # Errors
     /// There is no room, or the disk refuses.
@@ -38,8 +40,8 @@ impl Blob {
         self.gather_with_file(range, None)
     }
 
-    /// As [`Blob::gather_local`], but also copies from `file`, which should hold the same bytes as this
-    /// blob. Only chunks with the right hash are copied.
+    /// As [`Blob::gather_local`], but also copies from `file`, which should hold the same bytes as
+    /// this blob. Only chunks with the right hash are copied.
     ///
     /// # Errors
     /// As [`Blob::gather_local`].
@@ -68,7 +70,12 @@ impl Blob {
     }
 
     /// Copies a chunk from `file`, if the file has the right bytes there.
-    fn copy_from_file(&self, file: &File, index: u32, bytes: &mut Buffer) -> Result<(), GatherError> {
+    fn copy_from_file(
+        &self,
+        file: &File,
+        index: u32,
+        bytes: &mut Buffer,
+    ) -> Result<(), GatherError> {
         let Some(range) = self.manifest().chunk_byte_range(index) else { return Ok(()) };
         let is_read =
             file.read_exact_at(bytes.resize(range.end - range.start), range.start).is_ok();
@@ -84,7 +91,9 @@ impl Blob {
         for (other, at) in self.store().blobs_with_chunk(chunk, &self.id()) {
             // An unreadable chunk counts as absent. The length is checked because a manifest may
             // list a chunk at an index where it does not fit.
-            if other.body.read_chunk(at, bytes).is_ok() && self.body.has_expected_length(index, bytes) {
+            if other.body.read_chunk(at, bytes).is_ok()
+                && self.body.has_expected_length(index, bytes)
+            {
                 self.body.write_hashed(index, HashedChunk::of(bytes)).map_err(GatherError::Copy)?;
                 return Ok(true);
             }

@@ -8,7 +8,8 @@ use std::ops::Range;
 
 use super::Blob;
 
-/// A guard that protects a range of a blob's chunks from eviction, including the space reserved for chunks that have not arrived yet.
+/// A guard that protects a range of a blob's chunks from eviction, including the space reserved for
+/// chunks that have not arrived yet.
 #[derive(Debug)]
 pub struct InUse {
     blob: Blob,

@@ -17,7 +17,8 @@ use super::owner::Owner;
 /// The file system's unit of allocation.
 const BLOCK_BYTES: u64 = 4096;
 
-/// The maximum number of blobs from which the store tries to copy one chunk. A chunk of zeros may occur in thousands of blobs.
+/// The maximum number of blobs from which the store tries to copy one chunk. A chunk of zeros may
+/// occur in thousands of blobs.
 const CHUNK_SOURCES_MAX: usize = 4;
 
 /// Rounds up to whole blocks.
@@ -35,7 +36,8 @@ pub(super) struct Index {
     quota_bytes: u64,
     /// The space that the blobs use.
     blob_bytes: u64,
-    /// The space reserved for files outside the store, and for streams that are being stored and have no blob id yet.
+    /// The space reserved for files outside the store, and for streams that are being stored and
+    /// have no blob id yet.
     incoming_bytes: u64,
     /// The space of removed blobs that is still being freed.
     freeing_bytes: u64,
@@ -44,7 +46,8 @@ pub(super) struct Index {
     blobs: BTreeMap<BlobId, IndexedBlob>,
     /// The blobs, by their last use.
     by_last_use: BTreeMap<u64, BlobId>,
-    /// The position at which each chunk first occurs in each blob's manifest, whether the chunk is stored or not. This map takes about 100 bytes per mebibyte of blobs.
+    /// The position at which each chunk first occurs in each blob's manifest, whether the chunk is
+    /// stored or not. This map takes about 100 bytes per mebibyte of blobs.
     chunk_positions: BTreeMap<(ChunkId, BlobId), u32>,
 }
 
@@ -156,7 +159,8 @@ impl Index {
         }
     }
 
-    /// Marks a blob as the most recently used. Returns the clock value to write to its metadata file, or `None` if the blob already was the most recent.
+    /// Marks a blob as the most recently used. Returns the clock value to write to its metadata
+    /// file, or `None` if the blob already was the most recent.
     pub(super) fn touch(&mut self, id: &BlobId) -> Option<u64> {
         let blob = self.blobs.get_mut(id)?;
         if blob.last_use == self.clock {
@@ -190,8 +194,8 @@ impl Index {
         Some(blob.body.clone())
     }
 
-    /// Counts a dropped handle, unless a later `BlobBody` has replaced this one. Returns whether the
-    /// blob now has neither handles nor pins.
+    /// Counts a dropped handle, unless a later `BlobBody` has replaced this one. Returns whether
+    /// the blob now has neither handles nor pins.
     pub(super) fn release_handle(&mut self, body: &Arc<BlobBody>, partial: bool) -> bool {
         match self.blobs.get_mut(&body.id) {
             Some(blob) if Arc::ptr_eq(&blob.body, body) => {
@@ -217,7 +221,8 @@ impl Index {
     /// Returns a few blobs, other than `except`, whose manifests contain `chunk`, with the chunk's
     /// index in each.
     pub(super) fn locate_chunk(&self, chunk: &ChunkId, except: &BlobId) -> Vec<(BlobId, u32)> {
-        let all = self.chunk_positions.range((*chunk, BlobId([0; 32]))..=(*chunk, BlobId([0xff; 32])));
+        let all =
+            self.chunk_positions.range((*chunk, BlobId([0; 32]))..=(*chunk, BlobId([0xff; 32])));
         let places = all.map(|((_, id), at)| (*id, *at)).filter(|(id, _)| id != except);
         places.take(CHUNK_SOURCES_MAX).collect()
     }
@@ -259,7 +264,8 @@ impl Index {
 
     /// Whether this very `BlobBody` is in the index, without handles or pins.
     pub(super) fn is_unreferenced(&self, body: &Arc<BlobBody>) -> bool {
-        self.contains_body(body) && self.blobs.get(&body.id).is_some_and(IndexedBlob::is_unreferenced)
+        self.contains_body(body)
+            && self.blobs.get(&body.id).is_some_and(IndexedBlob::is_unreferenced)
     }
 
     /// The next victim in eviction order, after skipping `skipped` of them.
@@ -292,7 +298,8 @@ impl Index {
         StoreFull { needed_bytes, quota_bytes, held_bytes: used_bytes, pinned_bytes }
     }
 
-    /// Counts `bytes` against the quota for data that is not a blob, such as a stream that is still being stored.
+    /// Counts `bytes` against the quota for data that is not a blob, such as a stream that is still
+    /// being stored.
     pub(super) fn charge_quota(&mut self, bytes: u64) {
         self.incoming_bytes += bytes;
     }
@@ -332,7 +339,8 @@ impl Index {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
     pub quota_bytes: u64,
-    /// The space in use, in whole blocks: blobs with their metadata files, and streams that are being stored.
+    /// The space in use, in whole blocks: blobs with their metadata files, and streams that are
+    /// being stored.
     pub used_bytes: u64,
     /// The part that cannot be evicted: it is pinned, or has a handle.
     pub pinned_bytes: u64,

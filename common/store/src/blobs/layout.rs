@@ -78,7 +78,8 @@ impl Layout {
     }
 }
 
-/// Parses the name of a file in `blobs/`. Returns `None` for a name that the store did not create; such files are left alone.
+/// Parses the name of a file in `blobs/`. Returns `None` for a name that the store did not create;
+/// such files are left alone.
 pub(super) fn parse_blob_file_name(name: &str) -> Option<BlobFile> {
     match name.split_once('.')? {
         (id, "bytes") => id.parse().ok().map(BlobFile::Bytes),

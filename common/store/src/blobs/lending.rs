@@ -1,7 +1,10 @@
 //! Shares one file between two stores of a machine. A program and the workers beside it each have a
 //! store, and a complete blob need not be copied between them.
 //!
-//! One store lends an open file ([`Blob::lend`]), and the other hard-links it ([`Store::link_lent_file`]). Complete files are never written, and no holes are punched into a file with several links (`body/space.rs`). The file is deleted with its last link, and counts towards each store's quota.
+//! One store lends an open file ([`Blob::lend`]), and the other hard-links it
+//! ([`Store::link_lent_file`]). Complete files are never written, and no holes are punched into a
+//! file with several links (`body/space.rs`). The file is deleted with its last link, and counts
+//! towards each store's quota.
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;

@@ -1,6 +1,10 @@
-//! Opens a store: takes its lock, checks its stamp (the file with the format version and cluster id), and cleans up after a crash.
+//! Opens a store: takes its lock, checks its stamp (the file with the format version and cluster
+//! id), and cleans up after a crash.
 //!
-//! Each blob has a data file and an *entry* file with its metadata. Opening removes data files without an entry, entries without a data file of the right length, torn entries, pins of absent blobs, and everything in `incoming/`. Files with unknown names are left alone. No data is read, because an entry's list of stored chunks is trusted until their first use (`body.rs`).
+//! Each blob has a data file and an *entry* file with its metadata. Opening removes data files
+//! without an entry, entries without a data file of the right length, torn entries, pins of absent
+//! blobs, and everything in `incoming/`. Files with unknown names are left alone. No data is read,
+//! because an entry's list of stored chunks is trusted until their first use (`body.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, TryLockError};
@@ -101,10 +105,8 @@ fn check_or_write_stamp(
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             stamp[..8].copy_from_slice(&MAGIC);
             stamp[8..].copy_from_slice(&cluster.0);
-            return disk.replace(&layout.stamp_path(), &stamp).map_err(|source| OpenStoreError::Io {
-                dir,
-                what: "writing the store's marker file",
-                source,
+            return disk.replace(&layout.stamp_path(), &stamp).map_err(|source| {
+                OpenStoreError::Io { dir, what: "writing the store's marker file", source }
             });
         }
         Err(error) => return Err(io(error)),
@@ -174,7 +176,8 @@ fn remove_orphan(disk: &dyn Disk, path: &PathBuf) {
 }
 
 impl Store {
-    /// Adds the blobs found on disk to the index, least recently used first, and gives them consecutive `last_use` numbers.
+    /// Adds the blobs found on disk to the index, least recently used first, and gives them
+    /// consecutive `last_use` numbers.
     fn populate_index(&self, mut found: Vec<(BlobId, Entry)>) {
         found.sort_by_key(|(_, entry)| entry.last_use);
         let mut index = self.lock_index();
@@ -186,7 +189,8 @@ impl Store {
             let chunks = (0..entry.manifest.chunks().len() as u32).map(chunk).collect();
             let used = index.tick();
             if used != entry.last_use {
-                // Persist the new number. With its old, higher number, the blob could seem more recent after the next restart than blobs that were used later.
+                // Persist the new number. With its old, higher number, the blob could seem more
+                // recent after the next restart than blobs that were used later.
                 self.new_body(id, entry.manifest.clone(), Vec::new()).record_use(used);
             }
             let body = self.new_body(id, entry.manifest, chunks);

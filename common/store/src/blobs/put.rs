@@ -117,7 +117,9 @@ impl Store {
         Ok(blob)
     }
 
-    /// Like [`Store::put_bytes`], for a `file` that is no longer written, where `map` is a memory map of the whole file. If the file is on the store's disk, it is hard-linked instead of copied.
+    /// Like [`Store::put_bytes`], for a `file` that is no longer written, where `map` is a memory
+    /// map of the whole file. If the file is on the store's disk, it is hard-linked instead of
+    /// copied.
     ///
     /// # Errors
     /// As [`Store::put_bytes`].
@@ -127,7 +129,8 @@ impl Store {
             Ok(Some(blob)) => Ok(blob),
             // The blob is here already, or has to wait for room.
             Ok(None) | Err(_) => {
-                let checksums: Vec<_> = map.chunks(CHUNK_BYTES_U64 as usize).map(Checksum::of).collect();
+                let checksums: Vec<_> =
+                    map.chunks(CHUNK_BYTES_U64 as usize).map(Checksum::of).collect();
                 self.put_hashed(map, &manifest, &checksums)
             }
         }
@@ -138,12 +141,14 @@ impl Store {
     /// there is no room.
     pub fn put_unhashed(&self, file: BorrowedFd<'_>, bytes: u64) -> Option<Blob> {
         let number = |_| {
-            let number = self.inner.next_incoming_number.fetch_add(1, Ordering::Relaxed).to_le_bytes();
+            let number =
+                self.inner.next_incoming_number.fetch_add(1, Ordering::Relaxed).to_le_bytes();
             let mut id = ChunkId([0; 32]);
             id.0[..number.len()].copy_from_slice(&number);
             id
         };
-        let manifest = Manifest::new(bytes, (0..bytes.div_ceil(CHUNK_BYTES_U64)).map(number).collect());
+        let manifest =
+            Manifest::new(bytes, (0..bytes.div_ceil(CHUNK_BYTES_U64)).map(number).collect());
         let blob = self.link_file(&manifest.ok()?, file, ChunkState::Proven).ok()??;
         blob.body.never_recheck();
         Some(blob)
@@ -235,7 +240,8 @@ fn read_next_pair(
     if cursor.ended {
         return Ok(None);
     }
-    // Mark the stream as ended, so that the other threads stop if this function fails. The flag is corrected below on success.
+    // Mark the stream as ended, so that the other threads stop if this function fails. The flag is
+    // corrected below on success.
     cursor.ended = true;
     one.fill(&mut cursor.source).map_err(PutError::ReadSource)?;
     two.resize(0);
@@ -285,14 +291,16 @@ impl<'s> IncomingFile<'s> {
         }
     }
 
-    /// Allocates disk space for the first `bytes` bytes of the file, and preallocates more if there is room.
+    /// Allocates disk space for the first `bytes` bytes of the file, and preallocates more if there
+    /// is room.
     fn ensure_allocated(&self, bytes: u64) -> Result<(), PutError> {
         let mut space = self.lock();
         space.used_bytes = bytes;
         if bytes <= space.allocated_bytes {
             return Ok(());
         }
-        let ahead = space.allocated_bytes + space.allocated_bytes.clamp(CHUNK_BYTES_U64, PREALLOCATE_BYTES_MAX);
+        let ahead = space.allocated_bytes
+            + space.allocated_bytes.clamp(CHUNK_BYTES_U64, PREALLOCATE_BYTES_MAX);
         match self.grow(&mut space, ahead.max(bytes), false) {
             Err(PutError::Full(_) | PutError::DiskFull { .. }) => {
                 self.grow(&mut space, bytes, true)
@@ -315,7 +323,8 @@ impl<'s> IncomingFile<'s> {
             // Undo a partial allocation.
             _ = self.file.set_length(space.allocated_bytes);
             let is_full = is_full(&source);
-            // Other programs have filled the disk, so evict blobs although the store is within its quota.
+            // Other programs have filled the disk, so evict blobs although the store is within its
+            // quota.
             if is_full && self.store.evict_one() {
                 continue;
             }
@@ -376,7 +385,10 @@ impl<'s> IncomingFile<'s> {
         space.is_published = true;
         index.refund_quota(std::mem::take(&mut space.charged_bytes));
         let proven = vec![ChunkState::Proven; manifest.chunks().len()];
-        Ok((store.add_to_index(&mut index, store.new_body(id, manifest, proven), used, false), true))
+        Ok((
+            store.add_to_index(&mut index, store.new_body(id, manifest, proven), used, false),
+            true,
+        ))
     }
 
     /// Writes the missing or damaged chunks of an existing blob from this file.

@@ -17,10 +17,12 @@ use super::index::{Index, Victim, disk_bytes};
 use super::layout::BlobPaths;
 use super::{Blob, RemovedBlob, Store, entry};
 
-/// The longest wait for space that other callers are using. Without a limit, two callers that each hold the space that the other needs would deadlock.
+/// The longest wait for space that other callers are using. Without a limit, two callers that each
+/// hold the space that the other needs would deadlock.
 const QUOTA_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The longest wait for space on a full disk. Waiting can help because a removed blob occupies space until it is unmapped, and the store asks the holders of maps to drop them.
+/// The longest wait for space on a full disk. Waiting can help because a removed blob occupies
+/// space until it is unmapped, and the store asks the holders of maps to drop them.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The pause between tries on a full disk. It is long because each try briefly takes all remaining
@@ -137,12 +139,14 @@ impl Store {
                 taken => return taken,
             };
             let could_fit = self.lock_index().could_fit(bytes);
-            // The space may only be in use for a moment, so back off for a while before giving up quota that is reserved for other files.
+            // The space may only be in use for a moment, so back off for a while before giving up
+            // quota that is reserved for other files.
             let is_short = !could_fit || pause == RETRY_PAUSES.1;
             if is_short && bytes <= full.quota_bytes && self.inner.full_callbacks.release_claim() {
                 continue;
             }
-            // Call this without the index's lock: the callback takes its own locks, and their holders may be using the store.
+            // Call this without the index's lock: the callback takes its own locks, and their
+            // holders may be using the store.
             let helps = could_fit || self.inner.full_callbacks.may_wait();
             if start.elapsed() > QUOTA_WAIT_MAX || !helps {
                 return Err(ReserveError::Full(full));
@@ -157,8 +161,7 @@ impl Store {
     /// whether to try again.
     #[expect(clippy::disallowed_methods, reason = "the system does not tell when a map is gone")]
     pub(super) fn wait_for_disk_space(&self, start: Instant) -> bool {
-        let may =
-            start.elapsed() < DISK_WAIT_MAX && self.inner.full_callbacks.notify_map_holders();
+        let may = start.elapsed() < DISK_WAIT_MAX && self.inner.full_callbacks.notify_map_holders();
         if may {
             thread::sleep(FULL_DISK_RETRY_PAUSE);
         }
@@ -192,7 +195,8 @@ impl Store {
             .inspect_err(|_| self.shrink_usage(body, bytes))
     }
 
-    /// Calls `take`, which allocates disk space. As long as the disk is full, evicts a blob and retries, even if the store is within its quota.
+    /// Calls `take`, which allocates disk space. As long as the disk is full, evicts a blob and
+    /// retries, even if the store is within its quota.
     fn retry_with_eviction<T>(
         &self,
         id: BlobId,
@@ -213,13 +217,24 @@ impl Store {
     }
 
     /// Adds a blob whose files exist to the index, and returns a handle.
-    pub(super) fn add_to_index(&self, index: &mut Index, body: Arc<BlobBody>, last_use: u64, partial: bool) -> Blob {
+    pub(super) fn add_to_index(
+        &self,
+        index: &mut Index,
+        body: Arc<BlobBody>,
+        last_use: u64,
+        partial: bool,
+    ) -> Blob {
         index.insert(body.clone(), last_use);
         index.acquire_handle(&body.id, partial);
         self.new_handle(body, None, partial)
     }
 
-    fn create_files(&self, paths: &BlobPaths, manifest: &Manifest, last_use: u64) -> io::Result<()> {
+    fn create_files(
+        &self,
+        paths: &BlobPaths,
+        manifest: &Manifest,
+        last_use: u64,
+    ) -> io::Result<()> {
         self.create_or_replace(&paths.data)?.set_length(manifest.bytes())?;
         self.write_entry(paths, manifest, last_use, false)
     }
@@ -336,10 +351,7 @@ impl Store {
 enum Evicted {
     Nothing,
     WholeBlob(RemovedBlob),
-    IdleChunks {
-        body: Arc<BlobBody>,
-        chunks: EvictedChunks,
-    },
+    IdleChunks { body: Arc<BlobBody>, chunks: EvictedChunks },
 }
 
 fn reserve_error(body: &BlobBody, source: io::Error) -> ReserveError {

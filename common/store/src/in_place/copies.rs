@@ -41,7 +41,8 @@ impl Copies {
     /// A new directory in `parent`.
     ///
     /// # Errors
-    /// The directory cannot be created, or `parent` is on a network file system, where a file's timestamp may change after it was written.
+    /// The directory cannot be created, or `parent` is on a network file system, where a file's
+    /// timestamp may change after it was written.
     pub fn within(parent: &Path) -> io::Result<Self> {
         if file_system::is_shared(parent) {
             return Err(io::ErrorKind::Unsupported.into());
@@ -113,7 +114,8 @@ mod tests {
         let copies = Copies::within(parent.path()).unwrap();
         let large: Vec<u8> = (0..(20 << 20) + 7).map(|at| (at / 999) as u8).collect();
         let kept = copies.put(&large).unwrap();
-        let mut others: Vec<_> = (1..max_open_copies()).map(|_| copies.put(b"abc").unwrap()).collect();
+        let mut others: Vec<_> =
+            (1..max_open_copies()).map(|_| copies.put(b"abc").unwrap()).collect();
         assert!(copies.put(b"one too many").is_err());
         let gone = others.pop().unwrap().path().to_owned();
         assert!(!gone.exists());

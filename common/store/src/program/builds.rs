@@ -1,4 +1,6 @@
-//! Copies of the programs that a user has uploaded most recently. A rebuild overwrites the executable, but the next upload needs the previous build as the base of its [compression](super::compression).
+//! Copies of the programs that a user has uploaded most recently. A rebuild overwrites the
+//! executable, but the next upload needs the previous build as the base of its
+//! [compression](super::compression).
 //!
 //! The copies need not be intact or survive a crash: a damaged copy only makes an upload take
 //! longer.
@@ -13,7 +15,8 @@ use allhands_common::program::ProgramId;
 
 use super::{for_each_chunk, list_programs, path};
 
-/// The maximum number of builds to keep: enough for a few programs, each with its debug and its release build.
+/// The maximum number of builds to keep: enough for a few programs, each with its debug and its
+/// release build.
 const BUILDS_MAX: usize = 8;
 
 /// The limit on the disk space of all kept builds. The newest build is kept even if it exceeds

@@ -1,7 +1,10 @@
 //! Compresses the chunks of a program with zstd, each as its difference from an earlier build, the
 //! *base*.
 //!
-//! A small change moves most code, and so changes addresses in nearly every chunk. But zstd finds the unchanged bytes between those addresses in the base, as `zstd --patch-from` does. Each chunk is compressed alone, against the part of the base that it can have come from. So chunks travel in any order, and memory use does not grow with the program.
+//! A small change moves most code, and so changes addresses in nearly every chunk. But zstd finds
+//! the unchanged bytes between those addresses in the base, as `zstd --patch-from` does. Each chunk
+//! is compressed alone, against the part of the base that it can have come from. So chunks travel
+//! in any order, and memory use does not grow with the program.
 
 use std::fs::File;
 use std::io;
@@ -20,12 +23,14 @@ const COMPRESSION_LEVEL: i32 = 3;
 /// base.
 const SEARCH_MARGIN_BYTES: u64 = 1 << 20;
 
-/// The searched part of the base grows with the size difference between program and base, but by at most this many bytes. Compression time per chunk is proportional to the searched part.
+/// The searched part of the base grows with the size difference between program and base, but by at
+/// most this many bytes. Compression time per chunk is proportional to the searched part.
 const SHIFT_BYTES_MAX: u64 = 12 << 20;
 
 /// zstd's window has to span the searched part of the base, and the chunk.
 const WINDOW_LOG: u32 = 24;
-const _: () = assert!(SHIFT_BYTES_MAX + 2 * (SEARCH_MARGIN_BYTES + CHUNK_BYTES as u64) <= 1 << WINDOW_LOG);
+const _: () =
+    assert!(SHIFT_BYTES_MAX + 2 * (SEARCH_MARGIN_BYTES + CHUNK_BYTES as u64) <= 1 << WINDOW_LOG);
 
 /// Reads and compresses a chunk of `program`. Blocks.
 ///

@@ -47,7 +47,8 @@ fn rebuilt_program_transfers_only_changed_chunks() {
 fn valid_chunks_are_reused_after_a_crash() {
     let directory = tempfile::tempdir().unwrap();
     let bytes = build(4);
-    let part = directory.path().join(format!("{}.part", id_of(&Manifest::from_data(&bytes).unwrap())));
+    let part =
+        directory.path().join(format!("{}.part", id_of(&Manifest::from_data(&bytes).unwrap())));
     let mut torn = bytes[..2 * CHUNK + 9].to_vec();
     torn[7] ^= 1;
     fs::write(part, torn).unwrap();

@@ -11,7 +11,8 @@ use allhands_os::elf::{self, Dependencies};
 
 use crate::map;
 
-/// Name prefixes of libraries that are never sent, because the worker must use its own: glibc's, and those of device drivers.
+/// Name prefixes of libraries that are never sent, because the worker must use its own: glibc's,
+/// and those of device drivers.
 const HOST_LIBRARY_PREFIXES: [&str; 18] = [
     "ld-linux",
     "libBrokenLocale.so",
@@ -61,8 +62,9 @@ impl LoaderSearchPath {
             let text = fs::read_to_string(file).unwrap_or_default();
             system_directories.extend(text.lines().map(str::trim).filter_map(location_if_absolute));
         }
-        system_directories
-            .extend(["/lib64", "/usr/lib64", "/lib", "/usr/lib"].iter().filter_map(location_if_absolute));
+        system_directories.extend(
+            ["/lib64", "/usr/lib64", "/lib", "/usr/lib"].iter().filter_map(location_if_absolute),
+        );
         let library_path = library_path.iter().filter_map(location_if_absolute).collect();
         Self { interpreter_rpath: Vec::new(), library_path, system_directories }
     }
@@ -71,7 +73,8 @@ impl LoaderSearchPath {
         self.interpreter_rpath = rpath_for_dependencies(path, needs, &[]);
     }
 
-    /// Sorts canonical directory paths into the loader's search order. Directories that are not on the general search path, such as those in one file's `RPATH`, come first.
+    /// Sorts canonical directory paths into the loader's search order. Directories that are not on
+    /// the general search path, such as those in one file's `RPATH`, come first.
     pub(super) fn sort_in_search_order(&self, directories: &mut [OsString]) {
         let all = || {
             self.interpreter_rpath.iter().chain(&self.library_path).chain(&self.system_directories)
@@ -158,8 +161,9 @@ pub fn needed_by(executable: &Path, loaded: &[PathBuf]) -> Vec<PathBuf> {
         };
         if let Some(at) = others.iter().position(has_name) {
             let path = others.remove(at);
-            names
-                .extend(read_dependencies(path).unwrap_or_default().libraries.into_iter().filter(must_send));
+            names.extend(
+                read_dependencies(path).unwrap_or_default().libraries.into_iter().filter(must_send),
+            );
             needed.push(path.clone());
         }
     }
@@ -171,7 +175,8 @@ fn is_host_library(name: &str) -> bool {
     HOST_LIBRARY_PREFIXES.iter().any(|start| name.starts_with(start))
 }
 
-/// Reads the dynamic dependencies of an ELF file. Returns `None` if this machine could not load the file.
+/// Reads the dynamic dependencies of an ELF file. Returns `None` if this machine could not load the
+/// file.
 pub(super) fn read_dependencies(path: &Path) -> Option<Dependencies> {
     let file = File::open(path).ok()?;
     let bytes = map::map(file.as_fd(), 0, file.metadata().ok()?.len()).ok()?;

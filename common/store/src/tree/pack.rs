@@ -1,4 +1,5 @@
-//! The formats in which a tree of files travels as blobs: *packs*, which are archives of files, and the *listing*, which indexes the packs.
+//! The formats in which a tree of files travels as blobs: *packs*, which are archives of files, and
+//! the *listing*, which indexes the packs.
 //!
 //! ```text
 //! pack     = length u64 LE | encoded list of its files | the bytes of each file
@@ -21,7 +22,7 @@ use allhands_common::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::scan::{ScannedFile, PackedFile, is_unavailable};
+use super::scan::{PackedFile, ScannedFile, is_unavailable};
 use super::{ListedPack, Listing, encoded, error_context};
 use crate::blobs::{Claim, round_to_blocks};
 
@@ -43,8 +44,9 @@ const INDEX_FILE_NAME: &str = "index";
 /// # Errors
 /// A file cannot be read.
 pub fn encode_files(entries: &[ScannedFile]) -> io::Result<impl Read + Send> {
-    let (changing, fixed): (Vec<&ScannedFile>, Vec<&ScannedFile>) =
-        entries.iter().partition(|one| one.may_change && one.file.size_bytes <= MUTABLE_FILE_BYTES_MAX);
+    let (changing, fixed): (Vec<&ScannedFile>, Vec<&ScannedFile>) = entries
+        .iter()
+        .partition(|one| one.may_change && one.file.size_bytes <= MUTABLE_FILE_BYTES_MAX);
     // A pack starts with the lengths of its files, so files that may change are read in advance.
     let mut files = Vec::new();
     let mut ahead = Vec::new();
@@ -60,7 +62,8 @@ pub fn encode_files(entries: &[ScannedFile]) -> io::Result<impl Read + Send> {
     Ok(BlockReader::new(encode_head(&files).chain(Cursor::new(ahead)).chain(rest), compress_block))
 }
 
-/// Returns a reader of a listing's blob. `blobs` holds the blobs of the listed packs if the cluster keeps them, and is empty otherwise.
+/// Returns a reader of a listing's blob. `blobs` holds the blobs of the listed packs if the cluster
+/// keeps them, and is empty otherwise.
 pub fn encode_listing(listing: &Listing, blobs: &[BlobRef]) -> impl Read + Send + use<> {
     BlockReader::new(encode_head(&(listing, blobs)), compress_block)
 }
@@ -86,7 +89,8 @@ pub(super) fn unpack(
     let room = claim(
         files.iter().fold(0u64, |sum, file| sum.saturating_add(round_to_blocks(file.size_bytes))),
     )?;
-    // Python reuses cached bytecode if the source's mtime and size are unchanged. So derive the mtime (between 1980 and 2014) from the pack's id, which differs for each version of a module.
+    // Python reuses cached bytecode if the source's mtime and size are unchanged. So derive the
+    // mtime (between 1980 and 2014) from the pack's id, which differs for each version of a module.
     let seconds = u128::from_le_bytes(pack.id.0) as u64 % (1 << 30) + 315_705_600;
     for (number, packed) in files.iter().enumerate() {
         let since_1970 = match packed.path.as_encoded_bytes().ends_with(b".py") {
@@ -100,7 +104,8 @@ pub(super) fn unpack(
         let path = directory.join(number.to_string());
         let mut write = || {
             let mut file = File::create_new(&path)?;
-            if io::copy(&mut (&mut stream).take(packed.size_bytes), &mut file)? < packed.size_bytes {
+            if io::copy(&mut (&mut stream).take(packed.size_bytes), &mut file)? < packed.size_bytes
+            {
                 return Err(damaged_archive_error("the archive is truncated"));
             }
             file.set_times(time)?;
@@ -115,7 +120,8 @@ pub(super) fn unpack(
 
 /// The files that [`unpack`] has written.
 pub(super) fn read_index(directory: &Path) -> io::Result<Vec<PackedFile>> {
-    codec::decode_snapshot(&std::fs::read(directory.join(INDEX_FILE_NAME))?).map_err(damaged_archive_error)
+    codec::decode_snapshot(&std::fs::read(directory.join(INDEX_FILE_NAME))?)
+        .map_err(damaged_archive_error)
 }
 
 fn encode_head<T: Serialize>(value: &T) -> Cursor<Vec<u8>> {
@@ -171,7 +177,8 @@ impl Read for ConcatenatedFiles<'_> {
     }
 }
 
-/// A reader that transforms `source` block by block with `next_block`. An empty block marks the end.
+/// A reader that transforms `source` block by block with `next_block`. An empty block marks the
+/// end.
 struct BlockReader<R> {
     source: R,
     next_block: fn(&mut dyn Read) -> io::Result<Vec<u8>>,

@@ -24,13 +24,16 @@ use crate::scratch;
 /// a pack of its own.
 const PACK_BYTES_MAX: u64 = 8 << 20;
 
-/// The maximum number of files in a tree. Exceeding it indicates a mistake, such as a link to the root directory.
+/// The maximum number of files in a tree. Exceeding it indicates a mistake, such as a link to the
+/// root directory.
 const FILES_MAX: usize = 1_000_000;
 
-/// The maximum number of symbolic links that are followed to resolve one path. Linux has the same limit.
+/// The maximum number of symbolic links that are followed to resolve one path. Linux has the same
+/// limit.
 const SYMLINK_HOPS_MAX: u32 = 40;
 
-/// The result of scanning a tree: its listing, and the files of each pack as they were at the time of the scan.
+/// The result of scanning a tree: its listing, and the files of each pack as they were at the time
+/// of the scan.
 #[derive(Debug)]
 pub struct Scan {
     pub listing: Listing,
@@ -41,10 +44,12 @@ pub struct Scan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ScannedFile {
     pub(super) file: PackedFile,
-    /// The change time in seconds and nanoseconds. Users can set neither the ctime nor the inode, so one of the two differs after any change.
+    /// The change time in seconds and nanoseconds. Users can set neither the ctime nor the inode,
+    /// so one of the two differs after any change.
     ctime: (i64, i64),
     inode: u64,
-    /// Whether the file may change between the scan and packing without causing an error. This is true for files of editable Python packages, which the program may not even use.
+    /// Whether the file may change between the scan and packing without causing an error. This is
+    /// true for files of editable Python packages, which the program may not even use.
     pub(super) may_change: bool,
 }
 
@@ -70,7 +75,8 @@ impl ScannedFile {
         }
     }
 
-    /// Whether the file is unchanged since the scan. The ctime is ignored, because uv changes it when it hard-links the file into another venv.
+    /// Whether the file is unchanged since the scan. The ctime is ignored, because uv changes it
+    /// when it hard-links the file into another venv.
     pub(super) fn is_unchanged(&self, stat: &Metadata) -> bool {
         Self { ctime: self.ctime, ..Self::new(self.file.path.as_ref(), stat, self.may_change) }
             == *self
@@ -79,7 +85,8 @@ impl ScannedFile {
     /// Whether a pack ends after this file. The boundary depends only on the file's path and size,
     /// so a new file does not shift all later packs.
     fn ends_pack(&self) -> bool {
-        XxHash3_64::oneshot(self.file.path.as_encoded_bytes()) % (PACK_BYTES_MAX / 2) < self.file.size_bytes
+        XxHash3_64::oneshot(self.file.path.as_encoded_bytes()) % (PACK_BYTES_MAX / 2)
+            < self.file.size_bytes
     }
 
     /// The time during which another write could still leave the file's timestamps unchanged. Some
@@ -99,7 +106,8 @@ pub fn scan(selection: &Selection) -> io::Result<Scan> {
     let now = clock_gettime(ClockId::Realtime);
     let now = Duration::new(now.tv_sec.max(0) as u64, now.tv_nsec as u32);
     let walk = TreeWalker::run(selection)?;
-    let unsettled = walk.files_by_package.values().flatten().map(|entry| entry.time_until_settled(now)).max();
+    let unsettled =
+        walk.files_by_package.values().flatten().map(|entry| entry.time_until_settled(now)).max();
     if let Some(time) = unsettled.filter(|time| !time.is_zero()) {
         // Wait until any further write would change the timestamps, so that they identify the
         // contents that are read later.
@@ -109,7 +117,8 @@ pub fn scan(selection: &Selection) -> io::Result<Scan> {
     Ok(walk.finish(selection))
 }
 
-/// Scans only the shared libraries at `paths`, without following their dependencies. Blocks on the disk.
+/// Scans only the shared libraries at `paths`, without following their dependencies. Blocks on the
+/// disk.
 ///
 /// # Errors
 /// One of them cannot be read.
@@ -118,8 +127,14 @@ pub fn scan_libraries(paths: &[PathBuf]) -> io::Result<Scan> {
     let selection = Selection { roots, library_path: None };
     let mut walk = TreeWalker::run(&selection)?;
     for path in paths {
-        walk.require_glibc(path, libraries::read_dependencies(path).and_then(|needs| needs.required_glibc));
-        walk.add_library_directory(&LibraryLocation { path: path.clone(), is_origin_relative: false })?;
+        walk.require_glibc(
+            path,
+            libraries::read_dependencies(path).and_then(|needs| needs.required_glibc),
+        );
+        walk.add_library_directory(&LibraryLocation {
+            path: path.clone(),
+            is_origin_relative: false,
+        })?;
     }
     Ok(walk.finish(&selection))
 }
@@ -145,7 +160,8 @@ struct TreeWalker {
 
 impl TreeWalker {
     fn run(selection: &Selection) -> io::Result<Self> {
-        let mut walk = Self { is_python_environment: selection.library_path.is_some(), ..Self::default() };
+        let mut walk =
+            Self { is_python_environment: selection.library_path.is_some(), ..Self::default() };
         for (path, kind) in &selection.roots {
             let resolved = match walk.resolve(path.as_ref()) {
                 Err(error) if is_unavailable(&error) && walk.is_editable(*kind) => continue,
@@ -167,8 +183,9 @@ impl TreeWalker {
     /// A digest of the files and links so far. It is taken before the system's libraries are added,
     /// since each machine updates those independently.
     fn digest(&self) -> [u8; 16] {
-        let of_group =
-            |entries: &Vec<ScannedFile>| digest(&entries.iter().map(|one| &one.file).collect::<Vec<_>>());
+        let of_group = |entries: &Vec<ScannedFile>| {
+            digest(&entries.iter().map(|one| &one.file).collect::<Vec<_>>())
+        };
         digest(&(self.files_by_package.values().map(of_group).collect::<Vec<_>>(), &self.links))
     }
 
@@ -179,12 +196,14 @@ impl TreeWalker {
         }
     }
 
-    /// Whether `path` lies under a root, so that the walk of that root includes it or excludes it on purpose.
+    /// Whether `path` lies under a root, so that the walk of that root includes it or excludes it
+    /// on purpose.
     fn is_under_root(&self, path: &Path) -> bool {
         path.ancestors().any(|directory| self.roots.contains_key(directory))
     }
 
-    /// Resolves a path, and records the links and directories that it passes through, so that the path resolves the same way in a worker's copy of the tree.
+    /// Resolves a path, and records the links and directories that it passes through, so that the
+    /// path resolves the same way in a worker's copy of the tree.
     fn resolve(&mut self, path: &Path) -> io::Result<PathBuf> {
         let mut done = PathBuf::from("/");
         let mut rest = path.to_owned();
@@ -238,8 +257,14 @@ impl TreeWalker {
         }
     }
 
-    /// Adds the files under `directory`. `group` is the package that they belong to, or `None` if `directory` is itself a root.
-    fn walk_directory(&mut self, directory: &Path, group: Option<&Path>, kind: Kind) -> io::Result<()> {
+    /// Adds the files under `directory`. `group` is the package that they belong to, or `None` if
+    /// `directory` is itself a root.
+    fn walk_directory(
+        &mut self,
+        directory: &Path,
+        group: Option<&Path>,
+        kind: Kind,
+    ) -> io::Result<()> {
         let listed = fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let mut entries = match listed {
             // Skip an unreadable subdirectory, since the program cannot use it either.
@@ -307,7 +332,8 @@ impl TreeWalker {
         }
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_root = self.roots.contains_key(path);
-        if self.is_python_environment && (is_root || name.ends_with(".so") || name.contains(".so.")) {
+        if self.is_python_environment && (is_root || name.ends_with(".so") || name.contains(".so."))
+        {
             self.pending_binaries.push_back((path.to_owned(), Vec::new()));
         }
         let entry = ScannedFile::new(path, stat, self.is_editable(kind));
@@ -315,7 +341,8 @@ impl TreeWalker {
         Ok(())
     }
 
-    /// Adds the shared libraries that the scanned files need, directly or indirectly. The first root must be the Python interpreter.
+    /// Adds the shared libraries that the scanned files need, directly or indirectly. The first
+    /// root must be the Python interpreter.
     fn add_libraries(&mut self, mut loader: LoaderSearchPath) -> io::Result<()> {
         let mut is_first = true;
         let mut requeued = BTreeSet::new();
@@ -372,7 +399,8 @@ impl TreeWalker {
             };
             for entries in group.chunk_by(go_together) {
                 let id = PackId(digest(&entries));
-                let disk_bytes = entries.iter().map(|entry| round_to_blocks(entry.file.size_bytes)).sum();
+                let disk_bytes =
+                    entries.iter().map(|entry| round_to_blocks(entry.file.size_bytes)).sum();
                 listing.packs.push(ListedPack { id, disk_bytes });
                 packs.insert(id, entries.to_vec());
             }

@@ -34,14 +34,16 @@ pub(super) fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.contains(&name) || name.starts_with(".env.") || name.starts_with(".env-")
 }
 
-/// Whether one of the user's own files seems to hold a secret. Files of installed packages are not checked, because packages ship keys as public test data.
+/// Whether one of the user's own files seems to hold a secret. Files of installed packages are not
+/// checked, because packages ship keys as public test data.
 pub(super) fn is_secret_file(path: &Path, bytes: u64) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = [".bak", ".old", "~"].iter().fold(&*name, |name, end| name.trim_end_matches(end));
     let (stem, suffix) = name.rsplit_once('.').unwrap_or((name, ""));
     let is_named_so = matches!(stem.trim_start_matches('.'), "credentials" | "secrets")
         || stem.starts_with("client_secret");
-    // Only read files whose names suggest a key, because a data directory may have thousands of small files.
+    // Only read files whose names suggest a key, because a data directory may have thousands of
+    // small files.
     let may_be_key = matches!(suffix, "" | "json" | "key" | "p8" | "pem") || stem.ends_with("key");
     match suffix {
         "env" | "p12" | "pfx" => true,

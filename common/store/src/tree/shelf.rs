@@ -1,4 +1,5 @@
-//! The *shelf* is a worker's disk cache of programs' files. It holds unpacked archives (packs), and the directory trees that are assembled from them with hard links.
+//! The *shelf* is a worker's disk cache of programs' files. It holds unpacked archives (packs), and
+//! the directory trees that are assembled from them with hard links.
 //!
 //! ```text
 //! DIR/NUMBER/root/      a pack's files by number, or a tree's files by their paths
@@ -29,7 +30,8 @@ use super::stamp::User;
 use super::{ListedPack, Listing, PathStyle, encoded, error_context, pack};
 use crate::blobs::{Claim, ReserveError, Store};
 
-/// The maximum number of unused trees to keep. Each edit of an editable Python package creates a new tree.
+/// The maximum number of unused trees to keep. Each edit of an editable Python package creates a
+/// new tree.
 const IDLE_TREES_MAX: usize = 16;
 
 /// The quota that a tree is charged for each directory.
@@ -179,7 +181,8 @@ impl Shelf {
             if listing.selection.library_path.is_some() {
                 assemble::share_bytecode(directory, &self.directory.join("bytecode"), user)?;
             }
-            // Grant access through the group. If the tasks' user owned the directory, that user could replace the seal and pass the tree off as another user's.
+            // Grant access through the group. If the tasks' user owned the directory, that user
+            // could replace the seal and pass the tree off as another user's.
             if let Some((_, group)) = user {
                 chown(directory, None, Some(group))
                     .map_err(error_context("give away", directory))?;
@@ -206,13 +209,15 @@ impl Shelf {
             make_directory(&directory, 0o700)?;
             make_directory(&directory.join("root"), 0o755)?;
             let room = fill(&directory)?;
-            let pack_keys = packs.as_ref().map(|all| all.iter().map(|pack| pack.seal.key).collect());
+            let pack_keys =
+                packs.as_ref().map(|all| all.iter().map(|pack| pack.seal.key).collect());
             let digest = metadata_digest(&directory.join("root"))?;
             let seal = Seal { key, disk_bytes: room.bytes(), pack_keys, metadata_digest: digest };
             fs::write(directory.join("seal"), encoded(&seal))?;
             Ok((seal, room))
         };
-        let (seal, _quota_claim) = make().inspect_err(|_: &io::Error| remove_directory(&directory))?;
+        let (seal, _quota_claim) =
+            make().inspect_err(|_: &io::Error| remove_directory(&directory))?;
         Ok(self.lock().add(ShelfItem {
             directory,
             seal,
@@ -275,7 +280,8 @@ fn storage_full_error(error: ReserveError) -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, error)
 }
 
-/// A digest of the names, sizes and mtimes of all files under a directory. It does not depend on the order in which they are listed.
+/// A digest of the names, sizes and mtimes of all files under a directory. It does not depend on
+/// the order in which they are listed.
 fn metadata_digest(directory: &Path) -> io::Result<u64> {
     let mut sum = 0u64;
     for entry in fs::read_dir(directory)? {

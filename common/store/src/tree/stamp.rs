@@ -1,4 +1,6 @@
-//! A *stamp* is a string, passed in an environment variable, that identifies a tree (a set of a program's files) and the inodes of its roots. With the stamp, a worker can tell at once whether it sees the same files as the program.
+//! A *stamp* is a string, passed in an environment variable, that identifies a tree (a set of a
+//! program's files) and the inodes of its roots. With the stamp, a worker can tell at once whether
+//! it sees the same files as the program.
 //!
 //! ```text
 //! TREE BOOT           the tree's id, and the boot id of the program's machine
@@ -40,7 +42,9 @@ pub fn tree_id(stamp: &str) -> Option<TreeId> {
     stamp.split_once(' ')?.0.parse().ok()
 }
 
-/// Whether this machine sees the very same roots as the program, and `user` may read them. That requires the same machine or a network file system: equal inode numbers alone prove nothing, since a disk may be a clone. Blocks on the disk.
+/// Whether this machine sees the very same roots as the program, and `user` may read them. That
+/// requires the same machine or a network file system: equal inode numbers alone prove nothing,
+/// since a disk may be a clone. Blocks on the disk.
 pub fn is_tree_shared(stamp: &str, user: Option<User>) -> bool {
     let Some((head, roots)) = stamp.split_once('\n') else { return false };
     let boot = head.split_once(' ').map_or("", |(_, boot)| boot);
@@ -72,7 +76,8 @@ fn is_same_file([boot, inode, device]: [&str; 3], path: &Path, user: Option<User
     })
 }
 
-/// Whether `user` may read `path`, judging by the permission bits of the path and its ancestors. `None` means this process's user.
+/// Whether `user` may read `path`, judging by the permission bits of the path and its ancestors.
+/// `None` means this process's user.
 pub fn may_read(user: Option<User>, path: &Path) -> bool {
     has_access(user, path, Access::READ_OK)
 }

@@ -11,7 +11,7 @@ use allhands_common::id::{ClusterId, TreeId};
 use tempfile::TempDir;
 
 use super::scan::{Scan, scan};
-use super::shelf::{ShelfItem, Shelf};
+use super::shelf::{Shelf, ShelfItem};
 use super::{Kind, PathStyle, Selection, digest, pack, stamp, under_root};
 use crate::blobs::Store;
 
@@ -204,7 +204,8 @@ fn malicious_file_listing_cannot_write_outside_the_target_directory() {
     scan.listing.directories.push("/../../escaped".into());
     assert!(rig.bring(&scan).is_err());
     scan.listing.directories.clear();
-    scan.listing.symlinks = vec![("/up".into(), "../..".into()), ("/up/escaped".into(), "x".into())];
+    scan.listing.symlinks =
+        vec![("/up".into(), "../..".into()), ("/up/escaped".into(), "x".into())];
     assert!(rig.bring(&scan).is_err());
     assert!(rig.directory.path().join("trees/escaped").symlink_metadata().is_err());
 }

@@ -1,4 +1,5 @@
-//! The actions that the exchange's state machine returns for its shell, the surrounding I/O loop, to carry out.
+//! The actions that the exchange's state machine returns for its shell, the surrounding I/O loop,
+//! to carry out.
 
 use allhands_common::blob::BlobId;
 use allhands_common::wire::data::ChunkRange;
@@ -10,7 +11,8 @@ use super::{FetchRequestId, Peer, RequestTicket, WantFailure, WantId};
 pub enum Action {
     /// Ask `peer` for a blob's manifest, page by page; verify it and keep it.
     RequestManifest { peer: Peer, request: FetchRequestId, blob: BlobId },
-    /// Reserve and pin store space for the wanted part of a blob whose manifest is known, and then report [`Event::Reserved`](super::Event::Reserved).
+    /// Reserve and pin store space for the wanted part of a blob whose manifest is known, and then
+    /// report [`Event::Reserved`](super::Event::Reserved).
     Reserve { want: WantId },
     /// Ask `peer` for a chunk.
     RequestChunk {
@@ -29,9 +31,11 @@ pub enum Action {
     Unfollow { peer: Peer, blob: BlobId },
     /// Close the link on which requests go to `peer`, because the peer has stopped responding.
     Disconnect { peer: Peer },
-    /// Log that `peer` sent wrong bytes, and tell the leader. The peer is not asked for this blob again.
+    /// Log that `peer` sent wrong bytes, and tell the leader. The peer is not asked for this blob
+    /// again.
     ReportCorruption { peer: Peer, blob: BlobId },
-    /// Tell a local caller that the chunks it wanted have arrived, or that fetching them has failed.
+    /// Tell a local caller that the chunks it wanted have arrived, or that fetching them has
+    /// failed.
     FinishWant { want: WantId, result: Result<(), WantFailure> },
 
     /// Read a chunk and send it; then [`Event::Served`](super::Event::Served).
@@ -45,7 +49,8 @@ pub enum Action {
     Redirect { ticket: RequestTicket, to: Peer },
     /// Respond that the chunk will not be sent.
     Refuse { ticket: RequestTicket, reason: super::RefusalReason },
-    /// Find out which chunks of a blob are in the store, and then report [`Event::Present`](super::Event::Present).
+    /// Find out which chunks of a blob are in the store, and then report
+    /// [`Event::Present`](super::Event::Present).
     LookUp {
         blob: BlobId,
         /// The subscribed peer that is to be told the result.

@@ -30,7 +30,8 @@ pub enum Event {
         /// Each holder, and whether it has the whole blob.
         holders: Vec<(Peer, bool)>,
     },
-    /// A response has arrived in full, and is being verified and stored. The time that this takes does not count towards the peer's timeouts.
+    /// A response has arrived in full, and is being verified and stored. The time that this takes
+    /// does not count towards the peer's timeouts.
     ResponseReceived { request: FetchRequestId },
     /// A manifest has been verified and stored.
     ManifestStored {

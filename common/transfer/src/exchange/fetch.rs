@@ -32,13 +32,16 @@ pub struct WantSpec {
     pub byte_range: Option<Range<u64>>,
     /// Known holders, and whether each has the whole blob.
     pub holders: Vec<(Peer, bool)>,
-    /// The chunks that the store already has, or `None` if it lacks the blob's manifest. If this is set, space for the other wanted chunks is already reserved.
+    /// The chunks that the store already has, or `None` if it lacks the blob's manifest. If this is
+    /// set, space for the other wanted chunks is already reserved.
     pub local: Option<LocalChunks>,
     /// When the want times out.
     pub deadline: Instant,
-    /// Whether the fetch replaces a damaged chunk. Peers' requests for that chunk are not held until it arrives, because the replacement may have to come from those very peers.
+    /// Whether the fetch replaces a damaged chunk. Peers' requests for that chunk are not held
+    /// until it arrives, because the replacement may have to come from those very peers.
     pub is_repair: bool,
-    /// Whether the given holders may still be fetching the blob themselves. If so, chunks are requested only from those holders, and from front to back, the order in which they get them.
+    /// Whether the given holders may still be fetching the blob themselves. If so, chunks are
+    /// requested only from those holders, and from front to back, the order in which they get them.
     pub is_pipelined: bool,
 }
 
@@ -102,7 +105,8 @@ struct PeerLoad {
 impl PeerLoad {
     /// When the peer will count as silent. `None` if no response from it is outstanding.
     fn silence_deadline(&self, config: &Config) -> Option<Instant> {
-        (self.requests > self.unstored_responses).then(|| self.last_bytes_at + config.silence_timeout)
+        (self.requests > self.unstored_responses)
+            .then(|| self.last_bytes_at + config.silence_timeout)
     }
 }
 
@@ -128,7 +132,8 @@ impl Fetcher {
         self.blobs.get(&blob).is_some_and(|blob| blob.is_missing(chunk))
     }
 
-    /// Whether a peer's request may be parked (held) until this chunk arrives here. False while a disk write hangs, since the request would wait for ever.
+    /// Whether a peer's request may be parked (held) until this chunk arrives here. False while a
+    /// disk write hangs, since the request would wait for ever.
     pub(super) fn may_park_for(
         &self,
         config: &Config,
@@ -190,7 +195,8 @@ impl Fetcher {
     /// Records that a response has arrived and is being stored.
     pub(super) fn on_response_received(&mut self, now: Instant, request: FetchRequestId) {
         let Some(asked) = self.requests.get_mut(&request) else { return };
-        if let Some(load) = self.peer_loads.get_mut(&asked.peer).filter(|_| asked.received_at.is_none())
+        if let Some(load) =
+            self.peer_loads.get_mut(&asked.peer).filter(|_| asked.received_at.is_none())
         {
             load.unstored_responses += 1;
         }
@@ -211,8 +217,10 @@ impl Fetcher {
         if request.received_at.is_some() {
             return None;
         }
-        let responded =
-            self.peer_loads.get(&request.peer).map_or(request.sent_at, |load| load.last_response_at);
+        let responded = self
+            .peer_loads
+            .get(&request.peer)
+            .map_or(request.sent_at, |load| load.last_response_at);
         let last = request.sent_at + config.response_timeout * config.peer_chunks_max;
         Some((request.sent_at.max(responded) + config.response_timeout).min(last))
     }
@@ -267,7 +275,10 @@ impl Fetcher {
         }
         if let Some((peer, load)) = loads.iter().find(|(peer, load)| {
             load.0 > config.peer_chunks_max
-                || self.peer_loads.get(peer).is_none_or(|held| (held.requests, held.unstored_responses) != **load)
+                || self
+                    .peer_loads
+                    .get(peer)
+                    .is_none_or(|held| (held.requests, held.unstored_responses) != **load)
         }) {
             return wrong(format!(
                 "too many requests to {peer:?} are in flight, or their counters are wrong: a \

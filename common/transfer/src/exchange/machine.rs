@@ -1,4 +1,5 @@
-//! The chunk exchange's state machine, which passes each event to its fetching half or its serving half.
+//! The chunk exchange's state machine, which passes each event to its fetching half or its serving
+//! half.
 
 use allhands_common::time::Instant;
 

@@ -1,6 +1,9 @@
 //! The serving half of the exchange.
 //!
-//! A chunk that was just sent is not sent again: later requesters are redirected to earlier ones, forming a binary tree (see `redirects`). So this node sends a chunk at most about once a second, however many nodes want it. A request for a chunk that this node is still fetching is *parked* until the chunk arrives.
+//! A chunk that was just sent is not sent again: later requesters are redirected to earlier ones,
+//! forming a binary tree (see `redirects`). So this node sends a chunk at most about once a second,
+//! however many nodes want it. A request for a chunk that this node is still fetching is *parked*
+//! until the chunk arrives.
 
 mod adverts;
 mod redirects;
@@ -36,7 +39,8 @@ struct Requester {
 #[derive(Debug, Clone, Copy)]
 struct ActiveSend {
     key: ChunkKey,
-    /// Whether this node has received the chunk since the disk read began. If so, a read that found nothing is repeated.
+    /// Whether this node has received the chunk since the disk read began. If so, a read that found
+    /// nothing is repeated.
     arrived_during_read: bool,
 }
 
@@ -114,7 +118,8 @@ impl Server {
         let requesters = &self.requesters;
         let Some(requester) = requesters.get(&ticket.peer) else { return };
         if requester.has_request(ticket.request) {
-            // The requester has reused the id of a pending request. Ignore the duplicate, so that the id gets only one response.
+            // The requester has reused the id of a pending request. Ignore the duplicate, so that
+            // the id gets only one response.
             return;
         }
         let usable = |peer: Peer| {
@@ -170,7 +175,8 @@ impl Server {
         out: &mut Vec<Action>,
     ) {
         let Some(requester) = self.requesters.get_mut(&ticket.peer) else { return };
-        let Some(ActiveSend { key, arrived_during_read }) = requester.sending.remove(&ticket.request)
+        let Some(ActiveSend { key, arrived_during_read }) =
+            requester.sending.remove(&ticket.request)
         else {
             return;
         };
@@ -189,7 +195,8 @@ impl Server {
         }
     }
 
-    /// Handles a newly stored chunk: queues the requests parked for it, and schedules its announcement to the peers that subscribe to the blob.
+    /// Handles a newly stored chunk: queues the requests parked for it, and schedules its
+    /// announcement to the peers that subscribe to the blob.
     pub(super) fn on_chunk_stored(
         &mut self,
         config: &Config,
@@ -312,7 +319,9 @@ impl Server {
         let wrong = |what: &str| Err(Violation(what.to_owned()));
         let sending: usize =
             self.requesters.values().map(|requester| requester.sending.len()).sum();
-        if sending != self.active_send_count as usize || self.active_send_count > config.total_sends_max {
+        if sending != self.active_send_count as usize
+            || self.active_send_count > config.total_sends_max
+        {
             return wrong(
                 "the counter of chunks being sent differs from their actual number, or exceeds \
                  the limit",
@@ -340,7 +349,11 @@ impl Server {
     }
 }
 
-fn unpark(parked: &mut BTreeMap<ChunkKey, BTreeSet<RequestTicket>>, key: ChunkKey, ticket: RequestTicket) {
+fn unpark(
+    parked: &mut BTreeMap<ChunkKey, BTreeSet<RequestTicket>>,
+    key: ChunkKey,
+    ticket: RequestTicket,
+) {
     if let Some(tickets) = parked.get_mut(&key) {
         tickets.remove(&ticket);
         if tickets.is_empty() {

@@ -20,7 +20,8 @@ pub enum FetchError {
         unreached: Vec<Node>,
         /// The addresses of holders that did not respond when dialled.
         closed: Vec<SocketAddr>,
-        /// Whether this node could not reach one of the listed holders. Other nodes may still reach that holder.
+        /// Whether this node could not reach one of the listed holders. Other nodes may still reach
+        /// that holder.
         has_unreachable_holder: bool,
     },
     #[error(

@@ -23,10 +23,12 @@ use crate::exchange::{Event, Peer};
 /// How long connecting to one address may take. A live node takes a few milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often the exchange is told that an incomplete response is still arriving, so that a slow peer does not time out.
+/// How often the exchange is told that an incomplete response is still arriving, so that a slow
+/// peer does not time out.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The capacity of a link's request queue. It must exceed the limit on chunk requests, because `Follow` and `Cancel` messages use the queue too. The link is closed if the queue fills up.
+/// The capacity of a link's request queue. It must exceed the limit on chunk requests, because
+/// `Follow` and `Cancel` messages use the queue too. The link is closed if the queue fills up.
 pub(super) const QUEUED_REQUESTS_MAX: usize = 1024;
 
 /// A holder, and how to reach it.
@@ -160,7 +162,8 @@ async fn read_responses(
         let Some((response, pieces)) = heard? else { break };
         counter.record_received(pieces.iter().map(Bytes::len).sum());
         let response = match response {
-            // Over an in-process link, the chunk arrives inside the message instead of in separate pieces.
+            // Over an in-process link, the chunk arrives inside the message instead of in separate
+            // pieces.
             DataResponse::Chunk { request, bytes } if pieces.is_empty() => {
                 HolderResponse::Chunk { request, pieces: vec![bytes.bytes] }
             }

@@ -1,6 +1,10 @@
 //! Maps the nodes that this node has heard of to the [`Peer`] numbers that the exchange uses.
 //!
-//! A worker or coordinator keeps its number for the life of this process, so the table grows with every machine that the cluster has ever had. Once [`KNOWN_PEERS_MAX`] nodes are known, introductions by peers are ignored, because a peer can invent names freely. Clients cannot be dialled and may share a name. So each client is tracked by its connection and forgotten when that closes, and a client's name stands for all clients of that name.
+//! A worker or coordinator keeps its number for the life of this process, so the table grows with
+//! every machine that the cluster has ever had. Once [`KNOWN_PEERS_MAX`] nodes are known,
+//! introductions by peers are ignored, because a peer can invent names freely. Clients cannot be
+//! dialled and may share a name. So each client is tracked by its connection and forgotten when
+//! that closes, and a client's name stands for all clients of that name.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,7 +26,8 @@ struct PeerEntry {
     connection: Option<Connection>,
 }
 
-/// Whether `node` is a client with this name. Admins count as clients, because a node that lists a holder may not know which of the two roles it has.
+/// Whether `node` is a client with this name. Admins count as clients, because a node that lists a
+/// holder may not know which of the two roles it has.
 pub(super) fn is_client_named(node: &Node, name: &str) -> bool {
     matches!(node.role, Role::Client | Role::Admin) && node.name == name
 }

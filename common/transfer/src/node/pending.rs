@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 use crate::exchange::{FetchRequestId, Peer};
 
-/// How many cancelled requests are remembered, so that their late responses can still be used. This is twice the limit of requests in flight.
+/// How many cancelled requests are remembered, so that their late responses can still be used. This
+/// is twice the limit of requests in flight.
 const CANCELLED_REQUESTS_MAX: usize = 128;
 
 /// A request that was sent to a peer and has no response yet.
@@ -58,7 +59,8 @@ impl PartialManifest {
         if self.chunk_ids.len() as u64 == wanted {
             return ManifestProgress::Complete(bytes, core::mem::take(&mut self.chunk_ids));
         }
-        u32::try_from(self.chunk_ids.len()).map_or(ManifestProgress::Invalid, ManifestProgress::NeedsPage)
+        u32::try_from(self.chunk_ids.len())
+            .map_or(ManifestProgress::Invalid, ManifestProgress::NeedsPage)
     }
 }
 

@@ -1,6 +1,8 @@
 //! Refetches a chunk that was found damaged while serving it.
 //!
-//! The peer that requested the damaged chunk will soon get it from another holder, so this node fetches it back from that peer. In case that fails, the damage is also reported to the node's owner, which may know other holders ([`Transfer::fetch`](super::Transfer)).
+//! The peer that requested the damaged chunk will soon get it from another holder, so this node
+//! fetches it back from that peer. In case that fails, the damage is also reported to the node's
+//! owner, which may know other holders ([`Transfer::fetch`](super::Transfer)).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +20,8 @@ use super::{Fetch, WantIdGenerator};
 /// The most concurrent repairs. Other damaged chunks are repaired when they are requested again.
 const REPAIRS_MAX: usize = 64;
 
-/// How many times the chunk is requested. Early tries may fail, because the peer has to fetch the chunk itself first.
+/// How many times the chunk is requested. Early tries may fail, because the peer has to fetch the
+/// chunk itself first.
 const TRIES_MAX: u32 = 10;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -80,9 +83,21 @@ async fn refetch_chunk(
     let local_blob = store_io::open_existing(store, blob, byte_range.clone()).await?;
     let (result_sender, outcome) = oneshot::channel();
     let blob_bytes = manifest.bytes();
-    let fetch = Fetch { blob, blob_bytes, byte_range, holders: vec![(holder, false)], timeout: TRY_TIMEOUT };
-    let new =
-        NewWant { want: want_ids.next(), fetch, local_blob, is_repair: true, is_pipelined: false, result_sender };
+    let fetch = Fetch {
+        blob,
+        blob_bytes,
+        byte_range,
+        holders: vec![(holder, false)],
+        timeout: TRY_TIMEOUT,
+    };
+    let new = NewWant {
+        want: want_ids.next(),
+        fetch,
+        local_blob,
+        is_repair: true,
+        is_pipelined: false,
+        result_sender,
+    };
     inputs.send(Input::Want(Box::new(new))).await?;
     outcome.await??;
     Ok(())

@@ -16,13 +16,17 @@ use super::shell::Input;
 use super::traffic::TrafficCounter;
 use crate::exchange::{Event, Peer, RequestTicket};
 
-/// The capacity of a link's response queue. It must exceed the limit on chunks being sent, because adverts, redirects and refusals use the queue too. A requester that lets the queue fill up is disconnected.
+/// The capacity of a link's response queue. It must exceed the limit on chunks being sent, because
+/// adverts, redirects and refusals use the queue too. A requester that lets the queue fill up is
+/// disconnected.
 pub(super) const QUEUED_RESPONSES_MAX: usize = 1024;
 
-/// The maximum number of links per connection: the current link, and a new link that is replacing it.
+/// The maximum number of links per connection: the current link, and a new link that is replacing
+/// it.
 const LINKS_MAX: usize = 2;
 
-/// A response to send. If it carries a chunk, `completed_request` identifies the request that is then reported as served.
+/// A response to send. If it carries a chunk, `completed_request` identifies the request that is
+/// then reported as served.
 #[derive(Debug)]
 pub(super) struct OutgoingResponse {
     pub(super) response: DataResponse,
@@ -94,7 +98,8 @@ pub(super) async fn serve_connection(
             ),
         }
     }
-    // This closes the links' response queues, which tells the event loop that their requesters are gone.
+    // This closes the links' response queues, which tells the event loop that their requesters are
+    // gone.
     links.shutdown().await;
     // Sending fails only if the node's event loop has ended.
     let _ = inputs.send(Input::Disconnected(peer)).await;
@@ -109,7 +114,8 @@ async fn serve_link(
     let link: Link<DataResponse, DataRequest> = applicant.accept(RELEASE_NAME).await?;
     let (sender, receiver) = link.split();
     let (responses, queue) = mpsc::channel(QUEUED_RESPONSES_MAX);
-    // The event loop identifies a link by its response queue. Keep only a weak sender here, so that the queue closes when the loop drops its sender.
+    // The event loop identifies a link by its response queue. Keep only a weak sender here, so that
+    // the queue closes when the loop drops its sender.
     let name = responses.downgrade();
     let ended = tokio::select! {
         ended = write_responses(sender, queue, counter, inputs) => ended,

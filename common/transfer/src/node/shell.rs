@@ -56,29 +56,82 @@ pub(super) struct NewWant {
 pub(super) enum Input {
     Want(Box<NewWant>),
     CancelWant(WantId),
-    AddHolders { blob: BlobId, holders: Vec<(Holder, bool)> },
+    AddHolders {
+        blob: BlobId,
+        holders: Vec<(Holder, bool)>,
+    },
     Connected(Connection),
     Disconnected(Peer),
-    GetConnection { node: Node, response: oneshot::Sender<Option<Connection>> },
+    GetConnection {
+        node: Node,
+        response: oneshot::Sender<Option<Connection>>,
+    },
     AcceptDirectLinks(mpsc::Sender<IncomingLink>),
     IncomingDirectLink(Box<IncomingLink>),
 
-    ResponseReceived { peer: Peer, link: u64, response: HolderResponse },
-    HolderLinkEnded { peer: Peer, link: u64, cause: HolderLinkError },
-    ChunkStored { request: FetchRequestId, blob: BlobId, chunk: u32, result: WriteResult<()> },
-    ManifestStored { request: FetchRequestId, blob: BlobId, result: WriteResult<CompletedFetch> },
-    SpaceReserved { want: WantId, blob: BlobId, reserved: Result<OpenedBlob, StoreError> },
+    ResponseReceived {
+        peer: Peer,
+        link: u64,
+        response: HolderResponse,
+    },
+    HolderLinkEnded {
+        peer: Peer,
+        link: u64,
+        cause: HolderLinkError,
+    },
+    ChunkStored {
+        request: FetchRequestId,
+        blob: BlobId,
+        chunk: u32,
+        result: WriteResult<()>,
+    },
+    ManifestStored {
+        request: FetchRequestId,
+        blob: BlobId,
+        result: WriteResult<CompletedFetch>,
+    },
+    SpaceReserved {
+        want: WantId,
+        blob: BlobId,
+        reserved: Result<OpenedBlob, StoreError>,
+    },
 
-    RequestReceived { peer: Peer, message: DataRequest, responses: mpsc::Sender<OutgoingResponse> },
-    RequesterLinkEnded { peer: Peer, responses: mpsc::Sender<OutgoingResponse> },
-    ChunkRead { ticket: RequestTicket, link: ReplyLink, blob: BlobId, chunk: u32, found: ChunkLookup },
-    ManifestRead { ticket: RequestTicket, link: ReplyLink, first_chunk: u32, page: Option<(u64, Bytes)> },
-    RepairEnded { blob: BlobId, chunk: u32 },
-    StoredChunksListed { blob: BlobId, peer: Peer, chunks: ChunkSet },
+    RequestReceived {
+        peer: Peer,
+        message: DataRequest,
+        responses: mpsc::Sender<OutgoingResponse>,
+    },
+    RequesterLinkEnded {
+        peer: Peer,
+        responses: mpsc::Sender<OutgoingResponse>,
+    },
+    ChunkRead {
+        ticket: RequestTicket,
+        link: ReplyLink,
+        blob: BlobId,
+        chunk: u32,
+        found: ChunkLookup,
+    },
+    ManifestRead {
+        ticket: RequestTicket,
+        link: ReplyLink,
+        first_chunk: u32,
+        page: Option<(u64, Bytes)>,
+    },
+    RepairEnded {
+        blob: BlobId,
+        chunk: u32,
+    },
+    StoredChunksListed {
+        blob: BlobId,
+        peer: Peer,
+        chunks: ChunkSet,
+    },
     ExchangeEvent(Event),
 }
 
-/// The link on which a request arrived. The response may only go to this link, because a requester that reconnects during the disk read may reuse the request's id.
+/// The link on which a request arrived. The response may only go to this link, because a requester
+/// that reconnects during the disk read may reuse the request's id.
 type ReplyLink = mpsc::WeakSender<OutgoingResponse>;
 
 /// An open link to a holder.
@@ -159,7 +212,8 @@ pub(super) struct Shell {
     failed_dials: BTreeSet<Peer>,
     requesters: BTreeMap<Peer, mpsc::Sender<OutgoingResponse>>,
     last_link_id: u64,
-    /// The channel to which incoming direct links are passed. While it is `None`, such links are refused.
+    /// The channel to which incoming direct links are passed. While it is `None`, such links are
+    /// refused.
     direct_link_sender: Option<mpsc::Sender<IncomingLink>>,
     repairs: Repairs,
     want_ids: WantIdGenerator,
@@ -215,7 +269,8 @@ impl Shell {
     pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Input>, stop: CancellationToken) {
         // A node without addresses accepts no connections.
         if !self.options.addresses.is_empty() {
-            self.tasks.spawn(serving::accept_connections(self.endpoint.clone(), self.inputs.clone()));
+            self.tasks
+                .spawn(serving::accept_connections(self.endpoint.clone(), self.inputs.clone()));
         }
         loop {
             let due = self.exchange.next_deadline();

@@ -48,7 +48,8 @@ async fn run_blocking<T: Send + 'static>(
     job: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
     tokio::task::spawn_blocking(job).await.unwrap_or_else(|error| {
-        // The panic hook has printed the details. Tokio's message is left out, because users would mistake its task number for one of their own tasks.
+        // The panic hook has printed the details. Tokio's message is left out, because users would
+        // mistake its task number for one of their own tasks.
         let what = match error.is_panic() {
             true => "the data store panicked (this is a bug in allhands)",
             false => "the data store is shutting down",
@@ -97,7 +98,8 @@ pub(super) async fn store_chunk(
     }
 }
 
-/// Reserves store space for the byte range `bytes` of the manifest's blob, or for all of it if `None`.
+/// Reserves store space for the byte range `bytes` of the manifest's blob, or for all of it if
+/// `None`.
 pub(super) async fn reserve(
     store: Store,
     manifest: Arc<Manifest>,

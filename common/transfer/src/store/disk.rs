@@ -1,4 +1,5 @@
-//! Implements [`ChunkStore`] for this machine's on-disk [`Store`]. Reading or writing one chunk does not protect the blob's other chunks from eviction.
+//! Implements [`ChunkStore`] for this machine's on-disk [`Store`]. Reading or writing one chunk
+//! does not protect the blob's other chunks from eviction.
 
 use std::error::Error;
 use std::ops::Range;

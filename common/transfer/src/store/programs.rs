@@ -1,6 +1,8 @@
-//! A [`ChunkStore`] that serves executables from a directory of programs, and passes all other blobs on to the data store.
+//! A [`ChunkStore`] that serves executables from a directory of programs, and passes all other
+//! blobs on to the data store.
 //!
-//! A program's chunks go straight into its file and are served from there. So a program is on the disk only once, and uses none of the data store's quota.
+//! A program's chunks go straight into its file and are served from there. So a program is on the
+//! disk only once, and uses none of the data store's quota.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -46,7 +48,8 @@ impl ProgramOverlay {
         AssemblyGuard { store: Arc::clone(self), blob }
     }
 
-    /// Waits until `blob` is no longer being assembled as a program, so that its fetched chunks go to the data store. This matters when a task uses a program's executable as data.
+    /// Waits until `blob` is no longer being assembled as a program, so that its fetched chunks go
+    /// to the data store. This matters when a task uses a program's executable as data.
     pub async fn wait_until_not_assembling(&self, blob: BlobId) {
         // This cannot fail: `self` holds the sender.
         _ = self.assemblies.subscribe().wait_for(|arriving| !arriving.contains_key(&blob)).await;
@@ -56,7 +59,8 @@ impl ProgramOverlay {
         self.assemblies.borrow().get(&blob).cloned()
     }
 
-    /// Opens a complete program's file, and returns it with its number of chunks. The file is not verified, because the node that receives a chunk hashes it.
+    /// Opens a complete program's file, and returns it with its number of chunks. The file is not
+    /// verified, because the node that receives a chunk hashes it.
     fn open_program(&self, blob: BlobId) -> Option<(File, u32)> {
         let file = File::open(program::path(self.directory.as_ref()?, ProgramId(blob.0))).ok()?;
         let chunks = chunks_covering(0..file.metadata().ok()?.len()).end;
@@ -121,7 +125,9 @@ impl ChunkStore for ProgramOverlay {
         let Some(assembly) = self.assembly(blob) else {
             return self.data_store.write(blob, chunk, bytes);
         };
-        assembly.add_verified_chunk(chunk, bytes).map_err(|source| store_error("write", blob, chunk, source))
+        assembly
+            .add_verified_chunk(chunk, bytes)
+            .map_err(|source| store_error("write", blob, chunk, source))
     }
 }
 

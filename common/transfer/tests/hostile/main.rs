@@ -97,7 +97,9 @@ fn encoded<T: serde::Serialize>(message: &T) -> Vec<u8> {
 }
 
 fn assert_told(attack: &Attack, cause: &Cause) {
-    let Cause::ClosedByPeer { code: PeerCloseCode::Known(CloseCode::ProtocolViolation), reason } = cause else {
+    let Cause::ClosedByPeer { code: PeerCloseCode::Known(CloseCode::ProtocolViolation), reason } =
+        cause
+    else {
         panic!("{}: {cause}", attack.name)
     };
     assert!(!reason.is_empty() && reason.contains(attack.told), "{}: {reason}", attack.name);

@@ -101,8 +101,13 @@ impl Cluster {
         let silence_timeout = DEADLINE;
         let no_holder_timeout = ms(50);
         let initial_backoff = ms(10);
-        let config =
-            Config { silence_timeout, no_holder_timeout, initial_backoff, redials_max: 0, ..Config::default() };
+        let config = Config {
+            silence_timeout,
+            no_holder_timeout,
+            initial_backoff,
+            redials_max: 0,
+            ..Config::default()
+        };
         let options = Options { addresses: addresses.clone(), config };
         let (transfer, _) = Transfer::start(endpoint, Arc::new(store.clone()), options);
         let node = Node { role: Role::Worker, name: name.to_owned() };
@@ -156,7 +161,9 @@ impl Honest {
     ) -> Result<CompletedFetch, FetchError> {
         let holders = from.iter().map(|holder| (holder.clone(), true)).collect();
         let Put { blob, length: blob_bytes } = put;
-        self.transfer.fetch(Fetch { blob, blob_bytes, byte_range, holders, timeout: DEADLINE }).await
+        self.transfer
+            .fetch(Fetch { blob, blob_bytes, byte_range, holders, timeout: DEADLINE })
+            .await
     }
 
     /// A connection that somebody else has made to it.

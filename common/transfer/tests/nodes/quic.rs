@@ -234,7 +234,8 @@ async fn reconnected_peer_gets_no_responses_to_its_earlier_requests() {
     let endpoint = cluster.endpoint(Role::Worker, "asker");
     let expected = ExpectedPeer { role: Role::Worker, name: Some("source") };
     let connection = endpoint.connect(from.holder.addresses[0], expected, DEADLINE).await.unwrap();
-    let ask = |request, chunk| DataRequest::Chunk { request, blob, chunk, failed_holders: Vec::new() };
+    let ask =
+        |request, chunk| DataRequest::Chunk { request, blob, chunk, failed_holders: Vec::new() };
     let (mut earlier, _unheard) = asking(&connection).await;
     say(&mut earlier, ask(1, 0)).await;
     eventually_async("the first read begins", async || slow.reads.load(Ordering::SeqCst) == 1)

@@ -2,7 +2,8 @@
 
 use allhands_history::Run;
 
-/// The colour classes in the style sheet. They are reused if a job has more functions than there are classes.
+/// The colour classes in the style sheet. They are reused if a job has more functions than there
+/// are classes.
 const CSS_CLASSES: [&str; 8] = ["f0", "f1", "f2", "f3", "f4", "f5", "f6", "f7"];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

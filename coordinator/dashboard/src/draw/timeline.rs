@@ -47,7 +47,8 @@ struct Shape<'r, 'a> {
     is_single_bar: bool,
 }
 
-/// Builds the timeline's rows: one for each reason why tasks waited, and then one for each worker slot.
+/// Builds the timeline's rows: one for each reason why tasks waited, and then one for each worker
+/// slot.
 pub(crate) fn track_rows<'r, 'a>(run: &Run, tracks: &'r Tracks<'a>) -> Vec<Row<'r, 'a>> {
     let waits = tracks.waits.iter().filter(|(phase, _)| **phase != Phase::Delayed);
     let waits = waits.map(|(phase, bars)| (html! { span.quiet { (phase.text()) } }, None, bars));
@@ -68,11 +69,13 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
     let width = window.end - window.start;
     let x = |at: u64| percent((at - window.start) as f64 / width as f64);
     let narrow = width / ROW_SHAPES_MAX.min(SHAPES_MAX / rows.len()).max(1) as u64;
-    let rows: Vec<_> = rows.iter().map(|row| (row, merge_into_shapes(&row.bars, window, narrow))).collect();
+    let rows: Vec<_> =
+        rows.iter().map(|row| (row, merge_into_shapes(&row.bars, window, narrow))).collect();
     let all = || rows.iter().flat_map(|(_, shapes)| shapes);
     let phases = all().map(|shape| shape.first_bar.phase).filter(|phase| *phase != Phase::Running);
-    let functions =
-        all().filter_map(|shape| shape.dominant_function(run)).map(|name| (Colour::for_function(run, name), name));
+    let functions = all()
+        .filter_map(|shape| shape.dominant_function(run))
+        .map(|name| (Colour::for_function(run, name), name));
     let ticks = ticks(window);
     let losses = run.worker_losses().collect::<Vec<_>>();
     html! {
@@ -132,8 +135,9 @@ impl Shape<'_, '_> {
         let share = (us as f64 / width as f64).max(0.001);
         let is_sparse = is_track && self.busy_us < us / 2;
         let partly_failed = *phase == Phase::Running && self.failed_tasks > 0;
-        let colour =
-            self.dominant_function(run).map_or_else(|| css_class(*phase), |name| Colour::for_function(run, name).class());
+        let colour = self
+            .dominant_function(run)
+            .map_or_else(|| css_class(*phase), |name| Colour::for_function(run, name).class());
         html! {
             a.(colour).sparse[is_sparse] href=(link) tabindex="-1" {
                 title { (who) ": " (what) ", " (duration(us.min(self.busy_us))) @if partly_failed { "; " (count(self.failed_tasks)) " failed" } }
@@ -157,7 +161,11 @@ impl Shape<'_, '_> {
 
 /// Merges bars into shapes. A bar joins the last shape of its phase if it overlaps that shape, or
 /// is narrow and near it.
-fn merge_into_shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<Shape<'r, 'a>> {
+fn merge_into_shapes<'r, 'a>(
+    bars: &'r [Bar<'a>],
+    window: &Range<u64>,
+    narrow: u64,
+) -> Vec<Shape<'r, 'a>> {
     let mut shapes: Vec<Shape<'r, 'a>> = Vec::new();
     for bar in
         bars.iter().filter(|bar| bar.interval.end > window.start && bar.interval.start < window.end)
@@ -167,12 +175,14 @@ fn merge_into_shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u
         let failed_tasks = bar.span.stretch.failed_tasks.into();
         let busy_us = interval.end - interval.start;
         let is_narrow = |during: &Range<u64>| during.end - during.start < narrow;
-        let last = shapes.iter_mut().rfind(|shape| shape.first_bar.phase == bar.phase).filter(|last| {
-            let is_small = is_narrow(&interval) && (is_narrow(&last.interval) || !last.is_single_bar);
-            interval.start
-                < last.interval.end
-                    + if is_small && bars.len() > UNMERGED_BARS_MAX { narrow } else { 0 }
-        });
+        let last =
+            shapes.iter_mut().rfind(|shape| shape.first_bar.phase == bar.phase).filter(|last| {
+                let is_small =
+                    is_narrow(&interval) && (is_narrow(&last.interval) || !last.is_single_bar);
+                interval.start
+                    < last.interval.end
+                        + if is_small && bars.len() > UNMERGED_BARS_MAX { narrow } else { 0 }
+            });
         match last {
             Some(last) => {
                 last.interval.end = last.interval.end.max(interval.end);
@@ -207,7 +217,8 @@ fn ticks(window: &Range<u64>) -> Vec<(u64, String)> {
     let (unit, name) = UNITS.into_iter().find(|(unit, _)| *unit < 2 * least).unwrap_or(UNITS[4]);
     let mut steps = (0..).flat_map(|power| [1, 2, 5].map(|step| step * 10_u64.pow(power) * unit));
     let step = steps.find(|step| *step >= least).unwrap_or(least);
-    // Past the first second of a run, label steps below a second in seconds too, to avoid labels with huge numbers.
+    // Past the first second of a run, label steps below a second in seconds too, to avoid labels
+    // with huge numbers.
     let (unit, name) =
         if unit < UNITS[2].0 && window.end > UNITS[2].0 { UNITS[2] } else { (unit, name) };
     let moments =

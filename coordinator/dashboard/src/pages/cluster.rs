@@ -14,7 +14,7 @@ use bytesize::ByteSize;
 use futures_util::future::join_all;
 use maud::{Markup, html};
 
-use crate::layout::{Page, ErrorPage, Refresh, badge, table};
+use crate::layout::{ErrorPage, Page, Refresh, badge, table};
 use crate::site::{Site, Viewer};
 
 /// The maximum number of rows in each table of the data page.

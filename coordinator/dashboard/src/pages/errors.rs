@@ -1,4 +1,5 @@
-//! The errors tab of a job. It shows a paginated list of either the errors grouped by cause, or all errors of one group.
+//! The errors tab of a job. It shows a paginated list of either the errors grouped by cause, or all
+//! errors of one group.
 
 use allhands_history::formatting::count;
 use allhands_history::{ErrorGroup, Run};
@@ -16,7 +17,8 @@ const EXAMPLE_TASKS_MAX: usize = 12;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Params {
-    /// The grouping key of the expanded group. An index would not work, because the order of groups changes while a job runs.
+    /// The grouping key of the expanded group. An index would not work, because the order of groups
+    /// changes while a job runs.
     kind: Option<String>,
     page: usize,
 }
@@ -51,7 +53,9 @@ pub(super) fn body(run: &Run, Params { kind, page }: Params) -> Markup {
 }
 
 fn expanded_group(run: &Run, group: &ErrorGroup<'_>, page: usize) -> Markup {
-    let pages = pager(page, group.errors.len().div_ceil(ROWS_PER_PAGE), |page| page_link(Some(group), page));
+    let pages = pager(page, group.errors.len().div_ceil(ROWS_PER_PAGE), |page| {
+        page_link(Some(group), page)
+    });
     html! {
         p.facts {
             a href=(page_link(None, 0)) { "Back to all errors" }

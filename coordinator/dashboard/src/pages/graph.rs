@@ -18,7 +18,8 @@ use crate::layout::{query_link, task_link};
 /// Limit on the boxes of an expanded function.
 const EXPANDED_BOXES_MAX: usize = 12;
 
-/// The maximum number of functions that get a box. If there are more, the last box stands for all the rest.
+/// The maximum number of functions that get a box. If there are more, the last box stands for all
+/// the rest.
 const FUNCTIONS_MAX: usize = 48;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -73,7 +74,8 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
     let mut opened: Vec<&Span> = Vec::new();
     if let Some(open) = open {
         opened.extend(
-            run.spans_by_task().filter(|span| span.stretch.counts_as_try() && node_of(span) == Some(open)),
+            run.spans_by_task()
+                .filter(|span| span.stretch.counts_as_try() && node_of(span) == Some(open)),
         );
         opened.sort_by_key(|span| span.stretch.submitted_at);
         let all = opened.len();

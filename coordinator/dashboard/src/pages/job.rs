@@ -1,4 +1,5 @@
-//! The parts that all pages of a job share: the header with its task counts, the tabs, the trace download and the cancel button.
+//! The parts that all pages of a job share: the header with its task counts, the tabs, the trace
+//! download and the cancel button.
 
 use std::sync::Arc;
 
@@ -15,7 +16,9 @@ use axum::routing::{MethodRouter, get};
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 
-use crate::layout::{Page, ErrorPage, Refresh, badge, is_settled, job_duration, progress_bar, time_element};
+use crate::layout::{
+    ErrorPage, Page, Refresh, badge, is_settled, job_duration, progress_bar, time_element,
+};
 use crate::site::{Site, Viewer};
 
 /// Name, path and shortcut key of each tab.
@@ -27,14 +30,17 @@ const TABS: [(&str, &str, &str); 5] = [
     ("Logs", "/logs", "l"),
 ];
 
-/// Builds the route of a tab. `body` renders the tab from the job's record and the URL's query parameters.
+/// Builds the route of a tab. `body` renders the tab from the job's record and the URL's query
+/// parameters.
 pub(super) fn tab_route<Q: DeserializeOwned + Send + 'static>(
     name: &'static str,
     body: fn(&Run, Q) -> Markup,
 ) -> MethodRouter<Arc<Site>> {
     get(move |site: State<Arc<Site>>, Extension(viewer), Path(job), Query(params)| async move {
-        site.with_run(viewer, job, move |run, viewer| wrap_in_job_page(run, viewer, name, &body(run, params)))
-            .await
+        site.with_run(viewer, job, move |run, viewer| {
+            wrap_in_job_page(run, viewer, name, &body(run, params))
+        })
+        .await
     })
 }
 

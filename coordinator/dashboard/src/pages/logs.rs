@@ -27,7 +27,8 @@ pub(super) fn body(run: &Run, Params { q }: Params) -> Markup {
 
 /// A table of the last log lines that `is_wanted` selects.
 pub(super) fn log_table(run: &Run, is_wanted: impl Fn(TaskId, &Line) -> bool) -> Markup {
-    let lines: Vec<_> = run.log_lines().filter(|(_, task, _, line)| is_wanted(*task, line)).collect();
+    let lines: Vec<_> =
+        run.log_lines().filter(|(_, task, _, line)| is_wanted(*task, line)).collect();
     let earlier = lines.len().saturating_sub(LINES_MAX);
     html! {
         @if earlier > 0 { p.quiet { (count(earlier as u64)) " earlier lines are hidden. Search to find them." } }

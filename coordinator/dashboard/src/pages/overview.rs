@@ -20,7 +20,7 @@ use crate::concurrent_jobs::ConcurrentJobs;
 use crate::draw::colour::Colour;
 use crate::draw::timeline::{draw, track_rows};
 use crate::layout::{
-    Page, ErrorPage, count_cell, percent, progress_bar, task_link, tasks_unit, wrapping_table,
+    ErrorPage, Page, count_cell, percent, progress_bar, task_link, tasks_unit, wrapping_table,
 };
 use crate::site::{Site, Viewer};
 
@@ -38,7 +38,12 @@ pub(super) async fn page(
     let neighbours = ConcurrentJobs::find(&site, &viewer, job).await;
     let running = running::fetch(&site, &viewer, job).await;
     site.with_run(viewer, job, move |run, viewer| {
-        wrap_in_job_page(run, viewer, "Overview", &body(run, &neighbours.read_slot_usage(run, viewer), &running))
+        wrap_in_job_page(
+            run,
+            viewer,
+            "Overview",
+            &body(run, &neighbours.read_slot_usage(run, viewer), &running),
+        )
     })
     .await
 }
@@ -47,7 +52,9 @@ fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Mark
     let job = &run.summary;
     let tracks = Tracks::from_run(run);
     let rows = track_rows(run, &tracks);
-    // Calls that the program has not sent yet count in the job's total, but their function is unknown. So a function has a total only if all calls were sent, or it is the job's only function.
+    // Calls that the program has not sent yet count in the job's total, but their function is
+    // unknown. So a function has a total only if all calls were sent, or it is the job's only
+    // function.
     let total_of = |tasks| {
         job.total_tasks()
             .filter(|total| job.functions.len() == 1 || *total == job.counts.tasks)
@@ -114,7 +121,10 @@ const fn css_class(cause: Cause) -> &'static str {
         Cause::Failures | Cause::Killed => "fails",
         Cause::Cancelled | Cause::LostWorker => "lost",
         Cause::FetchingData => "fetches",
-        Cause::MemoryShortage | Cause::ResourceShortage | Cause::ConcurrencyLimit | Cause::OtherJobs => "limited",
+        Cause::MemoryShortage
+        | Cause::ResourceShortage
+        | Cause::ConcurrencyLimit
+        | Cause::OtherJobs => "limited",
         Cause::Dependencies => "blocked",
         _ => "idle",
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use allhands_common::id::JobId;
 use allhands_common::resources::MemorySize;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use allhands_common::wire::usage::{RunningTasks, RunningTaskView};
+use allhands_common::wire::usage::{RunningTaskView, RunningTasks};
 use allhands_history::formatting::{duration, short_name};
 use allhands_history::running::{NO_STACK_TEXT, fetch_stacks, straggler_note};
 use axum::Extension;
@@ -13,7 +13,7 @@ use axum::extract::{Path, State};
 use maud::{Markup, html};
 
 use super::job::wrap_in_job_page;
-use crate::layout::{Page, ErrorPage, Refresh, badge, task_link, wrapping_table};
+use crate::layout::{ErrorPage, Page, Refresh, badge, task_link, wrapping_table};
 use crate::site::{Site, Viewer};
 
 /// The maximum number of running tasks that the job's overview lists.
@@ -52,11 +52,16 @@ pub(super) async fn stacks_page(
         @if running.tasks.is_empty() { p { "No task is running." } } @else { (table(job, running.tasks.iter(), true)) }
         p.buttons { a.button href={ "/jobs/" (job) "/stacks" } { "Look again" } }
     };
-    let page = site.with_run(viewer, job, move |run, viewer| wrap_in_job_page(run, viewer, "Stacks", &body));
+    let page = site
+        .with_run(viewer, job, move |run, viewer| wrap_in_job_page(run, viewer, "Stacks", &body));
     Ok(Page { refresh: Refresh::Never, ..page.await? })
 }
 
-fn table<'a>(job: JobId, tasks: impl Iterator<Item = &'a RunningTaskView>, has_stacks: bool) -> Markup {
+fn table<'a>(
+    job: JobId,
+    tasks: impl Iterator<Item = &'a RunningTaskView>,
+    has_stacks: bool,
+) -> Markup {
     wrapping_table(
         &["Call", "Worker", "#Age", "#Processor", "#Memory"],
         html! {

@@ -14,10 +14,10 @@ use axum::extract::{self, Path};
 use axum::response::Redirect;
 use maud::{Markup, html};
 
-use super::job::{cancel_button, wrap_in_job_page, check_may_cancel};
+use super::job::{cancel_button, check_may_cancel, wrap_in_job_page};
 use super::logs::log_table;
 use crate::draw::timeline::{Row, draw};
-use crate::layout::{Page, ErrorPage, task_link};
+use crate::layout::{ErrorPage, Page, task_link};
 use crate::site::{Site, Viewer};
 
 /// The maximum length of each of the page's lists: attempts, errors and arguments.
@@ -34,7 +34,8 @@ pub(super) async fn page(
         // Use the leader's response only for a task of this job: the viewer may not be allowed to
         // see others.
         let recorded = run.explain(task).ok_or_else(unknown_task)?;
-        let is_open = run.tries_of(task).last().is_some_and(|last| last.stretch.end_reason.is_none());
+        let is_open =
+            run.tries_of(task).last().is_some_and(|last| last.stretch.end_reason.is_none());
         let explanation = match response {
             Ok(AdminResponse::Explanation(lines)) if is_open => lines,
             _ => recorded,

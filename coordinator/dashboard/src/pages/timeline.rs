@@ -1,4 +1,5 @@
-//! The timeline tab of a job. Its paginated rows are either the workers' slots or the job's call tree.
+//! The timeline tab of a job. Its paginated rows are either the workers' slots or the job's call
+//! tree.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -50,12 +51,16 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
         GroupBy::Workers => {
             let tracks = Tracks::from_run(run);
             let rows = track_rows(run, &tracks);
-            (rows.len(), draw(run, rows.chunks(ROWS_PER_PAGE).nth(params.page).unwrap_or_default(), &window))
+            (
+                rows.len(),
+                draw(run, rows.chunks(ROWS_PER_PAGE).nth(params.page).unwrap_or_default(), &window),
+            )
         }
         GroupBy::Calls => {
             let tree = CallTree::new(run, &window);
             let nodes = tree.visible_nodes(under);
-            let rows = nodes.iter().skip(first).take(ROWS_PER_PAGE).map(|node| tree.row(*node, &params));
+            let rows =
+                nodes.iter().skip(first).take(ROWS_PER_PAGE).map(|node| tree.row(*node, &params));
             (nodes.len(), draw(run, &rows.collect::<Vec<_>>(), &window))
         }
     };
@@ -104,7 +109,8 @@ fn zoom_buttons(run: &Run, window: &Range<u64>, params: &Params) -> Markup {
 struct CallTree<'a> {
     run: &'a Run,
     window: &'a Range<u64>,
-    /// For each calling task, the spans of the tasks that it submitted, sorted by start time. The key `None` stands for the program.
+    /// For each calling task, the spans of the tasks that it submitted, sorted by start time. The
+    /// key `None` stands for the program.
     spans_by_caller: BTreeMap<Option<TaskId>, Vec<&'a Span>>,
 }
 
@@ -125,14 +131,18 @@ impl<'a> CallTree<'a> {
         let is_unknown =
             |task: &Option<TaskId>| task.is_some_and(|task| run.tries_of(task).is_empty());
         let orphans: Vec<_> = spans_by_caller.extract_if(.., |task, _| is_unknown(task)).collect();
-        spans_by_caller.entry(None).or_default().extend(orphans.into_iter().flat_map(|(_, spans)| spans));
+        spans_by_caller
+            .entry(None)
+            .or_default()
+            .extend(orphans.into_iter().flat_map(|(_, spans)| spans));
         for spans in spans_by_caller.values_mut() {
             spans.sort_by_cached_key(|span| span.stretch.started_at.map_or(u64::MAX, |at| at.0));
         }
         Self { run, window, spans_by_caller }
     }
 
-    /// Returns the calls made by the span that contains the task `under`, or by the program if that is `None`. Expands as many levels below these calls as fit on a page.
+    /// Returns the calls made by the span that contains the task `under`, or by the program if that
+    /// is `None`. Expands as many levels below these calls as fit on a page.
     fn visible_nodes(&self, under: Option<TaskId>) -> Vec<Node<'a>> {
         let closed = |span, depth| Node { span, depth, is_expanded: false };
         let top = match under.and_then(|task| self.run.tries_of(task).pop()) {
@@ -165,16 +175,19 @@ impl<'a> CallTree<'a> {
         theirs.flat_map(|(_, spans)| spans).copied()
     }
 
-    /// Whether a span gets a row in the visible time range. A span that has made calls stays visible after its end, because those calls may end much later.
+    /// Whether a span gets a row in the visible time range. A span that has made calls stays
+    /// visible after its end, because those calls may end much later.
     fn is_shown(&self, span: &Span) -> bool {
         let stretch = &span.stretch;
         let is_over = stretch.finished_at.is_some_and(|at| at.0 < self.window.start);
-        stretch.submitted_at.0 <= self.window.end && (!is_over || self.children(span).next().is_some())
+        stretch.submitted_at.0 <= self.window.end
+            && (!is_over || self.children(span).next().is_some())
     }
 
     fn row(&self, Node { span, depth, is_expanded }: Node<'a>, params: &Params) -> Row<'a, 'a> {
         let title = self.run.span_title(span);
-        let caller = self.children(span).next().and_then(|child| child.parent).filter(|_| !is_expanded);
+        let caller =
+            self.children(span).next().and_then(|child| child.parent).filter(|_| !is_expanded);
         let label = html! {
             span.indent { ("\u{2003}".repeat(depth)) }
             a href=(task_link(self.run.summary.job, span.stretch.first_task())) title=(title) { (title) }

@@ -90,7 +90,8 @@ impl Attempts {
         self.by_id.get_mut(&id).map(|attempt| (attempt.batch, &mut attempt.move_deferred_since))
     }
 
-    /// Message numbers restart when a worker registers again, so this marks the attempts that it was already sent as part of message 0.
+    /// Message numbers restart when a worker registers again, so this marks the attempts that it
+    /// was already sent as part of message 0.
     pub(super) fn on_worker_registered(&mut self, worker: &Worker) {
         for id in &worker.attempts {
             if let Some(attempt) =
@@ -168,7 +169,8 @@ impl Attempts {
     }
 }
 
-/// Tasks assigned to a worker. Each task is in at most one of `open`, `superseded`, `unreported` and `committing`. The attempt is removed when all four sets are empty.
+/// Tasks assigned to a worker. Each task is in at most one of `open`, `superseded`, `unreported`
+/// and `committing`. The attempt is removed when all four sets are empty.
 #[derive(Debug)]
 pub(super) struct Attempt {
     pub(super) batch: BatchId,
@@ -188,13 +190,15 @@ pub(super) struct Attempt {
     pub(super) unreported: RangeSet,
     /// Tasks whose outcomes have arrived and are being committed.
     pub(super) committing: RangeSet,
-    /// Number of the message that carried the range. [`NOT_YET_SENT`] until the attempt's `Command::Start` is committed.
+    /// Number of the message that carried the range. [`NOT_YET_SENT`] until the attempt's
+    /// `Command::Start` is committed.
     pub(super) sent_in_message: u64,
     /// Whether the worker has reported the attempt as running.
     pub(super) is_running: bool,
     /// When the unanswered `Order::Retract` was sent, if there is one.
     pub(super) retract_sent_at: Option<Instant>,
-    /// When load balancing first chose not to move these tasks, because moving their data would take longer than waiting.
+    /// When load balancing first chose not to move these tasks, because moving their data would
+    /// take longer than waiting.
     pub(super) move_deferred_since: Option<Instant>,
     /// Whether some of its tasks were cancelled and may still be on the worker.
     pub(super) has_cancelled_tasks: bool,
@@ -202,11 +206,13 @@ pub(super) struct Attempt {
     pub(super) assigned_at: Instant,
     /// Whether the attempt was expected to finish within one network round trip.
     pub(super) is_short: bool,
-    /// Whether the tasks form a chain: they depend on each other and run in order on one worker (see `chains`).
+    /// Whether the tasks form a chain: they depend on each other and run in order on one worker
+    /// (see `chains`).
     pub(super) is_chain: bool,
     /// Number of threads that share its tasks.
     pub(super) threads: u16,
-    /// Number of slots that the range was spread over. If that is more than 1, `required_resources` shrinks to one slot per remaining task.
+    /// Number of slots that the range was spread over. If that is more than 1, `required_resources`
+    /// shrinks to one slot per remaining task.
     pub(super) spread_slots: u32,
     /// The resources that the attempt occupies on its worker while it runs.
     pub(super) required_resources: Resources,
@@ -228,7 +234,8 @@ pub(super) enum ResourceHold {
 const RETRACT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Attempt {
-    /// The earliest time for the next `Order::Retract`: one timeout after the outstanding order, or after `now` if there is none.
+    /// The earliest time for the next `Order::Retract`: one timeout after the outstanding order, or
+    /// after `now` if there is none.
     fn next_retract_at(&self, now: Instant) -> Instant {
         self.retract_sent_at.unwrap_or(now) + RETRACT_TIMEOUT
     }

@@ -35,7 +35,8 @@ use crate::state::{Batch, Job};
 use cap::{CallId, CappedCall};
 use queue::{QueuePosition, Queues};
 
-/// The batches that have tasks to run. [`TaskHandler::requeue`] updates a batch's queue entry after its state has changed.
+/// The batches that have tasks to run. [`TaskHandler::requeue`] updates a batch's queue entry after
+/// its state has changed.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     /// Batches that need more than a queue entry, such as those with attempts.
@@ -43,7 +44,8 @@ pub(super) struct Backlog {
     queues: Queues,
     /// The fair-share accounting between the owners of jobs.
     pub(super) fair_share: FairShare,
-    /// Batches with a concurrency limit (`n_jobs` other than -1), grouped by the `Parallel` call that shares the limit.
+    /// Batches with a concurrency limit (`n_jobs` other than -1), grouped by the `Parallel` call
+    /// that shares the limit.
     capped_calls: SortedMap<CallId, CappedCall>,
     /// Measured run time of one task, per function. Kept while a job runs the program.
     function_costs: SortedMap<(ProgramId, FunctionName), Cost>,
@@ -59,13 +61,15 @@ pub(super) struct ActiveBatch {
     /// Unassigned tasks that use large values. They run first, so that those values can be freed
     /// before new ones are made.
     pub(super) large_value_consumers: RangeSet,
-    /// When tasks began to wait for the worker that has their data, although another worker could run them.
+    /// When tasks began to wait for the worker that has their data, although another worker could
+    /// run them.
     pub(super) locality_wait_since: Option<Instant>,
     /// Tasks that belong to an attempt.
     pub(super) assigned: RangeSet,
     /// Tasks that wait for a delay or a retry, with the time at which they are due.
     pub(super) delayed: BTreeMap<u32, ClusterTime>,
-    /// For each task that waits for dependencies: the number of unmet dependencies, and the last applied log index when they were counted.
+    /// For each task that waits for dependencies: the number of unmet dependencies, and the last
+    /// applied log index when they were counted.
     awaiting_dependencies: BTreeMap<u32, (u32, LogIndex)>,
     /// When tasks that waited for dependencies or the cache became ready. Only recorded for a queue
     /// timeout, which counts from then.
@@ -173,7 +177,8 @@ impl ActiveBatch {
 
     /// The tasks of `range` that neither belong to an attempt nor wait for a log entry.
     pub(super) fn unassigned(&self, range: TaskRange) -> impl Iterator<Item = TaskRange> + '_ {
-        let waiting = self.awaiting_dependencies.range(range.start..range.end).map(|(index, _)| *index);
+        let waiting =
+            self.awaiting_dependencies.range(range.start..range.end).map(|(index, _)| *index);
         let delayed = self.delayed.range(range.start..range.end).map(|(index, _)| *index);
         let single = waiting.chain(delayed).map(|index| TaskRange::new(index, index + 1));
         let here = self.pending.intersection(range).chain(self.awaiting_cache.intersection(range));
@@ -182,8 +187,11 @@ impl ActiveBatch {
 
     /// Counts one dependency of a task as met. Returns whether it was the last.
     pub(super) fn mark_dependency_met(&mut self, index: u32, applied: LogIndex) -> bool {
-        let Some((unmet, counted)) = self.awaiting_dependencies.get_mut(&index) else { return false };
-        // This notification is left over from an earlier wait of the task. The count was taken after the dependency was met, so it must not be decremented.
+        let Some((unmet, counted)) = self.awaiting_dependencies.get_mut(&index) else {
+            return false;
+        };
+        // This notification is left over from an earlier wait of the task. The count was taken
+        // after the dependency was met, so it must not be decremented.
         if *counted == applied {
             return false;
         }
@@ -232,7 +240,8 @@ impl ActiveBatch {
         }
     }
 
-    /// Stops tracking tasks that have an outcome or will never run. Assigned tasks stay in their attempts.
+    /// Stops tracking tasks that have an outcome or will never run. Assigned tasks stay in their
+    /// attempts.
     pub(super) fn remove_ended(&mut self, range: TaskRange) {
         self.large_value_consumers.remove(range);
         self.pending.remove(range);
@@ -325,7 +334,8 @@ impl Backlog {
         if !self.active.contains_key(&id) {
             let mut active = ActiveBatch::from_batch(batch);
             if let Some(job) = state.job_of(batch) {
-                let position = initial_position(batch, workers.intern_class(job, &batch.spec.policy));
+                let position =
+                    initial_position(batch, workers.intern_class(job, &batch.spec.policy));
                 active.position = self.queues.contains(position, id).then_some(position);
             }
             self.active.insert(id, Box::new(active));
@@ -333,20 +343,23 @@ impl Backlog {
         self.get_mut(&id)
     }
 
-    /// Drops the [`ActiveBatch`] of a finished batch without attempts. This saves memory, as one running task may have created a million child batches.
+    /// Drops the [`ActiveBatch`] of a finished batch without attempts. This saves memory, as one
+    /// running task may have created a million child batches.
     pub(super) fn deactivate_if_finished(&mut self, state: &State, id: BatchId) {
         let Some(active) = self.get(&id) else { return };
         if active.attempts.is_empty()
             && active.unfetched_results.is_empty()
             && state.batches.get(&id).is_some_and(Batch::is_over)
-            // The state is ahead of the dispatcher here: effects of the last log entry that are not yet handled may still need these tasks.
+            // The state is ahead of the dispatcher here: effects of the last log entry that are not
+            // yet handled may still need these tasks.
             && active.unassigned(FULL_RANGE).next().is_none()
         {
             self.active.remove(&id);
         }
     }
 
-    /// The run time of this batch's function, as measured over all batches. Unknown if the batch has several functions.
+    /// The run time of this batch's function, as measured over all batches. Unknown if the batch
+    /// has several functions.
     pub(super) fn learned_cost(&self, state: &State, batch: &Batch) -> Cost {
         let key = state.job_of(batch).and_then(|job| cost_key(job, batch));
         key.and_then(|key| self.function_costs.get(&key)).copied().unwrap_or_default()
@@ -389,7 +402,8 @@ impl Backlog {
         cost.or(self.learned_cost(state, batch)).is_short(pending)
     }
 
-    /// Whether a task is ready and waits only for a worker. If `task` names a segment instead of one task, checks for any such task in the batch.
+    /// Whether a task is ready and waits only for a worker. If `task` names a segment instead of
+    /// one task, checks for any such task in the batch.
     pub(super) fn is_pending(&self, state: &State, task: TaskId) -> bool {
         let Some(batch) = state.batches.get(&task.batch) else { return false };
         match (self.get(&task.batch), task.segment_number()) {
@@ -401,7 +415,9 @@ impl Backlog {
         }
     }
 
-    /// Whether `task` is unstarted and will not start before `other`. That is so if `task` waits for dependencies, if its batch is paused, or if it ranks later by priority and position in its batch.
+    /// Whether `task` is unstarted and will not start before `other`. That is so if `task` waits
+    /// for dependencies, if its batch is paused, or if it ranks later by priority and position in
+    /// its batch.
     pub(super) fn starts_after(&self, state: &State, task: TaskId, other: TaskId) -> bool {
         let Some(active) = self.get(&task.batch) else { return false };
         let priority = |task: TaskId| Some(state.batches.get(&task.batch)?.spec.policy.priority);
@@ -437,7 +453,8 @@ impl Backlog {
         }
         let fixed = policy.batch_size;
         let position = initial_position(batch, class);
-        // With threads, the `n_jobs` limit depends on the worker, so the function `assignment` checks it later.
+        // With threads, the `n_jobs` limit depends on the worker, so the function `assignment`
+        // checks it later.
         if policy.prefer == Prefer::Processes && self.is_at_cap(attempts, batch, workers.slots()) {
             return None;
         }
@@ -446,7 +463,8 @@ impl Backlog {
             let all = RangeSet::from_range(TaskRange::new(0, batch.task_count));
             return can_cut_range(&all, fixed, batch).then_some(position);
         };
-        // Child batches of a task stay in creation order, because the parent task may be waiting for the first.
+        // Child batches of a task stay in creation order, because the parent task may be waiting
+        // for the first.
         let running_ranges = if batch.depth() == 0 { active.running_ranges } else { 0 };
         let has_consumers = Reverse(!active.large_value_consumers.is_empty());
         can_cut_range(&active.pending, fixed, batch).then_some(QueuePosition {
@@ -501,8 +519,10 @@ impl TaskHandler<'_> {
         let limits = [policy.deadline_ms, policy.queue_timeout_ms, policy.task_deadline_ms];
         let waits = limits.into_iter().flatten().min();
         if let Some(wait) = waits {
-            self.timers
-                .set_at_cluster_time(deadline_after(batch.opened_at, wait), Timer::BatchTimeLimit(id));
+            self.timers.set_at_cluster_time(
+                deadline_after(batch.opened_at, wait),
+                Timer::BatchTimeLimit(id),
+            );
         }
         let all = TaskRange::new(0, batch.task_count).intersection(among);
         let is_cached = self.queue_cache_lookup(id, all);
@@ -558,7 +578,9 @@ impl TaskHandler<'_> {
         self.requeue(id);
     }
 
-    /// Starts the queue timeout of a task that no longer waits for other tasks. The timeout counts from now, or from the end of the task's delay if that is later. A new leader restarts it, because the log does not record when the wait ended.
+    /// Starts the queue timeout of a task that no longer waits for other tasks. The timeout counts
+    /// from now, or from the end of the task's delay if that is later. A new leader restarts it,
+    /// because the log does not record when the wait ended.
     pub(super) fn start_queue_timeout(&mut self, id: BatchId, index: u32) {
         let Some(batch) = self.state.batches.get(&id) else { return };
         let policy = &batch.spec.policy;
@@ -584,7 +606,8 @@ impl TaskHandler<'_> {
                 active.pending.insert(part);
                 self.records.note_ready(id, part, self.records.now);
             }
-            // A chain of dependent tasks is assigned as one range, so returned tasks may still have unmet dependencies.
+            // A chain of dependent tasks is assigned as one range, so returned tasks may still have
+            // unmet dependencies.
             self.register_dependencies(id, range);
             self.timers.schedule_queue_timeout_check(batch, id);
         }
@@ -635,7 +658,8 @@ impl TaskHandler<'_> {
     }
 }
 
-/// The key of a batch's function in the table of run times. `None` if the batch has several functions.
+/// The key of a batch's function in the table of run times. `None` if the batch has several
+/// functions.
 fn cost_key(job: &Job, batch: &Batch) -> Option<(ProgramId, FunctionName)> {
     match batch.spec.functions.as_slice() {
         [only] => Some((job.program.id, only.name)),
@@ -659,7 +683,8 @@ fn initial_position(batch: &Batch, class: ClassId) -> QueuePosition {
     }
 }
 
-/// Whether enough tasks are pending to form a range. If the user has `fixed` the range length, a full range must have arrived, unless the batch is sealed.
+/// Whether enough tasks are pending to form a range. If the user has `fixed` the range length, a
+/// full range must have arrived, unless the batch is sealed.
 fn can_cut_range(pending: &RangeSet, fixed: Option<u32>, batch: &Batch) -> bool {
     match (pending.first(), fixed) {
         (None, _) => false,

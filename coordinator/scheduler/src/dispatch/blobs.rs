@@ -1,6 +1,8 @@
 //! The leader's index of which nodes hold each blob. Workers query it to find chunks.
 //!
-//! The index is soft state. Workers report their stores when they register and on each change. Clients repeat their offers after each attach. Nodes that lack chunks ask each new leader again. Sessions query the index too, for large results, which stay on the worker that computed them.
+//! The index is soft state. Workers report their stores when they register and on each change.
+//! Clients repeat their offers after each attach. Nodes that lack chunks ask each new leader again.
+//! Sessions query the index too, for large results, which stay on the worker that computed them.
 //!
 //! A response lists a few holders in rotation, so that a thousand simultaneous requests are spread
 //! over many. A worker that has asked is listed for later requesters, because it will have chunks
@@ -26,7 +28,7 @@ use core::ops::Bound;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, SessionId, WorkerId};
-use allhands_common::limit::{HOLDERS_LISTED_MAX, WORKER_BLOBS_MAX, WORKER_BLOB_REQUESTS_MAX};
+use allhands_common::limit::{HOLDERS_LISTED_MAX, WORKER_BLOB_REQUESTS_MAX, WORKER_BLOBS_MAX};
 use allhands_common::result_refs::required_blobs;
 use allhands_common::role::Role;
 use allhands_common::segment::{ARITY_MAX, Segment};
@@ -47,14 +49,16 @@ use replication::ClaimedBlob;
 /// Maximum number of workers with the complete blob that one response lists.
 const COMPLETE_HOLDERS_MAX: usize = HOLDERS_LISTED_MAX / 2;
 
-/// If fewer workers than this have the complete blob, the response also lists clients that offer it.
+/// If fewer workers than this have the complete blob, the response also lists clients that offer
+/// it.
 const ENOUGH_COMPLETE_HOLDERS: usize = 2;
 
 /// A node that has sent corrupt bytes to this many workers is distrusted for all blobs. Its memory
 /// or disk may be bad.
 const CORRUPTION_REPORTS_MAX: usize = 2;
 
-/// Maximum number of clients that one response lists as holders. Each of them connects to the requesting worker.
+/// Maximum number of clients that one response lists as holders. Each of them connects to the
+/// requesting worker.
 const CLIENT_HOLDERS_MAX: usize = 2;
 
 /// Which nodes hold, offer, want and must keep each blob.
@@ -75,9 +79,11 @@ pub(super) struct Blobs {
     session_claims: SortedMap<SessionId, SortedMap<BlobId, bool>>,
     /// The blobs that each worker was told to keep.
     kept_by_worker: SortedMap<WorkerId, SortedSet<BlobId>>,
-    /// Claimed blobs with too few replicas. The leader tries again to find replicas when a worker registers.
+    /// Claimed blobs with too few replicas. The leader tries again to find replicas when a worker
+    /// registers.
     under_replicated: SortedSet<BlobId>,
-    /// Blobs of detached jobs whose placement may have changed in this step, so that waiting clients need an update.
+    /// Blobs of detached jobs whose placement may have changed in this step, so that waiting
+    /// clients need an update.
     changed_placements: SortedSet<BlobId>,
     /// The worker that was last told to fetch a blob. Replicas are chosen in rotation.
     last_chosen_replica: Option<WorkerId>,
@@ -85,7 +91,8 @@ pub(super) struct Blobs {
     corruption_reports: SortedMap<String, SortedSet<WorkerId>>,
     /// Nodes that cannot reach holders, and until when their blobs are relayed.
     relayed_until: SortedMap<Requester, Instant>,
-    /// When a worker or a client that offered blobs was last lost. Such a loss may explain a failed transfer.
+    /// When a worker or a client that offered blobs was last lost. Such a loss may explain a failed
+    /// transfer.
     last_peer_lost_at: Option<Instant>,
     /// Which chunks each worker probably has, inferred from the tasks that it was assigned.
     locations: ChunkLocations,
@@ -111,17 +118,21 @@ struct BlobEntry {
     complete_holders: SortedSet<WorkerId>,
     /// Workers that hold only some chunks of the blob.
     partial_holders: SortedSet<WorkerId>,
-    /// Holders that have sent corrupt bytes. A response lists them only if there is no other holder.
+    /// Holders that have sent corrupt bytes. A response lists them only if there is no other
+    /// holder.
     distrusted: SortedSet<WorkerId>,
     /// Sessions whose clients can send the blob.
     offered_by: SortedSet<SessionId>,
-    /// Sessions that served the blob straight from a file that has since changed, each with the file's path.
+    /// Sessions that served the blob straight from a file that has since changed, each with the
+    /// file's path.
     changed_files: SortedMap<SessionId, String>,
-    /// Workers that have asked for the blob, each with the availability that the leader last found for it.
+    /// Workers that have asked for the blob, each with the availability that the leader last found
+    /// for it.
     wanting_workers: SortedMap<WorkerId, Availability>,
     /// Sessions that have asked for the blob, and whether each has been told of a holder.
     wanting_sessions: SortedMap<SessionId, bool>,
-    /// Round-robin positions: the complete holder, the partial holder and the wanting worker that were last listed in a response.
+    /// Round-robin positions: the complete holder, the partial holder and the wanting worker that
+    /// were last listed in a response.
     rotation_cursors: [Option<WorkerId>; 3],
 }
 
@@ -173,7 +184,9 @@ impl Blobs {
         is_new
     }
 
-    /// Records that a worker holds the blobs of the cache uploads that it has run. An upload's outcome can arrive before the worker reports the blob, and a cache lookup in between would consider the result lost.
+    /// Records that a worker holds the blobs of the cache uploads that it has run. An upload's
+    /// outcome can arrive before the worker reports the blob, and a cache lookup in between would
+    /// consider the result lost.
     pub(super) fn note_uploads(&mut self, worker: WorkerId, outcomes: &Bytes) {
         let Ok(outcomes) = Segment::parse(outcomes.clone()) else { return };
         let mut strings = [&[][..]; ARITY_MAX];
@@ -212,7 +225,8 @@ impl Blobs {
         self.locations.count_held_chunks(worker, blob, chunks).unwrap_or_else(half)
     }
 
-    /// A few workers that may have some of these chunks: first those that most recently got tasks which use the chunks, then complete holders, then partial holders.
+    /// A few workers that may have some of these chunks: first those that most recently got tasks
+    /// which use the chunks, then complete holders, then partial holders.
     pub(super) fn likely_holders(
         &self,
         blob: BlobId,
@@ -243,7 +257,8 @@ impl Blobs {
         entry.distrusted.extend(wrong);
     }
 
-    /// Whether a worker has sent corrupt bytes, and so is listed as a holder of this blob only as a last resort.
+    /// Whether a worker has sent corrupt bytes, and so is listed as a holder of this blob only as a
+    /// last resort.
     fn is_distrusted(&self, worker: WorkerId, blob: &BlobEntry) -> bool {
         let node = self.stores.get(&worker).map(|store| &store.holder.node.name);
         let corruption_reports = node.and_then(|node| self.corruption_reports.get(node));
@@ -254,7 +269,9 @@ impl Blobs {
     fn add_want(&mut self, worker: WorkerId, reference: BlobRef, availability: Availability) {
         let blob = reference.id;
         let Some(store) = self.stores.get_mut(&worker) else { return };
-        if !store.wanted_blobs.contains(&blob) && store.wanted_blobs.len() >= WORKER_BLOB_REQUESTS_MAX {
+        if !store.wanted_blobs.contains(&blob)
+            && store.wanted_blobs.len() >= WORKER_BLOB_REQUESTS_MAX
+        {
             return;
         }
         store.wanted_blobs.insert(blob);
@@ -279,7 +296,8 @@ impl Blobs {
         }
     }
 
-    /// Forgets which blobs a session offers and wants, because the session has ended or will announce them again.
+    /// Forgets which blobs a session offers and wants, because the session has ended or will
+    /// announce them again.
     pub(super) fn remove_session(&mut self, session: SessionId) {
         self.forget_session_wants(session);
         let Some(offers) = self.offers.remove(&session) else { return };
@@ -304,7 +322,8 @@ impl Blobs {
         self.locations.retain(worker, |_| false);
     }
 
-    /// Forgets which blobs a disconnected worker has asked for. The worker asks again when it reconnects.
+    /// Forgets which blobs a disconnected worker has asked for. The worker asks again when it
+    /// reconnects.
     pub(super) fn forget_wants(&mut self, worker: WorkerId) {
         let wants = self.stores.get(&worker).map(|store| store.wanted_blobs.clone());
         for blob in wants.unwrap_or_default() {
@@ -418,11 +437,13 @@ impl BlobHandler<'_> {
         locations.retain(worker, |blob| there.is_some_and(|there| there.contains(blob)));
     }
 
-    /// Puts a worker's store back into use after the worker was declared lost and has reappeared on its old connection.
+    /// Puts a worker's store back into use after the worker was declared lost and has reappeared on
+    /// its old connection.
     pub(super) fn reinstate_store(&mut self, worker: WorkerId, out: &mut Vec<Action>) {
         self.resend_keep_orders(worker);
         let Some(store) = self.blobs.stores.get(&worker) else { return };
-        let both: SortedSet<BlobId> = store.blobs.iter().chain(&store.wanted_blobs).copied().collect();
+        let both: SortedSet<BlobId> =
+            store.blobs.iter().chain(&store.wanted_blobs).copied().collect();
         for blob in both {
             self.notify_waiting(blob, out);
         }
@@ -514,7 +535,8 @@ impl BlobHandler<'_> {
         });
         let mut holders = self.blobs.holder_addresses(&chosen.workers);
         holders.extend(clients);
-        // The worker identifies nodes by name, so it cannot tell two clients with the same name apart.
+        // The worker identifies nodes by name, so it cannot tell two clients with the same name
+        // apart.
         holders.dedup();
         out.push(Action::SendHolders { worker, blob, holders });
         let by = self.blobs.stores.get(&worker).map(|store| store.holder.clone());
@@ -564,7 +586,8 @@ impl BlobHandler<'_> {
             whole.retain(|id| !self.workers.disk_hangs(*id));
         }
         let usable = |id: &WorkerId| usable(id) && !self.workers.disk_hangs(*id);
-        // Clients accept no connections, so they are listed only for a worker that they can connect to.
+        // Clients accept no connections, so they are listed only for a worker that they can connect
+        // to.
         let attached = |session: &&SessionId| self.clients.is_attached(session);
         let mut clients: Vec<SessionId> = Vec::new();
         if whole.len() < ENOUGH_COMPLETE_HOLDERS && worker.as_ref().is_some_and(can_be_dialled) {

@@ -35,7 +35,8 @@ pub(super) struct Clients {
     deliveries: SortedMap<BatchId, Delivery>,
     /// Clients with unsent [`CommitNotices`].
     with_unsent_notices: SortedSet<SessionId>,
-    /// Clients that are sent a message in this step anyway, so that their notices can be sent along with it.
+    /// Clients that are sent a message in this step anyway, so that their notices can be sent along
+    /// with it.
     messaged_this_step: SortedSet<SessionId>,
     /// The latest sessions whose job an operator has cancelled, with that operator's name.
     cancelled_sessions: VecDeque<(SessionId, String)>,
@@ -46,10 +47,12 @@ pub(super) struct Clients {
 struct ClientEntry {
     /// Whether the client is connected to this leader.
     is_attached: bool,
-    /// Whether the client has ever attached to this leader. If so, the leader knows which blobs it offers.
+    /// Whether the client has ever attached to this leader. If so, the leader knows which blobs it
+    /// offers.
     was_attached: bool,
     last_seen: Instant,
-    /// The batches that the client listed in `Attach`, each with the number of outcome segments that it has received. Cleared when the leader responds.
+    /// The batches that the client listed in `Attach`, each with the number of outcome segments
+    /// that it has received. Cleared when the leader responds.
     resumed_batches: Vec<(BatchId, u32)>,
     /// The client has received the responses to all requests with a lower id.
     lowest_open_request: RequestId,
@@ -58,7 +61,8 @@ struct ClientEntry {
     message_budget: MessageBudget,
 }
 
-/// Pending notices that tell a client how many tasks of its batches are committed. They are sent with the next message to the client, or after a short delay.
+/// Pending notices that tell a client how many tasks of its batches are committed. They are sent
+/// with the next message to the client, or after a short delay.
 #[derive(Debug, Default)]
 struct CommitNotices {
     batches: SortedSet<BatchId>,
@@ -74,7 +78,8 @@ const NOTICE_DELAY: Duration = Duration::from_millis(5);
 /// may have 6 MiB.
 const WORKER_NAMES_PER_MESSAGE: usize = 4096;
 
-/// A notice that covers this many committed bytes is sent at once, because the client may otherwise run out of flow-control credit.
+/// A notice that covers this many committed bytes is sent at once, because the client may otherwise
+/// run out of flow-control credit.
 const NOTICE_FLUSH_BYTES: u64 = UNCOMMITTED_SUBMIT_BYTES_MAX as u64 / 16;
 
 /// How many cancelled jobs a leader remembers for disconnected programs. Operators cancel jobs one
@@ -97,7 +102,8 @@ impl ClientEntry {
 }
 
 impl Clients {
-    /// Creates the table of a new leader, with an unattached client for every session in the replicated state.
+    /// Creates the table of a new leader, with an unattached client for every session in the
+    /// replicated state.
     pub(super) fn resume(
         config: &Config,
         now: Instant,
@@ -284,7 +290,9 @@ impl Clients {
         let message = ToClient::Attached { term: self.term, batches, slots };
         self.send(session, message, out);
         self.send_worker_names(state, session, out);
-        // Ignore batches that the client did not list, because this may be a late `Attach` from an old connection. A client that is done with a batch says so explicitly, on each connection.
+        // Ignore batches that the client did not list, because this may be a late `Attach` from an
+        // old connection. A client that is done with a batch says so explicitly, on each
+        // connection.
         for (id, received) in named.iter().filter(|(id, _)| owned_batch(id).is_some()) {
             self.redeliver(state, *id, *received, out);
             self.queue_commit_notice(state, *id, 0);
@@ -304,7 +312,8 @@ impl Clients {
         }
     }
 
-    /// Sends the commit notices that are due, or whose client gets another message anyway. Skips a batch if the client already knows that it has ended.
+    /// Sends the commit notices that are due, or whose client gets another message anyway. Skips a
+    /// batch if the client already knows that it has ended.
     pub(super) fn flush_notices(
         &mut self,
         timers: &mut Timers,
@@ -318,7 +327,10 @@ impl Clients {
             let Some(client) = self.by_session.get_mut(&session) else { continue };
             let notices = &mut client.notices;
             let due = *notices.due_at.get_or_insert(now + NOTICE_DELAY);
-            if !messaged.contains(&session) && notices.committed_bytes < NOTICE_FLUSH_BYTES && now < due {
+            if !messaged.contains(&session)
+                && notices.committed_bytes < NOTICE_FLUSH_BYTES
+                && now < due
+            {
                 timers.set(due, Timer::Wake);
                 waiting.insert(session);
                 continue;
@@ -446,10 +458,14 @@ impl Dispatcher {
                     dependencies,
                 }
             }
-            FromClient::Append { batch, first_task, tasks, segment, dependencies } if is_own_batch(&batch) => {
+            FromClient::Append { batch, first_task, tasks, segment, dependencies }
+                if is_own_batch(&batch) =>
+            {
                 Command::Append { batch, first: first_task, tasks, segment, dependencies }
             }
-            FromClient::Seal { batch, tasks } if is_own_batch(&batch) => Command::Seal { batch, tasks },
+            FromClient::Seal { batch, tasks } if is_own_batch(&batch) => {
+                Command::Seal { batch, tasks }
+            }
             FromClient::Acknowledge(mut batches) => {
                 batches.retain(|(batch, _)| is_own_batch(batch));
                 for (batch, segments) in &batches {
@@ -470,7 +486,9 @@ impl Dispatcher {
                 let failed = cancellation_error("the caller no longer needs the result".into());
                 Command::CancelTasks { batch, range, failed }
             }
-            FromClient::Dropped { batch, tasks } if is_own_batch(&batch) && state.supports_resident_values() => {
+            FromClient::Dropped { batch, tasks }
+                if is_own_batch(&batch) && state.supports_resident_values() =>
+            {
                 Command::DropValues { batch, tasks }
             }
             FromClient::Reader(FromReader::Want(ids)) => {
@@ -553,7 +571,8 @@ impl Dispatcher {
         let lease = self.clients.lease_of(state, &session);
         self.timers.set(client.last_seen + lease, Timer::SessionLease(session));
         self.clients.by_session.insert(session, client);
-        // After attaching, the client resends its blob offers, blob requests, waits for outcomes and claims.
+        // After attaching, the client resends its blob offers, blob requests, waits for outcomes
+        // and claims.
         self.blobs.remove_session(session);
         self.graph.clear_client_waits(session);
         self.blobs.unconfirm_claims(session);
@@ -579,7 +598,8 @@ impl Dispatcher {
     }
 }
 
-/// How many tasks of a batch are committed. A stopped batch is reported as fully committed, so that its client discards the tasks that it has not sent yet.
+/// How many tasks of a batch are committed. A stopped batch is reported as fully committed, so that
+/// its client discards the tasks that it has not sent yet.
 fn commit_progress(batch: BatchId, batch_state: &Batch) -> CommittedTasks {
     let stopped = batch_state.stop_reason().is_some();
     let tasks = if stopped { u32::MAX } else { batch_state.task_count };

@@ -84,13 +84,16 @@ impl Dispatcher {
             Effect::TasksAppended { batch, range } => self.on_tasks_appended(state, batch, range),
             Effect::BatchSealed { batch } => {
                 // Tasks beyond the sealed length will never exist, so their waiters are answered.
-                let tasks = state.batches.get(&batch).map_or(0, |batch_state| batch_state.task_count);
+                let tasks =
+                    state.batches.get(&batch).map_or(0, |batch_state| batch_state.task_count);
                 self.task_handler(state).wake_waiters(batch, TaskRange::new(tasks, u32::MAX));
                 self.clients.queue_commit_notice(state, batch, 0);
                 self.task_handler(state).requeue(batch);
                 self.clients.deliver(state, batch, out);
             }
-            Effect::DuplicateSubmission { batch } => self.clients.queue_commit_notice(state, batch, 0),
+            Effect::DuplicateSubmission { batch } => {
+                self.clients.queue_commit_notice(state, batch, 0)
+            }
             Effect::TasksEnded { batch, range } => {
                 if self.backlog.get(&batch).is_some_and(|active| active.has_speculative_copies) {
                     self.attempt_handler(now, state).on_tasks_cancelled(batch, range);
@@ -243,7 +246,8 @@ impl Dispatcher {
         sequence: u32,
         call_number: u32,
     ) {
-        // The job's last batch to end may be a child batch, which is removed at once. So the job's expiry must be scheduled here too.
+        // The job's last batch to end may be a child batch, which is removed at once. So the job's
+        // expiry must be scheduled here too.
         if !crate::planted("last_call_not_watched") {
             self.timers.schedule_job_expiry(state, job);
         }

@@ -1,6 +1,10 @@
-//! Tracks who waits for which outcome: unstarted tasks with dependencies, running tasks that are blocked, and clients.
+//! Tracks who waits for which outcome: unstarted tasks with dependencies, running tasks that are
+//! blocked, and clients.
 //!
-//! A task may *forward* to another task, whose outcome then becomes its own. A waiter is registered on the last task of such a chain, and is checked again when that task ends. None of this is replicated. A new leader finds dependants in the state and blocked tasks in the workers' inventories, and clients repeat their requests.
+//! A task may *forward* to another task, whose outcome then becomes its own. A waiter is registered
+//! on the last task of such a chain, and is checked again when that task ends. None of this is
+//! replicated. A new leader finds dependants in the state and blocked tasks in the workers'
+//! inventories, and clients repeat their requests.
 
 pub(super) mod chains;
 pub(super) mod cycles;
@@ -37,7 +41,8 @@ use crate::{Action, Command, State};
 use deadlocks::DeadlockCheck;
 use unknown_tasks::UnknownTaskWaits;
 
-/// What an order that sends an outcome counts towards the message size limit, excluding the outcome itself.
+/// What an order that sends an outcome counts towards the message size limit, excluding the outcome
+/// itself.
 const OUTCOME_ORDER_OVERHEAD_BYTES: usize = 4 * 80;
 
 /// A waiter for an outcome.
@@ -69,7 +74,8 @@ pub(super) struct Graph {
     /// Dependants whose dependencies cannot be met. They are failed at the end of this step.
     failed_dependants: Vec<(TaskId, Cause)>,
     unknown_task_waits: UnknownTaskWaits,
-    /// For each forwarded task, the furthest known task in its chain of forwards. This saves walking the chain again for every waiter.
+    /// For each forwarded task, the furthest known task in its chain of forwards. This saves
+    /// walking the chain again for every waiter.
     forward_targets: BTreeMap<TaskId, TaskId>,
     deadlock_check: DeadlockCheck,
 }
@@ -143,7 +149,8 @@ impl Graph {
         }
     }
 
-    /// Whether `task`'s `dependency` is met, pending or failed. Registers a watcher if it is pending.
+    /// Whether `task`'s `dependency` is met, pending or failed. Registers a watcher if it is
+    /// pending.
     fn check_dependency(
         &mut self,
         state: &State,
@@ -156,7 +163,8 @@ impl Graph {
             false => self.follow_forwards(state, dependency),
         };
         let owner = owner_of(state, task);
-        if !may_read(state, owner, dependency) || end != dependency && !may_read(state, owner, end) {
+        if !may_read(state, owner, dependency) || end != dependency && !may_read(state, owner, end)
+        {
             return DependencyState::Failed(access_denied_cause(dependency));
         }
         match (status, kind) {
@@ -190,7 +198,8 @@ impl Graph {
 
     fn watch(&mut self, end: TaskId, watcher: Watcher, is_unknown: bool) {
         let is_new = self.watchers.entry(end).or_default().insert(watcher);
-        // A worker repeats its waits with each heartbeat. A repeat must not extend the time for which an unknown task is waited for.
+        // A worker repeats its waits with each heartbeat. A repeat must not extend the time for
+        // which an unknown task is waited for.
         if is_new || !matches!(watcher, Watcher::Worker(..)) {
             self.unknown_task_waits.end_grace_period(end, watcher);
         }
@@ -235,7 +244,9 @@ impl Graph {
         }
     }
 
-    /// Removes the waits of a worker that has lost its tasks. The retries of these tasks make the same child calls again, and a response to a stale wait could report such a call as unknown while it is being committed.
+    /// Removes the waits of a worker that has lost its tasks. The retries of these tasks make the
+    /// same child calls again, and a response to a stale wait could report such a call as unknown
+    /// while it is being committed.
     pub(super) fn clear_worker_waits(&mut self, worker: WorkerId) {
         self.remove_watchers(|by| matches!(by, Watcher::Worker(of, _) if *of == worker));
     }
@@ -420,7 +431,9 @@ impl TaskHandler<'_> {
             if waits == 0 && failure.is_none() {
                 // The dependencies were already met at submission, or this leader is new and does
                 // not know when they were met.
-                if self.workers.is_resuming() && dependencies.iter().any(|(_, need)| need.delays_start()) {
+                if self.workers.is_resuming()
+                    && dependencies.iter().any(|(_, need)| need.delays_start())
+                {
                     self.start_queue_timeout(id, *index);
                 }
                 self.prioritize_if_consumer(task);
@@ -499,9 +512,9 @@ impl TaskHandler<'_> {
             DependencyState::Pending => self.fail_if_in_cycle(task),
             DependencyState::Met => {
                 let active = self.backlog.get_mut(&task.batch);
-                if active
-                    .is_some_and(|active| active.mark_dependency_met(task.index, self.state.last_applied))
-                {
+                if active.is_some_and(|active| {
+                    active.mark_dependency_met(task.index, self.state.last_applied)
+                }) {
                     self.start_queue_timeout(task.batch, task.index);
                     self.prioritize_if_consumer(task);
                     let one = TaskRange::new(task.index, task.index + 1);
@@ -514,7 +527,12 @@ impl TaskHandler<'_> {
     }
 
     /// Notes that a started task waits for the outcomes `on`.
-    pub(super) fn record_blocked_task(&mut self, worker: WorkerId, task: TaskId, mut on: Vec<Awaited>) {
+    pub(super) fn record_blocked_task(
+        &mut self,
+        worker: WorkerId,
+        task: TaskId,
+        mut on: Vec<Awaited>,
+    ) {
         let owner = owner_of(self.state, task);
         on.retain(|awaited| {
             let may = owner.is_none() || may_read(self.state, owner, awaited.task);
@@ -552,12 +570,13 @@ pub(super) fn outcome_placeholder(awaited: Awaited) -> OutcomeReply {
     OutcomeReply { awaited, first_task_index: 0, outcome: Bulk::default() }
 }
 
-/// Approximate size of the stored outcome of a task, or of a whole segment. It includes resident values (large results in workers' memory), because a reading task gets those too.
+/// Approximate size of the stored outcome of a task, or of a whole segment. It includes resident
+/// values (large results in workers' memory), because a reading task gets those too.
 pub(super) fn outcome_bytes(state: &State, task: TaskId) -> usize {
     if task.segment_number().is_some() {
-        return state
-            .outcome_segment_of(task)
-            .map_or(0, |all| all.size_bytes as usize + state.resident_bytes(task.batch, all.tasks));
+        return state.outcome_segment_of(task).map_or(0, |all| {
+            all.size_bytes as usize + state.resident_bytes(task.batch, all.tasks)
+        });
     }
     let (end, _) = state.follow_forwards(task);
     let share =

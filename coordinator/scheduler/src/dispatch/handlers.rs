@@ -1,4 +1,5 @@
-//! A handler bundles borrows of the dispatcher's parts that one kind of operation needs. Its fields show what the operation can read and change.
+//! A handler bundles borrows of the dispatcher's parts that one kind of operation needs. Its fields
+//! show what the operation can read and change.
 
 use allhands_common::time::Instant;
 

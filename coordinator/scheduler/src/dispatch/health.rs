@@ -1,8 +1,13 @@
 //! Finds the workers on which a function fails although it succeeds elsewhere.
 //!
-//! A worker has a *streak* for a function if every task in its last report of that function failed. Bad inputs cause streaks too, so a streak only throttles the worker: it gets single calls, *probes*, with growing pauses. Its first success ends the streak.
+//! A worker has a *streak* for a function if every task in its last report of that function failed.
+//! Bad inputs cause streaks too, so a streak only throttles the worker: it gets single calls,
+//! *probes*, with growing pauses. Its first success ends the streak.
 //!
-//! A *strike* is a failure that the inputs do not explain: the same call later succeeded on another worker, or the calls just before it did. A block of consecutive bad inputs causes at most one strike. The worker is *excluded* when it has more strikes in a row than the function's overall failure rate would cause by chance.
+//! A *strike* is a failure that the inputs do not explain: the same call later succeeded on another
+//! worker, or the calls just before it did. A block of consecutive bad inputs causes at most one
+//! strike. The worker is *excluded* when it has more strikes in a row than the function's overall
+//! failure rate would cause by chance.
 //!
 //! Nothing is recorded about a function before its first failure. A new leader starts without
 //! records.
@@ -23,7 +28,8 @@ use super::handlers::AttemptHandler;
 use super::timers::Timer;
 use crate::state::Batch;
 
-/// The pause before a worker's next probe after its calls have failed in two successive waves. Each further failed wave quadruples the pause.
+/// The pause before a worker's next probe after its calls have failed in two successive waves. Each
+/// further failed wave quadruples the pause.
 const PROBE_PAUSE_INITIAL: Duration = Duration::from_millis(25);
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
@@ -33,7 +39,8 @@ const EXCLUDED_PAUSE_MIN: Duration = Duration::from_secs(10);
 /// A healthy worker is excluded by chance in at most one of this many jobs.
 const JOBS_PER_FALSE_EXCLUSION: f64 = 1000.0;
 
-/// Between two strikes, the function must succeed on other workers, up to this many times. The required number varies, so that evenly spaced bad inputs cannot fall into step with it.
+/// Between two strikes, the function must succeed on other workers, up to this many times. The
+/// required number varies, so that evenly spaced bad inputs cannot fall into step with it.
 const SUCCESSES_BETWEEN_STRIKES_MAX: usize = 4;
 
 /// Maximum number of tracked functions per job.
@@ -65,7 +72,8 @@ pub(super) struct FunctionHealth {
     excluded_count: u32,
     /// The number of successful calls.
     success_count: u64,
-    /// The number of failed calls. It omits the failures in streaks that are still going on or that led to an exclusion.
+    /// The number of failed calls. It omits the failures in streaks that are still going on or that
+    /// led to an exclusion.
     failure_count: u64,
     /// The latest attempts in which a task succeeded, newest first.
     recent_successes: [AttemptId; SUCCESSES_BETWEEN_STRIKES_MAX],
@@ -83,9 +91,11 @@ struct Streak {
     next_wave_start: AttemptId,
     next_probe_at: Instant,
     strikes: u32,
-    /// The latest control probes (see [`Probe::Control`]), oldest first. If one of them fails, that is a strike.
+    /// The latest control probes (see [`Probe::Control`]), oldest first. If one of them fails, that
+    /// is a strike.
     control_probes: VecDeque<AttemptId>,
-    /// The next control probe is due only once attempts newer than this one have succeeded on other workers.
+    /// The next control probe is due only once attempts newer than this one have succeeded on other
+    /// workers.
     count_successes_after: AttemptId,
     is_excluded: bool,
     /// The message of the last failure, and the task that failed.
@@ -97,7 +107,8 @@ struct Streak {
 pub(super) enum Probe {
     /// The batch's next pending call.
     Next,
-    /// The next pending call, sent after its neighbours have succeeded on other workers. So a failure points at this worker.
+    /// The next pending call, sent after its neighbours have succeeded on other workers. So a
+    /// failure points at this worker.
     Control,
     /// A call from later in the batch, in case the next calls all have bad inputs.
     SkipAhead,
@@ -107,7 +118,9 @@ impl Streak {
     fn probe_pause(&self) -> Duration {
         let pause = match self.failed_waves.checked_sub(2) {
             None => Duration::ZERO,
-            Some(more) => PROBE_PAUSE_INITIAL.saturating_mul(4u32.saturating_pow(more)).min(PROBE_PAUSE_MAX),
+            Some(more) => {
+                PROBE_PAUSE_INITIAL.saturating_mul(4u32.saturating_pow(more)).min(PROBE_PAUSE_MAX)
+            }
         };
         if self.is_excluded { pause.max(EXCLUDED_PAUSE_MIN) } else { pause }
     }
@@ -179,13 +192,15 @@ impl FunctionHealth {
     fn add_strike(&mut self, worker: WorkerId) -> bool {
         let Some(streak) = self.streaks.get_mut(&worker) else { return false };
         streak.strikes += 1;
-        // Estimate the failure rate with Laplace's rule, which is cautious for few outcomes. A chance streak could start at any outcome, so multiply its probability by their number.
+        // Estimate the failure rate with Laplace's rule, which is cautious for few outcomes. A
+        // chance streak could start at any outcome, so multiply its probability by their number.
         let outcomes = (self.success_count + self.failure_count + 2) as f64;
         let rate = (self.failure_count + 1) as f64 / outcomes;
         let mistakes = (0..streak.strikes.min(1 << 10)).fold(outcomes, |all, _| all * rate);
         // A single failed wave may be an outage that would have hit any worker.
-        let excludes =
-            !streak.is_excluded && streak.failed_waves > 1 && mistakes * JOBS_PER_FALSE_EXCLUSION < 1.0;
+        let excludes = !streak.is_excluded
+            && streak.failed_waves > 1
+            && mistakes * JOBS_PER_FALSE_EXCLUSION < 1.0;
         streak.is_excluded |= excludes;
         self.excluded_count += u32::from(excludes);
         excludes
@@ -234,7 +249,8 @@ impl Health {
 }
 
 impl AttemptHandler<'_> {
-    /// Records a report in which the tasks `succeeded` returned values, and `errors` other tasks failed.
+    /// Records a report in which the tasks `succeeded` returned values, and `errors` other tasks
+    /// failed.
     pub(super) fn note_success(
         &mut self,
         batch: &Batch,
@@ -247,8 +263,11 @@ impl AttemptHandler<'_> {
         let mut struck = Vec::new();
         for range in succeeded {
             values += range.len();
-            let tried =
-                self.backlog.get(&origin.batch).into_iter().flat_map(|it| it.tried_tasks.in_range(range));
+            let tried = self
+                .backlog
+                .get(&origin.batch)
+                .into_iter()
+                .flat_map(|it| it.tried_tasks.in_range(range));
             let failures = tried.flat_map(|(_, tried)| tried.failure_streaks());
             struck.extend(
                 failures
@@ -262,7 +281,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Records a report in which every task failed. `tasks` is their number, and `task` with its `error` is an example.
+    /// Records a report in which every task failed. `tasks` is their number, and `task` with its
+    /// `error` is an example.
     pub(super) fn note_failures(
         &mut self,
         batch: &Batch,
@@ -309,12 +329,15 @@ impl AttemptHandler<'_> {
         self.timers.set(streak.next_probe_at, Timer::Wake);
     }
 
-    /// Pauses a newly excluded worker until its next probe, and warns the job's program. Each worker causes only one warning per job.
+    /// Pauses a newly excluded worker until its next probe, and warns the job's program. Each
+    /// worker causes only one warning per job.
     fn announce_exclusion(&mut self, batch: &Batch, attempt: AttemptId, worker: WorkerId) {
         self.note_probe(batch, worker, Probe::Next);
         let label = batch.spec.label();
         let name = self.state.worker_name(worker);
-        let Some(JobHealth { functions, announced_exclusions }) = self.health.jobs.get_mut(&batch.job) else {
+        let Some(JobHealth { functions, announced_exclusions }) =
+            self.health.jobs.get_mut(&batch.job)
+        else {
             return;
         };
         let Some(function) = functions.get(label) else { return };

@@ -32,7 +32,8 @@ impl Dispatcher {
         self.backlog.check_queue(&self.workers, &self.attempts, state)
     }
 
-    /// Checks the counters of the job records, and that every attempt that they show as running exists.
+    /// Checks the counters of the job records, and that every attempt that they show as running
+    /// exists.
     fn check_records(&self) -> Result<(), Violation> {
         if !self.records.is_consistent() {
             return violated("what is recorded is counted", format!("{:?}", self.records));

@@ -1,6 +1,9 @@
-//! A named run is a computation that a later program can resume under the same name. The new run replaces the earlier runs whose programs have exited.
+//! A named run is a computation that a later program can resume under the same name. The new run
+//! replaces the earlier runs whose programs have exited.
 //!
-//! Calls of an earlier run that are already running continue, and the new run reuses their results. The remaining calls of the earlier run are cancelled: the new run has resubmitted those that it still wants, and both runs together would exceed its `n_jobs`.
+//! Calls of an earlier run that are already running continue, and the new run reuses their results.
+//! The remaining calls of the earlier run are cancelled: the new run has resubmitted those that it
+//! still wants, and both runs together would exceed its `n_jobs`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

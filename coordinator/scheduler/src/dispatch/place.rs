@@ -14,7 +14,9 @@
 //! | pin | [`affinity`] | the worker that earlier calls of the same affinity went to |
 //! | | [`threads`] | a worker that runs the call already, if `n_jobs` leaves no threads for another |
 //!
-//! The highest-ranked worker that passes all filters gets the range, unless a pin rule selects another. Usually the top worker passes, so placing a range takes the same time in a cluster of any size.
+//! The highest-ranked worker that passes all filters gets the range, unless a pin rule selects
+//! another. Usually the top worker passes, so placing a range takes the same time in a cluster of
+//! any size.
 //!
 //! [`shares`] says whose turn it is, [`size`] how long the range is, [`spread`] how many slots
 //! share it, and [`limits`] when a task may begin. [`balance`] moves tasks afterwards, and
@@ -65,7 +67,8 @@ pub(super) struct CandidateBatch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct WaitUntil(Option<Instant>);
 
-/// A rule's result: the chosen worker and the tasks from which to take its range, or the decision to wait.
+/// A rule's result: the chosen worker and the tasks from which to take its range, or the decision
+/// to wait.
 type WorkerChoice = Result<(WorkerId, TaskRange), WaitUntil>;
 
 /// Decides whether a worker may get the range. A filter is built once for a range, and then called
@@ -87,12 +90,14 @@ impl Dispatcher {
         let (first, within) = self.choose_by_locality(now, state, candidate, least_loaded)?;
         let (worker, within, is_new) =
             self.placer(now, state).apply_filters(candidate, first, within)?;
-        let worker = self.affinities.pinned_worker(now, state, &mut self.workers, candidate, worker)?;
+        let worker =
+            self.affinities.pinned_worker(now, state, &mut self.workers, candidate, worker)?;
         let CandidateBatch { class, batch, .. } = candidate;
         let placer = self.placer(now, state);
         let assignment = placer.assignment(class, batch, worker).ok_or(WaitUntil(None))?;
 
-        let probe = is_new.then(|| placer.choose_probe(candidate, assignment.worker, within)).flatten();
+        let probe =
+            is_new.then(|| placer.choose_probe(candidate, assignment.worker, within)).flatten();
         let Some(((probe, one), batch)) = probe.zip(state.batches.get(&batch)) else {
             return Ok((assignment, within));
         };
@@ -121,7 +126,8 @@ impl Placer<'_> {
             };
             let mut fits = |worker: &WorkerId| {
                 let refusal = filters.iter().find_map(|filter| filter(*worker).err());
-                soonest = soonest.into_iter().chain(refusal.and_then(|WaitUntil(until)| until)).min();
+                soonest =
+                    soonest.into_iter().chain(refusal.and_then(|WaitUntil(until)| until)).min();
                 refusal.is_none()
             };
             let is_first = fits(&first).then_some(first);
@@ -133,11 +139,16 @@ impl Placer<'_> {
         Err(WaitUntil(soonest))
     }
 
-    /// The workers that can run a task of the batch now or later, and are therefore worth waiting for.
-    fn eligible_workers(&self, candidate: CandidateBatch) -> impl Iterator<Item = (WorkerId, &Worker)> {
+    /// The workers that can run a task of the batch now or later, and are therefore worth waiting
+    /// for.
+    fn eligible_workers(
+        &self,
+        candidate: CandidateBatch,
+    ) -> impl Iterator<Item = (WorkerId, &Worker)> {
         let memory_bytes = self.memory_need(candidate.class, candidate.batch);
         self.workers.class(candidate.class).into_iter().flat_map(move |class| {
-            // A blocked task keeps its GPU and its memory, and may be waiting for the task that is being placed. So a full worker may never free these resources.
+            // A blocked task keeps its GPU and its memory, and may be waiting for the task that is
+            // being placed. So a full worker may never free these resources.
             let frees_all = class.required_resources.is_plain() || !self.graph.has_blocked_tasks();
             let all = class
                 .workers_below_load(u32::MAX)
@@ -149,11 +160,18 @@ impl Placer<'_> {
         })
     }
 
-    fn has_room(&self, CandidateBatch { class, job, is_short, .. }: CandidateBatch, worker: &Worker) -> bool {
-        self.workers.class(class).is_some_and(|it| worker.has_room(&it.required_resources, Some(job), is_short))
+    fn has_room(
+        &self,
+        CandidateBatch { class, job, is_short, .. }: CandidateBatch,
+        worker: &Worker,
+    ) -> bool {
+        self.workers
+            .class(class)
+            .is_some_and(|it| worker.has_room(&it.required_resources, Some(job), is_short))
     }
 
-    /// Whether `worker` would pass the failure filters for the tasks `open`, if they were retracted and placed again.
+    /// Whether `worker` would pass the failure filters for the tasks `open`, if they were retracted
+    /// and placed again.
     pub(super) fn passes_failure_filters(
         &self,
         candidate: CandidateBatch,

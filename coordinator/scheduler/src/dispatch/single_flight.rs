@@ -40,11 +40,13 @@ pub(super) struct SingleFlight {
     with_cross_batch_waiters: BTreeSet<TaskId>,
     /// The cache key of each task that waits for another task's result.
     waiter_keys: BTreeMap<TaskId, CacheKey>,
-    /// Computations that began before the cache was cleared, as a map from the computing task to its waiters. They accept no new waiters.
+    /// Computations that began before the cache was cleared, as a map from the computing task to
+    /// its waiters. They accept no new waiters.
     closed_computations: SortedMap<TaskId, Vec<TaskId>>,
     /// Tasks that still have to be looked up.
     queued_lookups: VecDeque<(BatchId, TaskRange)>,
-    /// The lookups without a response yet. Maps the first task of each to the lookup's number and the end of its task range.
+    /// The lookups without a response yet. Maps the first task of each to the lookup's number and
+    /// the end of its task range.
     open_lookups: SortedMap<TaskId, (u64, u32)>,
     /// The sequence number of the most recent cache lookup.
     last_lookup_number: u64,
@@ -96,13 +98,13 @@ impl SingleFlight {
         self.computing_keys.len() == self.in_progress.len()
             && self.waiter_keys.len() == waiting
             && self.with_cross_batch_waiters.iter().all(|by| self.computing_keys.contains_key(by))
-            && self
-                .in_progress
-                .iter()
-                .all(|(key, computation)| self.computing_keys.get(&computation.computing_task) == Some(key))
+            && self.in_progress.iter().all(|(key, computation)| {
+                self.computing_keys.get(&computation.computing_task) == Some(key)
+            })
     }
 
-    /// Queues cache lookups for the tasks that a new leader found running on workers. This reveals their keys, so that tasks with the same key can wait for them.
+    /// Queues cache lookups for the tasks that a new leader found running on workers. This reveals
+    /// their keys, so that tasks with the same key can wait for them.
     pub(super) fn queue_lookups_for_running(&mut self, attempts: &Attempts, state: &State) {
         let cached = |id: &BatchId| {
             let batch = state.batches.get(id);
@@ -166,7 +168,8 @@ impl SingleFlight {
         }
     }
 
-    /// After the cache was cleared, stops new waiters from joining the computations whose results will no longer be cached.
+    /// After the cache was cleared, stops new waiters from joining the computations whose results
+    /// will no longer be cached.
     pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
         let in_progress = &self.in_progress;
         let is_stale = |computation: &Computation| {
@@ -183,7 +186,8 @@ impl SingleFlight {
             }
         };
         for key in &stale {
-            let computation = self.take_computation(key).filter(|computation| !computation.waiting.is_empty());
+            let computation =
+                self.take_computation(key).filter(|computation| !computation.waiting.is_empty());
             self.closed_computations.extend(
                 computation.map(|computation| (computation.computing_task, computation.waiting)),
             );
@@ -238,7 +242,8 @@ impl TaskHandler<'_> {
         // A batch that was stopped before this leader saw it is not tracked.
         let caching = |batch: &Batch| {
             let caching = batch.spec.policy.caching.as_ref();
-            // A `CacheStep` (a cache operation of a caller that computes the result itself) is always looked up, because only the lookup reveals its key.
+            // A `CacheStep` (a cache operation of a caller that computes the result itself) is
+            // always looked up, because only the lookup reveals its key.
             let needs_lookup = caching.is_some_and(|caching| !caching.refresh)
                 || batch.spec.cache_step().is_some();
             needs_lookup && batch.stop_reason().is_none()
@@ -283,7 +288,9 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Makes each task that missed the cache either compute its result or wait for another task's. Misses that are `CacheStep`s are returned instead, because their callers compute the results.
+    /// Makes each task that missed the cache either compute its result or wait for another task's.
+    /// Misses that are `CacheStep`s are returned instead, because their callers compute the
+    /// results.
     fn handle_misses(
         &mut self,
         LookupResponse { batch: id, range, keys, hits }: LookupResponse<'_>,
@@ -348,7 +355,9 @@ impl TaskHandler<'_> {
                         computation.waiting.push(computing_task);
                     }
                     if computation.computing_task.batch != id {
-                        self.single_flight.with_cross_batch_waiters.insert(computation.computing_task);
+                        self.single_flight
+                            .with_cross_batch_waiters
+                            .insert(computation.computing_task);
                         cross_batch_waiters.push((computation.computing_task, computing_task));
                     }
                     false
@@ -390,7 +399,8 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Moves tasks from waiting for the cache, or for another task's result, to pending. Their queue timeout starts now.
+    /// Moves tasks from waiting for the cache, or for another task's result, to pending. Their
+    /// queue timeout starts now.
     fn make_pending(&mut self, id: BatchId, range: TaskRange) {
         let Some(active) = self.backlog.get_mut(&id) else { return };
         active.awaiting_cache.remove(range);
@@ -407,8 +417,9 @@ impl TaskHandler<'_> {
 
     /// Swaps the roles of the computing task `by` and its waiter `to`.
     fn transfer_computation(&mut self, by: TaskId, to: TaskId) {
-        let SingleFlight { in_progress, computing_keys, with_cross_batch_waiters, waiter_keys, .. } =
-            &mut self.single_flight;
+        let SingleFlight {
+            in_progress, computing_keys, with_cross_batch_waiters, waiter_keys, ..
+        } = &mut self.single_flight;
         let Some(key) = computing_keys.get(&by).copied() else { return };
         let Some(computation) =
             in_progress.get_mut(&key).filter(|computation| computation.waiting.contains(&to))

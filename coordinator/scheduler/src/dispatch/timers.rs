@@ -120,8 +120,15 @@ pub(super) enum SilenceCheck {
 }
 
 impl SilenceCheck {
-    /// Decides whether a peer has timed out. `deadline` is when its `timeout` ends, and `due_at` is when this check should have run. If the check is late, the leader itself was stalled, so the peer gets another full `timeout`.
-    pub(super) fn evaluate(deadline: Instant, due_at: Instant, now: Instant, timeout: Duration) -> Self {
+    /// Decides whether a peer has timed out. `deadline` is when its `timeout` ends, and `due_at` is
+    /// when this check should have run. If the check is late, the leader itself was stalled, so the
+    /// peer gets another full `timeout`.
+    pub(super) fn evaluate(
+        deadline: Instant,
+        due_at: Instant,
+        now: Instant,
+        timeout: Duration,
+    ) -> Self {
         if deadline > now {
             Self::RecheckAt(deadline)
         } else if due_at <= deadline && now > due_at + STALL_THRESHOLD {
@@ -136,7 +143,8 @@ impl Dispatcher {
     pub(super) fn fire_timers(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         while let Some((at, timer)) = self.timers.pop_due(now) {
             match timer {
-                // The leader was stalled before the workers could register, so restart the wait once.
+                // The leader was stalled before the workers could register, so restart the wait
+                // once.
                 Timer::ResumeDeadline
                     if now > at + RESUME_STALL_THRESHOLD
                         && at <= self.timers.started_at() + self.config.resume_wait =>
@@ -144,7 +152,9 @@ impl Dispatcher {
                     self.timers.set(now + self.config.resume_wait, Timer::ResumeDeadline);
                 }
                 Timer::ResumeDeadline => self.finish_resume(now, state, out),
-                Timer::WorkerTimeout(worker) => self.check_worker_timeout(at, now, state, worker, out),
+                Timer::WorkerTimeout(worker) => {
+                    self.check_worker_timeout(at, now, state, worker, out)
+                }
                 Timer::SessionLease(session) => {
                     self.clients.check_lease(&mut self.timers, at, now, state, session, out);
                 }

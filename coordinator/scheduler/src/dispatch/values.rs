@@ -1,4 +1,5 @@
-//! Tracks the large results that stay on workers. Their bytes pass through the leader only when something has gone wrong.
+//! Tracks the large results that stay on workers. Their bytes pass through the leader only when
+//! something has gone wrong.
 //!
 //! There is one remedy for everything that can go wrong with a
 //! [resident](allhands_common::resident) value: a replica sends it to the leader, and the log
@@ -28,14 +29,17 @@ use crate::state::{LargeValue, State, ValueLocation};
 /// can hold.
 const MOVING_TO_LOG_BYTES_MAX: usize = 16 << 20;
 
-/// How long readers wait while both replicas of a value are disconnected. The replicas may be alive, and only cut off from the leader.
+/// How long readers wait while both replicas of a value are disconnected. The replicas may be
+/// alive, and only cut off from the leader.
 const REPLICA_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct LargeValues {
-    /// The resident values, grouped by the two workers that hold them. A worker usually sends its second copies to the same partner, so there are few pairs.
+    /// The resident values, grouped by the two workers that hold them. A worker usually sends its
+    /// second copies to the same partner, so there are few pairs.
     by_replicas: BTreeMap<[Replica; 2], ReplicaPair>,
-    /// The values that are being moved into the log, each with the replica that was asked to send it, and its size.
+    /// The values that are being moved into the log, each with the replica that was asked to send
+    /// it, and its size.
     moving_to_log: BTreeMap<TaskId, (Replica, u32)>,
     /// The replicas that have responded that they do not have a value.
     reported_missing: BTreeSet<(TaskId, Replica)>,
@@ -88,7 +92,8 @@ impl LargeValues {
             for replica in replicas {
                 self.reported_missing.remove(&(task, replica));
             }
-            self.needs_check |= self.moving_to_log.remove(&task).is_some() || !self.waiting_readers.is_empty();
+            self.needs_check |=
+                self.moving_to_log.remove(&task).is_some() || !self.waiting_readers.is_empty();
         }
         let others = self.fetched_by.remove(&task).unwrap_or_default();
         // If the batch was forgotten, a single order has already dropped all its values.
@@ -127,8 +132,9 @@ impl LargeValues {
         state: &State,
         ResidentRef { id, replicas, .. }: ResidentRef,
     ) -> bool {
-        let may_have =
-            |it: &Replica| !state.is_replica_gone(*it) && !self.reported_missing.contains(&(id.task, *it));
+        let may_have = |it: &Replica| {
+            !state.is_replica_gone(*it) && !self.reported_missing.contains(&(id.task, *it))
+        };
         replicas.iter().any(|it| state.is_replica_gone(*it)) && replicas.iter().any(may_have)
     }
 
@@ -138,11 +144,14 @@ impl LargeValues {
             let mut own = replicas
                 .iter()
                 .filter(|it| it.worker == worker && workers.is_replica_present(**it));
-            own.any(|it| pair.tasks.iter().any(|task| !self.reported_missing.contains(&(*task, *it))))
+            own.any(|it| {
+                pair.tasks.iter().any(|task| !self.reported_missing.contains(&(*task, *it)))
+            })
         })
     }
 
-    /// Handles the request of a reader that could reach neither replica. If `owner` is given, the reader gets only values that belong to that user.
+    /// Handles the request of a reader that could reach neither replica. If `owner` is given, the
+    /// reader gets only values that belong to that user.
     pub(super) fn on_values_requested(
         &mut self,
         state: &State,
@@ -160,7 +169,8 @@ impl LargeValues {
         self.needs_check = true;
     }
 
-    /// Handles a replica's response to a request for a value: proposes the value for the log, or notes that the replica lacks it.
+    /// Handles a replica's response to a request for a value: proposes the value for the log, or
+    /// notes that the replica lacks it.
     pub(super) fn on_value_received(
         &mut self,
         worker: WorkerId,
@@ -168,7 +178,8 @@ impl LargeValues {
         out: &mut Vec<Action>,
     ) {
         let task = value.id.task;
-        let Some(&(replica, _)) = self.moving_to_log.get(&task).filter(|(it, _)| it.worker == worker)
+        let Some(&(replica, _)) =
+            self.moving_to_log.get(&task).filter(|(it, _)| it.worker == worker)
         else {
             return;
         };
@@ -180,7 +191,8 @@ impl LargeValues {
         self.needs_check = true;
     }
 
-    /// Forgets the value requests that were sent over a worker's previous connection, so that they are sent again.
+    /// Forgets the value requests that were sent over a worker's previous connection, so that they
+    /// are sent again.
     pub(super) fn on_worker_registered(&mut self, worker: WorkerId) {
         self.moving_to_log.retain(|_, (replica, _)| replica.worker != worker);
     }
@@ -221,7 +233,8 @@ impl LargeValues {
         out: &mut Vec<Action>,
     ) {
         let may_come = |ResidentRef { id, replicas, .. }: ResidentRef| {
-            let away_since = self.by_replicas.get(&replicas).and_then(|pair| pair.disconnected_since);
+            let away_since =
+                self.by_replicas.get(&replicas).and_then(|pair| pair.disconnected_since);
             let lacks = |replica: &Replica| self.reported_missing.contains(&(id.task, *replica));
             let may_return = !replicas.iter().any(lacks)
                 && away_since.is_none_or(|since| now < since + REPLICA_RETURN_TIMEOUT);

@@ -25,12 +25,17 @@ use crate::State;
 use crate::state::{Batch, Job};
 
 impl Dispatcher {
-    /// For each worker that has reported it, how the worker makes programs' files available to tasks.
+    /// For each worker that has reported it, how the worker makes programs' files available to
+    /// tasks.
     pub fn worker_path_modes(&self) -> Vec<(WorkerId, PathMode)> {
-        self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.path_mode.clone()?))).collect()
+        self.workers
+            .iter()
+            .filter_map(|(id, worker)| Some((*id, worker.path_mode.clone()?)))
+            .collect()
     }
 
-    /// How a worker makes programs' files available, and every reason why the leader withholds tasks from it.
+    /// How a worker makes programs' files available, and every reason why the leader withholds
+    /// tasks from it.
     pub fn worker_details(&self, id: WorkerId) -> WorkerDetails {
         let worker = self.workers.get(&id);
         let disk_fault = worker.and_then(|worker| worker.disk_fault());
@@ -173,7 +178,8 @@ impl Dispatcher {
     }
 }
 
-/// Adds a shrunk call to the summary. That is a successful child call of which only the value's location is still stored.
+/// Adds a shrunk call to the summary. That is a successful child call of which only the value's
+/// location is still stored.
 const fn add_shrunk_call(summary: &mut JobSummary) {
     summary.batches += 1;
     summary.tasks += 1;

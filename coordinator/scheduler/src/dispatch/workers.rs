@@ -1,4 +1,5 @@
-//! The capacity and load of workers. The module `roster` handles registration and timeouts, and `losses` handles workers that are lost.
+//! The capacity and load of workers. The module `roster` handles registration and timeouts, and
+//! `losses` handles workers that are lost.
 
 mod batches;
 pub(super) mod classes;
@@ -43,10 +44,12 @@ pub(super) const FULL_LOAD: u32 = 1000;
 /// for the leader.
 pub(super) const RANGES_PER_SLOT: u32 = 2;
 
-/// Like [`RANGES_PER_SLOT`], for ranges with a very short run time. Many of those finish within one network round trip.
+/// Like [`RANGES_PER_SLOT`], for ranges with a very short run time. Many of those finish within one
+/// network round trip.
 const SHORT_RANGES_PER_SLOT: u32 = 32;
 
-/// How long a worker gets no tasks of a program that it has refused. The cause, such as a full disk, may have passed by then.
+/// How long a worker gets no tasks of a program that it has refused. The cause, such as a full
+/// disk, may have passed by then.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// Number of earlier boot ids that are remembered per worker.
@@ -59,7 +62,8 @@ pub(super) struct ProgramRefusal {
     until: Instant,
 }
 
-/// The workers that have registered. Only this module modifies a worker, which keeps the slot counts and the class index up to date.
+/// The workers that have registered. Only this module modifies a worker, which keeps the slot
+/// counts and the class index up to date.
 #[derive(Debug, Default)]
 pub(super) struct Workers {
     /// The workers are boxed to keep the B-tree's nodes small, which makes lookups cache-friendly.
@@ -86,7 +90,8 @@ pub(super) struct Workers {
     lost: SortedMap<WorkerId, LostWorker>,
     /// Idle workers that want to shut down. Their blobs are being moved to other workers.
     leaving: BTreeSet<WorkerId>,
-    /// The kinds of workers that autoscaling pools can start (resources and architecture), each with the time at which the entry expires.
+    /// The kinds of workers that autoscaling pools can start (resources and architecture), each
+    /// with the time at which the entry expires.
     pools: SortedMap<(Resources, Option<String>), Instant>,
 }
 
@@ -102,15 +107,18 @@ pub(super) struct Worker {
     pub(super) capacity: Resources,
     /// The resources that the worker's attempts occupy.
     pub(super) occupied: Resources,
-    /// For each job, how many occupied slots only wait for its program to start, as of the last heartbeat. Other jobs may use these slots meanwhile.
+    /// For each job, how many occupied slots only wait for its program to start, as of the last
+    /// heartbeat. Other jobs may use these slots meanwhile.
     lent_slots: SortedMap<JobId, u32>,
     /// The attempts that wait for their program to start.
     starting_attempts: SortedSet<AttemptId>,
-    /// How many slot-occupying ranges are expected to run longer than a network round trip. A range counts once for each slot that it is spread over.
+    /// How many slot-occupying ranges are expected to run longer than a network round trip. A range
+    /// counts once for each slot that it is spread over.
     long_running_ranges: u32,
     /// Whether the worker is connected and has not been declared lost.
     pub(super) is_present: bool,
-    /// Whether the worker has timed out although its connection is still open. Its attempts have been abandoned.
+    /// Whether the worker has timed out although its connection is still open. Its attempts have
+    /// been abandoned.
     is_declared_lost: bool,
     /// Whether the worker is shutting down and accepts no new tasks.
     pub(super) draining: bool,
@@ -126,12 +134,14 @@ pub(super) struct Worker {
     last_heartbeat_number: u64,
     /// The value of `last_sent_number` when the last heartbeat arrived.
     sent_number_at_heartbeat: u64,
-    /// The batches for which the worker holds data, and whether it has received each batch's description (`Order::Batch`).
+    /// The batches for which the worker holds data, and whether it has received each batch's
+    /// description (`Order::Batch`).
     held_batches: HashMap<BatchId, bool>,
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Programs that the worker has recently refused to run.
     pub(super) refused_programs: SortedMap<ProgramId, ProgramRefusal>,
-    /// Awaited outcomes that were sent to the worker but not yet processed, each with the number of its message.
+    /// Awaited outcomes that were sent to the worker but not yet processed, each with the number of
+    /// its message.
     outcomes_in_flight: SortedMap<Awaited, u64>,
     /// Orders that are not sent yet.
     unsent_orders: Vec<Order>,
@@ -151,7 +161,8 @@ impl Worker {
         self.is_present && !self.draining && !self.is_quarantined
     }
 
-    /// Whether the worker could run a task of `program` that requires `need`, ignoring its current load.
+    /// Whether the worker could run a task of `program` that requires `need`, ignoring its current
+    /// load.
     pub(super) fn can_run(&self, need: &Resources, program: &Program) -> bool {
         need.fits(&self.capacity)
             && !self.refused_programs.contains_key(&program.id)
@@ -175,13 +186,20 @@ impl Worker {
         if self.is_usable() { self.capacity.cpus.saturating_sub(self.occupied.cpus) } else { 0 }
     }
 
-    /// Whether the worker can run or queue another range that requires `need`. More `short` ranges may be queued, unless every slot has a long-running range. If `job` is given, slots in which other jobs only wait for their programs to start count as free.
+    /// Whether the worker can run or queue another range that requires `need`. More `short` ranges
+    /// may be queued, unless every slot has a long-running range. If `job` is given, slots in which
+    /// other jobs only wait for their programs to start count as free.
     pub(super) fn has_room(&self, need: &Resources, job: Option<JobId>, short: bool) -> bool {
         let queues = short && self.long_running_ranges < self.capacity.cpus;
-        self.has_room_at_depth(need, job, if queues { SHORT_RANGES_PER_SLOT } else { RANGES_PER_SLOT })
+        self.has_room_at_depth(
+            need,
+            job,
+            if queues { SHORT_RANGES_PER_SLOT } else { RANGES_PER_SLOT },
+        )
     }
 
-    /// Whether `need` fits if each slot may be booked by `depth` ranges. Other resources are not overbooked, because a blocked task does not release them.
+    /// Whether `need` fits if each slot may be booked by `depth` ranges. Other resources are not
+    /// overbooked, because a blocked task does not release them.
     pub(super) fn has_room_at_depth(
         &self,
         need: &Resources,
@@ -210,7 +228,8 @@ impl Worker {
 }
 
 impl Workers {
-    /// Creates the empty table of a new leader, which then waits for the workers in the replicated state to register.
+    /// Creates the empty table of a new leader, which then waits for the workers in the replicated
+    /// state to register.
     pub(super) fn awaiting_roster(state: &State) -> Self {
         Self {
             awaiting_registration: Some(state.workers.keys().copied().collect()),
@@ -321,7 +340,8 @@ impl Workers {
         });
     }
 
-    /// The earlier boot ids of a worker that registers with `boot`, and whether its daemon has restarted since its last registration.
+    /// The earlier boot ids of a worker that registers with `boot`, and whether its daemon has
+    /// restarted since its last registration.
     fn boot_history(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
         let Some(worker) = self.get(&id) else { return (Vec::new(), false) };
         let mut earlier_boots = worker.earlier_boots.clone();
@@ -340,7 +360,8 @@ impl Workers {
     }
 
     pub(super) fn is_draining(&self, worker: WorkerId) -> bool {
-        self.get(&worker).is_some_and(|worker_state| worker_state.is_present && worker_state.draining)
+        self.get(&worker)
+            .is_some_and(|worker_state| worker_state.is_present && worker_state.draining)
     }
 
     /// Replaces what is known of a worker, except its attempts.
@@ -349,7 +370,9 @@ impl Workers {
         // A worker that has lost its data directory comes back with a new id and the same name.
         self.lost.retain(|worker, lost| *worker != id && lost.name != new.name);
         let (occupied, long_running_ranges, attempts) = match self.get(&id) {
-            Some(worker) => (worker.occupied.clone(), worker.long_running_ranges, worker.attempts.clone()),
+            Some(worker) => {
+                (worker.occupied.clone(), worker.long_running_ranges, worker.attempts.clone())
+            }
             None => (Resources::cpus(0), 0, BTreeSet::new()),
         };
         self.update(id, |worker| worker.is_present = false);
@@ -439,9 +462,11 @@ impl Workers {
         self.update_capabilities(id, |worker| _ = worker.refused_programs.insert(program, refusal));
     }
 
-    /// Clears all refusals of a program when a new job starts. Different Python programs share an id if they use the same interpreter, so the refusals may not apply.
+    /// Clears all refusals of a program when a new job starts. Different Python programs share an
+    /// id if they use the same interpreter, so the refusals may not apply.
     pub(super) fn forget_refusals_of(&mut self, program: ProgramId) {
-        let refusing = self.iter().filter(|(_, worker)| worker.refused_programs.contains_key(&program));
+        let refusing =
+            self.iter().filter(|(_, worker)| worker.refused_programs.contains_key(&program));
         for id in refusing.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.update_capabilities(id, |worker| _ = worker.refused_programs.remove(&program));
         }

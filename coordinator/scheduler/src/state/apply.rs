@@ -20,7 +20,8 @@ use super::links::SurvivingChildren;
 use super::{ArgumentSegment, Batch, Detached, Job, Session, StartedRange, State};
 use crate::{Effect, RerunReason};
 
-/// How many recent batch specifications a job remembers for deduplication. Calls that are made in a loop have equal specifications.
+/// How many recent batch specifications a job remembers for deduplication. Calls that are made in a
+/// loop have equal specifications.
 const INTERNED_SPECS_MAX: usize = 8;
 
 /// The fields of a `Command::OpenJob` that describe the job.
@@ -94,8 +95,17 @@ impl State {
         let equal_calls = BTreeMap::new();
         let detached = detached_retention_ms.map(Detached::new);
         let cancelled = None;
-        let opened =
-            Job { session, request, owner, name, program, interned_specs, equal_calls, detached, cancelled };
+        let opened = Job {
+            session,
+            request,
+            owner,
+            name,
+            program,
+            interned_specs,
+            equal_calls,
+            detached,
+            cancelled,
+        };
         self.jobs.insert(job, opened);
         self.open_summary(job);
         out.push(Effect::JobOpened { session, request, job });
@@ -111,7 +121,9 @@ impl State {
     ) -> bool {
         let NewBatch { sequence, call_number, job, spec, keeps_outcomes, context } = new;
         let Some(session_state) = self.sessions.get_mut(&session) else { return false };
-        if session_state.opened_sequences.contains(sequence) && !crate::planted("batch_opened_twice") {
+        if session_state.opened_sequences.contains(sequence)
+            && !crate::planted("batch_opened_twice")
+        {
             out.push(Effect::DuplicateSubmission { batch });
             return false;
         }
@@ -120,7 +132,8 @@ impl State {
             out.push(Effect::Refused { session, batch: Some(batch), request: None, reason });
             return false;
         };
-        // Clients choose batch ids, so the id may already be in use, by another client or through a bug.
+        // Clients choose batch ids, so the id may already be in use, by another client or through a
+        // bug.
         let is_taken = self.batches.contains_key(&batch) || self.ended_calls.contains(&batch);
         if is_taken && !crate::planted("batch_opened_twice") {
             let reason =
@@ -128,7 +141,8 @@ impl State {
             out.push(Effect::Refused { session, batch: Some(batch), request: None, reason });
             return false;
         }
-        // A client that opens a batch has received its job's id, so the stored reply with that id can be dropped.
+        // A client that opens a batch has received its job's id, so the stored reply with that id
+        // can be dropped.
         session_state.replies.remove(&owner.request);
         session_state.opened_sequences.insert(TaskRange::new(sequence, sequence.saturating_add(1)));
         let spec = owner.intern_spec(spec);
@@ -186,7 +200,8 @@ impl State {
         }
     }
 
-    /// Handles a repeated `OpenBatch` from a client that missed the response. The repeat may carry tasks, or seal the batch, even if the original did not.
+    /// Handles a repeated `OpenBatch` from a client that missed the response. The repeat may carry
+    /// tasks, or seal the batch, even if the original did not.
     pub(super) fn handle_repeated_open(
         &mut self,
         session: SessionId,
@@ -220,7 +235,10 @@ impl State {
         let segment = self.next_segment;
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         let Some(end) = first.checked_add(tasks).filter(|_| tasks > 0) else { return };
-        if batch_state.task_count != first || batch_state.sealed || batch_state.stop_reason().is_some() {
+        if batch_state.task_count != first
+            || batch_state.sealed
+            || batch_state.stop_reason().is_some()
+        {
             out.push(Effect::DuplicateSubmission { batch });
             return;
         }
@@ -283,8 +301,12 @@ impl State {
             | RerunReason::NextRound
                 if !is_new => {}
             RerunReason::Failure => counts.failures = counts.failures.saturating_add(1),
-            RerunReason::KilledExecutor => counts.executor_deaths = counts.executor_deaths.saturating_add(1),
-            RerunReason::WorkerLost => counts.worker_losses = counts.worker_losses.saturating_add(1),
+            RerunReason::KilledExecutor => {
+                counts.executor_deaths = counts.executor_deaths.saturating_add(1)
+            }
+            RerunReason::WorkerLost => {
+                counts.worker_losses = counts.worker_losses.saturating_add(1)
+            }
             RerunReason::SuspectedOfCrash => counts.is_crash_suspect = true,
             RerunReason::NextRound => counts.end_round(),
         }
@@ -294,7 +316,8 @@ impl State {
         counts.not_before = counts.not_before.max(not_before);
         batch_state.remove_from_started(index);
         if reason == RerunReason::NextRound && is_new {
-            // Each round of a recurring task makes its own child calls, so release the children of the finished round.
+            // Each round of a recurring task makes its own child calls, so release the children of
+            // the finished round.
             let one = TaskRange::new(index, index + 1);
             self.release_children(batch, one, SurvivingChildren::FromAttempt(attempt));
         }

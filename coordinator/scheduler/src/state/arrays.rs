@@ -1,4 +1,6 @@
-//! Shared arrays that a task passes to its child calls. A child call may start after its parent has ended, when the parent's arrays would normally be released. So the state lists each call's arrays until the call has ended.
+//! Shared arrays that a task passes to its child calls. A child call may start after its parent has
+//! ended, when the parent's arrays would normally be released. So the state lists each call's
+//! arrays until the call has ended.
 
 use alloc::vec::Vec;
 
@@ -9,12 +11,16 @@ use super::{Batch, State};
 use crate::Effect;
 
 impl State {
-    /// The session that holds the arrays which a job's program has shared. `None` for a detached job.
+    /// The session that holds the arrays which a job's program has shared. `None` for a detached
+    /// job.
     pub fn array_holder(&self, job: JobId) -> Option<SessionId> {
         self.jobs.get(&job).filter(|job| job.detached.is_none()).map(|job| job.session)
     }
 
-    /// Records that a task on `worker` has passed `arrays` to the child call `batch`. A repeated call emits the effect too, because the retried parent may have recreated the arrays. That applies even if the call has ended, since it may have passed the arrays on to its own children.
+    /// Records that a task on `worker` has passed `arrays` to the child call `batch`. A repeated
+    /// call emits the effect too, because the retried parent may have recreated the arrays. That
+    /// applies even if the call has ended, since it may have passed the arrays on to its own
+    /// children.
     pub(super) fn record_call_arrays(
         &mut self,
         batch: BatchId,
@@ -52,7 +58,8 @@ impl State {
         out.push(Effect::CallArraysReleased { holder, arrays });
     }
 
-    /// The arrays of all unfinished calls, once per call, each with its job's [holder](Self::array_holder).
+    /// The arrays of all unfinished calls, once per call, each with its job's
+    /// [holder](Self::array_holder).
     pub fn arrays_of_calls(&self) -> impl Iterator<Item = (Option<SessionId>, &BlobRef)> {
         self.batches.values().flat_map(|batch: &Batch| {
             let arrays = batch.links().into_iter().flat_map(|links| links.arrays.iter());

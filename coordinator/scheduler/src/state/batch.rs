@@ -1,4 +1,5 @@
-//! A batch in the replicated state. It holds segment ids and counts, but no argument or outcome bytes. Try counts are stored only for retried tasks.
+//! A batch in the replicated state. It holds segment ids and counts, but no argument or outcome
+//! bytes. Try counts are stored only for retried tasks.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -21,9 +22,11 @@ use super::links::Links;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Batch {
     pub job: JobId,
-    /// The batch's number within its session. A child batch, which a task has created, has an arbitrary increasing number instead.
+    /// The batch's number within its session. A child batch, which a task has created, has an
+    /// arbitrary increasing number instead.
     pub sequence: u32,
-    /// Identifies the `Parallel` call that the batch belongs to, by the `sequence` of that call's first batch.
+    /// Identifies the `Parallel` call that the batch belongs to, by the `sequence` of that call's
+    /// first batch.
     pub call_number: u32,
     /// The number of tasks that have been appended so far.
     pub task_count: u32,
@@ -34,7 +37,8 @@ pub struct Batch {
     pub arguments: SmallVec<[ArgumentSegment; 1]>,
     /// Whether the batch is complete, so that no more tasks will be appended.
     pub sealed: bool,
-    /// Whether outcomes stay stored after they were read, until the batch is removed. This is needed if handles or other tasks refer to its tasks.
+    /// Whether outcomes stay stored after they were read, until the batch is removed. This is
+    /// needed if handles or other tasks refer to its tasks.
     pub keeps_outcomes: bool,
     /// The batch's outcomes, try counts and references to other tasks. Allocated when first needed.
     pub progress: Option<Box<Progress>>,
@@ -62,13 +66,16 @@ pub struct Progress {
     pub failed_count: u32,
     /// How many of the failed tasks count towards the policy's `fail_after` limit.
     pub counted_failures: u32,
-    /// The stored outcome segments in commit order. The first `dropped_segments` segments are no longer listed.
+    /// The stored outcome segments in commit order. The first `dropped_segments` segments are no
+    /// longer listed.
     pub outcomes: SmallVec<[OutcomeSegment; 1]>,
-    /// How many outcome segments were dropped after the client had consumed them. Always 0 if the batch `keeps_outcomes`.
+    /// How many outcome segments were dropped after the client had consumed them. Always 0 if the
+    /// batch `keeps_outcomes`.
     pub dropped_segments: u32,
     /// How many outcome segments the client has consumed.
     pub acknowledged_segments: u32,
-    /// Whether no client reads the batch any more. The batch is then removed once it has ended and nothing refers to it.
+    /// Whether no client reads the batch any more. The batch is then removed once it has ended and
+    /// nothing refers to it.
     pub has_no_reader: bool,
     /// Bytes of outcomes that the client has not consumed.
     pub unread_bytes: u64,
@@ -104,7 +111,8 @@ pub struct OutcomeSegment {
     pub attempt: AttemptId,
     /// These tasks' approximate share of the segment's bytes.
     pub size_bytes: u32,
-    /// Several `OutcomeSegment`s may share one stored segment. This says whether this is the last of them.
+    /// Several `OutcomeSegment`s may share one stored segment. This says whether this is the last
+    /// of them.
     pub is_last_reference: bool,
 }
 
@@ -117,9 +125,11 @@ pub struct TryCounts {
     pub executor_deaths: u8,
     /// How many workers were lost while running the task.
     pub worker_losses: u8,
-    /// For a recurring task, which runs in rounds until it has a result: the total number of tries in its completed rounds.
+    /// For a recurring task, which runs in rounds until it has a result: the total number of tries
+    /// in its completed rounds.
     pub tries_in_past_rounds: u32,
-    /// Whether the task must run alone, because it was one of several that were running when their executor died.
+    /// Whether the task must run alone, because it was one of several that were running when their
+    /// executor died.
     pub is_crash_suspect: bool,
     /// The earliest time of the next try.
     pub not_before: ClusterTime,
@@ -133,7 +143,8 @@ impl TryCounts {
         self.is_crash_suspect || self.tries_in_past_rounds > 0 || self.failed_tries() > 0
     }
 
-    /// Whether the task has failed or crashed its executor. For a recurring task, only the current round counts.
+    /// Whether the task has failed or crashed its executor. For a recurring task, only the current
+    /// round counts.
     pub const fn has_failed(&self) -> bool {
         self.failures > 0 || self.executor_deaths > 0
     }
@@ -145,7 +156,8 @@ impl TryCounts {
 
     /// Records a successful round, and resets the counts of failures.
     pub(super) const fn end_round(&mut self) {
-        self.tries_in_past_rounds = self.tries_in_past_rounds.saturating_add(self.failed_tries() + 1);
+        self.tries_in_past_rounds =
+            self.tries_in_past_rounds.saturating_add(self.failed_tries() + 1);
         self.failures = 0;
         self.executor_deaths = 0;
         self.worker_losses = 0;
@@ -199,12 +211,14 @@ impl Batch {
         Some(self.links()?.parent?.task)
     }
 
-    /// The batch's nesting depth: 0 if a client created it, 1 if a task of such a batch did, and so on.
+    /// The batch's nesting depth: 0 if a client created it, 1 if a task of such a batch did, and so
+    /// on.
     pub fn depth(&self) -> u32 {
         self.links().and_then(|links| links.parent).map_or(0, |parent| parent.depth)
     }
 
-    /// Whether no more tasks of the batch will run: it was stopped, or it is sealed and all its tasks have ended.
+    /// Whether no more tasks of the batch will run: it was stopped, or it is sealed and all its
+    /// tasks have ended.
     pub fn is_over(&self) -> bool {
         self.stop_reason().is_some()
             || self.sealed
@@ -214,7 +228,8 @@ impl Batch {
                         .is_some_and(|p| p.ended.covers(TaskRange::new(0, self.task_count))))
     }
 
-    /// Whether any task takes its outcome from another task, because it returned a handle or was merged with an equal call.
+    /// Whether any task takes its outcome from another task, because it returned a handle or was
+    /// merged with an equal call.
     pub(super) fn has_forwards(&self) -> bool {
         self.links().is_some_and(|links| !links.forwards.is_empty())
     }
@@ -225,7 +240,8 @@ impl Batch {
         callers.is_some_and(|mut callers| callers.next().is_some())
     }
 
-    /// Whether this child batch runs again when its parent task is retried. It does if it is idempotent and has ended with some task unsuccessful.
+    /// Whether this child batch runs again when its parent task is retried. It does if it is
+    /// idempotent and has ended with some task unsuccessful.
     pub fn is_repeated_on_retry(&self) -> bool {
         let failed = self.progress().is_some_and(|progress| progress.failed_count > 0);
         self.is_over() && (failed || self.stop_reason().is_some()) && self.spec.policy.idempotent
@@ -247,7 +263,8 @@ impl Batch {
         progress.outcomes.get(number.checked_sub(progress.dropped_segments)? as usize)
     }
 
-    /// Whether this is a child batch with several tasks. Its parent reads the outcomes segment by segment, not task by task.
+    /// Whether this is a child batch with several tasks. Its parent reads the outcomes segment by
+    /// segment, not task by task.
     pub fn is_read_in_segments(&self) -> bool {
         self.task_count > 1 && self.depth() > 0
     }

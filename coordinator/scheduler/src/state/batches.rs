@@ -24,7 +24,8 @@ pub struct Batches {
     positions: HashTable<u32>,
 }
 
-/// Hashes a batch id cheaply. Most ids are hashes already, so they are mixed only enough to spread sequential ids too.
+/// Hashes a batch id cheaply. Most ids are hashes already, so they are mixed only enough to spread
+/// sequential ids too.
 fn hash_id(id: &BatchId) -> u64 {
     let number = u128::from_le_bytes(id.0);
     let folded = (number >> 64) as u64 ^ (number as u64).rotate_left(32);
@@ -33,7 +34,8 @@ fn hash_id(id: &BatchId) -> u64 {
 
 impl Batches {
     fn position(&self, id: &BatchId) -> Option<usize> {
-        let found = self.positions.find(hash_id(id), |place| self.list[*place as usize].0 == *id)?;
+        let found =
+            self.positions.find(hash_id(id), |place| self.list[*place as usize].0 == *id)?;
         Some(*found as usize)
     }
 

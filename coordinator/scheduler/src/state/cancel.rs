@@ -11,7 +11,8 @@ use super::{State, TaskStatus};
 use crate::Effect;
 
 impl State {
-    /// Cancels the tasks in `range` on behalf of their caller, along with the tasks from which they take their outcomes. A task that other callers still want keeps running.
+    /// Cancels the tasks in `range` on behalf of their caller, along with the tasks from which they
+    /// take their outcomes. A task that other callers still want keeps running.
     pub(super) fn cancel_tasks(
         &mut self,
         batch: BatchId,
@@ -20,7 +21,8 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let Some(batch_state) = self.batches.get(&batch) else { return };
-        // Only an explicit cancellation respects other callers. A missed deadline ends the task for all of them.
+        // Only an explicit cancellation respects other callers. A missed deadline ends the task for
+        // all of them.
         let links = batch_state.links().filter(|_| matches!(failed.cause, Cause::Cancelled { .. }));
         let shared: BTreeSet<u32> = links.map_or_else(BTreeSet::new, |links| {
             let led = links.forwards.range(range.start..range.end).map(|(index, _)| *index);
@@ -52,7 +54,9 @@ impl State {
         out.push(Effect::TasksCancelled { batch, range });
     }
 
-    /// Withdraws the caller's interest in `task`. If no other caller wants the result, returns the task to cancel: `task` itself, the equal call that it was merged into, or the child call whose handle it returned.
+    /// Withdraws the caller's interest in `task`. If no other caller wants the result, returns the
+    /// task to cancel: `task` itself, the equal call that it was merged into, or the child call
+    /// whose handle it returned.
     fn withdraw_interest(&mut self, task: TaskId) -> Option<TaskId> {
         let (end, status) = self.follow_forwards(task);
         if status != TaskStatus::Unfinished {

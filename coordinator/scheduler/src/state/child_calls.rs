@@ -1,4 +1,6 @@
-//! Child calls: the calls that running tasks make. Each becomes a batch, with one task or with the tasks of a `Parallel`. The batch's id is derived from the parent and the call, so a retried parent that makes the same call gets the existing batch.
+//! Child calls: the calls that running tasks make. Each becomes a batch, with one task or with the
+//! tasks of a `Parallel`. The batch's id is derived from the parent and the call, so a retried
+//! parent that makes the same call gets the existing batch.
 
 use alloc::vec::Vec;
 
@@ -38,7 +40,8 @@ impl State {
         });
         let Some(caller) = caller else { return out.push(called) };
         let job = caller.job;
-        // The next segment id serves as the sequence number. It only increases, so earlier calls are scheduled first.
+        // The next segment id serves as the sequence number. It only increases, so earlier calls
+        // are scheduled first.
         let sequence = self.next_segment.0 as u32;
         let above = caller.links().and_then(|links| links.parent).map_or(0, |above| above.depth);
         let depth = above.saturating_add(1);
@@ -88,7 +91,8 @@ impl State {
         }
         self.link_dependencies(batch, range, &dependencies);
         self.update_counts(batch, |counts| counts.tasks += u64::from(tasks));
-        // The arrays must be claimed before `ChildCallCommitted` is emitted, because the parent task may end as soon as its worker gets that confirmation.
+        // The arrays must be claimed before `ChildCallCommitted` is emitted, because the parent
+        // task may end as soon as its worker gets that confirmation.
         self.record_call_arrays(batch, true, worker, arrays, out);
         out.push(Effect::StoreSegment { segment: segment_id, bytes: segment.bytes.clone() });
         if let Effect::ChildCallCommitted { is_new, .. } = &mut called {

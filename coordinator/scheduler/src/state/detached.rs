@@ -1,4 +1,5 @@
-//! Detached jobs, which outlive their client. Any client of the same user can attach to such a job. The job's outcomes are retained for a while after it has ended.
+//! Detached jobs, which outlive their client. Any client of the same user can attach to such a job.
+//! The job's outcomes are retained for a while after it has ended.
 
 use alloc::vec::Vec;
 

@@ -1,6 +1,9 @@
-//! Compact records of finished child calls, the calls that tasks make. A task may make a million calls. Each result must stay available until the task has ended, because the task may be retried and repeat its calls.
+//! Compact records of finished child calls, the calls that tasks make. A task may make a million
+//! calls. Each result must stay available until the task has ended, because the task may be retried
+//! and repeat its calls.
 //!
-//! The newest finished calls remain full batches. An older call whose value refers to nothing else is *shrunk* to the location of that value and a reference count, its *pins*.
+//! The newest finished calls remain full batches. An older call whose value refers to nothing else
+//! is *shrunk* to the location of that value and a reference count, its *pins*.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -16,7 +19,8 @@ use crate::Effect;
 /// How many of the newest finished calls remain full batches.
 const UNSHRUNK_CALLS_MAX: u32 = 1024;
 
-/// Limits how many shrunk calls one command removes. A task that ends may release a million at once.
+/// Limits how many shrunk calls one command removes. A task that ends may release a million at
+/// once.
 const REMOVALS_PER_COMMAND_MAX: usize = 1024;
 
 /// The finished calls that tasks have made.
@@ -24,7 +28,8 @@ const REMOVALS_PER_COMMAND_MAX: usize = 1024;
 pub(super) struct EndedCalls {
     /// How many of the newest finished calls remain full batches.
     unshrunk_max: u32,
-    /// The finished calls that are still full batches, oldest first. Some may already have been removed from the state.
+    /// The finished calls that are still full batches, oldest first. Some may already have been
+    /// removed from the state.
     unshrunk: VecDeque<BatchId>,
     /// The older calls, each reduced to a compact record.
     shrunk: BTreeMap<BatchId, ShrunkCall>,
@@ -64,7 +69,8 @@ impl EndedCalls {
         self.get_pinned(batch).map(|record| record.job)
     }
 
-    /// A shrunk call that something still refers to. A call without references counts as gone, even while it awaits removal.
+    /// A shrunk call that something still refers to. A call without references counts as gone, even
+    /// while it awaits removal.
     fn get_pinned(&self, batch: &BatchId) -> Option<&ShrunkCall> {
         self.shrunk.get(batch).filter(|record| record.pin_count > 0)
     }
@@ -74,7 +80,14 @@ impl EndedCalls {
         let ShrunkCall { segment, value_bytes, .. } = *self.get_pinned(batch)?;
         let tasks = TaskRange::new(0, 1);
         let attempt = AttemptId::default();
-        Some(OutcomeSegment { segment, first_task: 0, tasks, attempt, size_bytes: value_bytes, is_last_reference: true })
+        Some(OutcomeSegment {
+            segment,
+            first_task: 0,
+            tasks,
+            attempt,
+            size_bytes: value_bytes,
+            is_last_reference: true,
+        })
     }
 
     /// Adds a reference to a shrunk call. Returns `false` if `batch` is not a live shrunk call.
@@ -83,7 +96,8 @@ impl EndedCalls {
         named.map(|record| record.pin_count += 1).is_some()
     }
 
-    /// Removes a reference to a shrunk call, and queues the call for removal if it was the last. Returns `false` if `batch` is not a live shrunk call.
+    /// Removes a reference to a shrunk call, and queues the call for removal if it was the last.
+    /// Returns `false` if `batch` is not a live shrunk call.
     pub(super) fn unpin(&mut self, batch: &BatchId) -> bool {
         let named = self.shrunk.get_mut(batch).filter(|record| record.pin_count > 0);
         let Some(record) = named else { return false };
@@ -116,17 +130,27 @@ impl ShrunkCall {
         let Batch { job, sequence, call_number, .. } = *batch;
         let progress = batch.progress()?;
         let links = batch.links()?;
-        let plain = batch.is_over_without_reader() && batch.stop_reason().is_none() && links.has_only_parent_and_pins();
+        let plain = batch.is_over_without_reader()
+            && batch.stop_reason().is_none()
+            && links.has_only_parent_and_pins();
         let [only] = progress.outcomes.as_slice() else { return None };
         let OutcomeSegment { segment, first_task, tasks, size_bytes, .. } = *only;
         let is_one = batch.task_count == 1 && first_task == 0 && tasks == TaskRange::new(0, 1);
         let pin_count = links.pins;
-        (plain && is_one).then_some(Self { job, sequence, call_number, segment, value_bytes: size_bytes, pin_count })
+        (plain && is_one).then_some(Self {
+            job,
+            sequence,
+            call_number,
+            segment,
+            value_bytes: size_bytes,
+            pin_count,
+        })
     }
 }
 
 impl State {
-    /// Sets how many finished calls remain full batches. Tests lower this limit to exercise shrinking with few calls.
+    /// Sets how many finished calls remain full batches. Tests lower this limit to exercise
+    /// shrinking with few calls.
     pub fn set_unshrunk_max(&mut self, calls: u32) {
         self.ended_calls.unshrunk_max = calls;
     }
@@ -147,7 +171,9 @@ impl State {
         self.ended_calls.job_of(&task.batch).filter(|_| is_it)
     }
 
-    /// Queues a child call for shrinking, if it has ended with a value that refers to nothing else. It remains a full batch until enough later calls have ended, so that the dispatcher and the operators' views can still find it.
+    /// Queues a child call for shrinking, if it has ended with a value that refers to nothing else.
+    /// It remains a full batch until enough later calls have ended, so that the dispatcher and the
+    /// operators' views can still find it.
     pub(super) fn note_ended_call(&mut self, batch: BatchId, outcomes: &Segment) {
         let is_call = |batch_state: &Batch| batch_state.task_count == 1 && batch_state.depth() > 0;
         if self.batches.get(&batch).is_some_and(is_call)

@@ -1,6 +1,10 @@
-//! Merges equal calls of a job. Memoised (*memo*) calls merge into the first equal call. *Deferred* calls that have not started merge into the newest equal call.
+//! Merges equal calls of a job. Memoised (*memo*) calls merge into the first equal call. *Deferred*
+//! calls that have not started merge into the newest equal call.
 //!
-//! A merged call ends with a reference to the surviving call, and its waiters then wait for the surviving call. A memo call is merged at once, and a deferred call when the leader confirms that it has not started. Calls are compared by the bytes of their arguments, without decoding, and only if the policy asks for it.
+//! A merged call ends with a reference to the surviving call, and its waiters then wait for the
+//! surviving call. A memo call is merged at once, and a deferred call when the leader confirms that
+//! it has not started. Calls are compared by the bytes of their arguments, without decoding, and
+//! only if the policy asks for it.
 //!
 //! The surviving call is cancelled once all callers have cancelled (`cancel.rs`).
 
@@ -26,7 +30,12 @@ pub struct CallKey([u8; 16]);
 
 impl CallKey {
     /// Computes the key of the call whose arguments are in `row` of `segment`.
-    fn from_arguments(spec: &BatchSpec, how: &EqualCalls, segment: &Segment, row: u32) -> Option<Self> {
+    fn from_arguments(
+        spec: &BatchSpec,
+        how: &EqualCalls,
+        segment: &Segment,
+        row: u32,
+    ) -> Option<Self> {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings)?;
         let (number, stand_ins) = split_argument_tag(tag);
@@ -67,7 +76,8 @@ impl State {
         arguments: Bytes,
         out: &mut Vec<Effect>,
     ) {
-        let Some(batch_state) = self.batches.get(&batch).filter(|batch_state| batch_state.keeps_outcomes)
+        let Some(batch_state) =
+            self.batches.get(&batch).filter(|batch_state| batch_state.keeps_outcomes)
         else {
             return;
         };
@@ -77,7 +87,10 @@ impl State {
         let Ok(segment) = Segment::parse(arguments) else { return };
         for index in range.start..range.end {
             let task = TaskId { batch, index };
-            let Some(key) = CallKey::from_arguments(&spec, how, &segment, index - range.start) else { return };
+            let Some(key) = CallKey::from_arguments(&spec, how, &segment, index - range.start)
+            else {
+                return;
+            };
             let existing = self.jobs.get(&job).and_then(|job| job.equal_calls.get(&key)).copied();
             let first =
                 existing.filter(|first| *how == EqualCalls::Memo && self.may_yield_value(*first));
@@ -105,7 +118,8 @@ impl State {
             && !self.resident_value(end).is_some_and(|it| self.is_value_lost(it))
     }
 
-    /// The newest deferred call that is equal to `task`. `None` if that is `task` itself, or if `task` has ended.
+    /// The newest deferred call that is equal to `task`. `None` if that is `task` itself, or if
+    /// `task` has ended.
     pub fn newest_equal_call(&self, task: TaskId) -> Option<TaskId> {
         let batch = self.batches.get(&task.batch)?;
         let key = batch.links()?.call_keys.get(&task.index)?;
@@ -153,7 +167,7 @@ impl State {
         }
         let one = TaskRange::new(dependent_index, dependent_index + 1);
         let outcome = SegmentBuilder::repeated(0, MERGED, &[&target.to_bytes()], 1);
-        let dependency = Dependency { dependent_index, target: target, kind: DependencyKind::Handle };
+        let dependency = Dependency { dependent_index, target, kind: DependencyKind::Handle };
         self.accept_outcomes(batch, one, outcome, &[dependency], SurvivingChildren::All, out);
     }
 
@@ -171,7 +185,8 @@ impl State {
         end
     }
 
-    /// If a task in `ended` takes its outcome from another task, moves its list of interested callers to that other task. So the other task is cancelled only when all of them cancel.
+    /// If a task in `ended` takes its outcome from another task, moves its list of interested
+    /// callers to that other task. So the other task is cancelled only when all of them cancel.
     pub(super) fn transfer_interested_callers(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
         let wanted = links.wanted_by.range(ended.start..ended.end);

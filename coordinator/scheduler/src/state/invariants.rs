@@ -71,7 +71,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks a batch's references to other tasks. Each must belong to an unfinished task or, if the batch keeps its outcomes, to an outcome.
+    /// Checks a batch's references to other tasks. Each must belong to an unfinished task or, if
+    /// the batch keeps its outcomes, to an outcome.
     fn check_links(&self, id: BatchId, batch: &Batch, links: &Links) -> Result<(), Violation> {
         let named = links.dependencies.keys().chain(links.children.keys());
         let waits = |index: &&u32| {
@@ -116,7 +117,8 @@ impl State {
             return violation("outcomes that go are not noted", format!("{id}: {links:?}"));
         }
         let ended = batch.progress().into_iter().flat_map(|progress| progress.ended.iter());
-        let mut kept = ended.filter(|_| batch.keeps_outcomes).flat_map(|range| range.start..range.end);
+        let mut kept =
+            ended.filter(|_| batch.keeps_outcomes).flat_map(|range| range.start..range.end);
         if let Some(index) = kept.find(|index| batch.outcome_of(*index).is_none()) {
             return violation("a kept outcome is found", format!("{id}:{index}"));
         }

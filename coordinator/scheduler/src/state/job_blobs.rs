@@ -1,7 +1,9 @@
 //! Blobs that a detached job needs: the inputs of its calls, its large results, and arrays that
 //! results hold handles on.
 //!
-//! The job's program may have exited, so workers must keep these blobs. The list is in the replicated state because a new leader must know it. Inputs are needed as long as calls can still run, and results as long as their batch exists.
+//! The job's program may have exited, so workers must keep these blobs. The list is in the
+//! replicated state because a new leader must know it. Inputs are needed as long as calls can still
+//! run, and results as long as their batch exists.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -70,7 +72,8 @@ impl JobBlobs {
     fn add_reference(&mut self, batch: BatchId, blob: BlobRef) -> bool {
         let named = self.outcome_blobs.entry(batch).or_default();
         let Err(place) = named.binary_search(&blob.id) else { return false };
-        let has_room = self.get_or_insert(blob).map(|job_blob| job_blob.referring_batches += 1).is_some();
+        let has_room =
+            self.get_or_insert(blob).map(|job_blob| job_blob.referring_batches += 1).is_some();
         if has_room {
             self.outcome_blobs.entry(batch).or_default().insert(place, blob.id);
         } else if self.outcome_blobs.get(&batch).is_some_and(Vec::is_empty) {
@@ -92,7 +95,8 @@ impl JobBlobs {
         named
     }
 
-    /// Releases the blobs that were kept as arguments, once the job can make no more calls. Returns the affected blobs.
+    /// Releases the blobs that were kept as arguments, once the job can make no more calls. Returns
+    /// the affected blobs.
     fn release_inputs(&mut self) -> Vec<BlobId> {
         let mut released = Vec::new();
         self.blobs.retain(|blob, job_blob| {
@@ -112,7 +116,8 @@ impl JobBlobs {
         }
         let mut all = self.blobs.iter();
         let sound = all.all(|(blob, job_blob)| {
-            job_blob.referring_batches == counts.remove(blob).unwrap_or(0) && !job_blob.is_unneeded()
+            job_blob.referring_batches == counts.remove(blob).unwrap_or(0)
+                && !job_blob.is_unneeded()
         });
         sound && counts.is_empty() && self.blobs.len() <= JOB_BLOBS_MAX
     }
@@ -175,7 +180,8 @@ impl State {
     ) {
         let detached_state =
             self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
-        let blobs = detached_state.map(|detached| detached.blobs.release_batch(batch)).unwrap_or_default();
+        let blobs =
+            detached_state.map(|detached| detached.blobs.release_batch(batch)).unwrap_or_default();
         emit_blobs_changed(job, blobs, out);
     }
 

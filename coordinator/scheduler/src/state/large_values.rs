@@ -1,6 +1,9 @@
-//! Large task results that are stored outside their segments: where each is, and what still refers to it.
+//! Large task results that are stored outside their segments: where each is, and what still refers
+//! to it.
 //!
-//! A batch stays as long as anything refers to any of its tasks. A large value is removed sooner, when its own last reference goes, be that the program's handle or an unfinished task. So a pipeline needs room only for the values that are in use.
+//! A batch stays as long as anything refers to any of its tasks. A large value is removed sooner,
+//! when its own last reference goes, be that the program's handle or an unfinished task. So a
+//! pipeline needs room only for the values that are in use.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -20,10 +23,12 @@ use serde::{Deserialize, Serialize};
 use super::{Batch, State};
 use crate::Effect;
 
-/// All large values and their reference counts. The state has this table from protocol [`RESIDENT_VALUES_VERSION`](allhands_common::frame::RESIDENT_VALUES_VERSION) on.
+/// All large values and their reference counts. The state has this table from protocol
+/// [`RESIDENT_VALUES_VERSION`](allhands_common::frame::RESIDENT_VALUES_VERSION) on.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct ValueTable {
-    /// When this table was created. References from outcomes to the tasks of older batches may be missing from it.
+    /// When this table was created. References from outcomes to the tasks of older batches may be
+    /// missing from it.
     tracked_since: ClusterTime,
     by_task: BTreeMap<TaskId, LargeValue>,
     /// The number of references to each task, from unfinished tasks and from
@@ -40,7 +45,8 @@ pub struct LargeValue {
     pub location: ValueLocation,
     /// Whether the program has dropped all its handles on this value.
     handles_dropped: bool,
-    /// The tasks whose values this value was computed from. They are retained until the program drops its handles, so that lost blobs can be recomputed.
+    /// The tasks whose values this value was computed from. They are retained until the program
+    /// drops its handles, so that lost blobs can be recomputed.
     inputs: Vec<TaskId>,
 }
 
@@ -51,7 +57,8 @@ pub enum ValueLocation {
     Resident(ResidentRef),
     /// The value was in workers' memory, and has since been moved to a segment on the coordinators.
     Stored(ValueId, SegmentId),
-    /// The value consists of blobs that this worker has made: a result that became a blob, or shared arrays.
+    /// The value consists of blobs that this worker has made: a result that became a blob, or
+    /// shared arrays.
     Blobs(WorkerId),
 }
 
@@ -77,7 +84,8 @@ impl ValueLocation {
 /// The rows of a segment whose outcomes are large values, with the length and the location of each.
 pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64, ValueLocation)> {
     let residents = outcomes.tag_ranges().filter(|(tag, _)| *tag == RESIDENT).map(|(_, rows)| rows);
-    let rows = residents.chain(outcomes.ranges_with_result_refs()).flat_map(|rows| rows.start..rows.end);
+    let rows =
+        residents.chain(outcomes.ranges_with_result_refs()).flat_map(|rows| rows.start..rows.end);
     rows.filter_map(|row| {
         let (tag, string) = outcomes.tag_and_value(row)?;
         if let Some(resident) = ResidentRef::from_outcome(tag, string) {
@@ -85,8 +93,10 @@ pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64
         }
         let names = ResultRefs::decode(outcomes.result_refs(row)?).ok()?;
         let stored = BlobRef::from_bytes(string).filter(|_| tag == STORED).map(|blob| blob.bytes);
-        // An array that the task received and merely returned counts as 0 bytes. The outcome is still tracked, because the worker keeps the array for it.
-        let arrays = names.referenced_data.iter().map(|(it, made)| if *made { it.bytes() } else { 0 });
+        // An array that the task received and merely returned counts as 0 bytes. The outcome is
+        // still tracked, because the worker keeps the array for it.
+        let arrays =
+            names.referenced_data.iter().map(|(it, made)| if *made { it.bytes() } else { 0 });
         Some((
             row,
             arrays.chain(stored).reduce(u64::saturating_add)?,
@@ -115,14 +125,15 @@ impl ValueTable {
 
     fn remove_if_unused(&mut self, task: TaskId, out: &mut Vec<Effect>) {
         let is_dropped = self.by_task.get(&task).is_some_and(|value| value.handles_dropped);
-        let is_used =
-            self.reference_counts.contains_key(&task) && !crate::planted("value_goes_with_its_handle");
+        let is_used = self.reference_counts.contains_key(&task)
+            && !crate::planted("value_goes_with_its_handle");
         if is_dropped && !is_used && !self.returned_handles.contains(&task) {
             self.remove(task, out);
         }
     }
 
-    /// Removes a value and releases its inputs. The recursion is at most one level deep, because an input is removed only after its own inputs were released.
+    /// Removes a value and releases its inputs. The recursion is at most one level deep, because an
+    /// input is removed only after its own inputs were released.
     fn remove(&mut self, task: TaskId, out: &mut Vec<Effect>) {
         let Some(LargeValue { location, inputs, .. }) = self.by_task.remove(&task) else { return };
         if let ValueLocation::Stored(_, segment) = location {
@@ -164,7 +175,10 @@ impl State {
 
     /// The locations of all large values.
     pub fn value_locations(&self) -> impl Iterator<Item = &ValueLocation> {
-        self.value_table.iter().flat_map(|values| values.by_task.values()).map(|value| &value.location)
+        self.value_table
+            .iter()
+            .flat_map(|values| values.by_task.values())
+            .map(|value| &value.location)
     }
 
     /// The large values that a task depends on, each with the task that produced it.
@@ -175,7 +189,9 @@ impl State {
     ) -> impl Iterator<Item = (TaskId, &'a LargeValue)> {
         let links = batch.links().filter(|_| self.has_large_values());
         let named = links.and_then(|links| links.dependencies.get(&index)).into_iter().flatten();
-        let inputs = named.filter(|(_, need)| need.delays_start()).map(|(on, _)| self.follow_forwards(*on).0);
+        let inputs = named
+            .filter(|(_, need)| need.delays_start())
+            .map(|(on, _)| self.follow_forwards(*on).0);
         inputs.filter_map(|task| Some((task, self.large_value(task)?)))
     }
 
@@ -203,14 +219,17 @@ impl State {
         self.large_value(task)?.location.resident()
     }
 
-    /// The values in workers' memory that a reader of this batch gets: the batch's own results, and those of the tasks whose handles it has returned.
+    /// The values in workers' memory that a reader of this batch gets: the batch's own results, and
+    /// those of the tasks whose handles it has returned.
     pub(crate) fn resident_values_of(&self, batch: BatchId) -> impl Iterator<Item = ResidentRef> {
         let own = self.large_values_of(batch, TaskRange::new(0, u32::MAX));
         let links = self.batches.get(&batch).and_then(Batch::links).into_iter();
-        // Always check task 0, because a finished call that was compacted has just that task, and no links.
+        // Always check task 0, because a finished call that was compacted has just that task, and
+        // no links.
         let forwarding = links.flat_map(|links| links.forwards.keys().copied()).chain([0]);
-        let returned = forwarding
-            .filter_map(move |index| self.resident_value(self.follow_forwards(TaskId { batch, index }).0));
+        let returned = forwarding.filter_map(move |index| {
+            self.resident_value(self.follow_forwards(TaskId { batch, index }).0)
+        });
         own.filter_map(|value| value.location.resident()).chain(returned)
     }
 
@@ -223,7 +242,8 @@ impl State {
         value.replicas.into_iter().all(|replica| self.is_replica_gone(replica))
     }
 
-    /// Creates the table of large values, with reference counts for the dependencies that already exist.
+    /// Creates the table of large values, with reference counts for the dependencies that already
+    /// exist.
     pub(super) fn start_tracking_values(&mut self) {
         let mut values = ValueTable { tracked_since: self.applied_at, ..ValueTable::default() };
         let links = self.batches.values().filter_map(Batch::links);
@@ -234,7 +254,8 @@ impl State {
         self.value_table = Some(values);
     }
 
-    /// Records the large values of the `accepted` tasks, and the task handles that they have returned. `first` is the task of row 0.
+    /// Records the large values of the `accepted` tasks, and the task handles that they have
+    /// returned. `first` is the task of row 0.
     pub(super) fn record_values(
         &mut self,
         first: TaskId,
@@ -244,12 +265,16 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let Some(values) = &mut self.value_table else { return };
-        let returned =
-            named.iter().filter(|it| !it.kind.takes_value() && accepted.contains(it.dependent_index));
+        let returned = named
+            .iter()
+            .filter(|it| !it.kind.takes_value() && accepted.contains(it.dependent_index));
         let is_of_program =
             |task: &TaskId| self.batches.get(&task.batch).is_some_and(|it| it.depth() == 0);
         values.returned_handles.extend(returned.map(|it| it.target).filter(is_of_program));
-        let Some(batch) = self.batches.get(&first.batch).filter(|batch| batch.keeps_outcomes) else { return };
+        let Some(batch) = self.batches.get(&first.batch).filter(|batch| batch.keeps_outcomes)
+        else {
+            return;
+        };
         for (row, size_bytes, location) in large_values(outcomes) {
             let task = TaskId { index: first.index + row, ..first };
             let mut inputs = Vec::new();
@@ -265,14 +290,19 @@ impl State {
             for input in &inputs {
                 values.add_reference(*input);
             }
-            values.by_task.insert(task, LargeValue { size_bytes, location, handles_dropped: false, inputs });
+            values
+                .by_task
+                .insert(task, LargeValue { size_bytes, location, handles_dropped: false, inputs });
         }
     }
 
     /// Notes that the program has no handle on these tasks any more.
     pub(super) fn drop_values(&mut self, id: BatchId, tasks: &[TaskRange], out: &mut Vec<Effect>) {
-        let (Some(values), Some(batch)) = (&mut self.value_table, self.batches.get(&id)) else { return };
-        // Keep the values if a program that attaches later, or a later equal call, may still ask for them.
+        let (Some(values), Some(batch)) = (&mut self.value_table, self.batches.get(&id)) else {
+            return;
+        };
+        // Keep the values if a program that attaches later, or a later equal call, may still ask
+        // for them.
         let is_detached = self.jobs.get(&batch.job).is_none_or(|job| job.detached.is_some());
         if is_detached
             || batch.spec.policy.equal_calls.is_some()
@@ -296,7 +326,8 @@ impl State {
     pub(super) fn store_value(&mut self, value: &Value, out: &mut Vec<Effect>) {
         let task = value.id.task;
         let segment = self.next_segment;
-        if let Some(large) = self.value_table.as_mut().and_then(|values| values.by_task.get_mut(&task))
+        if let Some(large) =
+            self.value_table.as_mut().and_then(|values| values.by_task.get_mut(&task))
             && matches!(large.location, ValueLocation::Resident(resident) if resident.id == value.id)
             && let Some(bytes) = value.bytes()
         {

@@ -7,7 +7,9 @@ use core::ops::{Deref, DerefMut};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A collection that takes only 8 bytes while it is empty, where a map takes 24. That matters because a task may create a million batches. Mutable access allocates. Remove items through `LazyBox::update`, which frees the memory again.
+/// A collection that takes only 8 bytes while it is empty, where a map takes 24. That matters
+/// because a task may create a million batches. Mutable access allocates. Remove items through
+/// `LazyBox::update`, which frees the memory again.
 #[derive(Debug, Clone)]
 pub struct LazyBox<T>(Option<Box<T>>);
 
@@ -60,7 +62,8 @@ where
     }
 }
 
-/// An allocated empty collection equals an unallocated one, because a snapshot does not preserve the difference.
+/// An allocated empty collection equals an unallocated one, because a snapshot does not preserve
+/// the difference.
 impl<T: Collection + PartialEq> PartialEq for LazyBox<T> {
     fn eq(&self, other: &Self) -> bool {
         **self == **other

@@ -1,7 +1,11 @@
 //! References between tasks (dependencies, parents and children, forwards), and how long they keep
 //! an outcome alive.
 //!
-//! A *pin* keeps a batch in the state. A batch is pinned by an unfinished task that refers to one of the batch's tasks, by an outcome with such a reference (until the outcome's batch is removed), and by the unfinished task that called the batch. A kept batch (a batch of executions) is removed once its client is done with it and it has no pins. A batch called by a task has no client.
+//! A *pin* keeps a batch in the state. A batch is pinned by an unfinished task that refers to one
+//! of the batch's tasks, by an outcome with such a reference (until the outcome's batch is
+//! removed), and by the unfinished task that called the batch. A kept batch (a batch of executions)
+//! is removed once its client is done with it and it has no pins. A batch called by a task has no
+//! client.
 //!
 //! Chains of such batches may be long, so nothing here recurses. Unpinned and orphaned batches go
 //! on lists, which are processed at the end of the command.
@@ -56,7 +60,8 @@ pub struct Links {
     pub merged: LazyBox<BTreeSet<u32>>,
     /// Each task's key for detecting equal calls, if the policy merges equal calls.
     pub call_keys: LazyBox<BTreeMap<u32, CallKey>>,
-    /// For each unfinished task that equal calls were merged into, the uncancelled tasks that still want its outcome. The set may include the task itself.
+    /// For each unfinished task that equal calls were merged into, the uncancelled tasks that still
+    /// want its outcome. The set may include the task itself.
     pub wanted_by: LazyBox<BTreeMap<u32, BTreeSet<TaskId>>>,
 }
 
@@ -153,7 +158,11 @@ impl Links {
             && faults.is_empty()
             && forwards.is_empty()
             && merged.is_empty();
-        parent.is_some() && has_no_references && has_no_outcome_index && call_keys.is_empty() && wanted_by.is_empty()
+        parent.is_some()
+            && has_no_references
+            && has_no_outcome_index
+            && call_keys.is_empty()
+            && wanted_by.is_empty()
     }
 
     fn fault(&self, index: u32) -> Option<&FaultKind> {
@@ -188,7 +197,8 @@ impl Batch {
         outcome.tasks.contains(index).then_some(outcome)
     }
 
-    /// Records the segment, faults and forwards of the tasks in `part`, so that dependants can find them. Row 0 of `outcomes` belongs to task `first`.
+    /// Records the segment, faults and forwards of the tasks in `part`, so that dependants can find
+    /// them. Row 0 of `outcomes` belongs to task `first`.
     pub(super) fn index_outcomes(&mut self, first: u32, part: TaskRange, outcomes: &Segment) {
         let outcomes_before = &self.progress_mut().outcomes;
         let place = u32::try_from(outcomes_before.len()).unwrap_or(u32::MAX);
@@ -205,10 +215,14 @@ impl Batch {
                 let single_task = TaskRange::new(task, task + 1);
                 let text = outcomes.tag_and_value(task - first).map_or(&[][..], |(_, text)| text);
                 match tag {
-                    ERROR => links
-                        .record_fault(single_task, failure_fault(text, outcomes.failure_description(task - first))),
-                    FAILED => links
-                        .record_fault(single_task, returned_error_fault(outcomes.failure_description(task - first))),
+                    ERROR => links.record_fault(
+                        single_task,
+                        failure_fault(text, outcomes.failure_description(task - first)),
+                    ),
+                    FAILED => links.record_fault(
+                        single_task,
+                        returned_error_fault(outcomes.failure_description(task - first)),
+                    ),
                     FORWARDED | MERGED => {
                         if tag == MERGED {
                             links.merged.insert(task);
@@ -230,7 +244,9 @@ fn returned_error_fault(description: Option<&str>) -> FaultKind {
     else {
         return FaultKind::ReturnedErrWithoutText;
     };
-    FaultKind::ReturnedErr(truncate_message(format!("returned Err({error}). That execution ran {call}")))
+    FaultKind::ReturnedErr(truncate_message(format!(
+        "returned Err({error}). That execution ran {call}"
+    )))
 }
 
 fn truncate_message(mut message: String) -> String {
@@ -279,7 +295,9 @@ impl State {
                 .stop_reason()
                 .map_or(TaskStatus::Unfinished, |stop| TaskStatus::Stopped(&stop.failure));
         }
-        let Some(links) = batch.links().filter(|_| batch.keeps_outcomes) else { return TaskStatus::Unknown };
+        let Some(links) = batch.links().filter(|_| batch.keeps_outcomes) else {
+            return TaskStatus::Unknown;
+        };
         if let Some(fault) = links.fault(task.index) {
             return TaskStatus::Fault(fault);
         }
@@ -306,12 +324,16 @@ impl State {
         range: TaskRange,
         dependencies: &[Dependency],
     ) {
-        for dependency in dependencies.iter().filter(|dependency| range.contains(dependency.dependent_index))
+        for dependency in
+            dependencies.iter().filter(|dependency| range.contains(dependency.dependent_index))
         {
             self.pin(dependency.target.batch);
             if let Some(batch_state) = self.batches.get_mut(&batch) {
-                let named =
-                    batch_state.links_mut().dependencies.entry(dependency.dependent_index).or_default();
+                let named = batch_state
+                    .links_mut()
+                    .dependencies
+                    .entry(dependency.dependent_index)
+                    .or_default();
                 named.push((dependency.target, dependency.kind));
                 for values in &mut self.value_table {
                     values.add_reference(dependency.target);
@@ -355,7 +377,8 @@ impl State {
         }
     }
 
-    /// Drops the dependencies and children of ended tasks. `survivors` selects the children that keep running.
+    /// Drops the dependencies and children of ended tasks. `survivors` selects the children that
+    /// keep running.
     pub(super) fn unlink_ended_tasks(
         &mut self,
         batch: BatchId,
@@ -382,7 +405,8 @@ impl State {
         self.release_children(batch, ended, survivors);
     }
 
-    /// Unpins the child batches of tasks that have ended or finished a round. Children that `survivors` does not select are cancelled.
+    /// Unpins the child batches of tasks that have ended or finished a round. Children that
+    /// `survivors` does not select are cancelled.
     pub(super) fn release_children(
         &mut self,
         batch: BatchId,
@@ -432,7 +456,8 @@ impl State {
     ) {
         // A batch that its own outcomes pin would stay for ever.
         let others = |dependency: &&Dependency| dependency.target.batch != batch;
-        let named = dependencies.iter().filter(|dependency| accepted.contains(dependency.dependent_index));
+        let named =
+            dependencies.iter().filter(|dependency| accepted.contains(dependency.dependent_index));
         for dependency in named.filter(others) {
             self.pin(dependency.target.batch);
             if let Some(batch_state) = self.batches.get_mut(&batch) {
@@ -441,7 +466,8 @@ impl State {
         }
     }
 
-    /// Checks the forwards of the `ended` tasks. A forward that forms a cycle becomes a fault, and the other forwards are path-compressed.
+    /// Checks the forwards of the `ended` tasks. A forward that forms a cycle becomes a fault, and
+    /// the other forwards are path-compressed.
     pub(super) fn break_cycles(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
         let forwarded = links.forwards.range(ended.start..ended.end);
@@ -464,7 +490,9 @@ impl State {
         }
     }
 
-    /// Makes `from` and every task along its chain of forwards point directly to the chain's last task. Otherwise a chain that grows from back to front would be walked anew for each task. Forwards of merged calls stay unchanged.
+    /// Makes `from` and every task along its chain of forwards point directly to the chain's last
+    /// task. Otherwise a chain that grows from back to front would be walked anew for each task.
+    /// Forwards of merged calls stay unchanged.
     fn compress_path(&mut self, from: TaskId) {
         let (end, _) = self.follow_forwards(from);
         let mut next = from;

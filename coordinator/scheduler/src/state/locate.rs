@@ -35,7 +35,8 @@ impl State {
         }
     }
 
-    /// A `TaskId` may identify a whole outcome segment instead of a task. Returns that segment, if it exists.
+    /// A `TaskId` may identify a whole outcome segment instead of a task. Returns that segment, if
+    /// it exists.
     pub fn outcome_segment_of(&self, task: TaskId) -> Option<OutcomeSegment> {
         let number = task.segment_number()?;
         match self.batches.get(&task.batch) {
@@ -58,7 +59,9 @@ impl State {
             let message = alloc::format!("execution {task} belongs to a job of another identity");
             return failed_location(Cause::Expired { message });
         }
-        if let Some(OutcomeSegment { segment, first_task, tasks, .. }) = self.outcome_segment_of(task) {
+        if let Some(OutcomeSegment { segment, first_task, tasks, .. }) =
+            self.outcome_segment_of(task)
+        {
             let rows = TaskRange::new(tasks.start - first_task, tasks.end - first_task);
             return OutcomeLocation::Rows { segment, rows, first: tasks.start };
         }
@@ -73,7 +76,10 @@ impl State {
             (
                 TaskStatus::Value | TaskStatus::Fault(_) | TaskStatus::Forwarded(_),
                 Some(outcome),
-            ) => OutcomeLocation::Row { segment: outcome.segment, row: task.index - outcome.first_task },
+            ) => OutcomeLocation::Row {
+                segment: outcome.segment,
+                row: task.index - outcome.first_task,
+            },
             (TaskStatus::Unfinished, _) => cycle_failure(task),
             (
                 TaskStatus::Unknown
@@ -86,7 +92,8 @@ impl State {
     }
 }
 
-/// The failure for a request that would deadlock. Only such a request tries to locate the outcome of an unfinished task.
+/// The failure for a request that would deadlock. Only such a request tries to locate the outcome
+/// of an unfinished task.
 fn cycle_failure(task: TaskId) -> OutcomeLocation {
     let what = match task.segment_number() {
         Some(_) => alloc::format!("every unfinished task of batch {}", task.batch),

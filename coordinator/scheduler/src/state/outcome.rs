@@ -49,7 +49,8 @@ impl State {
         if accepted.is_empty() {
             return;
         }
-        // Outcomes count as unread only if an attached client must read them. The outcomes of nested calls and of detached jobs are read on request.
+        // Outcomes count as unread only if an attached client must read them. The outcomes of
+        // nested calls and of detached jobs are read on request.
         let is_detached = self.jobs.get(&batch_state.job).is_some_and(|job| job.detached.is_some());
         let must_be_read = !is_detached && batch_state.depth() == 0;
         batch_state.record_outcomes(segment, attempt, range, &accepted, &outcomes, must_be_read);
@@ -126,7 +127,8 @@ impl State {
         self.end_batch(batch, out);
     }
 
-    /// Runs at the end of each command: cancels batches whose caller has ended, and removes finished batches that nothing pins.
+    /// Runs at the end of each command: cancels batches whose caller has ended, and removes
+    /// finished batches that nothing pins.
     pub(super) fn sweep_batches(&mut self, out: &mut Vec<Effect>) {
         loop {
             if let Some(batch) = self.orphaned_batches.pop() {
@@ -178,7 +180,8 @@ impl State {
         }
     }
 
-    /// Cancels the tasks of a group. A batch of executions stays open, because later calls may be added to it one by one.
+    /// Cancels the tasks of a group. A batch of executions stays open, because later calls may be
+    /// added to it one by one.
     pub(super) fn cancel_group(
         &mut self,
         job: JobId,
@@ -190,8 +193,9 @@ impl State {
             let may_go_on = !batch.is_over() || batch.has_forwards();
             batch.spec.policy.group.as_deref() == Some(group) && may_go_on
         });
-        let group_batches: Vec<(BatchId, bool, u32)> =
-            group_batches.map(|(id, batch)| (*id, batch.keeps_outcomes, batch.task_count)).collect();
+        let group_batches: Vec<(BatchId, bool, u32)> = group_batches
+            .map(|(id, batch)| (*id, batch.keeps_outcomes, batch.task_count))
+            .collect();
         for (batch, kept, tasks) in group_batches {
             match kept {
                 true => self.cancel_tasks(batch, TaskRange::new(0, tasks), failed, out),
@@ -263,7 +267,8 @@ impl State {
         out.push(Effect::BatchEnded { batch });
     }
 
-    /// Deletes the argument segments that no unfinished task needs now that the tasks in `ended` have outcomes.
+    /// Deletes the argument segments that no unfinished task needs now that the tasks in `ended`
+    /// have outcomes.
     fn release_arguments(&mut self, batch: BatchId, ended: &RangeSet, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         let Some(progress) = batch_state.progress.as_deref() else { return };
@@ -283,7 +288,9 @@ impl State {
 }
 
 impl Batch {
-    /// The prefix of `range` whose outcomes from `attempt` are valid. A chained task takes as input the value that its predecessor returned in the same attempt. Unless that value is the predecessor's accepted outcome, the chained task and all later tasks are invalid.
+    /// The prefix of `range` whose outcomes from `attempt` are valid. A chained task takes as input
+    /// the value that its predecessor returned in the same attempt. Unless that value is the
+    /// predecessor's accepted outcome, the chained task and all later tasks are invalid.
     pub(super) fn valid_prefix(
         &self,
         id: BatchId,
@@ -295,8 +302,12 @@ impl Batch {
             true => self.outcome_of(index).is_some_and(|outcome| outcome.attempt == attempt),
             false => range.contains(index),
         };
-        let taken = dependencies.iter().filter(|one| one.kind.takes_value() && one.target.batch == id);
-        let first_invalid = taken.filter(|one| !has_outcome_from_attempt(one.target.index)).map(|one| one.dependent_index).min();
+        let taken =
+            dependencies.iter().filter(|one| one.kind.takes_value() && one.target.batch == id);
+        let first_invalid = taken
+            .filter(|one| !has_outcome_from_attempt(one.target.index))
+            .map(|one| one.dependent_index)
+            .min();
         match first_invalid.filter(|_| !crate::planted("chain_without_its_first")) {
             Some(end) => range.intersection(TaskRange::new(0, end)),
             None => range,
@@ -347,7 +358,9 @@ impl Batch {
         }
         let progress = self.progress_mut();
         let ended = &progress.ended;
-        progress.started_ranges.update(|started| started.retain(|start| !ended.covers(start.range)));
+        progress
+            .started_ranges
+            .update(|started| started.retain(|start| !ended.covers(start.range)));
     }
 }
 

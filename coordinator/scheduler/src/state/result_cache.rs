@@ -1,4 +1,5 @@
-//! The decisions about the result cache that follow from the log. The cached results themselves are not part of the state: each coordinator writes them to its own disk, as an effect.
+//! The decisions about the result cache that follow from the log. The cached results themselves are
+//! not part of the state: each coordinator writes them to its own disk, as an effect.
 
 use alloc::vec::Vec;
 
@@ -44,7 +45,8 @@ impl State {
         // Results with handles on executions are not cached: a handle is only valid while its
         // execution exists.
         for one in dependencies.iter().filter(|one| one.kind == DependencyKind::Handle) {
-            results.remove(TaskRange::new(one.dependent_index, one.dependent_index.saturating_add(1)));
+            results
+                .remove(TaskRange::new(one.dependent_index, one.dependent_index.saturating_add(1)));
         }
         for part in results.iter() {
             for argument in batch_state.arguments_of(part) {
@@ -60,7 +62,9 @@ impl State {
         }
     }
 
-    /// When cached results are cleared, prevents already submitted tasks from adding their results, which may be stale too. Clearing a single call affects no batch here, because the cache handles that case by key.
+    /// When cached results are cleared, prevents already submitted tasks from adding their results,
+    /// which may be stale too. Clearing a single call affects no batch here, because the cache
+    /// handles that case by key.
     pub(super) fn exclude_from_cache(&mut self, owner: Option<&str>, selection: &CacheSelection) {
         if matches!(selection, CacheSelection::Call { .. }) {
             return;
@@ -71,7 +75,8 @@ impl State {
                 owner.is_none_or(|owner| jobs.get(&batch.job).is_some_and(|job| job.owner == owner))
             };
             let caching = batch.spec.policy.caching.as_ref();
-            if caching.is_some_and(|caching| selection.includes(&caching.namespace, &caching.function))
+            if caching
+                .is_some_and(|caching| selection.includes(&caching.namespace, &caching.function))
                 && owner_matches()
                 && !batch.is_over()
             {

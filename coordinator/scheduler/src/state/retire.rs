@@ -12,11 +12,17 @@ use super::links::SurvivingChildren;
 use super::{Batch, Job, State};
 use crate::Effect;
 
-/// Batches whose outcomes pin each other form a cycle. Cycles of up to this many batches are detected, and larger cycles stay until their job ends.
+/// Batches whose outcomes pin each other form a cycle. Cycles of up to this many batches are
+/// detected, and larger cycles stay until their job ends.
 const CYCLE_BATCHES_MAX: usize = 64;
 
 impl State {
-    pub(super) fn acknowledge_outcomes(&mut self, batch: BatchId, segments: u32, out: &mut Vec<Effect>) {
+    pub(super) fn acknowledge_outcomes(
+        &mut self,
+        batch: BatchId,
+        segments: u32,
+        out: &mut Vec<Effect>,
+    ) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         if let Some(progress) = batch_state.progress.as_deref_mut() {
             let from = progress.acknowledged_segments - progress.dropped_segments;
@@ -27,7 +33,9 @@ impl State {
             progress.unread_bytes -= bytes.min(progress.unread_bytes);
             progress.acknowledged_segments += count as u32;
             if !batch_state.keeps_outcomes {
-                for outcome in progress.outcomes.drain(..count).filter(|outcome| outcome.is_last_reference) {
+                for outcome in
+                    progress.outcomes.drain(..count).filter(|outcome| outcome.is_last_reference)
+                {
                     out.push(Effect::DeleteSegment { segment: outcome.segment });
                 }
                 progress.dropped_segments = progress.acknowledged_segments;
@@ -44,7 +52,8 @@ impl State {
         }
     }
 
-    /// Removes a batch from the state if it is over, has no reader, and has no pins except from an unreachable cycle of batches.
+    /// Removes a batch from the state if it is over, has no reader, and has no pins except from an
+    /// unreachable cycle of batches.
     pub(super) fn forget_if_done(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         if !self.batches.get(&batch).is_some_and(Batch::is_over_without_reader) {
             return;
@@ -64,7 +73,9 @@ impl State {
         self.batches.get(&batch).and_then(Batch::links).map_or(0, |links| links.pins)
     }
 
-    /// Returns the cycle that contains `batch`, if its batches are all done and are pinned only by each other. Such a cycle arises when a parent task returns a handle on its child, and the child returns a handle on the parent.
+    /// Returns the cycle that contains `batch`, if its batches are all done and are pinned only by
+    /// each other. Such a cycle arises when a parent task returns a handle on its child, and the
+    /// child returns a handle on the parent.
     fn unreachable_cycle(&self, batch: BatchId) -> Vec<BatchId> {
         let holds = |id: &BatchId| {
             let links = self.batches.get(id).and_then(Batch::links).into_iter();

@@ -1,4 +1,5 @@
-//! Encodes the state as a snapshot, and computes its digest. All replicas of one release produce the same bytes.
+//! Encodes the state as a snapshot, and computes its digest. All replicas of one release produce
+//! the same bytes.
 
 use alloc::vec::Vec;
 
@@ -8,12 +9,14 @@ use super::State;
 
 const VERSION: u8 = 14;
 
-/// The format version that lacks `State::value_table`, the large values stored on workers. Snapshots use this version until the log's protocol supports such values.
+/// The format version that lacks `State::value_table`, the large values stored on workers.
+/// Snapshots use this version until the log's protocol supports such values.
 const VERSION_WITHOUT_VALUES: u8 = 13;
 /// The first release's version. It lacks the last fields: leases, the three maps of `Trust`, the
 /// protocol, the clock and the summaries.
 const FIRST_VERSION: u8 = 10;
-/// Appended to a `FIRST_VERSION` snapshot in place of the fields that it lacks. Each empty field encodes as one zero byte.
+/// Appended to a `FIRST_VERSION` snapshot in place of the fields that it lacks. Each empty field
+/// encodes as one zero byte.
 const FIRST_VERSION_PADDING: [u8; 7] = [0; 7];
 const DIGEST_BYTES: usize = 32;
 
@@ -80,7 +83,8 @@ impl State {
     /// Shares equal specifications again, after decoding has given each batch its own copy.
     fn intern_specs(&mut self) {
         for batch in self.batches.values_mut() {
-            let shared = self.jobs.get(&batch.job).into_iter().flat_map(|job| job.interned_specs.iter());
+            let shared =
+                self.jobs.get(&batch.job).into_iter().flat_map(|job| job.interned_specs.iter());
             if let Some(spec) = shared.into_iter().find(|spec| **spec == batch.spec) {
                 batch.spec = spec.clone();
             }

@@ -35,7 +35,8 @@ pub(super) struct Summaries {
 }
 
 impl State {
-    /// A job's summary. If the job is detached and its program has left, the job's end time is that of its last task.
+    /// A job's summary. If the job is detached and its program has left, the job's end time is that
+    /// of its last task.
     pub fn summary(&self, job: JobId) -> Option<Summary> {
         let ((summary, changed_ms), job_state) =
             self.summaries.jobs.get(&job).zip(self.jobs.get(&job))?;
@@ -56,7 +57,9 @@ impl State {
         }
     }
 
-    /// Sets the offset from cluster time to wall-clock time. The first call also creates summaries for existing jobs, with the current time as their start and counts from the batches that are still in the state.
+    /// Sets the offset from cluster time to wall-clock time. The first call also creates summaries
+    /// for existing jobs, with the current time as their start and counts from the batches that are
+    /// still in the state.
     pub(super) fn set_clock(&mut self, clock_ms: u64) {
         if self.summaries.clock_offset_ms.replace(clock_ms).is_some() {
             return;
@@ -107,7 +110,8 @@ impl State {
         }
     }
 
-    /// Adds the outcomes of the `accepted` tasks to the job's summary. Row 0 of `outcomes` belongs to task `first`.
+    /// Adds the outcomes of the `accepted` tasks to the job's summary. Row 0 of `outcomes` belongs
+    /// to task `first`.
     pub(super) fn add_outcomes_to_summary(
         &mut self,
         batch: BatchId,
@@ -122,8 +126,8 @@ impl State {
             {
                 let task = TaskId { batch, index: part.start };
                 let row = part.start - first;
-                let is_cancelled =
-                    tag == ERROR && matches!(decode_cause(outcomes, row), Some(Cause::Cancelled { .. }));
+                let is_cancelled = tag == ERROR
+                    && matches!(decode_cause(outcomes, row), Some(Cause::Cancelled { .. }));
                 for counts in [&mut summary.counts, &mut *function_counts] {
                     let count = match is_value(tag) {
                         true => &mut counts.done,
@@ -146,7 +150,8 @@ impl State {
         let Some(batch_state) = self.now_ms().and_then(|_| self.batches.get(&batch)) else {
             return;
         };
-        let first = || batch_state.unfinished(TaskRange::new(0, batch_state.task_count)).iter().next();
+        let first =
+            || batch_state.unfinished(TaskRange::new(0, batch_state.task_count)).iter().next();
         let Some((stop, first)) = batch_state.stop_reason().and_then(|stop| Some((stop, first()?)))
         else {
             return;
@@ -166,8 +171,13 @@ impl State {
         }
     }
 
-    /// Calls `end_tasks`, which completes tasks of `batch` from the cache, and adds the successful tasks to the summary's cache hits.
-    pub(super) fn record_as_cache_hits(&mut self, batch: BatchId, end_tasks: impl FnOnce(&mut Self)) {
+    /// Calls `end_tasks`, which completes tasks of `batch` from the cache, and adds the successful
+    /// tasks to the summary's cache hits.
+    pub(super) fn record_as_cache_hits(
+        &mut self,
+        batch: BatchId,
+        end_tasks: impl FnOnce(&mut Self),
+    ) {
         let done = |state: &mut Self| state.summary_mut(batch).map_or(0, |(of, _)| of.counts.done);
         let before = done(self);
         end_tasks(self);
@@ -186,7 +196,8 @@ impl State {
         let label = batch.spec.label();
         let place = functions.iter().position(|(other, _)| other == label).unwrap_or_else(|| {
             if functions.len() <= COUNTED_FUNCTIONS_MAX {
-                let name = if functions.len() < COUNTED_FUNCTIONS_MAX { label } else { "other functions" };
+                let name =
+                    if functions.len() < COUNTED_FUNCTIONS_MAX { label } else { "other functions" };
                 functions.push((name.into(), Counts::default()));
             }
             functions.len() - 1

@@ -21,11 +21,13 @@ use crate::Effect;
 /// Tokens, the identities issued for them, and revoked names.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Trust {
-    /// Join tokens by id. Used and expired tokens are retained, so that their bearers get a precise error. Expired tokens are removed when a token is added.
+    /// Join tokens by id. Used and expired tokens are retained, so that their bearers get a precise
+    /// error. Expired tokens are removed when a token is added.
     pub tokens: BTreeMap<TokenId, Token>,
     /// Issued identities by name. Expired identities are removed when a new identity is issued.
     pub identities: BTreeMap<String, IssuedIdentity>,
-    /// Revoked names. If a certificate was issued for a name after its revocation, the value is the serial of that valid certificate.
+    /// Revoked names. If a certificate was issued for a name after its revocation, the value is the
+    /// serial of that valid certificate.
     pub revoked: BTreeMap<String, Option<Serial>>,
 }
 
@@ -76,7 +78,9 @@ impl Trust {
                 room(self.identities.len(), IDENTITIES_MAX, "identities")
             }
             TrustChange::Revoke { name } if self.revoked.contains_key(name) => Ok(()),
-            TrustChange::Revoke { .. } => room(self.revoked.len(), REVOKED_NAMES_MAX, "revoked names"),
+            TrustChange::Revoke { .. } => {
+                room(self.revoked.len(), REVOKED_NAMES_MAX, "revoked names")
+            }
         }
     }
 

@@ -3,9 +3,12 @@
 //! ```text
 //! at u64 | function u64 | used u32 | task_us u32 | check u32 | names u32 | tag u16 | codec u8 | logged u8 | names... | value...
 //! ```
-//! Integers are little-endian. `blob_refs` is the encoded list of the blobs that the value refers to, and the header holds its length. `check` is a truncated blake3 of the key and of all bytes after `check`, so a corrupted result counts as a miss.
+//! Integers are little-endian. `blob_refs` is the encoded list of the blobs that the value refers
+//! to, and the header holds its length. `check` is a truncated blake3 of the key and of all bytes
+//! after `check`, so a corrupted result counts as a miss.
 //!
-//! If `logged` is 1, the value is in the Raft log's files, and a [`LogLocation`] is stored in its place. The checksum still covers the real value.
+//! If `logged` is 1, the value is in the Raft log's files, and a [`LogLocation`] is stored in its
+//! place. The checksum still covers the real value.
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::CacheKey;
@@ -15,7 +18,8 @@ use allhands_common::segment::SegmentBuilder;
 /// Size of the fixed header, which precedes the blob references and the value.
 const HEADER_BYTES: usize = 36;
 
-/// The number of leading bytes that the checksum does not cover. They include the hour of last use, which changes.
+/// The number of leading bytes that the checksum does not cover. They include the hour of last use,
+/// which changes.
 const UNCHECKED_BYTES: usize = 28;
 const LOGGED_FLAG_OFFSET: usize = HEADER_BYTES - 1;
 
@@ -28,7 +32,8 @@ pub(super) struct ResultHeader {
     pub(super) computed_at_ms: u64,
     /// A hash of the function's owner, namespace, name and version.
     pub(super) function_id: u64,
-    /// When the result was last used, in wall-clock hours. The unit is coarse, so that a use rarely causes a write.
+    /// When the result was last used, in wall-clock hours. The unit is coarse, so that a use rarely
+    /// causes a write.
     pub(super) last_used_hour: u32,
     /// How long the task took to compute the result, in microseconds.
     pub(super) task_us: u32,
@@ -115,7 +120,12 @@ pub(super) fn encode_with_log_location(
     bytes
 }
 
-fn encode_with_tail(key: &CacheKey, head: &ResultHeader, outcome: Outcome<'_>, tail: &[u8]) -> Vec<u8> {
+fn encode_with_tail(
+    key: &CacheKey,
+    head: &ResultHeader,
+    outcome: Outcome<'_>,
+    tail: &[u8],
+) -> Vec<u8> {
     let Outcome { tag, codec, value, blob_refs } = outcome;
     let mut bytes = Vec::with_capacity(HEADER_BYTES + blob_refs.len() + tail.len());
     bytes.extend_from_slice(&head.computed_at_ms.to_le_bytes());
@@ -139,8 +149,13 @@ pub(super) fn log_location(bytes: &[u8]) -> Option<LogLocation> {
     LogLocation::from_bytes(decode_outcome(bytes).filter(|_| bytes[LOGGED_FLAG_OFFSET] == 1)?.value)
 }
 
-/// Prepares `buffer` to hold a result that has a [`log_location`], with its value inline. Returns the slice into which the caller must read the value.
-pub(super) fn prepare_inline_copy<'a>(bytes: &[u8], location: LogLocation, buffer: &'a mut Vec<u8>) -> &'a mut [u8] {
+/// Prepares `buffer` to hold a result that has a [`log_location`], with its value inline. Returns
+/// the slice into which the caller must read the value.
+pub(super) fn prepare_inline_copy<'a>(
+    bytes: &[u8],
+    location: LogLocation,
+    buffer: &'a mut Vec<u8>,
+) -> &'a mut [u8] {
     let start = bytes.len() - location.to_bytes().len();
     buffer.resize(start + location.length as usize, 0);
     buffer[..start].copy_from_slice(&bytes[..start]);
@@ -199,8 +214,10 @@ fn checksum(key: &CacheKey, bytes: &[u8], rest: &[u8]) -> [u8; 4] {
 mod tests {
     use super::*;
 
-    const HEAD: ResultHeader = ResultHeader { computed_at_ms: 7_200_001, function_id: 9, last_used_hour: 2, task_us: 5 };
-    const OUTCOME: Outcome<'_> = Outcome { tag: 3, codec: 1, value: b"value", blob_refs: b"names!" };
+    const HEAD: ResultHeader =
+        ResultHeader { computed_at_ms: 7_200_001, function_id: 9, last_used_hour: 2, task_us: 5 };
+    const OUTCOME: Outcome<'_> =
+        Outcome { tag: 3, codec: 1, value: b"value", blob_refs: b"names!" };
 
     #[test]
     fn binary_format_of_a_cache_entry_is_stable() {

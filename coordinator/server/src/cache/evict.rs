@@ -1,6 +1,8 @@
 //! Eviction: the most recently used results stay.
 //!
-//! Last use is recorded by the hour. A first pass totals the results of each hour to find a cutoff, and a second pass evicts the results last used before the cutoff. So no list of all results is needed.
+//! Last use is recorded by the hour. A first pass totals the results of each hour to find a cutoff,
+//! and a second pass evicts the results last used before the cutoff. So no list of all results is
+//! needed.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +23,9 @@ pub(super) fn result_bytes_max(config: &Config) -> u64 {
     config.bytes_max.min(config.namespace_bytes_max) / 100 * EVICTION_TARGET_PERCENT
 }
 
-/// Evicts the least recently used results from namespaces over their limit, then from the whole cache. Returns the blobs that are no longer needed. Calls `between_steps` every few milliseconds.
+/// Evicts the least recently used results from namespaces over their limit, then from the whole
+/// cache. Returns the blobs that are no longer needed. Calls `between_steps` every few
+/// milliseconds.
 pub(super) fn evict_to_limits(
     table: &Table,
     config: &Config,
@@ -44,11 +48,17 @@ pub(super) fn evict_to_limits(
             let function = functions.get(&id);
             function.is_some_and(|f| (&*f.owner, &*f.namespace) == space)
         };
-        released.extend(table.reduce_to_limits(is_in_namespace, room(most), 0, between_steps)?.released_blobs);
+        released.extend(
+            table.reduce_to_limits(is_in_namespace, room(most), 0, between_steps)?.released_blobs,
+        );
         total_bytes -= bytes - most;
     }
     if total_bytes > config.bytes_max {
-        released.extend(table.reduce_to_limits(|_| true, room(config.bytes_max), 0, between_steps)?.released_blobs);
+        released.extend(
+            table
+                .reduce_to_limits(|_| true, room(config.bytes_max), 0, between_steps)?
+                .released_blobs,
+        );
     }
     Ok(released)
 }
@@ -98,7 +108,8 @@ impl UsageByHour {
 }
 
 impl EvictionPlan {
-    /// Whether a result survives the eviction. A surviving result of the cutoff hour is charged to the remaining budget.
+    /// Whether a result survives the eviction. A surviving result of the cutoff hour is charged to
+    /// the remaining budget.
     pub(super) fn keeps(&mut self, head: &ResultHeader, bytes: u64) -> bool {
         if head.computed_at_ms < self.computed_cutoff_ms || head.last_used_hour < self.cutoff_hour {
             return false;

@@ -161,8 +161,9 @@ fn run_import(table: &Table, config: &Config, pending: &Mutex<PendingByKey>, job
         tracing::warn!(target: LOG_TARGET, %error, "cannot remove stale results from the cache");
     }
     // Remove the pending result, unless a newer one has replaced it.
-    let is_this_result =
-        |of: &CacheKey, pending: &mut PendingResult| *of == key && pending.encoded == result.encoded;
+    let is_this_result = |of: &CacheKey, pending: &mut PendingResult| {
+        *of == key && pending.encoded == result.encoded
+    };
     lock(pending).extract_if(is_this_result).for_each(drop);
     drop(result);
     if let Err(error) = evict::evict_to_limits(table, config, &mut || {}) {

@@ -40,7 +40,8 @@ pub struct CacheHit {
     pub codec: u8,
     /// The value, or a reference to its blob.
     pub value: Bytes,
-    /// The blobs that the result needs, pinned in the embedded worker's store. A large value is itself one of these blobs.
+    /// The blobs that the result needs, pinned in the embedded worker's store. A large value is
+    /// itself one of these blobs.
     pub blobs: Vec<Blob>,
 }
 

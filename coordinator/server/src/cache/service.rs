@@ -29,7 +29,7 @@ use allhands_store::blobs::Blob;
 use allhands_store::spool::Spool;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::entry::{self, ResultHeader, Outcome, hour_of};
+use super::entry::{self, Outcome, ResultHeader, hour_of};
 use super::large_results::{LargeResultWriter, PendingResult};
 use super::outcomes::HitsBuilder;
 use super::refresh::PendingRefresh;
@@ -42,7 +42,8 @@ use crate::extent::Extent;
 const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(5);
 /// Published results are written after this long at the latest.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(100);
-/// Published results are written once there are this many, or once they take `FLUSH_THRESHOLD_BYTES`. The write blocks requests for about 10 ms.
+/// Published results are written once there are this many, or once they take
+/// `FLUSH_THRESHOLD_BYTES`. The write blocks requests for about 10 ms.
 const FLUSH_THRESHOLD_RESULTS: usize = 2048;
 const FLUSH_THRESHOLD_BYTES: usize = 4 << 20;
 
@@ -65,7 +66,8 @@ pub(super) struct Service {
     /// Changes that are not written yet.
     buffered: Changes,
     buffered_bytes: usize,
-    /// These guards hide outdated results from an embedded cluster's program until `buffered` is written.
+    /// These guards hide outdated results from an embedded cluster's program until `buffered` is
+    /// written.
     pending_refresh: Vec<Arc<PendingRefresh>>,
     /// When the oldest result in `buffered` was added.
     oldest_result_at: Option<Instant>,
@@ -73,7 +75,8 @@ pub(super) struct Service {
     oldest_statistics_at: Option<Instant>,
     /// Functions that this process has seen, by id.
     functions: BTreeMap<u64, CachedFunction>,
-    /// Identifies calls that were made before their key was invalidated. Their results are not cached.
+    /// Identifies calls that were made before their key was invalidated. Their results are not
+    /// cached.
     stale_calls: StaleCalls,
     /// Large results of an embedded cluster.
     large_results: LargeResultWriter,
@@ -165,8 +168,8 @@ impl Service {
     }
 
     fn is_buffer_full(&self) -> bool {
-        let is_much =
-            self.buffered.results.len() >= FLUSH_THRESHOLD_RESULTS || self.buffered_bytes >= FLUSH_THRESHOLD_BYTES;
+        let is_much = self.buffered.results.len() >= FLUSH_THRESHOLD_RESULTS
+            || self.buffered_bytes >= FLUSH_THRESHOLD_BYTES;
         self.oldest_result_at.is_some() && is_much
     }
 
@@ -316,7 +319,8 @@ impl Service {
                 }
             }
             Request::Statistics { owner, now_ms, responder } => {
-                // A resumed named run requests statistics before its first call, and they must include the results left in spools.
+                // A resumed named run requests statistics before its first call, and they must
+                // include the results left in spools.
                 self.recover_spools(None);
                 self.flush_all();
                 let read = |table: Arc<Table>| table.functions().map_err(|error| chain(&error));
@@ -333,8 +337,12 @@ impl Service {
                 let pending = self.large_results.pending();
                 let find = |key| {
                     let mut buffer = Vec::new();
-                    let found =
-                        self.find(reader.as_ref(), &pending, &key_owner.table_key(key), &mut buffer);
+                    let found = self.find(
+                        reader.as_ref(),
+                        &pending,
+                        &key_owner.table_key(key),
+                        &mut buffer,
+                    );
                     let (head, outcome) = found?;
                     let blobs = outcome.blobs().unwrap_or_default();
                     Some(CachedResult {
@@ -485,14 +493,26 @@ impl Service {
         owner: &str,
         caching: &Caching,
     ) {
-        let Publication { arguments, outcomes, extent, held_blobs, argument_segment, at_ms: computed_at_ms, task_us } =
-            publication;
+        let Publication {
+            arguments,
+            outcomes,
+            extent,
+            held_blobs,
+            argument_segment,
+            at_ms: computed_at_ms,
+            task_us,
+        } = publication;
         let function_id = self.register_function(owner, caching);
         // Publishing counts as a use too, because a follower sees no lookups.
         let count = self.buffered.statistics_deltas.entry(function_id).or_default();
         count.last_used_ms = count.last_used_ms.max(computed_at_ms);
         let codec = outcomes.segment.codec();
-        let head = ResultHeader { computed_at_ms, function_id, last_used_hour: hour_of(computed_at_ms), task_us };
+        let head = ResultHeader {
+            computed_at_ms,
+            function_id,
+            last_used_hour: hour_of(computed_at_ms),
+            task_us,
+        };
         let key_owner = Owner::from_name(owner);
         let mut needed = Vec::new();
         let mut strings = [&[][..]; ARITY_MAX];
@@ -537,7 +557,13 @@ impl Service {
             if self.config.local_store.is_none() {
                 self.buffer_result(key, Some(bytes));
                 needed.extend(needs);
-            } else if !self.import_large_result(key, bytes, pending_refresh.cloned(), &needs, held_blobs) {
+            } else if !self.import_large_result(
+                key,
+                bytes,
+                pending_refresh.cloned(),
+                &needs,
+                held_blobs,
+            ) {
                 self.buffer_result(key, None);
             }
         }
@@ -568,8 +594,9 @@ impl Service {
     ) -> bool {
         let hold = |need: &BlobRef| held.iter().find(|blob| blob.id() == need.id).cloned();
         let Some(blobs) = needs.iter().map(hold).collect() else { return false };
-        let function = entry::decode_header(&encoded)
-            .and_then(|head| Some((head.function_id, self.functions.get(&head.function_id)?.clone())));
+        let function = entry::decode_header(&encoded).and_then(|head| {
+            Some((head.function_id, self.functions.get(&head.function_id)?.clone()))
+        });
         let (Some(table), Some(function)) = (self.table(), function) else { return false };
         if self.buffered.results.contains_key(&key) {
             self.flush();
@@ -633,7 +660,8 @@ impl Service {
         }
     }
 
-    /// Handles a disk that refuses all writes. The removals of outdated results stay in `buffered`, where they hide those results from lookups until a later write succeeds.
+    /// Handles a disk that refuses all writes. The removals of outdated results stay in `buffered`,
+    /// where they hide those results from lookups until a later write succeeds.
     fn hide_outdated(&mut self, table: &Table, error: &str) {
         tracing::warn!(error, "cannot remove stale results from the cache");
         let reader = table.read();
@@ -675,7 +703,8 @@ impl Service {
                     })
                 };
                 self.is_evicting = true;
-                let gone = table.reduce_to_limits(theirs, limits, now_ms, &mut || self.serve_during_eviction());
+                let gone = table
+                    .reduce_to_limits(theirs, limits, now_ms, &mut || self.serve_during_eviction());
                 self.is_evicting = false;
                 gone
             }),
@@ -690,7 +719,8 @@ impl Service {
     }
 }
 
-/// Re-encodes a result's blob references without the id of the worker that produced the result, because other workers may hold the blobs from now on.
+/// Re-encodes a result's blob references without the id of the worker that produced the result,
+/// because other workers may hold the blobs from now on.
 fn strip_worker_id(names: &[u8]) -> Vec<u8> {
     let mut string = Vec::new();
     if let Ok((names, outputs)) = ResultRefs::decode_with_outputs(names) {

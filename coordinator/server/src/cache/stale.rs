@@ -1,4 +1,5 @@
-//! Keeps the results of stale calls out of the cache. A call is stale if its key was cleared or refreshed after the call was made, so its result may be outdated.
+//! Keeps the results of stale calls out of the cache. A call is stale if its key was cleared or
+//! refreshed after the call was made, so its result may be outdated.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -1,6 +1,10 @@
 //! The results on disk, and their statistics.
 //!
-//! One directory holds five LMDB databases: results by key, function statistics by function id, blobs with their reference counts, the locations of [`logged_values`], and metadata. A process has one handle, however many clusters it embeds. Several processes may share a directory, and one writes at a time. Committed changes survive a crash. An unreadable table is moved aside and replaced by an empty one, since it is only a cache.
+//! One directory holds five LMDB databases: results by key, function statistics by function id,
+//! blobs with their reference counts, the locations of [`logged_values`], and metadata. A process
+//! has one handle, however many clusters it embeds. Several processes may share a directory, and
+//! one writes at a time. Committed changes survive a crash. An unreadable table is moved aside and
+//! replaced by an empty one, since it is only a cache.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -20,7 +24,7 @@ use allhands_store::table::heed::{self, Database, Env, MdbError, RoTxn, RwTxn, W
 use allhands_store::table::{self, OpenError};
 
 use super::blob_files::BlobFiles;
-use super::entry::{self, ResultHeader, Outcome};
+use super::entry::{self, Outcome, ResultHeader};
 use super::evict::UsageByHour;
 
 mod blobs;
@@ -309,7 +313,8 @@ impl Table {
         self.env.write_txn()
     }
 
-    /// Writes `changes` atomically. `known_functions` describes the functions that the table may not have yet. Returns the blobs that are no longer needed.
+    /// Writes `changes` atomically. `known_functions` describes the functions that the table may
+    /// not have yet. Returns the blobs that are no longer needed.
     pub(super) fn write(
         &self,
         changes: &Changes,
@@ -362,7 +367,8 @@ impl Table {
         self.update_ref_counts(txn, ref_counts)
     }
 
-    /// Subtracts the result at `key` from the statistics and the blobs' reference counts, and removes its log location. Call this before the result is replaced or removed.
+    /// Subtracts the result at `key` from the statistics and the blobs' reference counts, and
+    /// removes its log location. Call this before the result is replaced or removed.
     fn subtract_result(
         &self,
         txn: &mut RwTxn<'_>,
@@ -421,7 +427,9 @@ impl Table {
     ) -> Result<(), heed::Error> {
         for (id, count) in counts {
             let stored = self.functions.get(txn, &id.to_le_bytes())?.and_then(decode_function);
-            let Some(mut function) = stored.or_else(|| known_functions.get(&id).cloned()) else { continue };
+            let Some(mut function) = stored.or_else(|| known_functions.get(&id).cloned()) else {
+                continue;
+            };
             count.apply(&mut function);
             self.put_function(txn, id, &function)?;
         }
@@ -440,13 +448,16 @@ impl Table {
         self.functions.put(txn, &id.to_le_bytes(), &bytes)
     }
 
-    /// Removes the selected functions that have no results left. Their statistics are added to their namespace's catch-all entry, which has an empty function name.
+    /// Removes the selected functions that have no results left. Their statistics are added to
+    /// their namespace's catch-all entry, which has an empty function name.
     fn remove_empty_functions(&self, is_selected: impl Fn(u64) -> bool) -> Result<(), heed::Error> {
         let mut txn = self.write_txn()?;
         let mut empty = Vec::new();
         for row in self.functions.iter(&txn)? {
             let (id, bytes) = row?;
-            let (Ok(id), Some(function)) = (id.try_into(), decode_function(bytes)) else { continue };
+            let (Ok(id), Some(function)) = (id.try_into(), decode_function(bytes)) else {
+                continue;
+            };
             let id = u64::from_le_bytes(id);
             if function.results == 0 && !function.function.is_empty() && is_selected(id) {
                 empty.push((id, function));
@@ -454,7 +465,15 @@ impl Table {
         }
         for (id, function) in empty {
             self.functions.delete(&mut txn, &id.to_le_bytes())?;
-            let CachedFunction { owner, namespace, hits, misses, saved_us, used_ms: last_used_ms, .. } = function;
+            let CachedFunction {
+                owner,
+                namespace,
+                hits,
+                misses,
+                saved_us,
+                used_ms: last_used_ms,
+                ..
+            } = function;
             let all = hash_names([&owner, &namespace, "", ""]);
             let stored = self.functions.get(&txn, &all.to_le_bytes())?.and_then(decode_function);
             let unnamed = || CachedFunction { owner, namespace, ..CachedFunction::default() };
@@ -479,7 +498,8 @@ impl Table {
         Ok(all)
     }
 
-    /// Removes results of the selected functions until the rest fits `limits`. This can take long, so it calls `between_steps` every few milliseconds.
+    /// Removes results of the selected functions until the rest fits `limits`. This can take long,
+    /// so it calls `between_steps` every few milliseconds.
     pub(super) fn reduce_to_limits(
         &self,
         is_selected: impl Fn(u64) -> bool,

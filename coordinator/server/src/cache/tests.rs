@@ -192,7 +192,8 @@ fn cache_lookup_for_non_adjacent_tasks_matches_each_result_to_the_right_task() {
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2], 1, 0);
     // Of four tasks the first and the third have ended.
-    let arguments = [(1, 11), (2, 13)].map(|(n, first_task)| Rows { first_task, ..arguments(&[n]) }).to_vec();
+    let arguments =
+        [(1, 11), (2, 13)].map(|(n, first_task)| Rows { first_task, ..arguments(&[n]) }).to_vec();
     let batch = BATCH;
     let range = TaskRange::new(10, 14);
     let owner = "ann".to_owned();
@@ -241,8 +242,11 @@ fn large(number: u8, bytes: u64) -> (BlobRef, [Vec<u8>; 2]) {
     let blob = BlobRef { id: BlobId([number; 32]), bytes };
     let mut names = Vec::new();
     let worker = Some(WorkerId(9));
-    codec::encode(&ResultRefs { worker, referenced_data: Vec::new(), has_called_tasks: false }, &mut names)
-        .unwrap();
+    codec::encode(
+        &ResultRefs { worker, referenced_data: Vec::new(), has_called_tasks: false },
+        &mut names,
+    )
+    .unwrap();
     (blob, [blob.to_bytes().to_vec(), names])
 }
 
@@ -575,7 +579,11 @@ fn copy(source: &mut Cache, to: &mut Cache, start_after: Bound<CacheKey>) {
     let (show, shown) = oneshot::channel();
     source.send(Request::Export { applied: LogIndex(7), to: show });
     let (applied_index, table) = shown.blocking_recv().unwrap();
-    to.send(Request::ImportPage(CopiedPage { start_after, applied_index, page: table.page(start_after).unwrap() }));
+    to.send(Request::ImportPage(CopiedPage {
+        start_after,
+        applied_index,
+        page: table.page(start_after).unwrap(),
+    }));
 }
 
 #[test]

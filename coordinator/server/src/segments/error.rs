@@ -13,7 +13,8 @@ pub enum AppendError {
         "task data segment {id} has {bytes} bytes, more than the limit of {max} (this is a bug in allhands)"
     )]
     TooLarge { id: SegmentId, bytes: usize, max: usize },
-    /// A segment with this id but different bytes is already stored, so two log entries used the same id. Trying again cannot help.
+    /// A segment with this id but different bytes is already stored, so two log entries used the
+    /// same id. Trying again cannot help.
     #[error(
         "task data segment {id} is already stored with different content (this is a bug in allhands)"
     )]
@@ -39,7 +40,8 @@ pub enum ReadError {
     /// Not stored here: discarded, or never received.
     #[error("task data segment {id} is not stored on this coordinator")]
     Unknown { id: SegmentId },
-    /// The bytes read from disk differ from those that were written. Other coordinators have intact copies.
+    /// The bytes read from disk differ from those that were written. Other coordinators have intact
+    /// copies.
     #[error("task data segment {id} is damaged on disk, at byte {offset} of {path}")]
     Mismatch {
         id: SegmentId,

@@ -5,7 +5,10 @@
 //! segment   "AHSG" · length u32 · id u64 · blake3 of the bytes [32] · check [16]          64 bytes, then the bytes
 //! ```
 //!
-//! A file's `check` is a truncated blake3 of the preceding 32 bytes. A segment's `check` is a truncated blake3 of the file's salt, the header's offset and the preceding 48 bytes. So a header is valid only at its own offset in its own file, and a search through a damaged file cannot mistake payload for a header.
+//! A file's `check` is a truncated blake3 of the preceding 32 bytes. A segment's `check` is a
+//! truncated blake3 of the file's salt, the header's offset and the preceding 48 bytes. So a header
+//! is valid only at its own offset in its own file, and a search through a damaged file cannot
+//! mistake payload for a header.
 
 use std::path::{Path, PathBuf};
 
@@ -55,13 +58,15 @@ pub struct SegmentPlace {
 pub(super) const LOG_FILE_BIT: u64 = 1 << 63;
 
 impl SegmentPlace {
-    /// If the segment is in a log file, returns that file's number in the log and the path of its hard link in the snapshot directory `dir`.
+    /// If the segment is in a log file, returns that file's number in the log and the path of its
+    /// hard link in the snapshot directory `dir`.
     pub fn log_file(&self, dir: &Path) -> Option<(u64, PathBuf)> {
         Some((self.file.checked_sub(LOG_FILE_BIT)?, file_path(dir, self.file)))
     }
 }
 
-/// Random bytes that are mixed into the header checksums of one file, so that the headers are invalid in any other file.
+/// Random bytes that are mixed into the header checksums of one file, so that the headers are
+/// invalid in any other file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Salt(pub(super) [u8; 16]);
 
@@ -95,7 +100,11 @@ pub(super) fn parse_file_header(number: u64, header: &[u8; FILE_HEADER_BYTES]) -
 }
 
 /// The header of a segment at `offset`.
-pub(super) fn encode_header(salt: Salt, offset: u64, head: &SegmentHead) -> [u8; SEGMENT_HEADER_BYTES] {
+pub(super) fn encode_header(
+    salt: Salt,
+    offset: u64,
+    head: &SegmentHead,
+) -> [u8; SEGMENT_HEADER_BYTES] {
     let mut header = [0; SEGMENT_HEADER_BYTES];
     header[..4].copy_from_slice(&SEGMENT_MAGIC);
     header[4..8].copy_from_slice(&head.length.to_le_bytes());

@@ -15,7 +15,9 @@ use allhands_os::disk::Disk;
 use bytes::Bytes;
 
 use super::error::ReadError;
-use super::format::{self, FILE_HEADER_BYTES, SEGMENT_HEADER_BYTES, Salt, SegmentHead, SegmentPlace};
+use super::format::{
+    self, FILE_HEADER_BYTES, SEGMENT_HEADER_BYTES, Salt, SegmentHead, SegmentPlace,
+};
 use super::scan::{OpenSegmentsError, scan};
 use super::tail::BufferedFile;
 
@@ -26,7 +28,8 @@ pub(super) struct Location {
     /// Offset of the segment's bytes, just after its header.
     offset: u32,
     length: u32,
-    /// Whether this process has written or verified the segment. Initially `false` for segments that the scan at startup found.
+    /// Whether this process has written or verified the segment. Initially `false` for segments
+    /// that the scan at startup found.
     pub(super) is_verified: bool,
 }
 
@@ -129,7 +132,8 @@ struct SegmentFile {
     length: u64,
     live_bytes: u64,
     needs_sync: bool,
-    /// Whether compaction has copied a segment from this file to another. If so, this file must stay until the copy is synced, even if it has no live segments.
+    /// Whether compaction has copied a segment from this file to another. If so, this file must
+    /// stay until the copy is synced, even if it has no live segments.
     has_moved_segments: bool,
 }
 
@@ -320,9 +324,13 @@ impl Index {
         self.files.remove(&number);
     }
 
-    /// Closed files without a live segment. They were emptied by compaction, or while they were still the active file.
+    /// Closed files without a live segment. They were emptied by compaction, or while they were
+    /// still the active file.
     pub(super) fn empty_files(&self) -> Vec<u64> {
-        self.closed_files().filter(|(_, file)| file.live_bytes == 0).map(|(number, _)| *number).collect()
+        self.closed_files()
+            .filter(|(_, file)| file.live_bytes == 0)
+            .map(|(number, _)| *number)
+            .collect()
     }
 
     /// A closed file in which live segments take less than half of the bytes.

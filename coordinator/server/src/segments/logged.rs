@@ -1,6 +1,7 @@
 //! Large segments that stay in the [log's files](crate::extent), and are in no segment file.
 //!
-//! This index is not persisted. After a restart, the snapshot provides the locations of its segments, and replaying the log adds the later segments again.
+//! This index is not persisted. After a restart, the snapshot provides the locations of its
+//! segments, and replaying the log adds the later segments again.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +76,10 @@ impl LoggedSegments {
 
     /// Segments in old files that are mostly dead, up to about `bytes_max` bytes.
     pub(super) fn compaction_candidates(&self, bytes_max: u64) -> Vec<LoggedSegment> {
-        let all = self.segments.values().filter(|segment| self.is_mostly_dead(segment.extent.file.number));
+        let all = self
+            .segments
+            .values()
+            .filter(|segment| self.is_mostly_dead(segment.extent.file.number));
         let some = all.scan(0, |bytes, segment| {
             (*bytes < bytes_max).then(|| {
                 *bytes += u64::from(segment.head.length);
@@ -90,6 +94,7 @@ impl LoggedSegments {
     }
 
     fn is_mostly_dead(&self, number: u64) -> bool {
-        Some(number) <= self.last_compactable_file && self.live_bytes.get(&number) < Some(&LIVE_BYTES_MIN)
+        Some(number) <= self.last_compactable_file
+            && self.live_bytes.get(&number) < Some(&LIVE_BYTES_MIN)
     }
 }

@@ -1,4 +1,5 @@
-//! Maintenance of the segment files, which the Raft layer runs outside the core loop: syncing, linking into snapshots, verifying, compacting and pruning.
+//! Maintenance of the segment files, which the Raft layer runs outside the core loop: syncing,
+//! linking into snapshots, verifying, compacting and pruning.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,13 +17,15 @@ use super::{Segments, State};
 /// How thoroughly [`Segments::find_missing`] checks a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckDepth {
-    /// Check only the header. This is enough for segments that were synced before a snapshot included them.
+    /// Check only the header. This is enough for segments that were synced before a snapshot
+    /// included them.
     Header,
     /// Check the bytes too. Reads the segments that this process has not written or verified.
     Bytes,
 }
 
-/// The segment files that were hard-linked into a snapshot, and the locations of the snapshot's segments.
+/// The segment files that were hard-linked into a snapshot, and the locations of the snapshot's
+/// segments.
 #[derive(Debug)]
 pub struct LinkedFiles {
     dir: PathBuf,
@@ -55,7 +58,9 @@ impl LinkedFiles {
 }
 
 impl Segments {
-    /// Makes all appended segments durable, then unlinks the files that compaction has emptied. Blocks on the disk, but does not block appends. After a failure the store refuses all writes.
+    /// Makes all appended segments durable, then unlinks the files that compaction has emptied.
+    /// Blocks on the disk, but does not block appends. After a failure the store refuses all
+    /// writes.
     pub fn sync(&self) -> Result<(), MaintainError> {
         let (files, needs_directory_sync, empty) = {
             let mut state = self.lock_for_write()?;
@@ -147,8 +152,12 @@ impl Segments {
     /// the state was replaced. A node that misses a segment must fetch it or stop.
     pub fn retain(&self, live: &BTreeSet<SegmentId>) -> Result<Vec<SegmentId>, MaintainError> {
         let mut state = self.lock_for_write()?;
-        let dead: Vec<_> =
-            state.index.ids().chain(state.in_log_files.ids()).filter(|id| !live.contains(id)).collect();
+        let dead: Vec<_> = state
+            .index
+            .ids()
+            .chain(state.in_log_files.ids())
+            .filter(|id| !live.contains(id))
+            .collect();
         for id in dead {
             self.remove(&mut state, id);
         }
@@ -164,7 +173,9 @@ impl Segments {
         })
     }
 
-    /// Copies the live segments out of one file that consists mostly of discarded segments. The lock is released after each segment, so appends can continue. The next [`Segments::sync`] makes the copies durable and unlinks the file. If a segment cannot be read, the file stays.
+    /// Copies the live segments out of one file that consists mostly of discarded segments. The
+    /// lock is released after each segment, so appends can continue. The next [`Segments::sync`]
+    /// makes the copies durable and unlinks the file. If a segment cannot be read, the file stays.
     pub fn compact(&self) -> Result<(), MaintainError> {
         self.compact_log_files()?;
         let (number, ids) = {
@@ -189,7 +200,8 @@ impl Segments {
     /// Moves some live segments out of the log's mostly dead files. The snapshots keep those files
     /// until the copies are durable.
     fn compact_log_files(&self) -> Result<(), MaintainError> {
-        let stranded = self.lock_for_write()?.in_log_files.compaction_candidates(self.shared.file_bytes_max);
+        let stranded =
+            self.lock_for_write()?.in_log_files.compaction_candidates(self.shared.file_bytes_max);
         for segment in stranded {
             let bytes = segment.read()?;
             let mut state = self.lock_for_write()?;
@@ -208,7 +220,8 @@ impl Segments {
         bytes: &[u8],
     ) -> Result<(), MaintainError> {
         let shared = &self.shared;
-        let written = state.index.write(&*shared.disk, &shared.dir, shared.file_bytes_max, head, bytes);
+        let written =
+            state.index.write(&*shared.disk, &shared.dir, shared.file_bytes_max, head, bytes);
         state.is_poisoned |= written.is_err();
         written.map_err(|(_, source)| self.io_error("copying task data to compact a file", source))
     }

@@ -128,17 +128,20 @@ fn next_header(
 ) -> io::Result<Option<u64>> {
     let mut buffer = Vec::new();
     while length.saturating_sub(from) >= SEGMENT_HEADER_BYTES as u64 {
-        let window = usize::try_from(length - from).unwrap_or(SEARCH_WINDOW_BYTES).min(SEARCH_WINDOW_BYTES);
+        let window =
+            usize::try_from(length - from).unwrap_or(SEARCH_WINDOW_BYTES).min(SEARCH_WINDOW_BYTES);
         buffer.resize(window, 0);
         file.read_at(&mut buffer, from)?;
         for at in 0..=window - SEGMENT_HEADER_BYTES {
             let offset = from + at as u64;
-            if buffer[at..].starts_with(&SEGMENT_MAGIC) && header_at(file, salt, offset, length)?.is_some()
+            if buffer[at..].starts_with(&SEGMENT_MAGIC)
+                && header_at(file, salt, offset, length)?.is_some()
             {
                 return Ok(Some(offset));
             }
         }
-        // Continue at the first offset that was not tested. The reads overlap, so a header on their boundary is found.
+        // Continue at the first offset that was not tested. The reads overlap, so a header on their
+        // boundary is found.
         from += (window - SEGMENT_HEADER_BYTES + 1) as u64;
     }
     Ok(None)

@@ -130,10 +130,15 @@ fn reading_a_segment_with_a_flipped_bit_gives_an_error_that_names_the_segment() 
     assert!(matches!(read, Err(ReadError::Mismatch { id: SegmentId(1), .. })), "{read:?}");
     whole(&segments, [0, 2, 3]);
 
-    let heads: Vec<_> = (0..4).map(|id| SegmentHead::compute(SegmentId(id), &content(id))).collect();
+    let heads: Vec<_> =
+        (0..4).map(|id| SegmentHead::compute(SegmentId(id), &content(id))).collect();
     assert_eq!(segments.find_missing(&heads, CheckDepth::Bytes).unwrap(), [SegmentId(1)]);
     fill(&segments, 0..4);
-    assert_eq!(segments.find_missing(&heads, CheckDepth::Bytes).unwrap(), [], "the log has healed it");
+    assert_eq!(
+        segments.find_missing(&heads, CheckDepth::Bytes).unwrap(),
+        [],
+        "the log has healed it"
+    );
     segments.sync().unwrap();
     drop(segments);
     whole(&small(&dir), 0..4);
@@ -244,7 +249,8 @@ fn memory_cache_stays_within_its_budget_and_skips_small_segments() {
     let dir = tempfile::tempdir().unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let segments =
-        Segments::open_with_disk(disk, dir.path(), Durability::Process, 12_000, SMALL_FILE).unwrap();
+        Segments::open_with_disk(disk, dir.path(), Durability::Process, 12_000, SMALL_FILE)
+            .unwrap();
     fill(&segments, 0..20);
     whole(&segments, 0..20);
     assert_eq!(segments.cached_bytes(), 0);

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use allhands_common::id::SegmentId;
 use bytes::Bytes;
 
-/// Smaller segments are written to a file, because a small slice held in RAM could keep a whole large message alive.
+/// Smaller segments are written to a file, because a small slice held in RAM could keep a whole
+/// large message alive.
 const RAM_SEGMENT_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -20,7 +21,8 @@ impl UnwrittenSegments {
         Self { budget_bytes, held_bytes: 0, segments: BTreeMap::new() }
     }
 
-    /// Keeps a new segment in RAM if it has at least [`RAM_SEGMENT_BYTES_MIN`] bytes and fits the budget. Returns the bytes that are now stored under `id`.
+    /// Keeps a new segment in RAM if it has at least [`RAM_SEGMENT_BYTES_MIN`] bytes and fits the
+    /// budget. Returns the bytes that are now stored under `id`.
     pub(super) fn try_insert(&mut self, id: SegmentId, bytes: &Bytes) -> Option<&Bytes> {
         let lengths = RAM_SEGMENT_BYTES_MIN..=self.budget_bytes - self.held_bytes;
         if lengths.contains(&bytes.len()) && !self.segments.contains_key(&id) {

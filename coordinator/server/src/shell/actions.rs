@@ -59,7 +59,10 @@ impl Shell {
                 for order in &mut orders {
                     self.attach_segment_bytes(order);
                 }
-                self.links.send_to_worker(worker, ToWorker::Orders { term, number: message_number, orders });
+                self.links.send_to_worker(
+                    worker,
+                    ToWorker::Orders { term, number: message_number, orders },
+                );
             }
             Action::SendHolders { worker, blob, holders } => {
                 self.links.send_to_worker(worker, ToWorker::Holders { blob, holders });
@@ -74,7 +77,8 @@ impl Shell {
                     .sessions
                     .get(&session)
                     .map(|session_state| session_state.owner.as_str());
-                let reply = awaited.into_iter().map(|of| self.read_awaited_outcome(of, owner)).collect();
+                let reply =
+                    awaited.into_iter().map(|of| self.read_awaited_outcome(of, owner)).collect();
                 self.links.send_to_session(session, ToClient::AwaitedOutcomes(reply));
             }
             Action::SendToClient { session, message } => {
@@ -97,7 +101,9 @@ impl Shell {
             }
             Action::LookUpInCache { batch, range } => self.queue_cache_lookup(batch, range),
             Action::ShareOutcome { source, recipients } => self.share_outcome(source, recipients),
-            Action::FinishWithArgument { task, is_cached } => self.finish_with_argument(task, is_cached),
+            Action::FinishWithArgument { task, is_cached } => {
+                self.finish_with_argument(task, is_cached)
+            }
             Action::DeliverOutcomes { session, batch, sequence, outcome, is_last } => {
                 let message = match self.outcome_bytes(outcome) {
                     Ok(segment) => {
@@ -146,8 +152,10 @@ impl Shell {
 
     /// Tells a client that attaches to `job` where the tasks of that job may write.
     fn send_job_outputs(&self, session: SessionId, job: JobId) {
-        let output_paths =
-            self.state.batches_of(job).filter_map(|(_, it)| it.spec.options.output_paths_hex.as_ref());
+        let output_paths = self
+            .state
+            .batches_of(job)
+            .filter_map(|(_, it)| it.spec.options.output_paths_hex.as_ref());
         let output_paths: BTreeSet<&String> = output_paths.collect();
         if !output_paths.is_empty() {
             let outputs = ToClient::JobOutputs(output_paths.into_iter().cloned().collect());
@@ -174,7 +182,9 @@ impl Shell {
     /// Refuses a command that is too large for a log entry, and tells its sender.
     fn refuse_oversized(&mut self, OversizedCommand { command, encoded_bytes }: OversizedCommand) {
         let reason = |what: &str, advice: &str| {
-            format!("{what} take {encoded_bytes} bytes, more than the limit of {ENTRY_BYTES_MAX}: {advice}")
+            format!(
+                "{what} take {encoded_bytes} bytes, more than the limit of {ENTRY_BYTES_MAX}: {advice}"
+            )
         };
         match *command {
             Command::OpenBatch { session, batch, .. } => {
@@ -193,14 +203,19 @@ impl Shell {
                 let batch_state = self.state.batches.get(&batch);
                 let job = batch_state.and_then(|batch_state| self.state.job_of(batch_state));
                 let (Some(batch_state), Some(job)) = (batch_state, job) else {
-                    // The batch is still being opened. A `Stop` command informs its client, and is small enough for an entry.
-                    let stop = Command::Stop { batch, remaining_failure: cancellation_failure(reason) };
+                    // The batch is still being opened. A `Stop` command informs its client, and is
+                    // small enough for an entry.
+                    let stop =
+                        Command::Stop { batch, remaining_failure: cancellation_failure(reason) };
                     _ = self.proposals.push(self.now(), stop, Urgency::Awaited);
                     return;
                 };
                 // Tells the client that the batch exists, so that it can cancel it.
-                let appended =
-                    CommittedTasks { batch, tasks: batch_state.task_count, sealed: batch_state.sealed };
+                let appended = CommittedTasks {
+                    batch,
+                    tasks: batch_state.task_count,
+                    sealed: batch_state.sealed,
+                };
                 self.links.send_to_session(job.session, ToClient::Appended(vec![appended]));
                 let message = ToClient::Refused { batch: Some(batch), request: None, reason };
                 self.links.send_to_session(job.session, message);
@@ -327,7 +342,10 @@ impl Shell {
 
     fn outcome_bytes(&self, outcome: OutcomeSegment) -> Result<Bytes, String> {
         let OutcomeSegment { segment, first_task, tasks, .. } = outcome;
-        self.read_segment_slice(segment, TaskRange::new(tasks.start - first_task, tasks.end - first_task))
+        self.read_segment_slice(
+            segment,
+            TaskRange::new(tasks.start - first_task, tasks.end - first_task),
+        )
     }
 
     /// Reads a stored segment, and returns a new segment with only `rows`.

@@ -100,7 +100,9 @@ impl Shell {
                         .into(),
                 )
             }
-            AdminRequest::Drain { worker, immediately } => self.drain_worker(&name, *worker, *immediately),
+            AdminRequest::Drain { worker, immediately } => {
+                self.drain_worker(&name, *worker, *immediately)
+            }
             AdminRequest::PathModes => AdminResponse::PathModes(dispatcher.worker_path_modes()),
             AdminRequest::Blobs => AdminResponse::Blobs(dispatcher.blobs()),
             AdminRequest::Tokens => {
@@ -127,7 +129,8 @@ impl Shell {
                         cancelled.cause
                     ));
                 }
-                // A job with an attached client is cancelled even if it has no tasks, because the client may submit more.
+                // A job with an attached client is cancelled even if it has no tasks, because the
+                // client may submit more.
                 if !state.is_attached(job)
                     && state.batches_of(*id).all(|(_, batch)| batch.is_over())
                 {
@@ -220,10 +223,13 @@ impl Shell {
         let Some(dispatcher) = &self.dispatcher else { return self.not_leader_response() };
         let state = &self.state;
         let (job, subject) = match &request {
-            AdminRequest::Jobs => return AdminResponse::Jobs(dispatcher.job_summaries(state, Some(&owner))),
+            AdminRequest::Jobs => {
+                return AdminResponse::Jobs(dispatcher.job_summaries(state, Some(&owner)));
+            }
             AdminRequest::RunningJobs => return self.running_jobs(Some(&owner)),
             AdminRequest::Batches(prefix) => {
-                // Flush first, because the requester may search the history right after this response.
+                // Flush first, because the requester may search the history right after this
+                // response.
                 self.flush_history();
                 return self.batches_with_prefix(*prefix, Some(&owner));
             }
@@ -286,14 +292,16 @@ impl Shell {
         InspectResponse { workers, demand, is_dismissed: Some(self.links.is_shutdown_announced) }
     }
 
-    /// The pending work that workers with the resources `offer` could run, for autoscaling. Returns `None` once the cluster's shutdown was announced.
+    /// The pending work that workers with the resources `offer` could run, for autoscaling. Returns
+    /// `None` once the cluster's shutdown was announced.
     fn pool_demand(&mut self, offer: &Resources, arch: Option<&str>) -> Option<Demand> {
         let now = self.now();
         let dispatcher = self.dispatcher.as_mut().filter(|_| !self.links.is_shutdown_announced)?;
         Some(dispatcher.demand(now, &self.state, offer, arch))
     }
 
-    /// Tells a worker to drain, unless it is already draining. The request is `Done` only once the worker itself reports that it is draining, so a change of leader cannot lose the request.
+    /// Tells a worker to drain, unless it is already draining. The request is `Done` only once the
+    /// worker itself reports that it is draining, so a change of leader cannot lose the request.
     fn drain_worker(&self, operator: &str, worker: WorkerId, immediately: bool) -> AdminResponse {
         let name = self.state.worker_name(worker);
         if self.links.worker_link(worker).is_none() {
@@ -324,7 +332,8 @@ impl Shell {
         AdminResponse::Summaries(all)
     }
 
-    /// Lists the batches whose ids begin with `prefix`. If `owner` is given, lists only that owner's batches.
+    /// Lists the batches whose ids begin with `prefix`. If `owner` is given, lists only that
+    /// owner's batches.
     fn batches_with_prefix(&self, prefix: BatchPrefix, owner: Option<&str>) -> AdminResponse {
         let like = self.state.batches.iter().filter(|(id, _)| id.0.starts_with(&prefix));
         let seen = like.filter(|(_, batch)| {
@@ -436,7 +445,10 @@ fn format_explanation(
             format_executions(awaited)
         )],
         Explanation::AwaitsDependencies { unfinished } => {
-            vec![format!("the task has not started: it waits for {} to end", format_executions(unfinished))]
+            vec![format!(
+                "the task has not started: it waits for {} to end",
+                format_executions(unfinished)
+            )]
         }
         Explanation::Merged { target } => {
             vec![format!(
@@ -496,7 +508,8 @@ fn format_explanation(
             std::iter::once("the task waits for a slot".into()).chain(lines).collect()
         }
         Explanation::Queued { tasks_ahead, slot_holders } => {
-            let own = format!("the task waits for a slot, behind {tasks_ahead} task(s) of its batch");
+            let own =
+                format!("the task waits for a slot, behind {tasks_ahead} task(s) of its batch");
             let held = slot_holders
                 .iter()
                 .map(|(job, owner)| format!("slots are occupied by job {job} of {owner}"));

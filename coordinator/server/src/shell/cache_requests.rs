@@ -28,7 +28,8 @@ const LOG_TARGET: &str = "allhands_server::shell::recall";
 /// No further cache lookups start while this many bytes of commands wait to be proposed.
 const PENDING_HIT_BYTES_MAX: usize = 64 << 20;
 
-/// Cache hits are sent before the commit only for messages with at most this many tasks. In larger messages, the latency of a single task does not matter.
+/// Cache hits are sent before the commit only for messages with at most this many tasks. In larger
+/// messages, the latency of a single task does not matter.
 const PEEK_TASKS_MAX: u32 = 64;
 
 /// Finished tasks whose results are to be cached, from an `Effect::PublishToCache`.
@@ -56,18 +57,23 @@ impl Shell {
         client: &UnboundedSender<ToClient>,
         all_hits: Arc<AtomicBool>,
     ) {
-        let kept_batch =
-            |batch: &BatchId| self.state.batches.get(batch).filter(|batch_state| batch_state.keeps_outcomes);
+        let kept_batch = |batch: &BatchId| {
+            self.state.batches.get(batch).filter(|batch_state| batch_state.keeps_outcomes)
+        };
         let (batch, first_task, segment, spec) = match message {
             FromClient::OpenBatch { batch, segment, spec, keeps_outcomes: true, .. } => {
                 (batch, 0, segment, Some(spec))
             }
-            FromClient::Append { batch, first_task, segment, .. } => {
-                (batch, *first_task, segment, kept_batch(batch).map(|batch_state| &batch_state.spec))
-            }
+            FromClient::Append { batch, first_task, segment, .. } => (
+                batch,
+                *first_task,
+                segment,
+                kept_batch(batch).map(|batch_state| &batch_state.spec),
+            ),
             _ => return,
         };
-        // Do not peek for a call that reserves its key on a miss. If the result were evicted before the commit, the caller would hold a reservation without knowing it.
+        // Do not peek for a call that reserves its key on a miss. If the result were evicted before
+        // the commit, the caller would hold a reservation without knowing it.
         let spec = spec.filter(|spec| spec.cache_step() != Some(CacheStep::Reserve));
         let caching = spec.and_then(|spec| spec.policy.caching.clone());
         let Some(caching) = caching.filter(|caching| !caching.refresh) else { return };
@@ -158,8 +164,16 @@ impl Shell {
 
     /// Proposes the hits of a lookup as outcomes.
     fn handle_lookup_result(&mut self, response: LookupResult) {
-        let LookupResult { batch, range, remaining, keys, mut hits, outcomes, needed_blobs, held_blobs } =
-            response;
+        let LookupResult {
+            batch,
+            range,
+            remaining,
+            keys,
+            mut hits,
+            outcomes,
+            needed_blobs,
+            held_blobs,
+        } = response;
         let Some(dispatcher) = &self.dispatcher else { return };
         if !remaining.is_empty() {
             self.cache.queue_lookup(batch, remaining, true);
@@ -242,7 +256,9 @@ impl Shell {
         let (outcome, timeout_ms) = match self.shareable_outcome(original) {
             Ok(outcome) => outcome,
             Err(is_task_specific) => {
-                return self.events.push(Event::OutcomeSharingFailed { tasks: duplicates, is_task_specific });
+                return self
+                    .events
+                    .push(Event::OutcomeSharingFailed { tasks: duplicates, is_task_specific });
             }
         };
         let needs = self.cache.hold_blobs(&outcome);
@@ -270,7 +286,8 @@ impl Shell {
         let most = (PENDING_HIT_BYTES_MAX / bytes.max(1)).max(1);
         not_shared.extend(duplicates.drain(most.min(duplicates.len())..));
         if !not_shared.is_empty() {
-            self.events.push(Event::OutcomeSharingFailed { tasks: not_shared, is_task_specific: true });
+            self.events
+                .push(Event::OutcomeSharingFailed { tasks: not_shared, is_task_specific: true });
         }
         for tasks in duplicates.chunk_by(|a, b| a.batch == b.batch && a.index + 1 == b.index) {
             let (Some(first), Some(last)) = (tasks.first(), tasks.last()) else { continue };
@@ -307,7 +324,8 @@ impl Shell {
             false => Command::CacheHit { batch, range, segment },
             true => Command::Finish {
                 batch,
-                // No worker ran the task, so use placeholder ids that no real attempt or worker has.
+                // No worker ran the task, so use placeholder ids that no real attempt or worker
+                // has.
                 attempt: AttemptId::default(),
                 worker: WorkerId::default(),
                 range,
@@ -320,9 +338,12 @@ impl Shell {
         });
     }
 
-    /// The outcome of `task`, if tasks with the same key may share it: a value, or a failure caused by the function. If the task timed out, its time limit is returned too.
+    /// The outcome of `task`, if tasks with the same key may share it: a value, or a failure caused
+    /// by the function. If the task timed out, its time limit is returned too.
     ///
-    /// `Err(true)` means that the outcome is specific to this task, for example a failure caused by its caller or worker. `Err(false)` means that no task with this key can share its result, because the result refers to data that only its program has.
+    /// `Err(true)` means that the outcome is specific to this task, for example a failure caused by
+    /// its caller or worker. `Err(false)` means that no task with this key can share its result,
+    /// because the result refers to data that only its program has.
     fn shareable_outcome(&self, task: TaskId) -> Result<(Rows, Option<u64>), bool> {
         let batch = self.state.batches.get(&task.batch);
         if batch
@@ -408,7 +429,14 @@ impl Shell {
     ) {
         let now_ms = wall_clock_ms();
         let responder = self.cache.pending_reductions.remove(&request_id);
-        self.cache.send(Request::Reduce { owner, selection, limits, now_ms, next_segment, responder });
+        self.cache.send(Request::Reduce {
+            owner,
+            selection,
+            limits,
+            now_ms,
+            next_segment,
+            responder,
+        });
     }
 
     /// Proposes a command on behalf of the cache.

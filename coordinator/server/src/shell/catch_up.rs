@@ -5,7 +5,9 @@
 //!     ▲                                      │                                         its service writes what is
 //!     └──────────────── page ────────────────┴◄──────────── page ──────────────────── fresh, a thread reads the table
 //! ```
-//! A copied result never replaces a local result, which came through the log and is newer. Copying must not bring back removed results either, so a page is accepted only if its sender had applied the last log entry that removed results.
+//! A copied result never replaces a local result, which came through the log and is newer. Copying
+//! must not bring back removed results either, so a page is accepted only if its sender had applied
+//! the last log entry that removed results.
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -30,7 +32,8 @@ pub(crate) struct CatchUp {
     pub(super) others: OtherCoordinators,
     /// The page being fetched.
     pending_page: JoinSet<CopiedPage>,
-    /// A page is accepted only if its sender has applied this log entry. It is the last entry that removed results, or that this coordinator skipped.
+    /// A page is accepted only if its sender has applied this log entry. It is the last entry that
+    /// removed results, or that this coordinator skipped.
     required_index: LogIndex,
 }
 
@@ -91,7 +94,8 @@ impl Shell {
     }
 }
 
-/// Requests a page from each coordinator in turn, until a coordinator that has applied `required_index` responds. Prefers a coordinator whose own table is complete.
+/// Requests a page from each coordinator in turn, until a coordinator that has applied
+/// `required_index` responds. Prefers a coordinator whose own table is complete.
 async fn fetch_page(
     others: OtherCoordinators,
     start_after: Bound<CacheKey>,

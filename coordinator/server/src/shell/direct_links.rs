@@ -12,7 +12,8 @@ use super::Shell;
 use super::links::LinkId;
 
 impl Shell {
-    /// Whether the log's protocol version supports direct links. This is never true in an embedded cluster, whose version is not raised.
+    /// Whether the log's protocol version supports direct links. This is never true in an embedded
+    /// cluster, whose version is not raised.
     const fn allows_direct_links(&self) -> bool {
         self.state.protocol >= DIRECT_VERSION
     }
@@ -53,7 +54,8 @@ impl Shell {
         self.links.worker_link(worker)?.address.as_ref()
     }
 
-    /// Tells the client of `job` to dial `worker`. If that is impossible, tells the worker not to expect a link.
+    /// Tells the client of `job` to dial `worker`. If that is impossible, tells the worker not to
+    /// expect a link.
     pub(super) fn arrange_direct_link(&self, worker: WorkerId, job: JobId) {
         let client = self
             .state
@@ -68,16 +70,19 @@ impl Shell {
         }
     }
 
-    /// Suggests a worker for a client's first direct link. The choice varies with the time, because the previously suggested worker may be unreachable.
+    /// Suggests a worker for a client's first direct link. The choice varies with the time, because
+    /// the previously suggested worker may be unreachable.
     pub(super) fn suggest_worker(&self, session: SessionId) {
-        let all =
-            || self.links.registered_workers.keys().filter_map(|worker| self.dialable_address(*worker));
+        let all = || {
+            self.links.registered_workers.keys().filter_map(|worker| self.dialable_address(*worker))
+        };
         let chosen =
             (self.now().0 as usize).checked_rem(all().count()).and_then(|at| all().nth(at));
         self.links.send_to_session(session, ToClient::Dial(chosen.cloned()));
     }
 
-    /// Tells a client and a worker to connect through the relay, because the client cannot reach the worker.
+    /// Tells a client and a worker to connect through the relay, because the client cannot reach
+    /// the worker.
     pub(super) fn arrange_relay(&mut self, session: SessionId, worker: String) {
         let has_name =
             |id: &&WorkerId| self.dialable_address(**id).is_some_and(|it| it.node.name == worker);

@@ -14,7 +14,8 @@ use crate::cache::wall_clock_ms;
 use crate::shell::Shell;
 use crate::shell::reports::Reports;
 
-/// How long the leader buffers the details of jobs before it records them. Buffered details are lost if the leader crashes.
+/// How long the leader buffers the details of jobs before it records them. Buffered details are
+/// lost if the leader crashes.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Tolerated difference between the machine's clock and the clock in the log.
@@ -55,7 +56,8 @@ impl Shell {
         self.correct_clock_drift();
     }
 
-    /// Proposes a new offset from cluster time to wall-clock time, if the current offset has drifted. Drift arises because cluster time stops while there is no leader.
+    /// Proposes a new offset from cluster time to wall-clock time, if the current offset has
+    /// drifted. Drift arises because cluster time stops while there is no leader.
     pub(super) fn correct_clock_drift(&mut self) {
         let dispatcher = self.dispatcher.as_ref().filter(|_| self.recording.recorder.is_some());
         let Some(dispatcher) = dispatcher else { return };

@@ -77,7 +77,8 @@ impl Shell {
             LinkEvent::Join { request, response } => self.handle_join_request(&request, response),
             LinkEvent::RaiseProtocol { protocol } => {
                 if self.dispatcher.is_some() && protocol > self.state.protocol {
-                    // The result can be ignored: the command is small, and the request is repeated until it takes effect.
+                    // The result can be ignored: the command is small, and the request is repeated
+                    // until it takes effect.
                     _ = self.proposals.push(
                         self.now(),
                         Command::RaiseProtocol { protocol },
@@ -114,7 +115,8 @@ impl Shell {
         match &message {
             // Followers accept programs too.
             FromClient::ProgramPiece { program, piece, bytes } => {
-                // On a slow link the client's heartbeats queue behind its chunks, so each chunk counts as a heartbeat.
+                // On a slow link the client's heartbeats queue behind its chunks, so each chunk
+                // counts as a heartbeat.
                 if let (Some(session), Some(_)) = (session, term) {
                     self.events.push(Event::Client {
                         session,
@@ -203,11 +205,14 @@ impl Shell {
         }
     }
 
-    /// Attaches a client if this node leads. Otherwise the client's `Attach` message stays stored until this node does.
+    /// Attaches a client if this node leads. Otherwise the client's `Attach` message stays stored
+    /// until this node does.
     pub(super) fn attach_client(&mut self, id: LinkId) {
         let Some(term) = self.term() else { return };
         let Some(link) = self.links.clients.get_mut(&id) else { return };
-        let (Some(session), Some(message)) = (link.session, link.attach_message.clone()) else { return };
+        let (Some(session), Some(message)) = (link.session, link.attach_message.clone()) else {
+            return;
+        };
         link.attached_term = Some(term);
         let owner = link.owner.clone();
         self.links.sessions.insert(session, id);
@@ -238,8 +243,10 @@ impl Shell {
             FromWorker::Tree(job, received) => self.forward_to_program(worker, job, received),
             FromWorker::WantLink { job } => self.arrange_direct_link(worker, job),
             FromWorker::WantPartner(job) => {
-                self.links
-                    .send_to_worker(worker, ToWorker::Partner(job, self.choose_partner(worker, job)));
+                self.links.send_to_worker(
+                    worker,
+                    ToWorker::Partner(job, self.choose_partner(worker, job)),
+                );
             }
             FromWorker::Reader(FromReader::WantAddress(of)) => {
                 self.send_worker_address(Reader::Worker(worker), of);
@@ -251,7 +258,9 @@ impl Shell {
     pub(super) fn register_worker(&mut self, id: LinkId) {
         let Some(term) = self.term() else { return };
         let Some(link) = self.links.workers.get_mut(&id) else { return };
-        let (Some(worker), Some(message)) = (link.worker, link.pending_registration.take()) else { return };
+        let (Some(worker), Some(message)) = (link.worker, link.pending_registration.take()) else {
+            return;
+        };
         let is_replaced =
             |boot| self.dispatcher.as_ref().is_some_and(|d| d.is_stale_boot(worker, boot));
         if let FromWorker::Register(registration) = &message

@@ -19,13 +19,15 @@ pub(crate) struct LinkId(pub(crate) u64);
 pub(crate) struct ConnectedClient {
     /// The name in the client's certificate.
     pub(crate) owner: String,
-    /// The outgoing queue. It needs no bound: outcomes are limited by each batch's flow control, and responses by the number of requests that the client may have in flight.
+    /// The outgoing queue. It needs no bound: outcomes are limited by each batch's flow control,
+    /// and responses by the number of requests that the client may have in flight.
     pub(crate) outgoing: UnboundedSender<ToClient>,
     /// The client's last `Attach` message, which is processed once this node is ready to lead.
     pub(crate) attach_message: Option<FromClient>,
     /// The client's session, once it has sent `Attach`.
     pub(crate) session: Option<SessionId>,
-    /// The term in which the leader attached the client. The client's messages are accepted only in that term.
+    /// The term in which the leader attached the client. The client's messages are accepted only in
+    /// that term.
     pub(crate) attached_term: Option<Term>,
     /// Whether the client's most recent cached calls were all cache hits.
     pub(crate) last_calls_all_hit: Arc<AtomicBool>,
@@ -38,7 +40,8 @@ pub(crate) struct ConnectedWorker {
     pub(crate) node_name: String,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
     pub(crate) outgoing: UnboundedSender<ToWorker>,
-    /// The name and addresses at which other workers can dial this worker, once it has registered them.
+    /// The name and addresses at which other workers can dial this worker, once it has registered
+    /// them.
     pub(crate) address: Option<Holder>,
     /// The parts received so far of an incomplete inventory.
     pub(crate) partial_inventory: Vec<InventoryEntry>,
@@ -46,7 +49,8 @@ pub(crate) struct ConnectedWorker {
     pub(crate) pending_registration: Option<FromWorker>,
     /// The worker's id, once it has sent `Register`.
     pub(crate) worker: Option<WorkerId>,
-    /// The term in which the leader registered the worker. The worker's messages are accepted only in that term.
+    /// The term in which the leader registered the worker. The worker's messages are accepted only
+    /// in that term.
     pub(crate) registered_term: Option<Term>,
 }
 
@@ -72,7 +76,8 @@ impl LinkTable {
         self.workers.retain(|_, link| link.registered_term.is_none());
     }
 
-    /// Sends a message to a session's client. If the client is not attached, the message is dropped, and the client repeats its request later.
+    /// Sends a message to a session's client. If the client is not attached, the message is
+    /// dropped, and the client repeats its request later.
     pub(crate) fn send_to_session(&self, session: SessionId, message: ToClient) {
         if let Some(link) = self.sessions.get(&session).and_then(|link| self.clients.get(link)) {
             // A closed link is noticed by its reader.
@@ -93,8 +98,9 @@ impl LinkTable {
         workers: impl IntoIterator<Item = WorkerId>,
         jobs: impl Iterator<Item = &'a JobId> + Clone,
     ) {
-        let links =
-            workers.into_iter().filter_map(|id| self.workers.get(self.registered_workers.get(&id)?));
+        let links = workers
+            .into_iter()
+            .filter_map(|id| self.workers.get(self.registered_workers.get(&id)?));
         for link in links {
             let _ = link.outgoing.send(ToWorker::Jobs(jobs.clone().copied().collect()));
         }
@@ -121,7 +127,8 @@ impl LinkTable {
         self.workers.get(self.registered_workers.get(&worker)?)
     }
 
-    /// Sends a message to a worker. If the worker is not registered, the message is dropped, and the worker's next inventory shows what it missed.
+    /// Sends a message to a worker. If the worker is not registered, the message is dropped, and
+    /// the worker's next inventory shows what it missed.
     pub(crate) fn send_to_worker(&self, worker: WorkerId, message: ToWorker) {
         if let Some(link) = self.worker_link(worker) {
             let _ = link.outgoing.send(message);

@@ -1,6 +1,12 @@
 //! Moves programs from clients to workers.
 //!
-//! If the leader lacks a program, it requests the manifest from the client, and then the chunks that no stored program contains. Chunks are compressed against an earlier build that both sides have. The leader keeps the program in its [`store`], and [serves it](hand_out) to workers. The client of a detached job also offers the program to the other coordinators, which [fetch] it from the leader. A new leader that lacks the program asks the client or another coordinator. Chunks are read, hashed and written outside the loop, and requests for the program wait meanwhile.
+//! If the leader lacks a program, it requests the manifest from the client, and then the chunks
+//! that no stored program contains. Chunks are compressed against an earlier build that both sides
+//! have. The leader keeps the program in its [`store`], and [serves it](hand_out) to workers. The
+//! client of a detached job also offers the program to the other coordinators, which [fetch] it
+//! from the leader. A new leader that lacks the program asks the client or another coordinator.
+//! Chunks are read, hashed and written outside the loop, and requests for the program wait
+//! meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -36,7 +42,8 @@ use tree::Tree;
 /// The size limit of a program. It is several times the size of a large debug build.
 const PROGRAM_BYTES_MAX: u64 = 2 << 30;
 
-/// How many chunks of one upload may be requested but not yet written. Four fill a link's flow-control window, and more would only delay the client's other messages.
+/// How many chunks of one upload may be requested but not yet written. Four fill a link's
+/// flow-control window, and more would only delay the client's other messages.
 const CHUNKS_REQUESTED_MAX: usize = 4;
 
 /// The programs of this coordinator.
@@ -45,12 +52,14 @@ pub(crate) struct Programs {
     /// `None` in an embedded cluster, whose worker has the program already.
     store: Option<Store>,
     uploads: BTreeMap<ProgramId, Upload>,
-    /// Background tasks that fetch, verify or write programs. `busy_programs` lists the affected programs.
+    /// Background tasks that fetch, verify or write programs. `busy_programs` lists the affected
+    /// programs.
     background_tasks: JoinSet<WorkDone>,
     busy_programs: BTreeSet<ProgramId>,
     /// Workers waiting for a program, with the piece that each has requested.
     waiting_workers: BTreeMap<ProgramId, BTreeMap<WorkerId, Piece>>,
-    /// For each program in use, the tree that decides which worker fetches it from which other worker.
+    /// For each program in use, the tree that decides which worker fetches it from which other
+    /// worker.
     distribution_trees: BTreeMap<ProgramId, Tree>,
     /// A permit for each chunk on its way over a worker's link.
     chunk_permits: Arc<Semaphore>,
@@ -103,7 +112,8 @@ pub(crate) enum WorkDone {
     },
     /// A program was stored.
     Stored { id: ProgramId, from: LinkId, result: io::Result<Arc<Manifest>> },
-    /// Other coordinators were asked for a program. The result is the program's manifest, if any coordinator had the program.
+    /// Other coordinators were asked for a program. The result is the program's manifest, if any
+    /// coordinator had the program.
     Fetched { id: ProgramId, result: io::Result<Option<Arc<Manifest>>> },
     /// A stored file was hashed. The result is its manifest, if the hash matches the program's id.
     Checked { id: ProgramId, result: io::Result<Option<Arc<Manifest>>> },
@@ -161,7 +171,8 @@ impl Shell {
         }
     }
 
-    /// Turns on compression for an upload. The compression base is the first of the client's `earlier` builds that this coordinator has too.
+    /// Turns on compression for an upload. The compression base is the first of the client's
+    /// `earlier` builds that this coordinator has too.
     pub(crate) fn enable_upload_compression(
         &mut self,
         link: LinkId,
@@ -226,13 +237,18 @@ impl Shell {
         self.notify_program_unknown(id);
     }
 
-    /// Requests a program from a client after another source has failed. If a client that has the program may still reconnect, the workers keep waiting, because workers often reach a new leader before clients do.
+    /// Requests a program from a client after another source has failed. If a client that has the
+    /// program may still reconnect, the workers keep waiting, because workers often reach a new
+    /// leader before clients do.
     fn fall_back_on_client(&mut self, id: ProgramId) {
         self.programs.uploads.remove(&id);
         let may_reconnect = self.jobs_with_source(id).next().is_some();
         let mut offers = self.programs.subscribers.get(&id).into_iter().flatten();
         let offer = offers.find(|(link, _)| self.links.clients.contains_key(link));
-        match offer.map(|(link, program)| (*link, program.clone())).or_else(|| self.client_with_program(id)) {
+        match offer
+            .map(|(link, program)| (*link, program.clone()))
+            .or_else(|| self.client_with_program(id))
+        {
             Some((link, program)) => self.request_program(link, program),
             None if may_reconnect => {}
             None => self.notify_program_unknown(id),
@@ -315,7 +331,8 @@ impl Shell {
         let from = upload.source_link;
         match (result, piece) {
             (Ok(()), _) => self.continue_upload(id),
-            // The compression base is damaged or missing, here or at the client. Request the chunk again without a base.
+            // The compression base is damaged or missing, here or at the client. Request the chunk
+            // again without a base.
             (Err(AssemblyError::Damaged { chunk }), Piece::Compressed { base: Some(_), .. }) => {
                 upload.compression_base = None;
                 upload.unrequested.push_front(chunk);
@@ -346,7 +363,11 @@ impl Shell {
         tracing::info!(program = %id, name, bytes, sent_bytes, "a program was uploaded");
         let upload = self.programs.uploads.remove(&id);
         let Some(assembly) = upload.and_then(|upload| upload.assembly) else { return };
-        self.programs.spawn_work(id, move || WorkDone::Stored { id, from, result: assembly.finish() });
+        self.programs.spawn_work(id, move || WorkDone::Stored {
+            id,
+            from,
+            result: assembly.finish(),
+        });
     }
 
     /// Continues after a manifest was compared with the stored programs.
@@ -404,7 +425,8 @@ impl Shell {
 
     /// Fetches a program from the coordinator `from`, or from any that has it if `from` is `None`.
     fn fetch_program(&mut self, id: ProgramId, from: Option<CoordinatorId>) {
-        let (Some(store), Some(others)) = (&self.programs.store, &self.programs.other_coordinators) else {
+        let (Some(store), Some(others)) = (&self.programs.store, &self.programs.other_coordinators)
+        else {
             return self.fall_back_on_client(id);
         };
         let others = Arc::clone(others);

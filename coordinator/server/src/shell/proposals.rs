@@ -1,7 +1,11 @@
 //! Groups commands into log entries. Everything that arrives while entries are in flight becomes
 //! the next entry, within the bounds of `common::limit`.
 //!
-//! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a short delay. If the log is busy, the outcomes of long-running ranges are delayed too, because every entry costs each coordinator a disk sync, and hundreds of workers report all the time. On slow disks a command also waits for the other commands of its batch, so that they share one sync.
+//! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a
+//! short delay. If the log is busy, the outcomes of long-running ranges are delayed too, because
+//! every entry costs each coordinator a disk sync, and hundreds of workers report all the time. On
+//! slow disks a command also waits for the other commands of its batch, so that they share one
+//! sync.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,7 +18,8 @@ use allhands_common::time::{ClusterTime, Instant};
 use allhands_scheduler::{Command, Entry};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Upper bound on the encoded size of a command that has only ids and numbers, not counting its payload.
+/// Upper bound on the encoded size of a command that has only ids and numbers, not counting its
+/// payload.
 const COMMAND_OVERHEAD_BYTES: usize = 64;
 
 /// The encoded size of one item in `Command::Acknowledge`: a batch id and a count.
@@ -59,7 +64,8 @@ const ENTRY_SPACING_MIN: Duration = Duration::from_millis(2);
 /// How long after the previous entry an `Urgency::Streamed` command is proposed.
 const STREAMED_ENTRY_SPACING: Duration = Duration::from_millis(8);
 
-/// A command waits for the rest of its batch only if commits take at least this long. With quicker commits, a second commit costs less than the wait.
+/// A command waits for the rest of its batch only if commits take at least this long. With quicker
+/// commits, a second commit costs less than the wait.
 const SLOW_COMMIT_THRESHOLD: Duration = Duration::from_millis(3);
 
 /// How soon a command must be proposed.
@@ -67,9 +73,11 @@ const SLOW_COMMIT_THRESHOLD: Duration = Duration::from_millis(3);
 pub(crate) enum Urgency {
     /// A client or worker is waiting for the command's commit.
     Awaited,
-    /// The commit is awaited, but more commands of the same batch are about to arrive. The command is delayed by at most the time of one commit.
+    /// The commit is awaited, but more commands of the same batch are about to arrive. The command
+    /// is delayed by at most the time of one commit.
     Partial,
-    /// The command is part of a steady stream of calls or outcomes. It may be delayed, because the workers have other tasks meanwhile.
+    /// The command is part of a steady stream of calls or outcomes. It may be delayed, because the
+    /// workers have other tasks meanwhile.
     Streamed,
     /// Nobody waits for the command's commit.
     Unawaited,
@@ -115,18 +123,20 @@ impl Proposals {
         let deferred = self.deferred_until(&command).max(streamed).filter(|until| *until > now);
         let deferred = deferred.or_else(|| lingers.then(|| now + self.commit_latency));
         self.is_awaited |= urgency != Urgency::Unawaited && deferred.is_none();
-        self.deadline = self.deadline.into_iter().chain(deferred).chain([now + UNAWAITED_DELAY_MAX]).min();
+        self.deadline =
+            self.deadline.into_iter().chain(deferred).chain([now + UNAWAITED_DELAY_MAX]).min();
         self.queue.push_back((command, encoded_bytes));
         self.queued_bytes += encoded_bytes;
         Ok(())
     }
 
-    /// The time until which a `Finish` command may be delayed, so that other commands can share its entry.
+    /// The time until which a `Finish` command may be delayed, so that other commands can share its
+    /// entry.
     fn deferred_until(&self, command: &Command) -> Option<Instant> {
         let Command::Finish { task_us, range, .. } = command else { return None };
         let run_us = task_us.saturating_mul(range.len());
-        let spacing =
-            Duration::from_micros((run_us / RUN_TIME_TO_DELAY_RATIO).into()).min(UNAWAITED_DELAY_MAX);
+        let spacing = Duration::from_micros((run_us / RUN_TIME_TO_DELAY_RATIO).into())
+            .min(UNAWAITED_DELAY_MAX);
         self.last_proposed_at.filter(|_| spacing >= ENTRY_SPACING_MIN).map(|at| at + spacing)
     }
 
@@ -196,11 +206,16 @@ pub(crate) struct OversizedCommand {
     pub(crate) encoded_bytes: usize,
 }
 
-/// Upper bound on a command's encoded size, without its payload. Rare commands with arbitrary strings are encoded to measure them.
+/// Upper bound on a command's encoded size, without its payload. Rare commands with arbitrary
+/// strings are encoded to measure them.
 fn size_without_payload(command: &Command) -> usize {
     match command {
-        Command::Acknowledge(batches) => COMMAND_OVERHEAD_BYTES + ACKNOWLEDGE_ITEM_BYTES * batches.len(),
-        Command::Persist { blobs, .. } => COMMAND_OVERHEAD_BYTES + PERSIST_REQUEST_BYTES * blobs.len(),
+        Command::Acknowledge(batches) => {
+            COMMAND_OVERHEAD_BYTES + ACKNOWLEDGE_ITEM_BYTES * batches.len()
+        }
+        Command::Persist { blobs, .. } => {
+            COMMAND_OVERHEAD_BYTES + PERSIST_REQUEST_BYTES * blobs.len()
+        }
         Command::Append { dependencies, .. } | Command::Finish { dependencies, .. } => {
             COMMAND_OVERHEAD_BYTES + DEPENDENCY_BYTES * dependencies.len()
         }
@@ -244,7 +259,8 @@ fn spec_bytes(spec: &BatchSpec) -> usize {
     SPEC_OVERHEAD_BYTES + group + spec.name.len() + functions + options + custom.sum::<usize>()
 }
 
-/// Encodes an entry for the log: a length prefix, the commands without their payloads, and then the payloads.
+/// Encodes an entry for the log: a length prefix, the commands without their payloads, and then the
+/// payloads.
 pub(crate) fn encode(mut entry: Entry) -> Result<Bytes, EncodeError> {
     let mut parts = Vec::new();
     entry.each_bulk(&mut |bulk| parts.push(bulk.bytes.clone()));
@@ -341,7 +357,8 @@ mod tests {
                 at_ms: 0,
                 is_known_attempt: true,
             };
-            let mut proposals = Proposals { last_proposed_at: Some(Instant(0)), ..Default::default() };
+            let mut proposals =
+                Proposals { last_proposed_at: Some(Instant(0)), ..Default::default() };
             proposals.push(Instant(now_us), finish, Urgency::Awaited).unwrap();
             proposals.deadline().filter(|_| !proposals.should_propose(Instant(now_us)))
         };
@@ -354,7 +371,8 @@ mod tests {
     #[test]
     fn part_of_a_batch_waits_for_the_rest_only_if_commits_are_slow() {
         let after = |commits_us: &[u64]| {
-            let mut proposals = Proposals { last_proposed_at: Some(Instant(0)), ..Default::default() };
+            let mut proposals =
+                Proposals { last_proposed_at: Some(Instant(0)), ..Default::default() };
             for us in commits_us {
                 proposals.record_commit(Instant(*us));
             }
@@ -371,7 +389,8 @@ mod tests {
     #[test]
     fn commands_of_a_stream_share_an_entry_only_in_a_busy_log() {
         for (now, is_at_once) in [(1_000, false), (8_000, true)] {
-            let mut proposals = Proposals { last_proposed_at: Some(Instant(0)), ..Default::default() };
+            let mut proposals =
+                Proposals { last_proposed_at: Some(Instant(0)), ..Default::default() };
             proposals.push(Instant(now), append(1), Urgency::Streamed).unwrap();
             assert_eq!(proposals.should_propose(Instant(now)), is_at_once);
             assert!(proposals.should_propose(Instant(8_000)));

@@ -51,7 +51,8 @@ pub(crate) struct Relay {
 #[derive(Debug)]
 struct RunningRelay {
     sources: Arc<Sources>,
-    /// The relay's name and address. Nodes that need a blob dial the relay, and so do holders of blobs that accept no connections.
+    /// The relay's name and address. Nodes that need a blob dial the relay, and so do holders of
+    /// blobs that accept no connections.
     address: Holder,
     _threads: RelayRuntime,
 }
@@ -103,7 +104,8 @@ impl Relay {
         let runtime = node::runtime()?;
         let handle = runtime.handle().clone();
         let _threads = RelayRuntime(Some(runtime));
-        // Bind here instead of on the new runtime. Raft runs on this thread too, and waiting for a new thread to be scheduled would stall it.
+        // Bind here instead of on the new runtime. Raft runs on this thread too, and waiting for a
+        // new thread to be scheduled would stall it.
         let _inside = handle.enter();
         let endpoint = bind(self.identity.clone(), self.listen_address)?;
         let bound = endpoint.local_address()?;
@@ -115,7 +117,8 @@ impl Relay {
     }
 }
 
-/// Binds the relay's endpoint. If `listen` is unavailable, falls back to a random port, which a firewall may block.
+/// Binds the relay's endpoint. If `listen` is unavailable, falls back to a random port, which a
+/// firewall may block.
 fn bind(identity: Identity, listen: SocketAddr) -> Result<Endpoint, BindError> {
     Endpoint::bind_bulk(identity.clone(), listen).or_else(|error| {
         tracing::warn!(
@@ -129,7 +132,8 @@ fn bind(identity: Identity, listen: SocketAddr) -> Result<Endpoint, BindError> {
 /// Forwards requested chunks until the relay is stopped.
 async fn serve(endpoint: Endpoint, address: SocketAddr, sources: Arc<Sources>, programs: PathBuf) {
     let cache = Arc::new(Cache::default());
-    let pass_through = Arc::new(PassThroughStore::new(Arc::clone(&cache), sources, Handle::current()));
+    let pass_through =
+        Arc::new(PassThroughStore::new(Arc::clone(&cache), sources, Handle::current()));
     // Never redirect: nodes use the relay because they cannot reach the others.
     let config = Config { redirect_window: Duration::ZERO, ..Config::default() };
     let options = Options { addresses: vec![address], config };
@@ -172,8 +176,10 @@ impl Shell {
                     sources.push((holder, whole));
                 }
                 for (session, client) in clients {
-                    self.links
-                        .send_to_session(session, ToClient::BlobWanted { blob: blob.id, requester: by() });
+                    self.links.send_to_session(
+                        session,
+                        ToClient::BlobWanted { blob: blob.id, requester: by() },
+                    );
                     sources.push((client, true));
                 }
                 running.sources.insert(blob, sources);

@@ -1,4 +1,5 @@
-//! What programs report to the leader about their jobs: the number of planned tasks, and how the program exits. Programs repeat their reports to a new leader.
+//! What programs report to the leader about their jobs: the number of planned tasks, and how the
+//! program exits. Programs repeat their reports to a new leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,8 @@ use crate::shell::Shell;
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     by_session: BTreeMap<SessionId, SessionReport>,
-    /// Jobs whose tasks have submitted tasks themselves. The total number of tasks of such a job cannot be predicted.
+    /// Jobs whose tasks have submitted tasks themselves. The total number of tasks of such a job
+    /// cannot be predicted.
     with_nested_calls: BTreeSet<JobId>,
     /// Jobs whose report is in the history.
     recorded_jobs: BTreeSet<JobId>,
@@ -65,7 +67,8 @@ impl Shell {
         }
     }
 
-    /// Records how a program has ended. This runs before the session is closed, so that the other coordinators have the record even if this coordinator then dies.
+    /// Records how a program has ended. This runs before the session is closed, so that the other
+    /// coordinators have the record even if this coordinator then dies.
     pub(super) fn record_exit(&mut self, session: SessionId) {
         let Some(recorder) = &self.recording.recorder else { return };
         let empty = SessionReport::default();
@@ -76,7 +79,10 @@ impl Shell {
         let total_tasks = reported.planned_tasks.filter(|_| matches!(exit, Some(Exit::Lost)));
         let ends = |job: &Job| job.session == session && job.detached.is_none();
         for (job, _) in self.state.jobs.iter().filter(|(_, job)| ends(job)) {
-            recorder.record_report(*job, Report { total_tasks, exit: exit.clone(), ..self.usage_report(*job) });
+            recorder.record_report(
+                *job,
+                Report { total_tasks, exit: exit.clone(), ..self.usage_report(*job) },
+            );
             self.recording.reports.recorded_jobs.insert(*job);
         }
     }
@@ -101,7 +107,8 @@ impl Shell {
 
     /// Fills in the report of each summary whose job is still in the state.
     pub(super) fn fill_in_reports(&mut self, summaries: &mut [Summary]) {
-        let stragglers = self.dispatcher.as_ref().map(|it| it.oldest_straggler_ages(self.now(), &self.state));
+        let stragglers =
+            self.dispatcher.as_ref().map(|it| it.oldest_straggler_ages(self.now(), &self.state));
         let Reports { by_session, with_nested_calls, .. } = &mut self.recording.reports;
         let called = self.state.batches.values().filter(|batch| batch.depth() > 0);
         with_nested_calls.extend(called.map(|batch| batch.job));

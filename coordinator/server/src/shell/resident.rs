@@ -1,4 +1,5 @@
-//! Serves resident values, the results that stay in the memory of two workers. Tells readers the addresses of those workers, and sends values that were moved to the log.
+//! Serves resident values, the results that stay in the memory of two workers. Tells readers the
+//! addresses of those workers, and sends values that were moved to the log.
 
 use allhands_common::chain::chain;
 use allhands_common::id::{JobId, SegmentId, WorkerId};
@@ -32,14 +33,16 @@ impl Shell {
         self.send_to_reader(to, ToReader::Value(value));
     }
 
-    /// Chooses the partner of `worker`, which holds the second copy of the values that `worker` computes for `job`. The partner is the next worker by id, preferably on another machine.
+    /// Chooses the partner of `worker`, which holds the second copy of the values that `worker`
+    /// computes for `job`. The partner is the next worker by id, preferably on another machine.
     ///
     /// Each worker has a single partner, so that few pairs of workers lose values if both fail at
     /// once.
     pub(super) fn choose_partner(&self, worker: WorkerId, job: JobId) -> Option<WorkerId> {
         // A detached job gets no partner, because its results must survive the loss of all workers.
         let job = self.state.jobs.get(&job).filter(|job| job.detached.is_none())?;
-        if !self.state.supports_resident_values() || !self.links.sessions.contains_key(&job.session) {
+        if !self.state.supports_resident_values() || !self.links.sessions.contains_key(&job.session)
+        {
             return None;
         }
         let own_address = self.dialable_address(worker)?;

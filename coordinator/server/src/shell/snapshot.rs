@@ -1,4 +1,5 @@
-//! Encodes and decodes snapshots on another thread, because doing so for a large state takes longer than Raft's leader lease lasts.
+//! Encodes and decodes snapshots on another thread, because doing so for a large state takes longer
+//! than Raft's leader lease lasts.
 //!
 //! The state is moved to that thread, since copying it would take as long as encoding it. So the
 //! core loop waits, while Raft's heartbeats continue.
@@ -12,7 +13,8 @@ use super::Shell;
 use crate::log::SnapshotImage;
 
 impl Shell {
-    /// Encodes the state as a snapshot. `Break` means that the state was lost with the encoding thread, and the loop must end.
+    /// Encodes the state as a snapshot. `Break` means that the state was lost with the encoding
+    /// thread, and the loop must end.
     pub(super) async fn snapshot(&mut self) -> ControlFlow<(), SnapshotImage> {
         let encode = |state: &mut State| SnapshotImage {
             state: state.to_snapshot().into(),

@@ -1,4 +1,5 @@
-//! Forwards messages about [trees](allhands_common::wire::tree), the sets of files that workers copy from a program. The leader keeps no record of these messages.
+//! Forwards messages about [trees](allhands_common::wire::tree), the sets of files that workers
+//! copy from a program. The leader keeps no record of these messages.
 
 use allhands_common::id::{JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;

@@ -1,6 +1,9 @@
-//! Handles operators' changes to join tokens and revocations, and the requests of nodes that join with a token.
+//! Handles operators' changes to join tokens and revocations, and the requests of nodes that join
+//! with a token.
 //!
-//! Every change goes through the log, so each use of a token is counted once, even across leaders. A committed change completes all requests for an equal change, so repeating a request is harmless.
+//! Every change goes through the log, so each use of a token is counted once, even across leaders.
+//! A committed change completes all requests for an equal change, so repeating a request is
+//! harmless.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,10 +32,13 @@ use crate::cache::wall_clock_ms;
 use crate::peers::parse_certificate_name;
 use crate::shell::{Shell, proposals};
 
-/// The tolerated clock skew of a joining node. It is half of the skew that certificates allow, because other nodes' clocks may be off too.
+/// The tolerated clock skew of a joining node. It is half of the skew that certificates allow,
+/// because other nodes' clocks may be off too.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// The validity of certificates issued for the standing token, a reusable join token configured in the coordinators' files. The period is short because Kubernetes pods are replaced often, and the cluster remembers each certificate until it expires.
+/// The validity of certificates issued for the standing token, a reusable join token configured in
+/// the coordinators' files. The period is short because Kubernetes pods are replaced often, and the
+/// cluster remembers each certificate until it expires.
 const STANDING_DAYS: u32 = 7;
 
 /// The identity and issuer with which this coordinator admits and rejects peers.
@@ -178,14 +184,19 @@ impl Shell {
         }
     }
 
-    /// The certificate names of all connected clients and workers. The list covers the whole cluster, because every node connects to all coordinators.
+    /// The certificate names of all connected clients and workers. The list covers the whole
+    /// cluster, because every node connects to all coordinators.
     fn connected_identities(&self) -> BTreeMap<&String, Role> {
         let workers = self.links.workers.values().map(|link| (&link.node_name, Role::Worker));
         workers.chain(self.links.clients.values().map(|link| (&link.owner, Role::Client))).collect()
     }
 
     /// Handles a request to trade a token for a certificate.
-    pub(crate) fn handle_join_request(&mut self, request: &JoinRequest, responder: oneshot::Sender<JoinReply>) {
+    pub(crate) fn handle_join_request(
+        &mut self,
+        request: &JoinRequest,
+        responder: oneshot::Sender<JoinReply>,
+    ) {
         let id = request.token_id();
         let created_at = now();
         let standing = self.standing_token(request, created_at);
@@ -195,7 +206,8 @@ impl Shell {
         };
         let waiter = TrustWaiter::Joiner(responder, reply);
         let Some(token) = standing else { return self.propose_trust_change(change, waiter) };
-        // The standing token is added to the state only for this one use, so it stops working once it is removed from the coordinators' files.
+        // The standing token is added to the state only for this one use, so it stops working once
+        // it is removed from the coordinators' files.
         _ = self.proposals.push(
             self.now(),
             Command::Trust(TrustChange::AddToken { id, token, created_at }),
@@ -209,9 +221,11 @@ impl Shell {
         );
     }
 
-    /// If the request presents the standing token from the coordinators' files, returns a temporary `Token` record for it.
+    /// If the request presents the standing token from the coordinators' files, returns a temporary
+    /// `Token` record for it.
     fn standing_token(&self, request: &JoinRequest, at: UnixSeconds) -> Option<Token> {
-        let is_standing = self.credentials.as_ref()?.issuer.as_ref()?.is_standing(request.token_id());
+        let is_standing =
+            self.credentials.as_ref()?.issuer.as_ref()?.is_standing(request.token_id());
         let expires_at = UnixSeconds(at.0 + 1);
         is_standing.then_some(Token {
             role: Role::Worker,

@@ -22,7 +22,9 @@ use crate::raft::types::LogId;
 /// The size from which an entry counts as large. Copying a smaller one is cheaper than waiting for
 /// the disk.
 pub(super) const LARGE_ENTRY_BYTES_MIN: u64 = 32 << 10;
-/// How long, from an entry's append, applying the entry may wait for the local write. The wait arises because the other coordinators can commit an entry before this coordinator has written it.
+/// How long, from an entry's append, applying the entry may wait for the local write. The wait
+/// arises because the other coordinators can commit an entry before this coordinator has written
+/// it.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The locations of large entries in the log's files. Clones share their state. The default value
@@ -56,7 +58,8 @@ impl Extents {
     /// Keeps the hard links in `directory`, and removes those of an earlier process.
     pub(crate) fn open(directory: PathBuf) -> Self {
         _ = fs::remove_dir_all(&directory);
-        let made = fs::create_dir(&directory).inspect_err(|error| warn_link_failed(&directory, error));
+        let made =
+            fs::create_dir(&directory).inspect_err(|error| warn_link_failed(&directory, error));
         Self { directory: made.is_ok().then(|| directory.into()), ..Self::default() }
     }
 
@@ -95,18 +98,22 @@ impl Extents {
     ) {
         let chunk = log.stat().open_chunk;
         let mut state = lock(&self.state);
-        if let Some(file) = state.open_chunk.clone().filter(|open| open.number == chunk.chunk_id.offset())
+        if let Some(file) =
+            state.open_chunk.clone().filter(|open| open.number == chunk.chunk_id.offset())
         {
             let extent = Extent { file, offset: chunk.size + PROPOSAL_OFFSET };
-            state
-                .unapplied
-                .insert(id.index, AppendedEntry { id, extent, appended_at: Instant::now(), is_written });
+            state.unapplied.insert(
+                id.index,
+                AppendedEntry { id, extent, appended_at: Instant::now(), is_written },
+            );
         }
     }
 
-    /// Waits until the entry `applied` is written, and returns its extent. Returns `None` if it has no extent, or if the write fails or times out.
+    /// Waits until the entry `applied` is written, and returns its extent. Returns `None` if it has
+    /// no extent, or if the write fails or times out.
     pub(crate) async fn take_when_written(&self, applied: LogId) -> Option<Extent> {
-        // Drop the records of earlier entries too. Those entries were truncated, or replaced by a snapshot.
+        // Drop the records of earlier entries too. Those entries were truncated, or replaced by a
+        // snapshot.
         let last = lock(&self.state).unapplied.extract_if(..=applied.index, |_, _| true).last();
         let (_, AppendedEntry { extent, appended_at, mut is_written, .. }) =
             last.filter(|(_, it)| it.id == applied)?;

@@ -1,6 +1,10 @@
 //! Decides which thread writes to the log's files.
 //!
-//! `raft-log` does its disk I/O on a writer thread, with one exception: when a chunk is full, the calling thread creates the next file and syncs the directory. On Raft's thread, that would stop heartbeats while the disk is busy. So a write that may fill the chunk is *deferred* to another thread, as are all writes that arrive before it completes. Reads wait asynchronously for the deferred writes.
+//! `raft-log` does its disk I/O on a writer thread, with one exception: when a chunk is full, the
+//! calling thread creates the next file and syncs the directory. On Raft's thread, that would stop
+//! heartbeats while the disk is busy. So a write that may fill the chunk is *deferred* to another
+//! thread, as are all writes that arrive before it completes. Reads wait asynchronously for the
+//! deferred writes.
 
 use std::io;
 use std::sync::{Arc, RwLock, RwLockReadGuard, mpsc};
@@ -45,7 +49,11 @@ struct Shared {
 }
 
 impl Files {
-    pub(super) fn new(log: RaftLog<RecordTypes>, sizes: EntrySizes, extents: Extents) -> io::Result<Self> {
+    pub(super) fn new(
+        log: RaftLog<RecordTypes>,
+        sizes: EntrySizes,
+        extents: Extents,
+    ) -> io::Result<Self> {
         extents.link_open_chunk(&log);
         let open_log = RwLock::new(OpenLog { log, sizes, extents, chunk_free_bytes: 0 });
         let (deferred_writes, failure) = Default::default();
@@ -77,7 +85,8 @@ impl Files {
         self.shared.open_log.read().map_err(poisoned_error)
     }
 
-    /// Carries out a write of at most `bytes` bytes, after all earlier writes. Once a deferred write has failed, all later reads and writes fail too.
+    /// Carries out a write of at most `bytes` bytes, after all earlier writes. Once a deferred
+    /// write has failed, all later reads and writes fail too.
     pub(super) fn write(
         &self,
         bytes: u64,
@@ -117,7 +126,8 @@ impl Drop for Files {
 
 impl Shared {
     fn write_deferred(&self, write: DeferredWrite) {
-        let content = self.failure.check().and_then(|()| self.open_log.write().map_err(poisoned_error));
+        let content =
+            self.failure.check().and_then(|()| self.open_log.write().map_err(poisoned_error));
         let written = content.and_then(|mut content| {
             write(&mut content).inspect(|()| content.extents.link_open_chunk(&content.log))
         });
@@ -140,7 +150,8 @@ impl OpenLog {
     }
 }
 
-/// The error after a write has panicked. The log may be half updated, so the node must stop, as after a failed write.
+/// The error after a write has panicked. The log may be half updated, so the node must stop, as
+/// after a failed write.
 fn poisoned_error<E>(_: E) -> io::Error {
     io::Error::other("an earlier write to the raft log panicked; this is a bug in allhands")
 }
@@ -153,8 +164,12 @@ mod tests {
 
     fn open(dir: &tempfile::TempDir) -> Files {
         let config = raft_log::Config::new(dir.path().to_str().unwrap());
-        Files::new(RaftLog::open(Arc::new(config)).unwrap(), EntrySizes::default(), Extents::default())
-            .unwrap()
+        Files::new(
+            RaftLog::open(Arc::new(config)).unwrap(),
+            EntrySizes::default(),
+            Extents::default(),
+        )
+        .unwrap()
     }
 
     /// Starts a write that fills the chunk, and ends with the result that it is sent.

@@ -1,4 +1,6 @@
-//! Reads log entries, to replicate or apply them. At most [`READ_BYTES_MAX`] bytes are read under one lock or for one message, however many entries are requested. A reader has no state, so it may be created and dropped at any time.
+//! Reads log entries, to replicate or apply them. At most [`READ_BYTES_MAX`] bytes are read under
+//! one lock or for one message, however many entries are requested. A reader has no state, so it
+//! may be created and dropped at any time.
 
 use std::fmt::Debug;
 use std::io;
@@ -67,7 +69,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
     {
         let (first, end) = half_open_bounds(&range);
         let reader = &*self;
-        // The stream is lazy: each batch of entries is read only after the previous batch was consumed.
+        // The stream is lazy: each batch of entries is read only after the previous batch was
+        // consumed.
         let parts = stream::try_unfold(first, move |start| async move {
             let part = if start < end { reader.read_batch(start, end).await? } else { Vec::new() };
             // A purge between two reads must not leave a gap.

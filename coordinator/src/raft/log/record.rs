@@ -1,4 +1,5 @@
-//! The encoding of log records for the crate `raft-log`, which adds framing and a CRC32 to every record.
+//! The encoding of log records for the crate `raft-log`, which adds framing and a CRC32 to every
+//! record.
 //!
 //! ```text
 //! id    log id (24 bytes, see `layout`)
@@ -7,9 +8,12 @@
 //!       check: the first 4 bytes of the blake3 of kind and length
 //! ```
 //!
-//! `check` prevents a corrupted `length` from being mistaken for a torn last write. `raft-log` truncates the log at a record that is shorter than its length, which is only safe at the real end of the file.
+//! `check` prevents a corrupted `length` from being mistaken for a torn last write. `raft-log`
+//! truncates the log at a record that is shorter than its length, which is only safe at the real
+//! end of the file.
 //!
-//! Records are encoded on the thread that writes to the log store, and decoded for replay on the thread that opens it. A record is on disk only once its [`FlushCallback`] has run.
+//! Records are encoded on the thread that writes to the log store, and decoded for replay on the
+//! thread that opens it. A record is on disk only once its [`FlushCallback`] has run.
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, OnceLock};
@@ -45,12 +49,14 @@ pub(crate) struct NoUserData;
 
 /// The party to notify when a write has reached the disk, or has failed.
 pub(crate) enum FlushListener {
-    /// openraft's callback. If the write has large entries, the sender signals that their bytes can now be read from the file.
+    /// openraft's callback. If the write has large entries, the sender signals that their bytes can
+    /// now be read from the file.
     Raft(IOFlushed<TypeConfig>, Option<watch::Sender<bool>>),
     Waiter(oneshot::Sender<io::Result<()>>),
 }
 
-/// The error of the first failed write. It is saved because that failure stops the writer, and later writes would only report that the writer is gone.
+/// The error of the first failed write. It is saved because that failure stops the writer, and
+/// later writes would only report that the writer is gone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FirstFailure(Arc<OnceLock<(io::ErrorKind, String)>>);
 
@@ -194,7 +200,9 @@ impl Decode for Body {
         let kind = head.u8()?;
         let length = head.u32()?;
         if stored != encode_body_header(kind, length) {
-            return Err(invalid_data("a log entry's header does not match its checksum".to_owned()));
+            return Err(invalid_data(
+                "a log entry's header does not match its checksum".to_owned(),
+            ));
         }
         let length = length as usize;
         if length > ENTRY_BYTES_MAX {

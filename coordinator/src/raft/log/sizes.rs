@@ -1,7 +1,8 @@
 //! How many bytes each entry of the log has, so that reads, snapshots and purges are bounded by
 //! bytes.
 //!
-//! The sizes take four bytes per entry, and are only in RAM. They are loaded when the log is opened, and updated by every write.
+//! The sizes take four bytes per entry, and are only in RAM. They are loaded when the log is
+//! opened, and updated by every write.
 
 use std::collections::VecDeque;
 
@@ -13,7 +14,8 @@ pub(crate) struct EntrySizes {
 }
 
 impl EntrySizes {
-    /// Records an entry's size. If `index` leaves a gap, as after a snapshot was installed, all sizes are dropped first. If it overwrites an entry, the sizes from `index` on are dropped.
+    /// Records an entry's size. If `index` leaves a gap, as after a snapshot was installed, all
+    /// sizes are dropped first. If it overwrites an entry, the sizes from `index` on are dropped.
     pub(crate) fn append(&mut self, index: u64, bytes: u64) {
         if index != self.next_index() {
             if index > self.next_index() || index < self.first_index {
@@ -28,8 +30,9 @@ impl EntrySizes {
 
     /// Forgets entry `index` and all after it.
     pub(crate) fn truncate(&mut self, index: u64) {
-        self.sizes
-            .truncate(usize::try_from(index.saturating_sub(self.first_index)).unwrap_or(usize::MAX));
+        self.sizes.truncate(
+            usize::try_from(index.saturating_sub(self.first_index)).unwrap_or(usize::MAX),
+        );
     }
 
     /// Forgets all entries up to and including `index`.
@@ -45,7 +48,8 @@ impl EntrySizes {
         self.range(start, end).map(|(_, bytes)| bytes).sum()
     }
 
-    /// The exclusive end of the longest prefix of `start..end` that fits into `budget` bytes. The prefix has at least one entry.
+    /// The exclusive end of the longest prefix of `start..end` that fits into `budget` bytes. The
+    /// prefix has at least one entry.
     pub(crate) fn end_within_budget(&self, start: u64, end: u64, budget: u64) -> u64 {
         let mut total = 0;
         for (index, bytes) in self.range(start, end) {
@@ -62,7 +66,9 @@ impl EntrySizes {
     }
 
     fn range(&self, start: u64, end: u64) -> impl DoubleEndedIterator<Item = (u64, u64)> + '_ {
-        let slot = |index: u64| (index.clamp(self.first_index, self.next_index()) - self.first_index) as usize;
+        let slot = |index: u64| {
+            (index.clamp(self.first_index, self.next_index()) - self.first_index) as usize
+        };
         let from = slot(start);
         let to = slot(end).max(slot(start));
         self.sizes

@@ -27,7 +27,8 @@ const SEGMENT_RECORD_BYTES: usize = 8 + 4 + 32 + 8 + 8;
 pub struct SnapshotFile {
     pub meta: SnapshotMeta,
     pub state: Bytes,
-    /// The file and offset of each segment, within the directory of the node that built the snapshot.
+    /// The file and offset of each segment, within the directory of the node that built the
+    /// snapshot.
     pub segment_places: Vec<SegmentPlace>,
 }
 
@@ -78,7 +79,8 @@ impl SnapshotFile {
         if bytes.0.len() != count.saturating_mul(SEGMENT_RECORD_BYTES) {
             return Err(damaged_error());
         }
-        let segment_places = (0..count).map(|_| read_place(&mut bytes)).collect::<io::Result<_>>()?;
+        let segment_places =
+            (0..count).map(|_| read_place(&mut bytes)).collect::<io::Result<_>>()?;
         bytes.expect_end()?;
         Ok(Self { meta, state, segment_places })
     }
@@ -159,7 +161,10 @@ mod tests {
         write_state_file(&mut out, &meta, &Bytes::from_static(b"state"), &places).unwrap();
         assert_eq!(&out[..8], MAGIC);
         let back = SnapshotFile::decode(out.clone().into()).unwrap();
-        assert_eq!((back.meta, &back.state[..], back.segment_places), (meta, &b"state"[..], places));
+        assert_eq!(
+            (back.meta, &back.state[..], back.segment_places),
+            (meta, &b"state"[..], places)
+        );
         for at in 0..out.len() {
             let mut flipped = out.clone();
             flipped[at] ^= 1;

@@ -448,7 +448,8 @@ impl World {
     ) -> Result<(), Violation> {
         let calm = self.climate.is_calm();
         let wrong = |rule, what: String| broken(rule, format!("read of {id}: {what}"));
-        let parsed = Segment::parse(bytes).ok().filter(|segment| segment.task_count() == range.len());
+        let parsed =
+            Segment::parse(bytes).ok().filter(|segment| segment.task_count() == range.len());
         let segment = parsed
             .ok_or_else(|| wrong("outcomes are a segment of their tasks", format!("{range}")))?;
         let plan = self.oracle.plan_of(id);

@@ -124,7 +124,8 @@ impl Oracle {
                     forgotten: false,
                 });
             }
-            Effect::BatchOpened { batch, .. } | Effect::ChildCallCommitted { batch, is_new: true, .. } => {
+            Effect::BatchOpened { batch, .. }
+            | Effect::ChildCallCommitted { batch, is_new: true, .. } => {
                 if let Some(job) = self.job_of(*batch).and_then(|job| self.jobs.of.get_mut(&job)) {
                     job.open += 1;
                 }

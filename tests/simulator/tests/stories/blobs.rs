@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, BootId, CoordinatorId, RequestId, SessionId, Term};
 use allhands_common::limit::{
-    HOLDERS_LISTED_MAX, SESSION_OFFERS_MAX, WORKER_BLOBS_MAX, WORKER_BLOB_REQUESTS_MAX,
+    HOLDERS_LISTED_MAX, SESSION_OFFERS_MAX, WORKER_BLOB_REQUESTS_MAX, WORKER_BLOBS_MAX,
 };
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
@@ -50,7 +50,12 @@ fn named_with_length(blobs: &[(BlobId, bool)]) -> Vec<(BlobRef, bool)> {
 
 fn store_info(worker: u64, blobs: &[(BlobId, bool)]) -> StoreInfo {
     let Holder { node, addresses } = holder(worker);
-    StoreInfo { node_name: node.name, addresses, blobs: named_with_length(blobs), result_batches: Vec::new() }
+    StoreInfo {
+        node_name: node.name,
+        addresses,
+        blobs: named_with_length(blobs),
+        result_batches: Vec::new(),
+    }
 }
 
 fn register(leader: &mut Leader, worker: u64, blobs: &[(BlobId, bool)]) -> Vec<Action> {

@@ -34,7 +34,9 @@ fn key(number: u8) -> Option<CacheKey> {
 /// What the shell is asked to look for.
 fn looked_for(actions: &[Action]) -> Vec<(TaskId, TaskRange)> {
     let asked = actions.iter().filter_map(|action| match action {
-        Action::LookUpInCache { batch, range } => Some((TaskId { batch: *batch, index: 0 }, *range)),
+        Action::LookUpInCache { batch, range } => {
+            Some((TaskId { batch: *batch, index: 0 }, *range))
+        }
         _ => None,
     });
     asked.collect()
@@ -183,7 +185,8 @@ fn cached_call_repeats_its_lookup_if_the_equal_call_it_waited_for_is_cancelled()
     let tasks = TaskRange::new(0, 1);
     let cancelled = leader.client(FromClient::CancelTasks { batch: batch(0), range: tasks });
     assert_eq!(shared(&cancelled), [(task(0, 0), vec![task(1, 0)])]);
-    let again = leader.step(Event::OutcomeSharingFailed { tasks: vec![task(1, 0)], is_task_specific: true });
+    let again = leader
+        .step(Event::OutcomeSharingFailed { tasks: vec![task(1, 0)], is_task_specific: true });
     assert_eq!(looked_for(&again), [(task(1, 0), tasks)]);
 }
 
@@ -399,7 +402,10 @@ fn cached_call_does_not_wait_for_an_identical_call_queued_far_back_in_a_batch() 
         leader.respond(sequence, keys.iter().copied().map(key).collect(), None);
         leader.dispatcher.explain(leader.now, &leader.state, of)
     };
-    assert_eq!(explained(2, &[5], task(1, 4)), Explanation::SharesComputation { computing_task: task(2, 0) });
+    assert_eq!(
+        explained(2, &[5], task(1, 4)),
+        Explanation::SharesComputation { computing_task: task(2, 0) }
+    );
     // Of two that are as near the first goes on.
     assert_eq!(
         explained(3, &[9, 2], task(3, 1)),

@@ -113,8 +113,7 @@ fn leader_notices_that_its_last_message_to_a_worker_was_lost() {
     leader.submit(0, 1, single());
     leader.heartbeat(1, 1, 0, Vec::new());
     let actions = leader.heartbeat(1, 2, 0, Vec::new());
-    let empty =
-        |a: &Action| matches!(a, Action::Order { message_number: 2, orders, .. } if orders.is_empty());
+    let empty = |a: &Action| matches!(a, Action::Order { message_number: 2, orders, .. } if orders.is_empty());
     assert!(actions.iter().any(empty), "{actions:?}");
     assert_eq!(runs(&leader.heartbeat(1, 3, 2, Vec::new())), [(1, attempt(1), range(0, 1))]);
 }

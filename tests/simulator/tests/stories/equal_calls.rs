@@ -250,7 +250,10 @@ fn memoization_applies_only_to_individually_submitted_tasks() {
     leader.submit(1, 1, memo());
     let ran = leader.done(1, attempt(0), task(0, 0));
     assert_eq!(delivered(&ran), [(0, range(0, 1))]);
-    assert!(!matches!(leader.state.locate_outcome(of(task(1, 0)), None), OutcomeLocation::Row { .. }));
+    assert!(!matches!(
+        leader.state.locate_outcome(of(task(1, 0)), None),
+        OutcomeLocation::Row { .. }
+    ));
 }
 
 #[test]

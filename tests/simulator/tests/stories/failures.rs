@@ -120,7 +120,11 @@ fn tasks_suspected_of_crashing_a_process_are_rerun_one_at_a_time() {
     let given = full_runs(&actions);
     assert!(given.iter().all(|(_, run)| run.is_isolated && run.range.len() == 1), "{given:?}");
     assert_eq!(given.len(), 2);
-    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).executor_deaths, 0, "nobody is charged");
+    assert_eq!(
+        leader.state.batches[&batch(0)].try_counts(0).executor_deaths,
+        0,
+        "nobody is charged"
+    );
 }
 
 #[test]
@@ -198,5 +202,8 @@ fn report_from_before_a_worker_restart_is_ignored() {
         let new = registration(1, Resources::cpus(1), Vec::new());
         leader.worker(1, FromWorker::Register(Registration { boot, ..new }));
     }
-    assert_eq!(boots.map(|boot| leader.dispatcher.is_stale_boot(worker, boot)), [true, true, false]);
+    assert_eq!(
+        boots.map(|boot| leader.dispatcher.is_stale_boot(worker, boot)),
+        [true, true, false]
+    );
 }

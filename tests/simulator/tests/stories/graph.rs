@@ -162,7 +162,8 @@ fn client_cannot_read_the_results_of_another_user() {
     assert!(matches!(leader.cause(task(77, 0)), Some(Cause::Expired { .. })));
     let given = bob(&mut leader, FromClient::Await(vec![of(task(0, 0))]));
     assert_eq!(given_to_client(&given), [task(0, 0)], "the shell is to say that it may not");
-    let OutcomeLocation::Failed(failed) = leader.state.locate_outcome(of(task(0, 0)), Some("bob")) else {
+    let OutcomeLocation::Failed(failed) = leader.state.locate_outcome(of(task(0, 0)), Some("bob"))
+    else {
         panic!()
     };
     assert!(failed.cause.to_string().contains("another identity"), "{}", failed.cause);
@@ -333,7 +334,9 @@ fn task_status_shows_how_the_task_ended() {
     let name = || Some("host1".to_string());
     let explained = [0, 1, 2, 3].map(|index| {
         let why = leader.dispatcher.explain(leader.now, &leader.state, task(0, index));
-        let Explanation::Ended { ending, attempts, worker_name: on } = why else { panic!("{why:?}") };
+        let Explanation::Ended { ending, attempts, worker_name: on } = why else {
+            panic!("{why:?}")
+        };
         assert_eq!((attempts, on), (1, name()));
         ending
     });

@@ -94,7 +94,10 @@ fn block(worker: &mut TestWorker, parent: TaskId) {
     let returned = range(parent.index + 1, 4);
     let awaited = vec![of(child(parent, 0))];
     let index = parent.index;
-    hear(worker, ExecutorEvent::Blocked { attempt: attempt(0), index, awaited, returned, run_us: None });
+    hear(
+        worker,
+        ExecutorEvent::Blocked { attempt: attempt(0), index, awaited, returned, run_us: None },
+    );
     hear(worker, ExecutorEvent::Finished { attempt: attempt(0) });
 }
 
@@ -238,7 +241,11 @@ fn blocked_task_lets_other_tasks_use_its_process_and_later_resumes() {
     assert_eq!(ends, [waits, ended(attempt(0), batch(0), range(1, 4), RangeEnd::Returned)]);
     order(&mut worker, 1, 2, vec![run(1, 0, range(1, 4))]);
     assert_eq!(worker.loads.len(), 1, "on the same executor");
-    let given = |task| OutcomeReply { awaited: of(task), first_task_index: 0, outcome: Bytes::new().into() };
+    let given = |task| OutcomeReply {
+        awaited: of(task),
+        first_task_index: 0,
+        outcome: Bytes::new().into(),
+    };
     worker.other.clear();
     order(&mut worker, 1, 3, vec![give("ann", &given(task(9, 9)))]);
     assert_eq!(worker.other, [], "nobody here waits for that");
@@ -278,7 +285,8 @@ fn heartbeat_that_lists_many_tasks_is_split_and_reassembled() {
     let mut worker = TestWorker::new(1);
     register(&mut worker, 1);
     order(&mut worker, 1, 1, vec![shared(0, Policy::default())]);
-    let on: Vec<Awaited> = (0..BLOCKED_ON_OUTCOMES_MAX as u32).map(|index| of(task(9, index))).collect();
+    let on: Vec<Awaited> =
+        (0..BLOCKED_ON_OUTCOMES_MAX as u32).map(|index| of(task(9, index))).collect();
     for index in 0..TASKS {
         let number = u64::from(index);
         order(&mut worker, 1, number + 2, vec![run(number, 0, range(index, index + 1))]);
@@ -433,7 +441,8 @@ fn watched(worker: &mut TestWorker) -> Vec<Awaited> {
 #[test]
 fn worker_keeps_requesting_results_for_a_task_until_they_arrive_or_the_task_ends() {
     let mut worker = working(Policy::default());
-    let all: Vec<Awaited> = (0..3 * WATCHED_OUTCOMES_MAX as u32).map(|index| of(task(9, index))).collect();
+    let all: Vec<Awaited> =
+        (0..3 * WATCHED_OUTCOMES_MAX as u32).map(|index| of(task(9, index))).collect();
     for of in all.chunks(WATCHED_OUTCOMES_MAX) {
         let attempt = attempt(0);
         let awaited = of.to_vec();
@@ -482,8 +491,11 @@ fn worker_ignores_results_for_a_child_call_until_the_leader_has_confirmed_the_ca
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
     block(&mut worker, parent);
-    let response =
-        OutcomeReply { awaited: of(child(parent, 0)), first_task_index: 0, outcome: Bytes::new().into() };
+    let response = OutcomeReply {
+        awaited: of(child(parent, 0)),
+        first_task_index: 0,
+        outcome: Bytes::new().into(),
+    };
     worker.other.clear();
     order(&mut worker, 1, 2, vec![give("ann", &response)]);
     assert_eq!(worker.other, [], "it is about an earlier try");
@@ -626,7 +638,10 @@ fn heartbeats_list_many_blocked_tasks_only_when_the_leader_may_not_know_them() {
         order(&mut worker, 1, number + 2, vec![run(number, 0, range(index, index + 1))]);
         let attempt = attempt(number);
         let awaited = vec![of(task(1, 0))];
-        hear(&mut worker, ExecutorEvent::Blocked { attempt, index, awaited, returned, run_us: None });
+        hear(
+            &mut worker,
+            ExecutorEvent::Blocked { attempt, index, awaited, returned, run_us: None },
+        );
         hear(&mut worker, ExecutorEvent::Finished { attempt });
     }
     for seconds in 1..20 {

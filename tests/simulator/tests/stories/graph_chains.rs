@@ -138,8 +138,11 @@ fn task_is_dispatched_with_its_dependency_only_if_its_other_dependencies_are_don
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 2, &[]);
     leader.done(1, attempt(0), task(0, 0));
-    let named =
-        [value(1, task(1, 0)), value(2, task(1, 1)), names(2, task(0, 1), DependencyKind::Completion)];
+    let named = [
+        value(1, task(1, 0)),
+        value(2, task(1, 1)),
+        names(2, task(0, 1), DependencyKind::Completion),
+    ];
     let given = leader.kept(1, 3, &named);
     assert_eq!(given_out(&given), [(batch(1), range(0, 2), attempt(2))]);
 }

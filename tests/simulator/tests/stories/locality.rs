@@ -10,7 +10,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart, TaskRun, SegmentNeeds};
+use allhands_common::wire::needs::{BlobPart, SegmentNeeds, TaskRun};
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd};
 use allhands_scheduler::{Action, Event};
 
@@ -338,8 +338,10 @@ fn new_leader_learns_data_locations_from_workers() {
 #[test]
 fn data_locality_hints_of_a_client_are_bounded_and_removed_with_its_session() {
     let mut leader = Leader::with_workers(1, 1);
-    let wrong =
-        |part| SegmentNeeds { blobs: vec![BLOB], task_runs: vec![TaskRun { tasks: 1, parts: vec![part] }] };
+    let wrong = |part| SegmentNeeds {
+        blobs: vec![BLOB],
+        task_runs: vec![TaskRun { tasks: 1, parts: vec![part] }],
+    };
     let nothing = BlobPart { blob: 0, chunks: ChunkRange::new(3, 3) };
     say(&mut leader, 0, wrong(nothing));
     say(&mut leader, 0, wrong(BlobPart { blob: 7, chunks: ChunkRange::new(3, 4) }));
@@ -347,7 +349,8 @@ fn data_locality_hints_of_a_client_are_bounded_and_removed_with_its_session() {
     say(&mut leader, 0, SegmentNeeds { blobs: vec![BLOB], task_runs: vec![far.clone(), far] });
     // Each twice: over another connection it is said again.
     let events = (0..3000).flat_map(|sequence| [sequence, sequence]).map(|sequence| {
-        let message = FromClient::Needs { batch: batch(sequence), first_task: 0, needs: slices(64) };
+        let message =
+            FromClient::Needs { batch: batch(sequence), first_task: 0, needs: slices(64) };
         Event::Client { session: SESSION, owner: "ann".into(), message }
     });
     let events: Vec<Event> = events.collect();

@@ -73,7 +73,10 @@ fn timeline_has_a_timestamp_for_each_phase_of_a_task() {
     assert_eq!((first.attempt, first.range), (Some((attempt(0), WorkerId(1))), range(0, 4)));
     assert_eq!((Some(first.submitted_at), first.ready_at, first.assigned_at), (at(5), None, at(5)));
     assert_eq!((first.started_at, first.finished_at, first.committed_at), (at(10), at(25), at(27)));
-    assert_eq!((first.end_reason, first.failed_tasks, first.run_us), (Some(EndReason::Ran), 0, 15_000));
+    assert_eq!(
+        (first.end_reason, first.failed_tasks, first.run_us),
+        (Some(EndReason::Ran), 0, 15_000)
+    );
     assert_eq!((second.range, second.assigned_at, second.end_reason), (range(4, 8), at(5), None));
     assert_eq!((third.batch, third.assigned_at), (batch(1), at(25)), "there was no room before");
     assert_eq!(page.batches[0].function, "f");
@@ -102,7 +105,10 @@ fn consecutive_tasks_with_similar_outcomes_merge_into_one_timeline_entry() {
             // What came between joined what was before it, and not what was behind.
             assert_eq!(ended, [(range(0, 6), 2000), (range(6, 10), 2000)]);
             let first = &page.stretches[0];
-            assert_eq!((first.started_at, first.finished_at, first.committed_at), (at(2), at(10), at(10)));
+            assert_eq!(
+                (first.started_at, first.finished_at, first.committed_at),
+                (at(2), at(10), at(10))
+            );
         }
     }
 }
@@ -174,7 +180,10 @@ fn each_retry_has_its_own_timeline_entry() {
     leader.live(&[1], 300);
     let given = record(&leader).stretches;
     let [first, second] = &given[..] else { panic!("{given:?}") };
-    assert_eq!((first.end_reason, first.failed_tasks, first.committed_at), (Some(EndReason::Ran), 1, None));
+    assert_eq!(
+        (first.end_reason, first.failed_tasks, first.committed_at),
+        (Some(EndReason::Ran), 1, None)
+    );
     let ready = at(3 + backoff.spread(1, task(0, 0)));
     assert_eq!((second.ready_at, second.attempt.unwrap().0), (ready, attempt(1)));
     leader.end(1, attempt(1), 0, range(0, 1), ran(error(panic()), range(0, 1)));
@@ -217,7 +226,10 @@ fn timeline_shows_attempts_lost_with_a_worker_or_inherited_from_an_old_leader() 
     }
     let page = record(&leader);
     let [lost, again] = page.stretches.try_into().unwrap();
-    assert_eq!((lost.end_reason, again.attempt.unwrap().1), (Some(EndReason::GivenUp), WorkerId(2)));
+    assert_eq!(
+        (lost.end_reason, again.attempt.unwrap().1),
+        (Some(EndReason::GivenUp), WorkerId(2))
+    );
 
     let mut next = leader.succeed();
     let mut held: InventoryEntry = held_blocked(attempt(1), task(0, 0), &[task(9, 0)]);

@@ -145,10 +145,12 @@ fn apply(log: &[Command]) -> State {
             let waiting: u32 = progress.outcomes.iter().map(|outcome| outcome.tasks.len()).sum();
             assert!(waiting <= progress.ended.len(), "a task has one outcome");
             assert!(progress.failed_count <= progress.ended.len());
-            let bytes: u64 = progress.outcomes.iter().map(|outcome| u64::from(outcome.size_bytes)).sum();
+            let bytes: u64 =
+                progress.outcomes.iter().map(|outcome| u64::from(outcome.size_bytes)).sum();
             // Of kept outcomes those that were read stay, and those of calls nobody reads.
             assert!(
-                progress.unread_bytes <= bytes && (batch.keeps_outcomes || progress.unread_bytes == bytes)
+                progress.unread_bytes <= bytes
+                    && (batch.keeps_outcomes || progress.unread_bytes == bytes)
             );
         }
     }

@@ -113,7 +113,8 @@ fn lost_parent_waits_until_the_value_of_its_call_is_stored_or_lost() {
             leader.worker(2, FromWorker::Value(Value::new(id, Some("bytes".into()))));
         }
         let (_, again) = full_runs(&leader.live(&[3], 10_000)).remove(0);
-        let anew: Vec<_> = again.previous_tries.into_iter().flat_map(|it| it.failed_calls).collect();
+        let anew: Vec<_> =
+            again.previous_tries.into_iter().flat_map(|it| it.failed_calls).collect();
         assert_eq!(anew, if is_stored { vec![] } else { vec![run.batch] });
     }
 }

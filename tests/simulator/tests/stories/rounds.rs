@@ -65,7 +65,10 @@ fn recurring_task_that_asks_to_run_again_is_not_recorded_as_failed() {
     leader.tell(1, attempt(0), task(0, 0), again());
     let page = leader.dispatcher.record_page(leader.now, &leader.state, JobId(0), 0).unwrap();
     let [round] = page.stretches.as_slice() else { panic!("{page:?}") };
-    assert_eq!((round.end_reason, round.finished_rounds, round.failed_tasks), (Some(EndReason::Ran), 1, 0));
+    assert_eq!(
+        (round.end_reason, round.finished_rounds, round.failed_tasks),
+        (Some(EndReason::Ran), 1, 0)
+    );
 }
 
 #[test]

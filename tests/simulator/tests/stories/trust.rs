@@ -46,7 +46,12 @@ impl Log {
             serial: Serial(serial.into()),
             expires_at: UnixSeconds(at + 1_000),
         };
-        self.change(TrustChange::Issue { id: ID, name: name.into(), issued, issued_at: UnixSeconds(at) })
+        self.change(TrustChange::Issue {
+            id: ID,
+            name: name.into(),
+            issued,
+            issued_at: UnixSeconds(at),
+        })
     }
 
     /// Whether a certificate is believed.
@@ -122,6 +127,9 @@ fn revoking_a_user_ends_their_sessions() {
     log.change(TrustChange::Revoke { name: "bob".into() }).unwrap();
     assert!(log.0.sessions.contains_key(&SESSION));
     let effects = log.commit(Command::Trust(TrustChange::Revoke { name: "ann".into() }));
-    assert!(matches!(effects[..], [Effect::SessionClosed { .. }, Effect::TrustChangeDecided { .. }]));
+    assert!(matches!(
+        effects[..],
+        [Effect::SessionClosed { .. }, Effect::TrustChangeDecided { .. }]
+    ));
     assert!(log.0.sessions.is_empty());
 }

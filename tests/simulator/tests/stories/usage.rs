@@ -80,7 +80,8 @@ fn timeout_error_with_a_stack_trace_stays_readable_by_older_releases() {
     let Some(FromWorker::Report { ranges, .. }) = host.worker.sent.last() else { panic!() };
     let RangeEnd::Ran { segment, .. } = &ranges[0].end else { panic!("{ranges:?}") };
     let outcome = Segment::parse(segment.bytes.clone()).unwrap();
-    let failed: Failed = allhands_common::codec::decode(outcome.tag_and_value(0).unwrap().1).unwrap();
+    let failed: Failed =
+        allhands_common::codec::decode(outcome.tag_and_value(0).unwrap().1).unwrap();
     assert_eq!(failed.cause, cause);
     assert!(outcome.failure_description(0).unwrap().ends_with("\nhere"));
 

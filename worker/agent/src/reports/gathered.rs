@@ -9,7 +9,8 @@ use allhands_common::sorted::SortedMap;
 
 use crate::holdings::{Attempt, UnacknowledgedOutcomes};
 
-/// How many heartbeats the outcomes of a range may wait if it is spread over several slots. Such outcomes have gaps between them, and cannot be joined until the gaps are filled.
+/// How many heartbeats the outcomes of a range may wait if it is spread over several slots. Such
+/// outcomes have gaps between them, and cannot be joined until the gaps are filled.
 const SPREAD_DELAY_HEARTBEATS: u64 = 5;
 
 /// The outcomes of one attempt that wait to be joined.
@@ -21,7 +22,8 @@ pub(super) struct GatheredOutcomes {
     due_heartbeat: u64,
     /// The number of slots that the attempt is spread over.
     slots: u32,
-    /// Outcomes whose run time reaches this are not joined, so that the history shows a slow task's own time.
+    /// Outcomes whose run time reaches this are not joined, so that the history shows a slow task's
+    /// own time.
     slow_threshold_us: u64,
 }
 
@@ -29,7 +31,8 @@ impl GatheredOutcomes {
     /// Starts to gather the outcomes of `attempt`, at the heartbeat with this number.
     pub(super) fn new(attempt: &Attempt, heartbeat: u64) -> Self {
         let is_spread = attempt.slots > 1;
-        let usual_us = if is_spread { attempt.estimated_ns_per_task.unwrap_or(0) / 1000 } else { 0 };
+        let usual_us =
+            if is_spread { attempt.estimated_ns_per_task.unwrap_or(0) / 1000 } else { 0 };
         Self {
             parts: SortedMap::new(),
             due_heartbeat: if is_spread { heartbeat + SPREAD_DELAY_HEARTBEATS } else { heartbeat },

@@ -19,7 +19,8 @@ use crate::AgentAction;
 use crate::holdings::{Attempt, UnacknowledgedOutcomes};
 use crate::registration::RegistrationState;
 
-/// The most ranges in one report message. Each takes about 100 bytes of the message's 1 MiB head, or 4 KiB if it carries the tail of an executor's stderr.
+/// The most ranges in one report message. Each takes about 100 bytes of the message's 1 MiB head,
+/// or 4 KiB if it carries the tail of an executor's stderr.
 const RANGES_PER_REPORT_MAX: usize = 200;
 
 /// The reports that are not sent yet, and those that may have to be resent to a new leader.
@@ -37,7 +38,8 @@ pub(crate) struct Reports {
 }
 
 impl Reports {
-    /// Queues a report that is sent at most once. If it is lost, the leader learns the same from the inventory in a heartbeat.
+    /// Queues a report that is sent at most once. If it is lost, the leader learns the same from
+    /// the inventory in a heartbeat.
     pub(crate) fn push(&mut self, report: RangeReport) {
         self.unsent.push(report);
     }
@@ -51,7 +53,8 @@ impl Reports {
         self.observations.push((id, observation));
     }
 
-    /// Keeps a finding (a warning about a task's environment), so that it can be resent to each new leader.
+    /// Keeps a finding (a warning about a task's environment), so that it can be resent to each new
+    /// leader.
     pub(super) fn keep_finding(&mut self, job: JobId, note: Note) {
         self.findings.entry(job).or_default().push(note);
     }
@@ -79,7 +82,9 @@ impl Reports {
             .insert(outcomes);
     }
 
-    /// Queues the gathered outcomes that are due, or whose attempt has another report. They go to the front of the queue, because they are older. `is_due` receives an attempt and its due heartbeat.
+    /// Queues the gathered outcomes that are due, or whose attempt has another report. They go to
+    /// the front of the queue, because they are older. `is_due` receives an attempt and its due
+    /// heartbeat.
     pub(super) fn queue_gathered(&mut self, is_due: impl Fn(AttemptId, u64) -> bool) {
         let has_report = |id| self.unsent.iter().any(|report| report.attempt == id);
         let due = self
@@ -87,7 +92,8 @@ impl Reports {
             .iter()
             .filter(|&(&id, gathered)| is_due(id, gathered.due_heartbeat()) || has_report(id));
         for id in due.map(|(id, _)| *id).rev().collect::<Vec<_>>() {
-            let joined = self.gathered.remove(&id).map(GatheredOutcomes::into_joined).unwrap_or_default();
+            let joined =
+                self.gathered.remove(&id).map(GatheredOutcomes::into_joined).unwrap_or_default();
             self.unsent.splice(..0, joined.iter().map(|outcomes| outcomes.to_report(id)));
             for outcomes in joined {
                 self.keep_until_acknowledged(id, outcomes);
@@ -95,7 +101,8 @@ impl Reports {
         }
     }
 
-    /// Sends the queued reports, or drops them if there is no leader. Observations are sent only if there is a report or `all` is set.
+    /// Sends the queued reports, or drops them if there is no leader. Observations are sent only if
+    /// there is a report or `all` is set.
     pub(super) fn flush(
         &mut self,
         all: bool,
@@ -121,7 +128,10 @@ impl Reports {
                 || ranges.len() >= RANGES_PER_REPORT_MAX
             {
                 let ranges = core::mem::take(&mut ranges);
-                out.push(AgentAction::SendToLeader(FromWorker::Report { last_processed_orders, ranges }));
+                out.push(AgentAction::SendToLeader(FromWorker::Report {
+                    last_processed_orders,
+                    ranges,
+                }));
                 bytes = 0;
             }
             bytes += more;

@@ -1,4 +1,5 @@
-//! Copies large task results to a second worker, the *partner*, and then reports to the leader which two workers hold them.
+//! Copies large task results to a second worker, the *partner*, and then reports to the leader
+//! which two workers hold them.
 //!
 //! A value that gets no second replica, for whatever reason, is reported whole and goes through the
 //! log.
@@ -21,14 +22,16 @@ use bytes::Bytes;
 use crate::holdings::UnacknowledgedOutcomes;
 use crate::{Agent, AgentAction, JobClient};
 
-/// How long the worker waits before it asks the leader for a partner again. Meanwhile values go through the log.
+/// How long the worker waits before it asks the leader for a partner again. Meanwhile values go
+/// through the log.
 const PARTNER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The outcomes that wait for copies, by job.
 #[derive(Debug, Default)]
 pub(crate) struct CopyQueues(SortedMap<JobClient, CopyQueue>);
 
-/// One job's outcomes that wait for copies. They are reported in order, because the leader accepts the outcomes of chained tasks only in order.
+/// One job's outcomes that wait for copies. They are reported in order, because the leader accepts
+/// the outcomes of chained tasks only in order.
 #[derive(Debug, Default)]
 struct CopyQueue {
     partner: PartnerState,
@@ -48,7 +51,8 @@ enum PartnerState {
 struct PendingCopy {
     attempt: AttemptId,
     outcomes: UnacknowledgedOutcomes,
-    /// The large values. Each is paired with the worker that holds its copy, once that worker has confirmed.
+    /// The large values. Each is paired with the worker that holds its copy, once that worker has
+    /// confirmed.
     values: SortedMap<ValueId, (Bytes, Option<Replica>)>,
     sent_to: Option<WorkerId>,
     pending_responses: usize,
@@ -56,8 +60,13 @@ struct PendingCopy {
 
 impl CopyQueues {
     /// The outcomes that are not reported yet, with their attempts.
-    pub(crate) fn pending_outcomes(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
-        self.0.values().flat_map(|queue| &queue.waiting).map(|pending| (pending.attempt, &pending.outcomes))
+    pub(crate) fn pending_outcomes(
+        &self,
+    ) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
+        self.0
+            .values()
+            .flat_map(|queue| &queue.waiting)
+            .map(|pending| (pending.attempt, &pending.outcomes))
     }
 
     pub(crate) fn clear(&mut self) {
@@ -77,8 +86,10 @@ impl CopyQueues {
 
     pub(crate) fn set_partner(&mut self, now: Instant, job: JobId, worker: Option<WorkerId>) {
         for (_, queue) in self.0.iter_mut().filter(|(client, _)| client.job == job) {
-            queue.partner = worker
-                .map_or(PartnerState::UnavailableUntil(now + PARTNER_RETRY_INTERVAL), PartnerState::Assigned);
+            queue.partner = worker.map_or(
+                PartnerState::UnavailableUntil(now + PARTNER_RETRY_INTERVAL),
+                PartnerState::Assigned,
+            );
         }
     }
 
@@ -161,7 +172,9 @@ impl Agent {
                     !self.draining.is_active() && self.residents.store.has_room(ahead_bytes);
                 let reach = match pending.sent_to {
                     Some(worker) if self.residents.fetcher.is_link_up(worker) => continue,
-                    None if has_room => self.connect_to_partner(now, client.job, partner, requests, out),
+                    None if has_room => {
+                        self.connect_to_partner(now, client.job, partner, requests, out)
+                    }
                     Some(_) | None => Reachability::Unreachable,
                 };
                 match (reach, *partner) {
@@ -172,7 +185,8 @@ impl Agent {
                     (Reachability::Connected | Reachability::Connecting, _) => {}
                 }
             }
-            while let Some(pending) = waiting.pop_front_if(|pending| pending.pending_responses == 0) {
+            while let Some(pending) = waiting.pop_front_if(|pending| pending.pending_responses == 0)
+            {
                 self.report_copied(&client.owner, pending);
             }
         }
@@ -251,7 +265,8 @@ const fn value_id(attempt: AttemptId, outcomes: &UnacknowledgedOutcomes, row: u3
     ValueId { task: TaskId { batch: outcomes.batch, index: outcomes.range.start + row }, attempt }
 }
 
-/// Returns the values of at least [`DIRECT_BYTES_MIN`] among the outcomes. Values that refer to arrays or files are left out, because those references must be visible in the log.
+/// Returns the values of at least [`DIRECT_BYTES_MIN`] among the outcomes. Values that refer to
+/// arrays or files are left out, because those references must be visible in the log.
 fn large_values(
     attempt: AttemptId,
     outcomes: &UnacknowledgedOutcomes,
@@ -261,8 +276,9 @@ fn large_values(
         let mut value = [&[][..]];
         let is_large =
             segment.row(row, &mut value)? == (DONE, 1) && value[0].len() >= DIRECT_BYTES_MIN;
-        is_large
-            .then(|| (value_id(attempt, outcomes, row), (outcomes.segment.slice_ref(value[0]), None)))
+        is_large.then(|| {
+            (value_id(attempt, outcomes, row), (outcomes.segment.slice_ref(value[0]), None))
+        })
     });
     large.collect()
 }

@@ -1,4 +1,5 @@
-//! Fetches resident values (results held in workers' memory), and inserts them into the outcomes that this worker's tasks receive. Each value is fetched once for the whole worker.
+//! Fetches resident values (results held in workers' memory), and inserts them into the outcomes
+//! that this worker's tasks receive. Each value is fetched once for the whole worker.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -42,7 +43,8 @@ impl PendingInputs {
 }
 
 impl Agent {
-    /// Gives a new attempt the outcomes that its arguments refer to. The attempt does not start until their values have been fetched.
+    /// Gives a new attempt the outcomes that its arguments refer to. The attempt does not start
+    /// until their values have been fetched.
     pub(crate) fn supply_attempt_inputs(
         &mut self,
         attempt: AttemptId,
@@ -59,7 +61,11 @@ impl Agent {
         given: OutcomeReply,
         out: &mut Vec<AgentAction>,
     ) {
-        self.fetch_and_deliver(Recipient::Requesters(given.awaited, owner), alloc::vec![given], out);
+        self.fetch_and_deliver(
+            Recipient::Requesters(given.awaited, owner),
+            alloc::vec![given],
+            out,
+        );
     }
 
     fn fetch_and_deliver(
@@ -68,7 +74,8 @@ impl Agent {
         outcomes: Vec<OutcomeReply>,
         out: &mut Vec<AgentAction>,
     ) {
-        let all = outcomes.iter().flat_map(|given| ResidentRef::all_in_segment(&given.outcome.bytes));
+        let all =
+            outcomes.iter().flat_map(|given| ResidentRef::all_in_segment(&given.outcome.bytes));
         let residents: Vec<ResidentRef> = all.collect();
         if residents.is_empty() {
             return self.deliver_inputs(recipient, outcomes, out);
@@ -78,7 +85,8 @@ impl Agent {
         if inputs.incomplete.contains_key(&recipient) {
             return;
         }
-        let mut incomplete = IncompleteOutcomes { outcomes, received_values: BTreeMap::new(), missing_count: 0 };
+        let mut incomplete =
+            IncompleteOutcomes { outcomes, received_values: BTreeMap::new(), missing_count: 0 };
         for resident in residents {
             if let Some(bytes) = store.get(&resident.id) {
                 incomplete.received_values.insert(resident.id, bytes);

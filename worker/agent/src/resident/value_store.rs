@@ -1,4 +1,5 @@
-//! The task results in a worker's memory: those that it stores for the cluster as a replica, and cached copies that it has fetched for its own tasks.
+//! The task results in a worker's memory: those that it stores for the cluster as a replica, and
+//! cached copies that it has fetched for its own tasks.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -21,7 +22,8 @@ const REPLICAS_MAX: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub(crate) struct ValueStore {
     capacity_bytes: usize,
-    /// The values that this worker stores for the cluster, each with its owner. A value stays until the leader orders its removal.
+    /// The values that this worker stores for the cluster, each with its owner. A value stays until
+    /// the leader orders its removal.
     replicas: BTreeMap<ValueId, (Bytes, String)>,
     replica_bytes: usize,
     /// Cached copies of values that other workers keep, each with its key in `fetch_order`. They
@@ -80,7 +82,8 @@ impl ValueStore {
         }
     }
 
-    /// Returns a value that this worker stores as a replica. If `owner` is set, the value must belong to that user.
+    /// Returns a value that this worker stores as a replica. If `owner` is set, the value must
+    /// belong to that user.
     pub(super) fn get_replica(&self, id: &ValueId, owner: Option<&str>) -> Option<Bytes> {
         let (bytes, its_owner) = self.replicas.get(id)?;
         owner.is_none_or(|owner| owner == its_owner).then(|| bytes.clone())

@@ -40,7 +40,8 @@ struct State {
     parts: BTreeMap<u32, PartCalls>,
     /// Batches with missing outcomes.
     open_batches: BTreeMap<BatchId, ChildBatch>,
-    /// Identifies this `Parallel` within the task, so that the cluster applies `n_jobs` to all its batches together.
+    /// Identifies this `Parallel` within the task, so that the cluster applies `n_jobs` to all its
+    /// batches together.
     call_number: Option<u32>,
     /// Woken when the next segment arrives.
     waker: Option<Waker>,
@@ -101,7 +102,8 @@ impl ChildCalls {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Submits the calls in `arguments` as one batch. No lock is held meanwhile, because submitting may wait for earlier calls, whose outcomes call back into `self`.
+    /// Submits the calls in `arguments` as one batch. No lock is held meanwhile, because submitting
+    /// may wait for earlier calls, whose outcomes call back into `self`.
     ///
     /// # Errors
     /// The calls are too large, or the task cannot submit.
@@ -113,16 +115,19 @@ impl ChildCalls {
         let call_number = state.call_number;
         let spec = calls.spec();
         let context = calls.context.clone();
-        // Dependencies are indexed from the part's first call, so rebase them to the batch's first call.
+        // Dependencies are indexed from the part's first call, so rebase them to the batch's first
+        // call.
         for dependency in &mut arguments.dependencies {
             dependency.dependent_index -= calls.submitted;
         }
         let range = TaskRange::new(calls.submitted, calls.submitted + tasks);
         drop(state);
         let arrays = outbox.arrays_of(range);
-        // The arrays can be released here, because the worker keeps them for as long as the task or its calls need them.
+        // The arrays can be released here, because the worker keeps them for as long as the task or
+        // its calls need them.
         outbox.release_keep_alives(range);
-        let named_bytes = arguments.dependencies.len() * DEPENDENCY_BYTES + arrays.len() * ARRAY_REF_BYTES;
+        let named_bytes =
+            arguments.dependencies.len() * DEPENDENCY_BYTES + arrays.len() * ARRAY_REF_BYTES;
         let bytes = context.len() + arguments.segment.len() + named_bytes;
         if bytes > CALL_BYTES_MAX {
             return Err(BatchEnd::Refused(format!(
@@ -139,9 +144,10 @@ impl ChildCalls {
         let Some(calls) = state.parts.get_mut(&part) else { return Ok(()) };
         calls.submitted = range.end;
         calls.open_batches += 1;
-        state
-            .open_batches
-            .insert(batch, ChildBatch { part, range, remaining: tasks, next_segment: 0, request: None });
+        state.open_batches.insert(
+            batch,
+            ChildBatch { part, range, remaining: tasks, next_segment: 0, request: None },
+        );
         drop(state);
         self.inbox.mark_committed(part, tasks);
         Ok(())
@@ -215,7 +221,8 @@ impl ChildCalls {
         }
     }
 
-    /// Blocks the task until `wanted` holds or `timeout` has passed. The task stays blocked between segments: if it resumed briefly, another task's thread could be attributed to it.
+    /// Blocks the task until `wanted` holds or `timeout` has passed. The task stays blocked between
+    /// segments: if it resumed briefly, another task's thread could be attributed to it.
     fn wait_for(self: &Arc<Self>, wanted: WaitCondition, timeout: Option<Duration>) {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         Signal::with_current(|signal, waker| {
@@ -236,8 +243,13 @@ impl ChildCalls {
         });
     }
 
-    /// Registers `waker`. Returns `None` if the condition `wanted` holds, and otherwise the segments to wait for.
-    fn poll_condition(self: &Arc<Self>, wanted: WaitCondition, waker: &Waker) -> Option<Vec<Awaited>> {
+    /// Registers `waker`. Returns `None` if the condition `wanted` holds, and otherwise the
+    /// segments to wait for.
+    fn poll_condition(
+        self: &Arc<Self>,
+        wanted: WaitCondition,
+        waker: &Waker,
+    ) -> Option<Vec<Awaited>> {
         // Register the waker before checking, so that no arrival is missed.
         self.state().waker = Some(waker.clone());
         let is_there = self.inbox.lock_state().can_stop_waiting(wanted, self.inbox.rules());
@@ -249,7 +261,8 @@ impl Carrier for ChildCalls {
     /// Submits the pending calls of a part.
     fn collect_changes(&self, outbox: &Arc<Outbox>) {
         let part = outbox.part_index;
-        let OutboxChanges { batch_to_open, segments, sealed, cancel_reason, .. } = outbox.take_without_cutting();
+        let OutboxChanges { batch_to_open, segments, sealed, cancel_reason, .. } =
+            outbox.take_without_cutting();
         if let Some((spec, context)) = batch_to_open {
             let submitted = 0;
             let open_batches = 0;
@@ -288,7 +301,12 @@ impl Carrier for ChildCalls {
         inbox.lock_state()
     }
 
-    fn register_waker(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool {
+    fn register_waker(
+        self: Arc<Self>,
+        inbox: &Inbox,
+        wanted: WaitCondition,
+        waker: &Waker,
+    ) -> bool {
         while self.poll_condition(wanted, waker).is_some() {
             match tasks::is_polled_by_executor() {
                 Ok(true) => return true,

@@ -1,6 +1,7 @@
 //! Delivers the outcome of a task's call into its [`Promise`].
 //!
-//! An outcome is delivered while a task waits for it. As long as a handle on the promise exists, other tasks of the process need not request that outcome again.
+//! An outcome is delivered while a task waits for it. As long as a handle on the promise exists,
+//! other tasks of the process need not request that outcome again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -42,7 +43,8 @@ impl OutcomeSource for WorkerCaller {
     }
 
     fn fetch_large_result(&self, promise: &Arc<Promise>, reference: ResultReference) {
-        // The worker inlines resident values before it delivers an outcome, so a remaining reference means that the value is lost.
+        // The worker inlines resident values before it delivers an outcome, so a remaining
+        // reference means that the value is lost.
         let reference = match reference {
             ResultReference::Blob(blob) => blob,
             ResultReference::Resident(resident) => {
@@ -58,7 +60,9 @@ impl OutcomeSource for WorkerCaller {
 fn request_outcome(promise: &Arc<Promise>) {
     let by = Arc::as_ptr(promise).addr();
     let of = promise.awaited();
-    if let Some(outcome) = tasks::outcome_sent_with_load(of.task).as_ref().and_then(parse_single_outcome) {
+    if let Some(outcome) =
+        tasks::outcome_sent_with_load(of.task).as_ref().and_then(parse_single_outcome)
+    {
         return promise.settle(Settled::Outcome(outcome));
     }
     let promise: Weak<Promise> = Arc::downgrade(promise);
@@ -76,7 +80,8 @@ fn withdraw_request(promise: &Promise) {
     tasks::unsubscribe(std::ptr::from_ref(promise).addr(), promise.awaited());
 }
 
-/// Blocks this thread's task on the outcomes `on`, until `signal` is notified or `deadline` passes. The task gives up its slot meanwhile.
+/// Blocks this thread's task on the outcomes `on`, until `signal` is notified or `deadline` passes.
+/// The task gives up its slot meanwhile.
 ///
 /// # Errors
 /// The task cannot wait, or was cancelled meanwhile.

@@ -66,7 +66,8 @@ pub(super) fn before_wait(on: &[Awaited]) {
         // The task has skipped the earlier calls, so stop tracking them.
         open.drain(..at);
         let near = open.iter().take(PREFETCH_MAX).filter_map(Weak::upgrade);
-        let unasked: Vec<Arc<Promise>> = near.filter(|promise| !promise.is_outcome_expected()).collect();
+        let unasked: Vec<Arc<Promise>> =
+            near.filter(|promise| !promise.is_outcome_expected()).collect();
         // Wait until many outcomes can be requested at once, unless only a few calls remain.
         let due = unasked.len() >= PREFETCH_MAX / 2 || open.len() <= PREFETCH_MAX;
         if due { unasked } else { Vec::new() }

@@ -25,7 +25,8 @@ use crate::program::{self, CallFn, CallStatus, Callable, Codec, FutureConstructo
 use crate::workspace::OutputArchive;
 use crate::{panics, predicates};
 
-/// The largest encoded result, in bytes, that can go through the replicated log: one task's outcome must fit in one log entry.
+/// The largest encoded result, in bytes, that can go through the replicated log: one task's outcome
+/// must fit in one log entry.
 const RESULT_BYTES_MAX: usize = SEGMENT_BYTES_MAX - 1024;
 
 /// A result larger than this is stored with the worker as a blob, if the worker accepts it.
@@ -144,7 +145,8 @@ pub(super) struct Completion {
     pub(super) executions: Vec<TaskId>,
 }
 
-/// Runs the `row`-th task of `segment`. Writes the outcome to `out`. The arrays that the result refers to are listed in `array_refs`.
+/// Runs the `row`-th task of `segment`. Writes the outcome to `out`. The arrays that the result
+/// refers to are listed in `array_refs`.
 #[inline]
 pub(super) fn run(
     functions: &Functions,
@@ -195,7 +197,8 @@ pub(super) fn fail(
     Completion { tag: write_failure(Err(cause), identity, out), executions: Vec::new() }
 }
 
-/// Calls a function with arguments that must first be read from blobs or from other tasks' outcomes. It is not inlined, to keep the common path short.
+/// Calls a function with arguments that must first be read from blobs or from other tasks'
+/// outcomes. It is not inlined, to keep the common path short.
 #[inline(never)]
 fn run_with_stand_ins(
     call: CallFn,
@@ -235,7 +238,8 @@ pub(super) struct AsyncCall<'a> {
     pub(super) codec: Codec,
     pub(super) encoded_args: [&'a [u8]; ARITY_MAX],
     pub(super) arity: usize,
-    /// A bit is set for each argument that is only a reference to a blob or to other tasks' results.
+    /// A bit is set for each argument that is only a reference to a blob or to other tasks'
+    /// results.
     pub(super) stand_ins: u8,
 }
 
@@ -314,7 +318,8 @@ fn write_arrays(
         )));
     }
     let mappings = named.iter().map(|named| &named.mapping);
-    let contents = mappings.map(|mapping| (mapping.content(), mapping.is_stored_by_local_task())).collect();
+    let contents =
+        mappings.map(|mapping| (mapping.content(), mapping.is_stored_by_local_task())).collect();
     write_result_refs(identity, contents, array_refs).map_err(|error| bad(error.to_string()))?;
     Ok(status)
 }
@@ -331,8 +336,14 @@ fn write_result_refs(
 
 /// Adds a task's output files to the `array_refs` of its outcome.
 #[cold]
-pub(super) fn add_outputs(identity: AttemptIdentity, collected: &OutputArchive, array_refs: &mut Vec<u8>) {
-    let mut contents = ResultRefs::decode(array_refs).map(|array_refs| array_refs.referenced_data).unwrap_or_default();
+pub(super) fn add_outputs(
+    identity: AttemptIdentity,
+    collected: &OutputArchive,
+    array_refs: &mut Vec<u8>,
+) {
+    let mut contents = ResultRefs::decode(array_refs)
+        .map(|array_refs| array_refs.referenced_data)
+        .unwrap_or_default();
     let outputs = match collected {
         OutputArchive::Inline(archive) => Outputs::Inline(archive),
         OutputArchive::Stored(blob) => {
@@ -376,7 +387,8 @@ pub fn store_pieces(pieces: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     CallStatus::Done
 }
 
-/// Returns the tag of a stored result, and makes sure that `array_refs` identifies the worker that stores it.
+/// Returns the tag of a stored result, and makes sure that `array_refs` identifies the worker that
+/// stores it.
 fn stored_tag(identity: AttemptIdentity, array_refs: &mut Vec<u8>) -> u16 {
     if array_refs.is_empty() {
         // Encoding plain numbers cannot fail.
@@ -385,7 +397,9 @@ fn stored_tag(identity: AttemptIdentity, array_refs: &mut Vec<u8>) -> u16 {
     STORED
 }
 
-/// Puts a result in the worker's blob store, and waits a while if the store is full. Meanwhile the program reads other results, which frees space, and this thread starts no task that would need more.
+/// Puts a result in the worker's blob store, and waits a while if the store is full. Meanwhile the
+/// program reads other results, which frees space, and this thread starts no task that would need
+/// more.
 #[expect(clippy::disallowed_methods, reason = "nobody says when there is room")]
 fn store_as_blob(result: &[&[u8]]) -> Result<BlobRef, Cause> {
     tasks::stop_timeout();
@@ -407,7 +421,11 @@ fn store_as_blob(result: &[&[u8]]) -> Result<BlobRef, Cause> {
 
 /// Writes the failure of a task that has no value.
 #[cold]
-fn write_failure(result: Result<CallStatus, Cause>, identity: AttemptIdentity, out: &mut Vec<u8>) -> u16 {
+fn write_failure(
+    result: Result<CallStatus, Cause>,
+    identity: AttemptIdentity,
+    out: &mut Vec<u8>,
+) -> u16 {
     let cause = match result {
         Ok(CallStatus::BadArgument { position, message }) => {
             Cause::BadArgument { position, message }
@@ -432,7 +450,8 @@ fn write_failure(result: Result<CallStatus, Cause>, identity: AttemptIdentity, o
     free_if_oversized(out);
     out.clear();
     if codec::encode(&failed, out).is_err() {
-        // No field can fail to encode. If one did, the empty buffer would be read as corrupt data rather than as a value.
+        // No field can fail to encode. If one did, the empty buffer would be read as corrupt data
+        // rather than as a value.
         out.clear();
     }
     ERROR

@@ -1,6 +1,11 @@
-//! Tasks that are futures. While such a task waits for other tasks, it holds neither a thread nor a lane (a permit to run tasks).
+//! Tasks that are futures. While such a task waits for other tasks, it holds neither a thread nor a
+//! lane (a permit to run tasks).
 //!
-//! A thread with a lane creates and polls the future. If the future waits for other tasks, it is suspended: the worker is told that the task blocks, and the thread moves on. When the future is woken, it is queued in `lanes` and resumed by the next thread with a free lane. If the future waits for something else, such as a timer or a socket, the task counts as running and keeps its thread and lane.
+//! A thread with a lane creates and polls the future. If the future waits for other tasks, it is
+//! suspended: the worker is told that the task blocks, and the thread moves on. When the future is
+//! woken, it is queued in `lanes` and resumed by the next thread with a free lane. If the future
+//! waits for something else, such as a timer or a socket, the task counts as running and keeps its
+//! thread and lane.
 //!
 //! The task's thread-locals (`context()`, its arrays, the panic hook's flag) are set for each poll.
 //! The process's background runtime drives timers and sockets.
@@ -19,7 +24,7 @@ use allhands_common::failure::Cause;
 use super::call::{self, AsyncCall, Completion};
 use super::lanes::ActiveLoad;
 use super::stand_ins::ResolvedArguments;
-use super::tasks::{CurrentTask, TaskHandle, TaskCallError};
+use super::tasks::{CurrentTask, TaskCallError, TaskHandle};
 use super::threads::Executor;
 use super::waiters::WaitId;
 use crate::program::{CallFuture, CallStatus, Codec};
@@ -80,7 +85,15 @@ fn build_outcome(
 ) -> Completion {
     let load = &current.active_load().load;
     array_refs.clear();
-    call::build_outcome(load.functions(), codec.byte(), load.identity(), result, executions, out, array_refs)
+    call::build_outcome(
+        load.functions(),
+        codec.byte(),
+        load.identity(),
+        result,
+        executions,
+        out,
+        array_refs,
+    )
 }
 
 impl FutureTask {

@@ -3,7 +3,9 @@
 //! * A thread runs tasks while it holds a *lane*. When its task blocks, it gives the lane to an
 //!   idle or a new thread.
 //! * A task that can resume gets the next free lane, before any new task starts.
-//! * If long-running tasks hold all lanes, a resuming task gets an extra lane after a short delay, so that it does not wait for unrelated tasks. No new task starts while extra lanes are in use, so the count returns to normal as tasks end.
+//! * If long-running tasks hold all lanes, a resuming task gets an extra lane after a short delay,
+//!   so that it does not wait for unrelated tasks. No new task starts while extra lanes are in use,
+//!   so the count returns to normal as tasks end.
 //! * A task that is a future waits without a thread (`futures`). Any thread with a lane may resume
 //!   it.
 //! * If there is a *main* thread, other threads start tasks only while its task is blocked.
@@ -24,10 +26,12 @@ use super::load::{Load, LoadExit};
 /// Idle threads that are kept beyond one per lane, because many waits are short.
 const SPARE_THREADS: u32 = 4;
 
-/// How long a resuming task waits for a lane to become free before it gets an extra lane. Most tasks finish within this time.
+/// How long a resuming task waits for a lane to become free before it gets an extra lane. Most
+/// tasks finish within this time.
 const EXTRA_LANE_DELAY: Duration = Duration::from_millis(2);
 
-/// The longest that resuming tasks may delay the start of a new task. The limit is needed because they may be waiting for that task.
+/// The longest that resuming tasks may delay the start of a new task. The limit is needed because
+/// they may be waiting for that task.
 const NEW_TASK_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Hands out lanes and work to threads.
@@ -128,7 +132,9 @@ impl State {
 
     /// Whether a woken future could get a lane, but no thread is idle to run it.
     fn lacks_thread(&self, lanes: u32) -> bool {
-        !self.woken_futures.is_empty() && !self.free_lanes.is_empty() && self.idle_threads(lanes) == 0
+        !self.woken_futures.is_empty()
+            && !self.free_lanes.is_empty()
+            && self.idle_threads(lanes) == 0
     }
 }
 
@@ -192,7 +198,10 @@ impl Lanes {
 
     /// Waits for a lane and for work to do in it. Returns `None` if this thread is surplus. Calls
     /// `spawn_thread` if no thread would be left for the next woken future.
-    pub(super) fn wait_for_work(&self, spawn_thread: impl Fn() -> io::Result<()>) -> Option<(Work, u32)> {
+    pub(super) fn wait_for_work(
+        &self,
+        spawn_thread: impl Fn() -> io::Result<()>,
+    ) -> Option<(Work, u32)> {
         let mut state = self.state();
         let mut watched = false;
         loop {
@@ -217,8 +226,9 @@ impl Lanes {
             let may_begin = (state.any_thread_may_start || self.is_main_thread())
                 && state.has_free_regular_lane()
                 && (!self.must_yield() || state.last_load_entered.elapsed() >= NEW_TASK_DELAY_MAX);
-            let active =
-                may_begin.then(|| state.queued_loads.iter().find(|active| active.enter())).flatten();
+            let active = may_begin
+                .then(|| state.queued_loads.iter().find(|active| active.enter()))
+                .flatten();
             if let Some(active) = active.map(Arc::clone) {
                 // A regular lane was free, and the lock has been held since.
                 let lane = state.free_lanes.pop().unwrap_or_default();
@@ -238,7 +248,8 @@ impl Lanes {
         let mut state = self.state();
         let is_it = |other: &Arc<ActiveLoad>| Arc::ptr_eq(other, active);
         match worked {
-            // No thread may join a finished load, because its slot in the memory shared with the worker may soon hold another load.
+            // No thread may join a finished load, because its slot in the memory shared with the
+            // worker may soon hold another load.
             LoadExit::Exhausted => state.queued_loads.retain(|other| !is_it(other)),
             LoadExit::Yielded if !state.queued_loads.iter().any(is_it) => {
                 state.queued_loads.push_front(Arc::clone(active));
@@ -447,7 +458,10 @@ mod tests {
             assert!(lanes.must_yield(), "too many run: nobody begins a task");
             give(&lanes, lane);
         }
-        assert!(!lanes.must_yield() && !lanes.state().has_free_regular_lane(), "as many as there should be");
+        assert!(
+            !lanes.must_yield() && !lanes.state().has_free_regular_lane(),
+            "as many as there should be"
+        );
         give(&lanes, lane);
         assert_eq!(lanes.state().free_lanes.len(), 1 + EXTRA_LANES as usize);
     }

@@ -22,20 +22,21 @@ use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
 use allhands_store::spool;
 use bytes::Bytes;
 
-use super::call::{self, Completion, Functions, AttemptIdentity};
+use super::call::{self, AttemptIdentity, Completion, Functions};
 use super::futures::{self, FutureTask};
 use super::lanes::ActiveLoad;
 use super::stand_ins::InputOutcomes;
 use super::tasks::CurrentTask;
 use super::threads::Executor;
-use crate::collect::{OutcomeCollector, Outcome, Urgency};
+use crate::collect::{Outcome, OutcomeCollector, Urgency};
 use crate::workspace::{self, TaskEnd, Workspace};
 use crate::{initializer, last_error, program, watch};
 
 /// The most errors of a load that are formatted as text, if only the job's history would show them.
 const ERROR_TEXTS_MAX: u32 = 256;
 
-/// Arguments larger than this are not formatted for the job's history unless their task fails, because formatting decodes them a second time.
+/// Arguments larger than this are not formatted for the job's history unless their task fails,
+/// because formatting decodes them a second time.
 const FORMATTED_ARGUMENT_BYTES_MAX: usize = 16 << 10;
 
 /// A load with at least this many tasks is assumed to consist of short ones.
@@ -219,7 +220,8 @@ impl Load {
         &self.batch.env
     }
 
-    /// The readable description of a task that ended with `tag`: see [`Segment::failure_description`].
+    /// The readable description of a task that ended with `tag`: see
+    /// [`Segment::failure_description`].
     fn failure_description(&self, place: u32, tag: u16) -> String {
         let error = match tag {
             FAILED | FAILED_NO_RETRY => Some(last_error::take()),
@@ -259,7 +261,8 @@ impl Load {
     ) -> bool {
         let may = executor.rate_limit.take(Instant::now());
         if may
-            && let Some(text) = self.batch.functions.format_call(segment, row, FORMATTED_ARGUMENT_BYTES_MAX)
+            && let Some(text) =
+                self.batch.functions.format_call(segment, row, FORMATTED_ARGUMENT_BYTES_MAX)
         {
             executor.outcomes.send_message(FromExecutor::TaskStarted { task, text });
         }
@@ -271,7 +274,8 @@ impl Load {
         outcomes.begin_load(self.sequence, self.range, several_lanes);
     }
 
-    /// Takes and runs tasks in `lane`. Returns why the thread stopped, and the lane that it holds by then.
+    /// Takes and runs tasks in `lane`. Returns why the thread stopped, and the lane that it holds
+    /// by then.
     pub(super) fn run_tasks(
         &self,
         active: &Arc<ActiveLoad>,
@@ -281,7 +285,8 @@ impl Load {
     ) -> (LoadExit, u32) {
         context::set(&self.batch.context, self.batch.id);
         last_error::set_should_format(self.should_format_errors());
-        // Check now, so that a subprocess that was killed earlier is not blamed on this load's first task.
+        // Check now, so that a subprocess that was killed earlier is not blamed on this load's
+        // first task.
         self.exit_if_subprocess_killed(executor);
         if let Some(workspace) = workspace::current() {
             workspace.enter_batch(self.batch.id);
@@ -316,7 +321,8 @@ impl Load {
         let workspace = workspace::current();
         let mut is_prepared = executor.is_initialized.load(Ordering::Acquire);
         loop {
-            let Some(index) = executor.cell.take_next_task(self.sequence, lane, self.is_timed) else {
+            let Some(index) = executor.cell.take_next_task(self.sequence, lane, self.is_timed)
+            else {
                 return LoadExit::Exhausted;
             };
             // Tasks are taken in ascending order, so this only ever goes forward.
@@ -328,7 +334,8 @@ impl Load {
             };
             current.begin(index);
             let started = several.then(Instant::now);
-            let unprepared = if is_prepared { None } else { self.run_initializer(current, executor) };
+            let unprepared =
+                if is_prepared { None } else { self.run_initializer(current, executor) };
             is_prepared = unprepared.is_none();
             let row = index - tasks.start;
             let codec = segment.codec();
@@ -336,7 +343,8 @@ impl Load {
             let identity = self.identity;
             let mut ended = match unprepared {
                 None => {
-                    describes = describes && self.report_task_start(current.id(), segment, row, executor);
+                    describes =
+                        describes && self.report_task_start(current.id(), segment, row, executor);
                     match call::as_future(functions, segment, row) {
                         None => call::run(
                             functions,
@@ -461,15 +469,22 @@ impl Load {
         }
     }
 
-    /// Runs the process's initializer, if any, as a part of the first task. Returns the cause if it fails.
+    /// Runs the process's initializer, if any, as a part of the first task. Returns the cause if it
+    /// fails.
     #[cold]
-    fn run_initializer(&self, current: &CurrentTask, executor: &Arc<Executor>) -> Option<Box<Cause>> {
-        let failed =
-            self.env().iter().rfind(|(name, _)| name == initializer::INITIALIZER_VARIABLE).and_then(
-                |(_, value)| {
-                    current.run_without_timeout(executor, || initializer::run(value, self.batch.id).err())
-                },
-            );
+    fn run_initializer(
+        &self,
+        current: &CurrentTask,
+        executor: &Arc<Executor>,
+    ) -> Option<Box<Cause>> {
+        let failed = self
+            .env()
+            .iter()
+            .rfind(|(name, _)| name == initializer::INITIALIZER_VARIABLE)
+            .and_then(|(_, value)| {
+                current
+                    .run_without_timeout(executor, || initializer::run(value, self.batch.id).err())
+            });
         last_error::set_should_format(self.should_format_errors());
         executor.is_initialized.fetch_or(failed.is_none(), Ordering::Release);
         failed.map(Box::new)
@@ -484,7 +499,8 @@ impl Load {
         }
     }
 
-    /// Appends a result to the batch's spool (its crash recovery file), if it has one. Results that refer to arrays or executions are skipped, because they could not be recovered.
+    /// Appends a result to the batch's spool (its crash recovery file), if it has one. Results that
+    /// refer to arrays or executions are skipped, because they could not be recovered.
     #[inline]
     fn spool_result(
         &self,
@@ -498,7 +514,8 @@ impl Load {
         let Some(spool) = &self.batch.spool else { return };
         let task = current.id();
         let is_plain = ended.tag == DONE && ended.executions.is_empty() && array_refs.is_empty();
-        // Do not spool after the worker has died or the task was cancelled, because the result may then be partial.
+        // Do not spool after the worker has died or the task was cancelled, because the result may
+        // then be partial.
         if watch::is_worker_alive()
             && is_plain
             && !executor.waiters.is_cancelled(task)

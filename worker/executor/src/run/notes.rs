@@ -33,7 +33,8 @@ const BUFFERED_PROGRESS_MAX: usize = NOTES_MAX / 2 - 1;
 #[derive(Default)]
 pub(super) struct Notes {
     state: Mutex<State>,
-    /// Held during a send, so that an ending task can wait until its lines are out without holding `state`.
+    /// Held during a send, so that an ending task can wait until its lines are out without holding
+    /// `state`.
     send_lock: Mutex<()>,
     /// Whether anything is buffered or being sent.
     has_pending: AtomicBool,

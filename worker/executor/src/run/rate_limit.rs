@@ -4,7 +4,8 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The interval between tokens. It is about a thousand times the cost of formatting and sending one description.
+/// The interval between tokens. It is about a thousand times the cost of formatting and sending one
+/// description.
 const TOKEN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The bucket's capacity.

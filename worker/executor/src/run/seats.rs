@@ -1,9 +1,15 @@
-//! A *seat* is the state of a running task, which all its threads share. The list of seats tells which task a thread belongs to.
+//! A *seat* is the state of a running task, which all its threads share. The list of seats tells
+//! which task a thread belongs to.
 //!
 //! A task counts as blocked while any of its threads waits for an outcome, because its main thread
 //! may be waiting for that thread.
 //!
-//! A *helper thread* is a thread that a task has started. Nothing records which task that was, and a pool's threads serve many tasks. So a helper thread acts for a task only if no other task could own it. A task that blocks while the process has no helper threads is ruled out as an owner until it resumes. A task that may have helper threads asks the worker to start no other task in this process. Once there are helper threads, the tasks that were ruled out resume one at a time.
+//! A *helper thread* is a thread that a task has started. Nothing records which task that was, and
+//! a pool's threads serve many tasks. So a helper thread acts for a task only if no other task
+//! could own it. A task that blocks while the process has no helper threads is ruled out as an
+//! owner until it resumes. A task that may have helper threads asks the worker to start no other
+//! task in this process. Once there are helper threads, the tasks that were ruled out resume one at
+//! a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,28 +21,32 @@ use allhands_common::execution::Awaited;
 use allhands_common::limit::{BLOCKED_ON_OUTCOMES_MAX, WATCHED_OUTCOMES_MAX};
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_os::blocked::BlockedOn;
-use allhands_os::cell::{Running, LOAD_SLOTS, monotonic_us};
+use allhands_os::cell::{LOAD_SLOTS, Running, monotonic_us};
 use allhands_os::own_threads;
 use rustix::process::Pid;
 use rustix::thread::gettid;
 
 use super::lanes::ActiveLoad;
-use super::tasks::{TaskCalls, TaskCallError};
+use super::tasks::{TaskCallError, TaskCalls};
 use super::threads::Executor;
 use super::waiters::{WaitId, WakeFn};
 
-/// How long a task or a helper thread waits for the process's other tasks to end. The limit prevents a deadlock if those tasks depend on the waiter.
+/// How long a task or a helper thread waits for the process's other tasks to end. The limit
+/// prevents a deadlock if those tasks depend on the waiter.
 const SOLE_TASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The shorter form of [`SOLE_TASK_TIMEOUT`], used until some helper thread has asked which task owns it. A new thread that makes calls usually asks at once.
+/// The shorter form of [`SOLE_TASK_TIMEOUT`], used until some helper thread has asked which task
+/// owns it. A new thread that makes calls usually asks at once.
 const INITIAL_SOLE_TASK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The shared state of the task that a thread runs. Consecutive tasks of a load reuse the same seat, until a task blocks and keeps the seat for itself.
+/// The shared state of the task that a thread runs. Consecutive tasks of a load reuse the same
+/// seat, until a task blocks and keeps the seat for itself.
 pub(super) struct Seat {
     pub(super) active_load: Arc<ActiveLoad>,
     /// The running task's index in its load plus one, or 0 if none runs.
     running_task: AtomicU32,
-    /// Whether `state` was accessed for the running task. If not, the task can end without taking the lock.
+    /// Whether `state` was accessed for the running task. If not, the task can end without taking
+    /// the lock.
     is_state_used: AtomicBool,
     state: Mutex<State>,
 }
@@ -69,7 +79,8 @@ pub(super) struct State {
     pub(super) polling_since: Option<Instant>,
 }
 
-/// When a blocked task started and when it blocked, on the monotonic clock that the worker also reads.
+/// When a blocked task started and when it blocked, on the monotonic clock that the worker also
+/// reads.
 #[derive(Debug, Clone, Copy)]
 struct PauseTimes {
     started_us: u64,
@@ -150,7 +161,9 @@ impl Seats {
         let mut until = Instant::now() + INITIAL_SOLE_TASK_TIMEOUT;
         while !list.by_address.is_empty() && Instant::now() < until {
             list = self.wait_for_removal(list, until);
-            if self.has_helper_threads.load(Ordering::SeqCst) && removals != Some(list.removal_count) {
+            if self.has_helper_threads.load(Ordering::SeqCst)
+                && removals != Some(list.removal_count)
+            {
                 removals = Some(list.removal_count);
                 until = Instant::now() + SOLE_TASK_TIMEOUT;
             }
@@ -167,7 +180,10 @@ impl Seats {
     ///
     /// # Errors
     /// No task is running, or several are.
-    pub(super) fn find_thread_owner(&self, may_wait: bool) -> Result<(Arc<Seat>, u32), TaskCallError> {
+    pub(super) fn find_thread_owner(
+        &self,
+        may_wait: bool,
+    ) -> Result<(Arc<Seat>, u32), TaskCallError> {
         self.has_helper_threads.store(true, Ordering::SeqCst);
         let mut list = self.list();
         loop {
@@ -230,12 +246,14 @@ impl Seat {
     /// thread holds now.
     #[inline]
     pub(super) fn end(self: &Arc<Self>, executor: &Arc<Executor>, place: u32) -> Option<u32> {
-        // This pairs with `if_running`: either `if_running` sees that the task has ended, or this function sees `is_state_used`.
+        // This pairs with `if_running`: either `if_running` sees that the task has ended, or this
+        // function sees `is_state_used`.
         self.running_task.store(0, Ordering::SeqCst);
         self.is_state_used.load(Ordering::SeqCst).then(|| self.lock(executor, place).end())?
     }
 
-    /// Locks the state. Only the task's own thread may call this, because other threads cannot be sure that the task still runs.
+    /// Locks the state. Only the task's own thread may call this, because other threads cannot be
+    /// sure that the task still runs.
     pub(super) fn lock<'a>(
         self: &'a Arc<Self>,
         executor: &'a Arc<Executor>,
@@ -311,7 +329,8 @@ impl TaskGuard<'_> {
     /// How long the task has run, without the time for which it was blocked. Known only if it has a
     /// timeout.
     pub(super) fn run_time(&self) -> Duration {
-        let PauseTimes { started_us, blocked_at_us } = self.state.pause.unwrap_or_else(|| self.pause_times_now());
+        let PauseTimes { started_us, blocked_at_us } =
+            self.state.pause.unwrap_or_else(|| self.pause_times_now());
         Duration::from_micros(blocked_at_us.saturating_sub(started_us))
     }
 
@@ -363,7 +382,8 @@ impl TaskGuard<'_> {
         wake: WakeFn,
         keeps_lane: bool,
     ) -> Result<WaitId, TaskCallError> {
-        // The task may have been ruled out as an owner of threads, yet another thread can act for it by entering its context.
+        // The task may have been ruled out as an owner of threads, yet another thread can act for
+        // it by entering its context.
         self.register_as_owner();
         self.state.last_wait_id += 1;
         let id = self.state.last_wait_id;
@@ -396,7 +416,8 @@ impl TaskGuard<'_> {
         self.block(false).map_err(|_| TaskCallError::NoThread)
     }
 
-    /// Ends a wait. After its last wait the task resumes, which may take a moment. A resumed future passes the `lane` of the thread that now polls it.
+    /// Ends a wait. After its last wait the task resumes, which may take a moment. A resumed future
+    /// passes the `lane` of the thread that now polls it.
     ///
     /// # Errors
     /// The task was cancelled.
@@ -479,7 +500,8 @@ impl TaskGuard<'_> {
             return;
         }
         let has_threads = own_threads::may_have_user_threads();
-        let reserves_process = has_threads && *may_reserve_process && seats.running_tasks(2).len() == 1;
+        let reserves_process =
+            has_threads && *may_reserve_process && seats.running_tasks(2).len() == 1;
         self.set_reserves_process(reserves_process);
         if reserves_process {
             let is_needed = seats.has_helper_threads.load(Ordering::SeqCst);
@@ -506,7 +528,8 @@ impl TaskGuard<'_> {
         let Executor { seats, may_reserve_process, .. } = &**self.executor;
         if self.state.owns_no_helpers
             && *may_reserve_process
-            && (seats.has_helper_threads.load(Ordering::SeqCst) || own_threads::may_have_user_threads())
+            && (seats.has_helper_threads.load(Ordering::SeqCst)
+                || own_threads::may_have_user_threads())
         {
             seats.add_when_alone(self.seat);
             self.set_reserves_process(true);

@@ -1,6 +1,10 @@
 //! Frees the slot of a task that is stuck behind a blocked one.
 //!
-//! A task may wait for its calls while it fills a lazy static, or holds a lock. Another task of the process that needs the same lock would keep the slot that those calls need. So while tasks wait, a watchdog thread scans the running ones. A task is *stuck* if it sleeps on a lock in a static, or if all threads are asleep and only a blocked task could wake them. It then counts as blocked until it runs again. A task that waits for a timer, a file or the network is never stuck.
+//! A task may wait for its calls while it fills a lazy static, or holds a lock. Another task of the
+//! process that needs the same lock would keep the slot that those calls need. So while tasks wait,
+//! a watchdog thread scans the running ones. A task is *stuck* if it sleeps on a lock in a static,
+//! or if all threads are asleep and only a blocked task could wake them. It then counts as blocked
+//! until it runs again. A task that waits for a timer, a file or the network is never stuck.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,7 +22,9 @@ use super::threads::Executor;
 /// The time between scans while no task is stuck.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long the watchdog waits before it checks a seemingly stuck task again; most locks are released sooner. It is also the initial time between scans while tasks are stuck, which grows whenever a freed slot only gets another task stuck.
+/// How long the watchdog waits before it checks a seemingly stuck task again; most locks are
+/// released sooner. It is also the initial time between scans while tasks are stuck, which grows
+/// whenever a freed slot only gets another task stuck.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The pause after a scan is at least this many times the scan's duration, since a scan may cover
@@ -52,7 +58,9 @@ impl StallDetector {
         let start = || {
             let builder = thread::Builder::new().name(THREAD_NAME.into());
             let executor = Arc::clone(executor);
-            Some(own_threads::spawn(builder, move || run_watchdog(&executor)).ok()?.thread().clone())
+            Some(
+                own_threads::spawn(builder, move || run_watchdog(&executor)).ok()?.thread().clone(),
+            )
         };
         if executor.is_native {
             for thread in self.thread.get_or_init(start) {
@@ -113,7 +121,8 @@ fn run_watchdog(executor: &Arc<Executor>) {
     }
 }
 
-/// Scans the running tasks. Marks as stuck the `suspects` from the previous scan that are still asleep.
+/// Scans the running tasks. Marks as stuck the `suspects` from the previous scan that are still
+/// asleep.
 fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>) -> ScanResult {
     let mut seen = ScanResult::default();
     let mut are_all_asleep = None;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, ArgumentRecipe, OutcomeReply, StandIn};
+use allhands_common::execution::{ArgumentRecipe, Awaited, OutcomeReply, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, STORED, Segment, SegmentBuilder};
@@ -66,7 +66,8 @@ impl InputOutcomes {
         last.is_some()
     }
 
-    /// Returns the outcome of an execution that the load's tasks waited for before they started. That outcome is a value, so it never forwards to another task.
+    /// Returns the outcome of an execution that the load's tasks waited for before they started.
+    /// That outcome is a value, so it never forwards to another task.
     pub(super) fn awaited_outcome(&self, task: TaskId) -> Option<Bytes> {
         self.sent_with_load
             .get(&Awaited { task, follow: false })

@@ -1,6 +1,9 @@
 //! A running task's interface to the cluster: submitting calls and waiting for their outcomes.
 //!
-//! A task that waits *blocks*. The executor then sends the finished outcomes of the task's load (its range of tasks), gives up the rest of the load, and tells the worker. The thread frees its lane, the permit to run tasks. The task's own outcome is sent later, separately. After the first block, a dedicated thread reads the worker's messages, because all other threads may be busy.
+//! A task that waits *blocks*. The executor then sends the finished outcomes of the task's load
+//! (its range of tasks), gives up the rest of the load, and tells the worker. The thread frees its
+//! lane, the permit to run tasks. The task's own outcome is sent later, separately. After the first
+//! block, a dedicated thread reads the worker's messages, because all other threads may be busy.
 
 mod calls;
 mod waits;
@@ -42,9 +45,11 @@ static EXECUTOR: OnceLock<Arc<Executor>> = OnceLock::new();
 pub(super) struct CurrentTask {
     seat: Arc<Seat>,
     index_in_load: Cell<u32>,
-    /// The lane that the thread holds between tasks. While a task runs the lane can change, and `seat` has the current one.
+    /// The lane that the thread holds between tasks. While a task runs the lane can change, and
+    /// `seat` has the current one.
     lane: Cell<u32>,
-    /// Whether the executor itself is polling the task's future, and so can suspend the task if it awaits an outcome.
+    /// Whether the executor itself is polling the task's future, and so can suspend the task if it
+    /// awaits an outcome.
     is_polled_by_executor: Cell<bool>,
 }
 
@@ -101,7 +106,8 @@ impl CurrentTask {
         self.seat.begin(place);
     }
 
-    /// Ends the task. Returns whether it has ever blocked, in which case its outcome is reported separately from its load.
+    /// Ends the task. Returns whether it has ever blocked, in which case its outcome is reported
+    /// separately from its load.
     #[inline]
     pub(super) fn end(&self, executor: &Arc<Executor>) -> bool {
         self.seat.end(executor, self.index_in_load.get()).map(|lane| self.lane.set(lane)).is_some()
@@ -116,17 +122,22 @@ impl CurrentTask {
                 self.0.set(self.1);
             }
         }
-        let _restore = Restore(&self.is_polled_by_executor, self.is_polled_by_executor.replace(true));
+        let _restore =
+            Restore(&self.is_polled_by_executor, self.is_polled_by_executor.replace(true));
         poll()
     }
 
-    /// The lane that this thread holds. The value is valid only after the task has ended or was suspended.
+    /// The lane that this thread holds. The value is valid only after the task has ended or was
+    /// suspended.
     pub(super) fn lane(&self) -> u32 {
         self.lane.get()
     }
 
     pub(super) fn id(&self) -> StartedTaskRef {
-        StartedTaskRef { load_sequence: self.active_load().load.sequence, position: self.index_in_load.get() }
+        StartedTaskRef {
+            load_sequence: self.active_load().load.sequence,
+            position: self.index_in_load.get(),
+        }
     }
 
     /// The load that the task belongs to.
@@ -171,7 +182,11 @@ impl CurrentTask {
     }
 
     /// Calls `work`, whose time does not count towards the task's timeout.
-    pub(super) fn run_without_timeout<R>(&self, executor: &Arc<Executor>, work: impl FnOnce() -> R) -> R {
+    pub(super) fn run_without_timeout<R>(
+        &self,
+        executor: &Arc<Executor>,
+        work: impl FnOnce() -> R,
+    ) -> R {
         stop_timeout();
         let done = work();
         let guard = self.lock(executor);
@@ -190,7 +205,8 @@ impl TaskHandle {
         current().map(|current| current.handle()).or_else(|| ENTERED_TASK.with_borrow(Clone::clone))
     }
 
-    /// Finds the task for which this thread acts: the task that it runs, the task whose context it has entered, or the only task that could have started it.
+    /// Finds the task for which this thread acts: the task that it runs, the task whose context it
+    /// has entered, or the only task that could have started it.
     fn of_thread() -> Result<Self, TaskCallError> {
         if let Some(named) = Self::current_or_entered() {
             return Ok(named);
@@ -200,7 +216,8 @@ impl TaskHandle {
         if own_threads::is_own() {
             return Err(TaskCallError::UnknownTask);
         }
-        let (seat, index_in_load) = executor.seats.find_thread_owner(!executor.has_several_lanes())?;
+        let (seat, index_in_load) =
+            executor.seats.find_thread_owner(!executor.has_several_lanes())?;
         Ok(Self { seat, index_in_load })
     }
 
@@ -243,7 +260,8 @@ fn with_task<R>(act: impl FnOnce(&mut TaskGuard<'_>) -> R) -> Result<R, TaskCall
 /// Why a task cannot submit or wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TaskCallError {
-    /// The call was not made on the task's own thread, which an interpreter such as Python requires.
+    /// The call was not made on the task's own thread, which an interpreter such as Python
+    /// requires.
     #[error(
         "executions must be submitted and awaited on the task's own thread: do that before or \
          after the work is spread over threads"
@@ -421,7 +439,8 @@ pub fn cancel(batch: BatchId, tasks: TaskRange) {
 /// Ends this executor after the task that runs on its main thread. Its other tasks go to another
 /// executor.
 ///
-/// If the main thread is waiting for a message from the worker, it notices only when a signal interrupts that wait.
+/// If the main thread is waiting for a message from the worker, it notices only when a signal
+/// interrupts that wait.
 pub fn retire() {
     if let Some(executor) = EXECUTOR.get().filter(|executor| executor.lanes.has_main_thread()) {
         executor.lanes.stop();
@@ -438,7 +457,10 @@ pub fn current_token() -> Option<TaskToken> {
     let handle = TaskHandle::current_or_entered()?;
     let load = &handle.seat.active_load.load;
     Some(TaskToken {
-        started_task: StartedTaskRef { load_sequence: load.sequence, position: handle.index_in_load },
+        started_task: StartedTaskRef {
+            load_sequence: load.sequence,
+            position: handle.index_in_load,
+        },
         task: load.task(handle.index_in_load),
         attempt: load.attempt(),
         job: load.job(),

@@ -1,6 +1,10 @@
-//! The executor's main loop. It reads messages and runs *loads*, which are ranges of tasks. The number of *lanes* is how many tasks may run at once.
+//! The executor's main loop. It reads messages and runs *loads*, which are ranges of tasks. The
+//! number of *lanes* is how many tasks may run at once.
 //!
-//! With one lane, the first thread both reads and runs tasks. The next load waits in the socket's buffer, so no other thread is woken between loads. With several lanes, threads take tasks from the same load, and the first thread only reads. An executor with one lane also starts a dedicated reader thread once a task has waited for another.
+//! With one lane, the first thread both reads and runs tasks. The next load waits in the socket's
+//! buffer, so no other thread is woken between loads. With several lanes, threads take tasks from
+//! the same load, and the first thread only reads. An executor with one lane also starts a
+//! dedicated reader thread once a task has waited for another.
 //!
 //! A lane that finds a load exhausted moves to the next, while others may still run tasks of the
 //! first. The last lane to leave a load finishes it.
@@ -31,7 +35,8 @@ use crate::link::{Link, Reader};
 use crate::subprocesses::SubprocessMonitor;
 use crate::{environment, exit_with, panics, program, watch};
 
-/// The number of threads at which growing the kernel's futex table pays off. It can be reached because each blocked task keeps a thread.
+/// The number of threads at which growing the kernel's futex table pays off. It can be reached
+/// because each blocked task keeps a thread.
 const FUTEX_GROWTH_THREADS: u32 = 2048;
 
 /// Spawns a task thread.
@@ -78,7 +83,8 @@ struct WorkerInput {
     batches: Batches,
 }
 
-/// Runs loads on a new thread until the worker says stop. The calling thread is unsuitable, because it may be inside the program's async runtime or have a test's small stack.
+/// Runs loads on a new thread until the worker says stop. The calling thread is unsuitable, because
+/// it may be inside the program's async runtime or have a test's small stack.
 ///
 /// # Errors
 /// The worker violates the protocol.
@@ -237,7 +243,8 @@ impl Executor {
         // The last lane to leave an exhausted load removes it, even if that lane was yielding.
         self.lanes.leave(active, lane, if over { LoadExit::Exhausted } else { worked });
         if over {
-            // The outcomes may stay buffered if this thread also reads messages, because it sends them before it waits for the next message.
+            // The outcomes may stay buffered if this thread also reads messages, because it sends
+            // them before it waits for the next message.
             let sends = !self.has_reader_thread.load(Ordering::Relaxed);
             self.outcomes.finish_load(active.load.sequence, sends);
         }
@@ -344,7 +351,9 @@ impl Executor {
         Ok(None)
     }
 
-    /// Gives up `lane` because its task blocks, and tells the worker after sending all earlier outcomes. The task is detached from its load; `had_left` means that an earlier block has already done so.
+    /// Gives up `lane` because its task blocks, and tells the worker after sending all earlier
+    /// outcomes. The task is detached from its load; `had_left` means that an earlier block has
+    /// already done so.
     pub(super) fn suspend(
         self: &Arc<Self>,
         active: &Arc<ActiveLoad>,
@@ -380,7 +389,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Marks `lane` as idle in the memory shared with the worker. If this is the task's first block, no further task of its load starts.
+    /// Marks `lane` as idle in the memory shared with the worker. If this is the task's first
+    /// block, no further task of its load starts.
     fn mark_lane_idle(&self, active: &ActiveLoad, lane: u32, had_left: bool) {
         self.cell.set_idle(lane);
         if !had_left {

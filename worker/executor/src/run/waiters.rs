@@ -16,7 +16,8 @@ use crate::workspace;
 /// The most uncommitted batches that this process's tasks may have. Further calls block.
 const UNCOMMITTED_CALLS_MAX: usize = 1024;
 
-/// The most bytes in uncommitted batches; programs have the same limit. A single batch may exceed it.
+/// The most bytes in uncommitted batches; programs have the same limit. A single batch may exceed
+/// it.
 const UNCOMMITTED_BYTES_MAX: usize = UNCOMMITTED_SUBMIT_BYTES_MAX;
 
 /// Called when an outcome arrives.
@@ -40,7 +41,8 @@ pub(super) struct Waiters {
     state: Mutex<State>,
     /// Signalled when a call is committed.
     committed: Condvar,
-    /// The number of entries in `cancelled`, `cancel_wakers` and `end_callbacks`. If it is zero, the lock can be skipped.
+    /// The number of entries in `cancelled`, `cancel_wakers` and `end_callbacks`. If it is zero,
+    /// the lock can be skipped.
     entry_count: AtomicUsize,
 }
 
@@ -136,7 +138,9 @@ impl Waiters {
             return Vec::new();
         }
         let state = self.state();
-        all.retain(|of| state.subscribers.contains_key(of) && state.awaiter_counts.contains_key(of));
+        all.retain(|of| {
+            state.subscribers.contains_key(of) && state.awaiter_counts.contains_key(of)
+        });
         all.iter().copied().collect()
     }
 
@@ -146,8 +150,10 @@ impl Waiters {
         let callbacks = state.subscribers.remove(&given.awaited);
         state.polls.remove(&given.awaited);
         drop(state);
-        // Unpack output files only if somebody waits. Otherwise the requesting task may have ended, and the files would be attributed to the next task.
-        let received = callbacks.as_ref().and_then(|_| workspace::current()?.receive_outputs(given));
+        // Unpack output files only if somebody waits. Otherwise the requesting task may have ended,
+        // and the files would be attributed to the next task.
+        let received =
+            callbacks.as_ref().and_then(|_| workspace::current()?.receive_outputs(given));
         for (_, told) in callbacks.into_iter().flatten() {
             told(received.as_ref().unwrap_or(given));
         }
@@ -259,7 +265,8 @@ impl Waiters {
 
 /// The limit on uncommitted calls.
 impl Waiters {
-    /// Frees the capacity that the oldest calls had reserved. `calls` says how many are now committed.
+    /// Frees the capacity that the oldest calls had reserved. `calls` says how many are now
+    /// committed.
     pub(super) fn release_committed(&self, calls: u32) {
         let mut state = self.state();
         let gone = state.uncommitted_sizes.len().min(calls as usize);

@@ -1,4 +1,5 @@
-//! Limits how many lookups (reports of files that tasks tried to access) one batch sends through the leader. Beyond the limit, only one lookup per directory is sent.
+//! Limits how many lookups (reports of files that tasks tried to access) one batch sends through
+//! the leader. Beyond the limit, only one lookup per directory is sent.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,8 @@ use super::Layout;
 /// The most lookups that are sent individually. They take about a megabyte.
 const LOOKUPS_MAX: usize = 10_000;
 
-/// The most directories that get a lookup of their own. Further lookups are counted under the program's working directory.
+/// The most directories that get a lookup of their own. Further lookups are counted under the
+/// program's working directory.
 const DIRECTORIES_MAX: usize = 1000;
 
 #[derive(Debug, Default)]
@@ -29,7 +31,8 @@ impl LookupBudget {
         }
     }
 
-    /// Returns the lookup to send in place of `lookup`, or `None` to drop it. `probed` builds the single lookup that summarises a directory.
+    /// Returns the lookup to send in place of `lookup`, or `None` to drop it. `probed` builds the
+    /// single lookup that summarises a directory.
     pub(super) fn admit(
         &mut self,
         layout: &Layout,
@@ -39,7 +42,10 @@ impl LookupBudget {
         self.lookup_count += 1;
         let kind = match lookup.kind {
             _ if self.lookup_count <= LOOKUPS_MAX => return Some(lookup),
-            Kind::Unobservable | Kind::LibraryMismatch | Kind::UnsetVariable | Kind::TooManyLookups => return Some(lookup),
+            Kind::Unobservable
+            | Kind::LibraryMismatch
+            | Kind::UnsetVariable
+            | Kind::TooManyLookups => return Some(lookup),
             // The program's outputs fill while tasks run, so their directories always differ from
             // the worker's.
             _ if layout.is_output(&lookup.path) => return None,

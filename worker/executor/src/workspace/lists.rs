@@ -1,4 +1,5 @@
-//! Joins the lookups (file accesses) of many tasks into lists. The lists are sent along with outcomes, so that the leader does not get a message per task.
+//! Joins the lookups (file accesses) of many tasks into lists. The lists are sent along with
+//! outcomes, so that the leader does not get a message per task.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Instant;
@@ -9,7 +10,8 @@ use allhands_common::wire::note::{
     LINE_BYTES_MAX, LOOKUPS_FIELD, Level, Line, NOTES_MAX, TaskMessage,
 };
 
-/// The size limit of a list. A list is sent as a log line, which also needs room for a field with the list's id.
+/// The size limit of a list. A list is sent as a log line, which also needs room for a field with
+/// the list's id.
 const LIST_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
 
 #[derive(Debug)]
@@ -31,7 +33,8 @@ impl LookupLists {
     pub(crate) fn add(&mut self, task: StartedTaskRef, lookups: &[Lookup]) {
         for text in lookups.iter().map(Lookup::encode).filter(|it| it.len() <= LIST_BYTES_MAX) {
             let open = self.unsent.last_mut().filter(|(first, list)| {
-                first.load_sequence == task.load_sequence && list.len() + text.len() < LIST_BYTES_MAX
+                first.load_sequence == task.load_sequence
+                    && list.len() + text.len() < LIST_BYTES_MAX
             });
             match open {
                 Some((_, list)) => list.extend(["\n", &text]),

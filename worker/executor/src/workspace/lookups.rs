@@ -1,4 +1,6 @@
-//! Records the files and environment variables that tasks try to access, and that may exist only on the program's machine. A task often handles a missing one without an error, and so returns a wrong result.
+//! Records the files and environment variables that tasks try to access, and that may exist only on
+//! the program's machine. A task often handles a missing one without an error, and so returns a
+//! wrong result.
 //!
 //! The [observer](allhands_os::observe) adds to a journal while a task runs. When the task has
 //! ended, its records become [lookups](allhands_calls::lookups) for the program.
@@ -38,7 +40,8 @@ const UNOBSERVABLE: u8 = 5;
 /// The tag of a record with the name of a loaded library.
 const LIBRARY_LOADED: u8 = 6;
 const VARIABLE_MISSING: u8 = 7;
-/// The tag of a record about a missing file that the task may only have been about to create. Many libraries and commands check for a file before they write it.
+/// The tag of a record about a missing file that the task may only have been about to create. Many
+/// libraries and commands check for a file before they write it.
 const EXISTENCE_CHECKED: u8 = 8;
 
 thread_local! {
@@ -58,7 +61,8 @@ pub(super) enum PathOwner {
 #[derive(Debug)]
 pub(super) struct LookupRecorder {
     journal: &'static Journal,
-    /// The records that were already reported, for the kinds that are reported only once. The lock is held while the journal is read.
+    /// The records that were already reported, for the kinds that are reported only once. The lock
+    /// is held while the journal is read.
     reported: Mutex<BTreeSet<Vec<u8>>>,
     budget: Mutex<LookupBudget>,
     owners: BTreeMap<PathBuf, PathOwner>,
@@ -106,12 +110,15 @@ impl LookupRecorder {
             budget: Mutex::default(),
             owners,
             roots: roots.flat_map(|root| with_real(root)).collect(),
-            ignored_directories: ignored.filter(|directory| !layout.program_directory.starts_with(directory)).collect(),
+            ignored_directories: ignored
+                .filter(|directory| !layout.program_directory.starts_with(directory))
+                .collect(),
             is_native: installation.is_none(),
         })
     }
 
-    /// Starts a new journal period for `batch`. Missing files are then reported again, because the program may have created them since the last batch.
+    /// Starts a new journal period for `batch`. Missing files are then reported again, because the
+    /// program may have created them since the last batch.
     pub(super) fn enter_batch(&self, batch: BatchId) {
         self.journal.set_period(batch.0);
     }
@@ -128,11 +135,17 @@ impl LookupRecorder {
             Some([]) => Path::new("/"),
             rest => Path::new(OsStr::from_bytes(rest.unwrap_or(bytes))),
         };
-        let owner = program_path.ancestors().find_map(|directory| self.owners.get(directory).copied());
+        let owner =
+            program_path.ancestors().find_map(|directory| self.owners.get(directory).copied());
         let owner = owner.filter(|_| root.is_some() || self.roots.is_empty());
-        let is_in_program_dir =
-            program_path.starts_with(&layout.program_directory) && layout.program_directory.parent().is_some();
-        ResolvedPath { worker_path, program_path, owner: owner.unwrap_or(PathOwner::Worker), is_in_program_dir }
+        let is_in_program_dir = program_path.starts_with(&layout.program_directory)
+            && layout.program_directory.parent().is_some();
+        ResolvedPath {
+            worker_path,
+            program_path,
+            owner: owner.unwrap_or(PathOwner::Worker),
+            is_in_program_dir,
+        }
     }
 
     /// Calls `note` with the resolved `path` and a test of its existence, unless the path cannot be
@@ -144,7 +157,8 @@ impl LookupRecorder {
         note: impl FnOnce(ResolvedPath<'_>, &dyn Fn() -> bool),
     ) {
         let mut buffer = [0; PATH_BYTES_MAX];
-        let Some(whole) = layout.root.as_ref().and_then(|_| observe::absolute_path(path, &mut buffer))
+        let Some(whole) =
+            layout.root.as_ref().and_then(|_| observe::absolute_path(path, &mut buffer))
         else {
             return;
         };
@@ -154,7 +168,10 @@ impl LookupRecorder {
         if (place.is_in_program_dir
             || layout.is_output(place.program_path)
             || !is_of_machine() && !is_hidden())
-            && !self.ignored_directories.iter().any(|directory| place.program_path.starts_with(directory))
+            && !self
+                .ignored_directories
+                .iter()
+                .any(|directory| place.program_path.starts_with(directory))
         {
             note(place, &|| rustix::fs::access(whole, Access::EXISTS).is_ok());
         }
@@ -178,7 +195,9 @@ impl LookupRecorder {
             Call::ChecksExistence(path) if !self.is_native && is_data(path) => {
                 check(path, EXISTENCE_CHECKED);
             }
-            Call::ChecksExistence(path) | Call::Reads(path) if is_data(path) => check(path, FILE_MISSING),
+            Call::ChecksExistence(path) | Call::Reads(path) if is_data(path) => {
+                check(path, FILE_MISSING)
+            }
             Call::Writes(path) if is_data(path) => self.with_user_path(layout, path, |place, _| {
                 // Writes inside the workspace are found by `strays` and `outputs`.
                 (place.owner == PathOwner::Worker).then(|| add(FILE_WRITTEN, place));
@@ -246,14 +265,16 @@ impl LookupRecorder {
         self.note_unobservable(layout, "a task has started a command");
     }
 
-    /// Records that some lookups cannot be observed. A program that ships files to its workers already knows that they lack its directory, so it gets no warning.
+    /// Records that some lookups cannot be observed. A program that ships files to its workers
+    /// already knows that they lack its directory, so it gets no warning.
     pub(super) fn note_unobservable(&self, layout: &Layout, why: &str) {
         if layout.root.is_some() && !layout.has_shipped_files {
             self.journal.add(UNOBSERVABLE, &[why.as_bytes()]);
         }
     }
 
-    /// Returns the lookups since the last call. `is_new` tells whether a path is an output file that the running task has created.
+    /// Returns the lookups since the last call. `is_new` tells whether a path is an output file
+    /// that the running task has created.
     pub(super) fn take(&self, layout: &Layout, is_new: impl Fn(&Path) -> bool) -> Vec<Lookup> {
         let mut reported = lock(&self.reported);
         let mut all = Vec::new();
@@ -263,15 +284,19 @@ impl LookupRecorder {
             found_on_worker: String::new(),
             detail: String::new(),
         };
-        let unseen = |detail: String| Lookup { detail, ..lookup(Kind::Unobservable, &layout.program_directory) };
+        let unseen = |detail: String| Lookup {
+            detail,
+            ..lookup(Kind::Unobservable, &layout.program_directory)
+        };
         while let Some((tag, bytes)) = self.journal.take() {
             let path = Path::new(OsStr::from_bytes(&bytes));
             match tag {
                 UNOBSERVABLE | VARIABLE_MISSING if !reported.insert(bytes.clone()) => {}
                 UNOBSERVABLE => all.push(unseen(path.display().to_string())),
                 VARIABLE_MISSING => all.push(lookup(Kind::UnsetVariable, path)),
-                LIBRARY_LOADED => all
-                    .extend(skipped_library_paths(path).iter().map(|it| lookup(Kind::LibraryMismatch, it))),
+                LIBRARY_LOADED => all.extend(
+                    skipped_library_paths(path).iter().map(|it| lookup(Kind::LibraryMismatch, it)),
+                ),
                 PATTERN_SEARCHED => {
                     // The directory begins with a slash, and has no two in a row.
                     let is_end = |at: &usize| bytes[*at..].starts_with(b"//");
@@ -292,7 +317,9 @@ impl LookupRecorder {
             }
             Some(lookup)
         };
-        all.extend(self.journal.take_overflow_flag().then(|| probed(&layout.program_directory)).flatten());
+        all.extend(
+            self.journal.take_overflow_flag().then(|| probed(&layout.program_directory)).flatten(),
+        );
         let mut budget = lock(&self.budget);
         budget.enter_period(self.journal.dedup_period());
         all.into_iter().filter_map(|lookup| budget.admit(layout, lookup, probed)).collect()
@@ -306,7 +333,8 @@ impl LookupRecorder {
         is_new: impl Fn(&Path) -> bool,
     ) -> Option<Lookup> {
         let place = self.resolve(layout, directory);
-        if place.owner == PathOwner::Worker && (place.worker_path.exists() || is_relocated(layout, place))
+        if place.owner == PathOwner::Worker
+            && (place.worker_path.exists() || is_relocated(layout, place))
         {
             return path_lookup(layout, PATTERN_SEARCHED, place);
         }
@@ -326,13 +354,15 @@ impl LookupRecorder {
 }
 
 impl ResolvedPath<'_> {
-    /// Whether this path is in the program's directory, but leads to a file of the worker's machine.
+    /// Whether this path is in the program's directory, but leads to a file of the worker's
+    /// machine.
     fn shadows_program_file(self) -> bool {
         self.is_in_program_dir && self.owner == PathOwner::Worker
     }
 }
 
-/// Makes this thread's next directory listing go unrecorded. An interpreter calls this if the listing is part of an import, or of a search that is recorded as a whole.
+/// Makes this thread's next directory listing go unrecorded. An interpreter calls this if the
+/// listing is part of an import, or of a search that is recorded as a whole.
 pub fn skip_listing() {
     IGNORE_NEXT_LISTING.set(true);
 }
@@ -344,14 +374,21 @@ fn split_pattern(pattern: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// The parts of a command's argument that may be names of files.
-fn possible_file_names<'a>(argument: &'a [u8], separators: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+fn possible_file_names<'a>(
+    argument: &'a [u8],
+    separators: &'a [u8],
+) -> impl Iterator<Item = &'a [u8]> {
     let words = argument.split(|byte| separators.contains(byte)).take(ARGUMENT_WORDS_MAX);
     [argument].into_iter().chain(words).filter(|it| (1..256).contains(&it.len()) && it[0] != b'-')
 }
 
 /// Whether the program's file for this path is on the worker, but was moved to a different path.
-fn is_relocated(layout: &Layout, ResolvedPath { worker_path, program_path, .. }: ResolvedPath<'_>) -> bool {
-    let of_python = std::env::var_os(tree_root_variable(PYTHON_TREE)).filter(|root| !root.is_empty());
+fn is_relocated(
+    layout: &Layout,
+    ResolvedPath { worker_path, program_path, .. }: ResolvedPath<'_>,
+) -> bool {
+    let of_python =
+        std::env::var_os(tree_root_variable(PYTHON_TREE)).filter(|root| !root.is_empty());
     let mut roots = layout.root.iter().cloned().chain(of_python.map(PathBuf::from));
     // The roots also contain links to the worker's own files, which do not count as moved.
     let is_other = |root: PathBuf| {
@@ -386,7 +423,8 @@ fn path_lookup(layout: &Layout, tag: u8, place: ResolvedPath<'_>) -> Option<Look
     Some(Lookup { kind, path: place.program_path.into(), found_on_worker, detail })
 }
 
-/// The paths on the program's library path that precede the file that the task has loaded. On the program's machine, the loader might have used one of those.
+/// The paths on the program's library path that precede the file that the task has loaded. On the
+/// program's machine, the loader might have used one of those.
 fn skipped_library_paths(name: &Path) -> Vec<PathBuf> {
     let directories = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
     let loaded = loaded::libraries();

@@ -1,4 +1,6 @@
-//! Collects the files that a task has written to the program's output paths, and resets those paths for the next task. A task with outputs has its process to itself, so every new file comes from that task or its calls.
+//! Collects the files that a task has written to the program's output paths, and resets those paths
+//! for the next task. A task with outputs has its process to itself, so every new file comes from
+//! that task or its calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata, Permissions};
@@ -22,7 +24,8 @@ use allhands_store::tree::under_root;
 
 use super::{Layout, TaskEnd, Warning};
 
-/// The most task-created directories that are kept for later tasks, which may rely on directories made by an initializer or an import. The limit exists because each is listed after every task.
+/// The most task-created directories that are kept for later tasks, which may rely on directories
+/// made by an initializer or an import. The limit exists because each is listed after every task.
 const DIRECTORIES_KEPT_MAX: usize = 64;
 
 /// The archive of a task's outputs.
@@ -35,7 +38,8 @@ pub(crate) enum OutputArchive {
 /// Tracks the contents of an executor's output paths.
 #[derive(Debug)]
 pub(super) struct OutputTracker {
-    /// What the output paths contain at the start of each task: the program's directories, and the files that it has shipped in them.
+    /// What the output paths contain at the start of each task: the program's directories, and the
+    /// files that it has shipped in them.
     baseline: BTreeMap<PathBuf, FileVersion>,
     directories_kept: usize,
     /// Unpacks the output files that come back from the running task's calls.
@@ -53,13 +57,17 @@ fn file_version(stat: &Metadata) -> FileVersion {
 
 impl OutputTracker {
     pub(super) fn new(layout: &Layout) -> io::Result<Self> {
-        let baseline = list_outputs(layout)?.into_iter().map(|(path, stat)| (path, file_version(&stat))).collect();
+        let baseline = list_outputs(layout)?
+            .into_iter()
+            .map(|(path, stat)| (path, file_version(&stat)))
+            .collect();
         let receiver = new_receiver(layout);
         let unawaited_calls = BTreeSet::new();
         Ok(Self { baseline, directories_kept: 0, receiver, unawaited_calls })
     }
 
-    /// Adds the file or directory at `path` to the baseline, so that it is not taken for a task's output.
+    /// Adds the file or directory at `path` to the baseline, so that it is not taken for a task's
+    /// output.
     pub(super) fn add_to_baseline(&mut self, root: &Path, path: &Path) {
         let stat = under_root(root, path).symlink_metadata();
         self.baseline.extend(stat.map(|stat| (path.to_owned(), file_version(&stat))));
@@ -108,8 +116,9 @@ impl OutputTracker {
         }
         let bad = |error: io::Error| Cause::BadResult { message: error.to_string() };
         let now = list_outputs(layout).map_err(bad)?;
-        let is_new =
-            |(path, stat): &(&PathBuf, &Metadata)| self.baseline.get(*path) != Some(&file_version(stat));
+        let is_new = |(path, stat): &(&PathBuf, &Metadata)| {
+            self.baseline.get(*path) != Some(&file_version(stat))
+        };
         let new: Vec<_> = now.iter().filter(is_new).collect();
         let gone: Vec<_> =
             self.baseline.keys().filter(|it| !now.contains_key(*it)).cloned().collect();
@@ -117,7 +126,8 @@ impl OutputTracker {
         let first = files.peek().map(|(path, _)| layout.display_path(path).display());
         let open = first.as_ref().map(|_| proc::files_open_for_writing()).unwrap_or_default();
         if let Some(path) = first.as_ref().filter(|_| end.forwards) {
-            // A caller that follows forwarded executions gets only the last outcome, and so misses this task's files.
+            // A caller that follows forwarded executions gets only the last outcome, and so misses
+            // this task's files.
             warn(
                 "forwarded",
                 format!(
@@ -204,7 +214,8 @@ impl OutputTracker {
             Some(None) => fs::create_dir_all(place),
             Some(Some(_)) => {
                 self.baseline.remove(path);
-                let tree = std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
+                let tree =
+                    std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
                 // A module that was added later has no original in the tree.
                 if let Some(mut original) =
                     tree.and_then(|it| File::open(under_root(it.as_ref(), path)).ok())
@@ -228,7 +239,8 @@ fn new_receiver(layout: &Layout) -> OutputReceiver {
     receiver
 }
 
-/// Lists all files and directories under the output paths. The list is empty if there is no private workspace.
+/// Lists all files and directories under the output paths. The list is empty if there is no private
+/// workspace.
 fn list_outputs(layout: &Layout) -> io::Result<BTreeMap<PathBuf, Metadata>> {
     let Some(root) = &layout.root else { return Ok(BTreeMap::new()) };
     let mut all = BTreeMap::new();

@@ -21,7 +21,8 @@ use super::{CACHE_DIRECTORIES, Layout, TaskEnd, Warning};
 /// task of a load.
 const PAUSE_TO_SCAN_RATIO: u32 = 50;
 
-/// If a scan takes longer than this, no extra scan is made after the last task of a range. Scans are only this slow with thousands of private directories.
+/// If a scan takes longer than this, no extra scan is made after the last task of a range. Scans
+/// are only this slow with thousands of private directories.
 const SCAN_TIME_MAX: Duration = Duration::from_millis(5);
 
 /// The modification time that marks a private directory as unchanged. The kernel replaces it when
@@ -32,7 +33,8 @@ const UNCHANGED_MTIME: Duration = Duration::from_secs(315_705_600);
 pub(super) struct StrayScanner {
     /// The workspace's directories outside the outputs, each with its entries at the last scan.
     directories: BTreeMap<PathBuf, Entries>,
-    /// Whether tasks can modify the files that the program has shipped. Those files are then private copies.
+    /// Whether tasks can modify the files that the program has shipped. Those files are then
+    /// private copies.
     has_writable_copies: bool,
     /// How many shared libraries were checked.
     libraries_checked: usize,
@@ -64,8 +66,9 @@ fn modification_time(path: &Path) -> Option<SystemTime> {
 impl StrayScanner {
     pub(super) fn new(layout: &Layout, private: Vec<PathBuf>) -> Self {
         let private = private.into_iter().filter(|directory| !layout.is_output(directory));
-        let directories =
-            private.filter_map(|it| Some((list_and_mark_unchanged(&under_root(layout.root.as_ref()?, &it)), it)));
+        let directories = private.filter_map(|it| {
+            Some((list_and_mark_unchanged(&under_root(layout.root.as_ref()?, &it)), it))
+        });
         let relocates = layout.relocation_reason.is_some() && layout.root.is_some();
         Self {
             directories: directories.map(|(entries, directory)| (directory, entries)).collect(),
@@ -170,7 +173,8 @@ impl StrayScanner {
         let new = all
             .get(std::mem::replace(&mut self.libraries_checked, all.len())..)
             .unwrap_or_default();
-        let roots = [PYTHON_TREE, LIBRARIES_TREE].map(|tree| std::env::var_os(tree_root_variable(tree)));
+        let roots =
+            [PYTHON_TREE, LIBRARIES_TREE].map(|tree| std::env::var_os(tree_root_variable(tree)));
         for root in roots.into_iter().flatten().filter(|root| !root.is_empty()) {
             let is_other = |path: &&PathBuf| {
                 let copy = fs::read(under_root(root.as_ref(), path));

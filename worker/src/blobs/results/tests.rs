@@ -54,7 +54,11 @@ fn worker_deletes_stored_results_when_their_batch_is_released() {
     let kept = blobs.store_result(of(0), sealed(b"a result"), 8).unwrap();
     let other = BatchId([2; 16]);
     blobs
-        .store_result(Producer { task: TaskId { batch: other, index: 0 }, ..of(0) }, sealed(b"another"), 7)
+        .store_result(
+            Producer { task: TaskId { batch: other, index: 0 }, ..of(0) },
+            sealed(b"another"),
+            7,
+        )
         .unwrap();
     assert_eq!(blobs.batches(), [BATCH, other]);
     assert!(is_there(&blobs, &kept.id));
@@ -104,7 +108,8 @@ fn result_outlives_its_batch_while_a_handle_on_it_exists() {
 fn identical_results_are_retained_separately_for_each_task() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
-    let kept = [0, 1, 2].map(|task| blobs.store_result(of(task), sealed(b"the same"), 8).unwrap())[0];
+    let kept =
+        [0, 1, 2].map(|task| blobs.store_result(of(task), sealed(b"the same"), 8).unwrap())[0];
     let first = blobs.claim(BATCH, 0, &kept.id).unwrap();
     // That the client has it is said later, and takes nothing from the others.
     drop(first);
@@ -195,7 +200,11 @@ fn streamed_array_is_refused_as_soon_as_the_store_is_full() {
 fn outcome(large: Option<BlobRef>, arrays: &[BlobRef]) -> Segment {
     let referenced_data = arrays.iter().map(|blob| (blob.content(), true)).collect();
     let mut names = Vec::new();
-    codec::encode(&ResultRefs { worker: None, referenced_data, has_called_tasks: true }, &mut names).unwrap();
+    codec::encode(
+        &ResultRefs { worker: None, referenced_data, has_called_tasks: true },
+        &mut names,
+    )
+    .unwrap();
     let (tag, value) = match large {
         Some(long) => (STORED, long.to_bytes().to_vec()),
         None => (DONE, b"value".to_vec()),

@@ -7,7 +7,9 @@ use allhands_agent::ExecutorSample;
 use allhands_common::id::ExecutorId;
 use tokio::time::Instant;
 
-/// An executor counts as CPU-bound once it has used this much processor time within [`WINDOW`]. The threshold is only half a percent of a core, because on an overloaded machine a CPU-bound executor may get little more.
+/// An executor counts as CPU-bound once it has used this much processor time within [`WINDOW`]. The
+/// threshold is only half a percent of a core, because on an overloaded machine a CPU-bound
+/// executor may get little more.
 const CPU_THRESHOLD_US: u64 = 50_000;
 const WINDOW: Duration = Duration::from_secs(10);
 

@@ -18,7 +18,8 @@ pub(super) const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 /// If more process ids than this are new, listing `/proc` is cheaper than probing each id.
 const PROBES_MAX: i32 = 4096;
 
-/// If the last search is older than this, process ids may have wrapped around unnoticed, so `/proc` is listed.
+/// If the last search is older than this, process ids may have wrapped around unnoticed, so `/proc`
+/// is listed.
 const SEARCH_AGE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -30,14 +31,21 @@ pub(super) struct Descendants {
     /// The descendants of each executor that has any.
     by_executor: BTreeMap<i32, Vec<i32>>,
     searched_at: Option<Instant>,
-    /// The newest process id at each of the last two searches. Each id is probed in two searches, because the kernel allocates it before the process becomes visible.
+    /// The newest process id at each of the last two searches. Each id is probed in two searches,
+    /// because the kernel allocates it before the process becomes visible.
     newest_pids: Option<[i32; 2]>,
 }
 
 impl Descendants {
     pub(super) fn new() -> Self {
         let (ancestors, by_executor, searched_at, newest_pids) = Default::default();
-        Self { has_pid_counter: has_pid_counter(), ancestors, by_executor, searched_at, newest_pids }
+        Self {
+            has_pid_counter: has_pid_counter(),
+            ancestors,
+            by_executor,
+            searched_at,
+            newest_pids,
+        }
     }
 
     pub(super) fn of_executor(&self, executor: i32) -> &[i32] {
@@ -60,10 +68,13 @@ impl Descendants {
         let before = std::mem::take(&mut self.ancestors);
         for process in processes {
             let ancestor = before.get(&process).copied().unwrap_or_else(|| {
-                // Check both the group and the parent: an orphan still has the executor's group, and a process that has left the group still has its parent.
+                // Check both the group and the parent: an orphan still has the executor's group,
+                // and a process that has left the group still has its parent.
                 let Stat { parent_pid, process_group, .. } = Stat::read(process)?;
-                let of_parent = || self.ancestors.get(&parent_pid).or_else(|| before.get(&parent_pid));
-                let direct = [process_group, parent_pid].into_iter().find(|id| executors.contains(id));
+                let of_parent =
+                    || self.ancestors.get(&parent_pid).or_else(|| before.get(&parent_pid));
+                let direct =
+                    [process_group, parent_pid].into_iter().find(|id| executors.contains(id));
                 direct.or_else(|| *of_parent()?)
             });
             self.ancestors.insert(process, ancestor);
@@ -73,7 +84,8 @@ impl Descendants {
         }
     }
 
-    /// Returns the known descendants that still exist, and then the new processes. Returns `None` if `/proc` must be listed instead.
+    /// Returns the known descendants that still exist, and then the new processes. Returns `None`
+    /// if `/proc` must be listed instead.
     fn probe(&mut self, executors: &[i32]) -> Option<Vec<i32>> {
         let newest = self.has_pid_counter.then(last_pid)??;
         let [from, last] = match self.newest_pids {
@@ -93,7 +105,8 @@ impl Descendants {
     }
 }
 
-/// Whether `id` is a process rather than a secondary thread; `/proc` shows both alike. Returns `None` if the system cannot tell.
+/// Whether `id` is a process rather than a secondary thread; `/proc` shows both alike. Returns
+/// `None` if the system cannot tell.
 fn is_process(id: i32) -> Option<bool> {
     match pidfd_open(Pid::from_raw(id)?, PidfdFlags::empty()) {
         Ok(_) => Some(true),
@@ -154,7 +167,8 @@ mod tests {
 
     #[test]
     fn wrapped_ids_cause_a_listing() {
-        let mut descendants = Descendants { newest_pids: Some([i32::MAX; 2]), ..Descendants::new() };
+        let mut descendants =
+            Descendants { newest_pids: Some([i32::MAX; 2]), ..Descendants::new() };
         assert_eq!([descendants.probe(&[1]), descendants.probe(&[1])], [None, None]);
     }
 }

@@ -66,14 +66,16 @@ impl Supervisor {
             FromExecutor::Resumed { task } => {
                 let StartedTask { attempt, task, .. } = self.find_once_blocked(task)?;
                 self.emit(ExecutorEvent::Resumed { attempt, index: task.index }).await;
-                // Make the supervisor recompute its deadlines, because the resumed task may have a timeout.
+                // Make the supervisor recompute its deadlines, because the resumed task may have a
+                // timeout.
                 self.handle.changed.notify_one();
             }
             FromExecutor::LateOutcome { task, part } => {
                 self.flush_output().await;
                 let StartedTask { attempt, task: TaskId { batch, index }, .. } =
                     self.find_once_blocked(task)?;
-                let tasks = Segment::parse(part.segment.bytes.clone()).map(|part| part.task_count());
+                let tasks =
+                    Segment::parse(part.segment.bytes.clone()).map(|part| part.task_count());
                 if part.range != TaskRange::new(index, index + 1) || tasks != Ok(1) {
                     return Err(format!(
                         "the executor process sent an invalid result for task {index}; this is a \
@@ -108,7 +110,7 @@ impl Supervisor {
                 if let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) =
                     self.handle.find_task(task)
                 {
-                    self.emit(ExecutorEvent::Watches { attempt, index, awaited: awaited }).await;
+                    self.emit(ExecutorEvent::Watches { attempt, index, awaited }).await;
                 }
             }
             FromExecutor::TaskStarted { task, text } => {
@@ -128,7 +130,7 @@ impl Supervisor {
                 }
             }
             FromExecutor::Listening => self.emit(ExecutorEvent::SubscribedToCancel).await,
-            FromExecutor::Poll { awaited } => self.emit(ExecutorEvent::Polls { awaited: awaited }).await,
+            FromExecutor::Poll { awaited } => self.emit(ExecutorEvent::Polls { awaited }).await,
             FromExecutor::CancelJob { requester, group, reason } => {
                 // A thread left behind by an ended task may send this. Its job is then unknown.
                 if let Some(StartedTask { attempt, .. }) = self.handle.find_task(requester) {
@@ -150,11 +152,13 @@ impl Supervisor {
                     dependencies,
                     arrays,
                 } = *submitted;
-                let StartedTask { attempt, task: parent, .. } = self.handle.find_task(parent).ok_or(
-                    "the executor process submitted a call on behalf of a task that it is not \
+                let StartedTask { attempt, task: parent, .. } =
+                    self.handle.find_task(parent).ok_or(
+                        "the executor process submitted a call on behalf of a task that it is not \
                      running; this is a bug in allhands",
-                )?;
-                let parsed = Segment::parse(segment.bytes.clone()).map(|segment| segment.task_count());
+                    )?;
+                let parsed =
+                    Segment::parse(segment.bytes.clone()).map(|segment| segment.task_count());
                 if tasks == 0 || parsed != Ok(tasks) {
                     return Err(format!(
                         "the executor process submitted {tasks} tasks without their arguments; \
@@ -163,7 +167,8 @@ impl Supervisor {
                 }
                 let spec = Arc::new(spec);
                 let blobs = &self.config.blobs;
-                let arrays = arrays.into_iter().map(|blob| (blob, blobs.has_whole_blob(&blob.id))).collect();
+                let arrays =
+                    arrays.into_iter().map(|blob| (blob, blobs.has_whole_blob(&blob.id))).collect();
                 let child = ChildCall {
                     parent,
                     attempt,
@@ -182,7 +187,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Detaches a blocked task from its load, the range of tasks that it came with. The load's unstarted tasks are given back.
+    /// Detaches a blocked task from its load, the range of tasks that it came with. The load's
+    /// unstarted tasks are given back.
     fn handle_blocked(
         &self,
         task: StartedTaskRef,

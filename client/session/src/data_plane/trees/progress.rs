@@ -1,4 +1,5 @@
-//! Shows the progress of sending a program's files to workers: a bar on a terminal, and a single line otherwise.
+//! Shows the progress of sending a program's files to workers: a bar on a terminal, and a single
+//! line otherwise.
 
 use std::io::IsTerminal;
 
@@ -10,7 +11,8 @@ use crate::notice::notice;
 /// Transfers up to this size are too quick to be worth reporting.
 const PROGRESS_THRESHOLD_BYTES: u64 = 32 << 20;
 
-/// Tracks the first worker that lacks more than [`PROGRESS_THRESHOLD_BYTES`]. Workers share chunks with each other, so one worker's progress is representative.
+/// Tracks the first worker that lacks more than [`PROGRESS_THRESHOLD_BYTES`]. Workers share chunks
+/// with each other, so one worker's progress is representative.
 #[derive(Debug, Default)]
 pub(super) struct Progress(Option<(WorkerId, ProgressBar)>);
 

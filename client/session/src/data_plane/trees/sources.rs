@@ -1,4 +1,5 @@
-//! The process-wide registry of trees, which are the sets of files that workers may copy. Workers may request a tree through any session of this process.
+//! The process-wide registry of trees, which are the sets of files that workers may copy. Workers
+//! may request a tree through any session of this process.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs;
@@ -10,10 +11,11 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use allhands_calls::error::Error;
 use allhands_common::id::TreeId;
 use allhands_common::net::random;
-use allhands_store::tree::scan::{Scan, scan_libraries, scan};
+use allhands_store::tree::scan::{Scan, scan, scan_libraries};
 use allhands_store::tree::{Kind, Selection, contents, digest, stamp};
 
-/// The maximum number of registered trees. When the user's files change, the new version counts as a separate tree.
+/// The maximum number of registered trees. When the user's files change, the new version counts as
+/// a separate tree.
 const REGISTERED_TREES_MAX: usize = 256;
 
 /// The maximum number of output subdirectories that are created for tasks in advance. Tasks must
@@ -53,7 +55,8 @@ impl TreeSource {
     }
 }
 
-/// Registers a Python environment without scanning it. Returns its stamp, a string that identifies the tree and reaches executors in an environment variable.
+/// Registers a Python environment without scanning it. Returns its stamp, a string that identifies
+/// the tree and reaches executors in an environment variable.
 ///
 /// # Errors
 /// The system gives no random bytes.
@@ -64,7 +67,8 @@ pub fn environment(selection: Selection) -> io::Result<String> {
     Ok(stamp)
 }
 
-/// Registers the shared libraries that a Rust program has at its first call. Returns the stamp that identifies their tree, or `None` if there are no such libraries.
+/// Registers the shared libraries that a Rust program has at its first call. Returns the stamp that
+/// identifies their tree, or `None` if there are no such libraries.
 pub(super) fn register_libraries() -> Result<Option<String>, Error> {
     static STAMP: LazyLock<Result<Option<String>, String>> = LazyLock::new(|| {
         let paths = crate::libraries::non_system();
@@ -77,7 +81,9 @@ pub(super) fn register_libraries() -> Result<Option<String>, Error> {
     STAMP.clone().map_err(Error::files)
 }
 
-/// Registers the current state of `paths` as a tree, together with the working directory and the directories of `outputs`. Returns the tree's identifying stamp, which changes when the files change.
+/// Registers the current state of `paths` as a tree, together with the working directory and the
+/// directories of `outputs`. Returns the tree's identifying stamp, which changes when the files
+/// change.
 ///
 /// # Errors
 /// A file or directory cannot be read.
@@ -85,7 +91,8 @@ pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
     let named = || {
         let mut selection = selection_for_paths(paths)?;
         let outputs = outputs.iter().map(path::absolute).collect::<io::Result<Vec<_>>>()?;
-        // Add the nearest existing directory of each output. A worker that sees these directories needs no copy; any other worker recreates the symbolic links along their paths.
+        // Add the nearest existing directory of each output. A worker that sees these directories
+        // needs no copy; any other worker recreates the symbolic links along their paths.
         let existing = outputs.iter().filter_map(|path| path.ancestors().find(|it| it.is_dir()));
         selection.roots.extend(existing.map(|directory| (directory.into(), Kind::Empty)));
         let stamped = selection.clone();
@@ -109,7 +116,8 @@ fn subdirectories(outputs: &[PathBuf]) -> Vec<PathBuf> {
     let mut all = outputs.to_vec();
     let mut next = 0;
     while let Some(directory) = all.get(next).filter(|_| all.len() < OUTPUT_DIRECTORIES_MAX) {
-        // On most file systems, a directory without subdirectories has a hard-link count of two. Skip listing such a directory, since it may have many files.
+        // On most file systems, a directory without subdirectories has a hard-link count of two.
+        // Skip listing such a directory, since it may have many files.
         let listed =
             directory.metadata().is_ok_and(|it| it.nlink() != 2).then(|| fs::read_dir(directory));
         let entries = listed.into_iter().flatten().flatten().flatten();
@@ -144,12 +152,14 @@ pub fn resolved(outputs: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
     outputs.iter().map(|output| resolve(output).ok_or_else(|| refuse(output))).collect()
 }
 
-/// Computes a digest of the paths and contents of these files and directories. This blocks while it reads them.
+/// Computes a digest of the paths and contents of these files and directories. This blocks while it
+/// reads them.
 ///
 /// # Errors
 /// A file or directory cannot be read.
 pub fn digest_files(paths: &[PathBuf]) -> Result<[u8; 16], Error> {
-    let digest = selection_for_paths(paths).and_then(|selection| contents::digest_of(&scan(&selection)?));
+    let digest =
+        selection_for_paths(paths).and_then(|selection| contents::digest_of(&scan(&selection)?));
     digest.map_err(|error| Error::files(error.to_string()))
 }
 

@@ -9,8 +9,8 @@ use serde::de::{
 
 use super::{Ambiguity, Reader, Value};
 use crate::payload::described::error::{Error, Result};
-use crate::payload::described::parse::{Cursor, SequenceHeader, Layout, NAME_TAG};
-use crate::payload::described::{GAP, MAP, TEXT, Tag, UNIT, UNIT_VARIANT, DATA_VARIANT};
+use crate::payload::described::parse::{Cursor, Layout, NAME_TAG, SequenceHeader};
+use crate::payload::described::{DATA_VARIANT, GAP, MAP, TEXT, Tag, UNIT, UNIT_VARIANT};
 
 #[cold]
 fn unread_elements_error(count: usize) -> Error {
@@ -150,7 +150,8 @@ pub(super) struct VariantReader<'a, 'de> {
 }
 
 impl<'a, 'de> VariantReader<'a, 'de> {
-    /// Starts to read the value with this tag as an enum variant, or returns `None` if it cannot be one. As in serde_json, a string or a map with one entry is accepted too.
+    /// Starts to read the value with this tag as an enum variant, or returns `None` if it cannot be
+    /// one. As in serde_json, a string or a map with one entry is accepted too.
     pub(super) fn parse(
         reader: &'a mut Reader<'de>,
         tag: Tag,
@@ -160,7 +161,8 @@ impl<'a, 'de> VariantReader<'a, 'de> {
         let (name, has_content) = match (tag, parser.try_layout(tag)?) {
             (_, Some(mut layout)) if !layout.is_struct() || layout.count_or_index == 1 => {
                 let name = layout.names.read_name()?;
-                // Flag an unknown variant name here, because `#[serde(other)]` would accept it without an error.
+                // Flag an unknown variant name here, because `#[serde(other)]` would accept it
+                // without an error.
                 let matches_name = |known: &&str| known.as_bytes() == name;
                 let at_same_index = variants.get(layout.count_or_index as usize);
                 if at_same_index.is_some_and(|known| !matches_name(known))

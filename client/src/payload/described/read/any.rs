@@ -1,7 +1,8 @@
 //! Reads a value for a type that calls `deserialize_any`, or that requests another type than was
 //! written.
 //!
-//! Such types are usually designed for serde_json, so values are presented as serde_json would present them. The exceptions are `Some` and the exact bits of floats, which are preserved.
+//! Such types are usually designed for serde_json, so values are presented as serde_json would
+//! present them. The exceptions are `Some` and the exact bits of floats, which are preserved.
 
 use serde::de::{Deserializer, Error as _, Expected, Unexpected, Visitor};
 
@@ -9,11 +10,12 @@ use super::{Reader, Value, parse_utf8};
 use crate::payload::described::error::{Error, Result};
 use crate::payload::described::parse::{Cursor, NAME_TAG, Parser, ValueHeader};
 use crate::payload::described::{
-    BYTES, CHAR, F32, F64, FALSE, I8, I128, MAP, NONE, SOME, TEXT, TRUE, COMPACT_AND_READABLE, Tag, U8, U128,
-    UNIT, UNIT_VARIANT, number_width,
+    BYTES, CHAR, COMPACT_AND_READABLE, F32, F64, FALSE, I8, I128, MAP, NONE, SOME, TEXT, TRUE, Tag,
+    U8, U128, UNIT, UNIT_VARIANT, number_width,
 };
 
-/// A decoded number. Integers are widened to 64 bits, which every visitor accepts, or to 128 bits if they need more.
+/// A decoded number. Integers are widened to 64 bits, which every visitor accepts, or to 128 bits
+/// if they need more.
 #[derive(Debug, Clone, Copy)]
 enum Number {
     Unsigned(u64),
@@ -34,7 +36,9 @@ impl Number {
             F32 => Self::Float32(f32::from_bits(bits as u32)),
             F64 => Self::Float64(f64::from_bits(bits as u64)),
             I8..=I128 if is_negative => Self::negative(bits.cast_signed()),
-            U8..=U128 | I8..=I128 => u64::try_from(bits).map_or(Self::Unsigned128(bits), Self::Unsigned),
+            U8..=U128 | I8..=I128 => {
+                u64::try_from(bits).map_or(Self::Unsigned128(bits), Self::Unsigned)
+            }
             _ => return None,
         })
     }
@@ -52,7 +56,9 @@ impl Number {
 fn read_number(reader: &mut Reader<'_>, tag: Tag, expected: &dyn Expected) -> Result<Number> {
     let part = reader.parser.read_header(tag)?;
     let number = match part {
-        ValueHeader::Leaf(TEXT, text) if reader.as_json && reader.is_reading_map_key => Number::parse(text),
+        ValueHeader::Leaf(TEXT, text) if reader.as_json && reader.is_reading_map_key => {
+            Number::parse(text)
+        }
         ValueHeader::Leaf(tag, bytes) => Number::from_bytes(tag, bytes),
         _ => None,
     };
@@ -63,7 +69,8 @@ pub(super) fn decode_char(bytes: [u8; 4]) -> Result<char> {
     char::from_u32(u32::from_le_bytes(bytes)).ok_or_else(Error::malformed)
 }
 
-/// Reads a `char`, a unit variant or a map key, and converts it to the string that serde_json would have written.
+/// Reads a `char`, a unit variant or a map key, and converts it to the string that serde_json would
+/// have written.
 #[cold]
 pub(super) fn read_as_string(reader: &mut Reader<'_>, tag: Tag) -> Result<String> {
     let part = reader.parser.read_header(tag)?;
@@ -85,7 +92,11 @@ pub(super) fn read_as_string(reader: &mut Reader<'_>, tag: Tag) -> Result<String
 }
 
 /// Builds the error for a value with this tag when the visitor has `expected` another type.
-pub(super) fn unexpected_type_error(parser: &mut Parser<'_>, tag: Tag, expected: &dyn Expected) -> Error {
+pub(super) fn unexpected_type_error(
+    parser: &mut Parser<'_>,
+    tag: Tag,
+    expected: &dyn Expected,
+) -> Error {
     parser.read_header(tag).map_or_else(|error| error, |part| type_mismatch(&part, expected))
 }
 
@@ -120,12 +131,15 @@ impl<'de> Value<'_, 'de> {
 
     pub(super) fn visit_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         let as_json = self.reader.as_json;
-        // If the caller has not called `is_human_readable`, assume that it is serde's internal buffer. That buffer always claims to be human-readable, so it needs the readable form.
+        // If the caller has not called `is_human_readable`, assume that it is serde's internal
+        // buffer. That buffer always claims to be human-readable, so it needs the readable form.
         let is_compact = self.asked_human_readable.get() || self.reader.forces_compact_form;
         if as_json {
             self.peel()?;
         } else if self.tag == COMPACT_AND_READABLE {
-            self.tag = self.reader.select_form(self.tag, self.reader.forces_readable_form || !is_compact)?;
+            self.tag = self
+                .reader
+                .select_form(self.tag, self.reader.forces_readable_form || !is_compact)?;
         }
         match self.tag {
             UNIT => visitor.visit_unit(),
@@ -134,7 +148,8 @@ impl<'de> Value<'_, 'de> {
             FALSE | TRUE => self.deserialize_bool(visitor),
             CHAR if !as_json => self.deserialize_char(visitor),
             CHAR | TEXT | NAME_TAG => self.deserialize_str(visitor),
-            // serde's internal buffer skips this arm, and gets bytes as a sequence. Otherwise an untagged enum would mistake the bytes for a string.
+            // serde's internal buffer skips this arm, and gets bytes as a sequence. Otherwise an
+            // untagged enum would mistake the bytes for a string.
             BYTES if is_compact => self.deserialize_bytes(visitor),
             MAP => self.deserialize_map(visitor),
             tag if number_width(tag).is_some() => self.number(visitor),

@@ -73,7 +73,8 @@ pub(super) fn content(bytes: usize) -> Vec<u8> {
 #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
 fn identity(authority: &Authority, role: Role, name: &str) -> Identity {
     let now = SystemTime::now();
-    let files = authority.issue(role, name, Validity::for_days(now, 1), PathBuf::from(name)).unwrap();
+    let files =
+        authority.issue(role, name, Validity::for_days(now, 1), PathBuf::from(name)).unwrap();
     Identity::verify(&files, now).unwrap()
 }
 

@@ -32,7 +32,8 @@ pub(in super::super) enum ChunkState {
     Proven,
     /// Verified a while ago, and due for another check.
     Stale,
-    /// The disk returned wrong bytes. The chunk is never overwritten in place: repairing it takes a new file.
+    /// The disk returned wrong bytes. The chunk is never overwritten in place: repairing it takes a
+    /// new file.
     Damaged,
 }
 
@@ -53,7 +54,8 @@ impl ChunkState {
     }
 }
 
-/// The states of all chunks of a blob. The number of present chunks is cached, because completeness is tested after each write and a blob may have a million chunks.
+/// The states of all chunks of a blob. The number of present chunks is cached, because completeness
+/// is tested after each write and a blob may have a million chunks.
 #[derive(Debug, Clone)]
 pub(super) struct ChunkStates {
     states: Vec<ChunkState>,

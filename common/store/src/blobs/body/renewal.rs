@@ -11,7 +11,7 @@ use std::sync::{Arc, MutexGuard};
 use allhands_os::disk::{Access, DiskFile};
 
 use super::super::blob::matching_ranges;
-use super::{BlobBody, ChunkState, BodyState};
+use super::{BlobBody, BodyState, ChunkState};
 use crate::buffer::Buffer;
 
 impl BlobBody {
@@ -46,7 +46,9 @@ impl BlobBody {
             let taken = taken.map(|(before, now)| {
                 *before == ChunkState::Unallocated && *now != ChunkState::Unallocated
             });
-            matching_ranges(taken, true).iter().try_for_each(|run| new.allocate(self.byte_range(run)))?;
+            matching_ranges(taken, true)
+                .iter()
+                .try_for_each(|run| new.allocate(self.byte_range(run)))?;
             self.disk.rename(path, &self.paths.data)?;
             Ok(whole)
         });
@@ -85,13 +87,16 @@ impl BlobBody {
             new => new?,
         };
         new.set_length(self.manifest.bytes())?;
-        for run in matching_ranges(chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true) {
+        for run in
+            matching_ranges(chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true)
+        {
             new.allocate(self.byte_range(&run))?;
         }
         let mut bytes = Buffer::from_pool();
         let mut copied = vec![false; chunks.len()];
         for ((index, state), copied) in (0..).zip(chunks).zip(&mut copied) {
-            let (Some(range), Some(chunk)) = (self.manifest.chunk_byte_range(index), self.chunk_id(index))
+            let (Some(range), Some(chunk)) =
+                (self.manifest.chunk_byte_range(index), self.chunk_id(index))
             else {
                 break;
             };

@@ -15,7 +15,7 @@ use rustix::fs::fstat;
 use super::super::blob::matching_ranges;
 use super::super::entry::entry_bytes;
 use super::super::index::round_to_blocks;
-use super::{BlobBody, ChunkState, BodyState};
+use super::{BlobBody, BodyState, ChunkState};
 use crate::mapped;
 
 /// Evicted chunks whose space is not yet freed.
@@ -26,13 +26,17 @@ pub(in super::super) struct EvictedChunks {
 }
 
 impl BlobBody {
-    /// The blob's disk usage, including its metadata file. It is 0 for an external blob, whose file was imported and does not count towards the quota.
+    /// The blob's disk usage, including its metadata file. It is 0 for an external blob, whose file
+    /// was imported and does not count towards the quota.
     pub(in super::super) fn disk_bytes(&self) -> u64 {
         if self.is_external {
             return 0;
         }
         let state = self.lock();
-        let taken = matching_ranges(state.chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true);
+        let taken = matching_ranges(
+            state.chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated),
+            true,
+        );
         drop(state);
         round_to_blocks(entry_bytes(self.manifest.bytes())) + self.disk_bytes_of(&taken)
     }
@@ -60,7 +64,8 @@ impl BlobBody {
             state = self.wait_for_io(state);
         }
         let of = state.chunks.get(at).unwrap_or_default();
-        let mut unallocated = matching_ranges(of.iter().map(|chunk| *chunk == ChunkState::Unallocated), true);
+        let mut unallocated =
+            matching_ranges(of.iter().map(|chunk| *chunk == ChunkState::Unallocated), true);
         drop(state);
         for run in &mut unallocated {
             *run = chunks.start + run.start..chunks.start + run.end;
@@ -83,7 +88,8 @@ impl BlobBody {
                 let taken = bytes.try_for_each(|bytes| file.allocate(bytes));
                 taken.inspect_err(|_| self.free_in_file(&*file, unallocated))?;
             }
-            // The file was made read-only when it was complete, and then a crash lost the record of some chunks. These chunks will go into a new file, which gets its own space.
+            // The file was made read-only when it was complete, and then a crash lost the record of
+            // some chunks. These chunks will go into a new file, which gets its own space.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             Err(error) => return Err(error),
         }
@@ -123,7 +129,8 @@ impl BlobBody {
         self.idle_chunks(&self.lock()).map_or(0, |idle| self.disk_bytes_of(&idle))
     }
 
-    /// The chunks that occupy disk space, whether written or not, and are neither in use nor mapped.
+    /// The chunks that occupy disk space, whether written or not, and are neither in use nor
+    /// mapped.
     fn idle_chunks(&self, state: &BodyState) -> io::Result<Vec<Range<u32>>> {
         if self.is_external || state.removed || state.renewing {
             return Ok(Vec::new());
@@ -204,7 +211,8 @@ impl BlobBody {
         }
     }
 
-    /// Like [`Self::free_leftover_space`], but takes the open file, because its path may belong to another `BlobBody` by now.
+    /// Like [`Self::free_leftover_space`], but takes the open file, because its path may belong to
+    /// another `BlobBody` by now.
     fn free_in_file(&self, file: &dyn DiskFile, unallocated: &[Range<u32>]) {
         let free = || {
             // The file is shared through a hard link. The other store may have these chunks, and

@@ -15,7 +15,10 @@ fn chunks_can_arrive_in_any_order() {
     let blob = store.reserve(&manifest(&content)).unwrap();
     assert_eq!(blob.missing_chunks(), run(0, 4));
     write(&blob, &content, [3, 1]);
-    assert_eq!((blob.present_chunks(), blob.missing_chunks()), (vec![1..2, 3..4], vec![0..1, 2..3]));
+    assert_eq!(
+        (blob.present_chunks(), blob.missing_chunks()),
+        (vec![1..2, 3..4], vec![0..1, 2..3])
+    );
     assert!(!blob.is_complete());
     write(&blob, &content, [0, 2]);
     whole(&blob, &content);
@@ -180,7 +183,10 @@ fn only_unpinned_blobs_can_be_removed() {
     let blob = stored(&store, &content);
     store.pin(&blob.id(), Owner::Lease(1)).unwrap();
     let refused = store.remove(&blob.id());
-    assert!(matches!(refused, Err(PinError::Pinned { owner: Owner::Lease(1), other_owners: 0, .. })));
+    assert!(matches!(
+        refused,
+        Err(PinError::Pinned { owner: Owner::Lease(1), other_owners: 0, .. })
+    ));
     store.release(&blob.id(), Owner::Lease(1));
 
     let map = blob.map(0..content.len() as u64).unwrap();

@@ -403,7 +403,8 @@ fn check(
         }
     }
     let held: u64 = store.list().iter().map(|info| info.disk_bytes).sum();
-    if store.usage().used_bytes != held || names(dir, "blobs").len() != 2 * store.usage().blob_count {
+    if store.usage().used_bytes != held || names(dir, "blobs").len() != 2 * store.usage().blob_count
+    {
         return Err("files and index differ".to_owned());
     }
     for (which, (content, manifest)) in contents.iter().enumerate() {

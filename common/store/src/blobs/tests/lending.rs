@@ -29,7 +29,10 @@ fn blob_hard_linked_into_a_second_store_survives_removal_from_the_first() {
     assert_eq!(inode(&ours, &shared.id()), inode(&theirs, &shared.id()));
     assert_eq!(store.usage().used_bytes, lender.usage().used_bytes);
     assert!(
-        store.link_lent_file(&manifest(&content), File::open(&theirs).unwrap().as_fd()).unwrap().is_none()
+        store
+            .link_lent_file(&manifest(&content), File::open(&theirs).unwrap().as_fd())
+            .unwrap()
+            .is_none()
     );
     assert!(lender.remove(&shared.id()).unwrap().is_some());
     whole(&shared, &content);

@@ -68,7 +68,8 @@ pub(super) fn link_tree(
         })?;
         // The text differs between trees, so give the file a different mtime in each. Otherwise
         // Python would reuse the wrong bytecode.
-        let of_tree = std::time::Duration::from_secs(super::XxHash3_64::oneshot(path_bytes(root)) >> 40);
+        let of_tree =
+            std::time::Duration::from_secs(super::XxHash3_64::oneshot(path_bytes(root)) >> 40);
         to.set_modified(fs::metadata(from)?.modified()? + of_tree)?;
         to.set_permissions(Permissions::from_mode(if file.is_executable { 0o555 } else { 0o444 }))?;
     }
@@ -78,9 +79,15 @@ pub(super) fn link_tree(
     Ok(directories.created.len() as u64)
 }
 
-/// Makes the tree in `directory` share a bytecode cache under `bytecode_root` with the other trees of `user`. After a package is installed, Python then compiles only that package.
-pub(super) fn share_bytecode(directory: &Path, bytecode_root: &Path, user: Option<User>) -> io::Result<()> {
-    let shared = &bytecode_root.join(user.map_or_else(|| "own".into(), |(user, _)| user.to_string()));
+/// Makes the tree in `directory` share a bytecode cache under `bytecode_root` with the other trees
+/// of `user`. After a package is installed, Python then compiles only that package.
+pub(super) fn share_bytecode(
+    directory: &Path,
+    bytecode_root: &Path,
+    user: Option<User>,
+) -> io::Result<()> {
+    let shared =
+        &bytecode_root.join(user.map_or_else(|| "own".into(), |(user, _)| user.to_string()));
     make_directory(bytecode_root, 0o711)?;
     make_directory(shared, 0o700)?;
     user.map_or(Ok(()), |(user, group)| lchown(shared, Some(user), Some(group)))?;
@@ -88,7 +95,8 @@ pub(super) fn share_bytecode(directory: &Path, bytecode_root: &Path, user: Optio
         TreeDirectories { root: directory, created: BTreeSet::from([directory.to_owned()]) };
     symlink(
         shared,
-        directories.prepare_path(under_root("/bytecode".as_ref(), directory.join("root")).as_ref())?,
+        directories
+            .prepare_path(under_root("/bytecode".as_ref(), directory.join("root")).as_ref())?,
     )
 }
 
@@ -151,7 +159,8 @@ fn relocate_script(text: &[u8], directory: &Path, root: &Path) -> Vec<u8> {
     }
 }
 
-/// Prefixes `root` to each absolute path in `text` that exists in the tree. A path is recognised if it is a whole line, follows a `=`, or is a Python string literal.
+/// Prefixes `root` to each absolute path in `text` that exists in the tree. A path is recognised if
+/// it is a whole line, follows a `=`, or is a Python string literal.
 fn relocate_paths(text: &[u8], root: &Path) -> Vec<u8> {
     let is_here = |path: &[u8]| {
         let place = under_root(root, OsStr::from_bytes(path));
@@ -208,7 +217,8 @@ fn parse_python_string(text: &[u8], quote: u8) -> Option<(Vec<u8>, usize)> {
                     };
                     let add = |code, digit| Some(code << 4 | char::from(digit).to_digit(16)?);
                     match rest.by_ref().take(digits).try_fold(0u32, add)? {
-                        // Python uses these surrogates for bytes of a file name that are not valid UTF-8.
+                        // Python uses these surrogates for bytes of a file name that are not valid
+                        // UTF-8.
                         code @ 0xdc80..=0xdcff => value.push(code as u8),
                         code => {
                             value.extend(char::from_u32(code)?.encode_utf8(&mut [0; 4]).bytes());

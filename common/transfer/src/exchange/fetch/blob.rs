@@ -17,7 +17,8 @@ pub(super) struct Waiter {
     pub(super) deadline: Instant,
     /// Whether the store has made room for the wanted bytes.
     pub(super) reserved: bool,
-    /// The chunks that were stored while space was being reserved. The store's list of present chunks, which comes with the reservation, may miss them.
+    /// The chunks that were stored while space was being reserved. The store's list of present
+    /// chunks, which comes with the reservation, may miss them.
     pub(super) arrived_while_reserving: ChunkSet,
     /// The wanted chunks. Empty until `reserved`.
     pub(super) chunks: ChunkRange,
@@ -59,7 +60,8 @@ impl RetryState {
 /// What this node knows about a holder.
 #[derive(Debug, Default)]
 pub(super) struct HolderState {
-    /// The chunks that the holder has advertised. Ignored if the holder is a source, which has the whole blob.
+    /// The chunks that the holder has advertised. Ignored if the holder is a source, which has the
+    /// whole blob.
     pub(super) advertised: ChunkSet,
     pub(super) is_source: bool,
     /// Whether this node subscribes to the holder's adverts for the blob.
@@ -89,7 +91,8 @@ pub(super) struct BlobFetch {
     /// The retry state of the manifest.
     pub(super) manifest_retry: RetryState,
     pub(super) holders: BTreeMap<Peer, HolderState>,
-    /// The chunks that secondaries (holders not known to have the whole blob) have advertised. These chunks are not requested from a source.
+    /// The chunks that secondaries (holders not known to have the whole blob) have advertised.
+    /// These chunks are not requested from a source.
     pub(super) secondary_chunks: ChunkSet,
     /// When to redial each source whose link was lost.
     pub(super) redial_at: BTreeMap<Peer, Instant>,
@@ -99,7 +102,8 @@ pub(super) struct BlobFetch {
     pub(super) past_holders: BTreeSet<Peer>,
     /// The chunk at which the search for the next request starts.
     pub(super) cursor: u32,
-    /// Whether chunks are requested from front to back, and only from the holders that the caller gave. The first caller that wants the blob sets this.
+    /// Whether chunks are requested from front to back, and only from the holders that the caller
+    /// gave. The first caller that wants the blob sets this.
     pub(super) is_pipelined: bool,
     pub(super) requests_in_flight: u32,
     /// Since when no holder has had the missing chunks.
@@ -139,7 +143,8 @@ impl BlobFetch {
         }
     }
 
-    /// Whether a peer's request may be held until this chunk arrives. The chunk must be missing and wanted, but not only for a repair, since a repair may need the chunk from that same peer.
+    /// Whether a peer's request may be held until this chunk arrives. The chunk must be missing and
+    /// wanted, but not only for a repair, since a repair may need the chunk from that same peer.
     pub(super) fn may_park_for(&self, chunk: u32) -> bool {
         let promised = |waiter: &Waiter| !waiter.is_repair && waiter.chunks.contains(chunk);
         self.is_missing(chunk) && (self.blob_bytes.is_none() || self.waiters.values().any(promised))
@@ -220,8 +225,10 @@ impl BlobFetch {
         if let Some(waiter) = self.waiters.get_mut(&want) {
             waiter.reserved = true;
             waiter.chunks = chunks;
-            // A chunk that arrived during the reservation may have been evicted again, so count it as stored only if another waiter's reservation protected it.
-            let held = waiter.arrived_while_reserving.iter().flat_map(|run| self.wanted.intersection(run));
+            // A chunk that arrived during the reservation may have been evicted again, so count it
+            // as stored only if another waiter's reservation protected it.
+            let held =
+                waiter.arrived_while_reserving.iter().flat_map(|run| self.wanted.intersection(run));
             for run in held.flat_map(|run| before.intersection(run)) {
                 self.stored.insert(run);
             }
@@ -231,7 +238,8 @@ impl BlobFetch {
         }
     }
 
-    /// Returns chunk ranges in the order in which to request them. The ranges of waiters that want only a part come first, sorted by their number of missing chunks. The whole blob comes last.
+    /// Returns chunk ranges in the order in which to request them. The ranges of waiters that want
+    /// only a part come first, sorted by their number of missing chunks. The whole blob comes last.
     pub(super) fn priority_ranges(&self) -> Vec<ChunkRange> {
         let mut ranges = Vec::new();
         if self.waiters.len() > 1 {
@@ -270,7 +278,11 @@ impl BlobFetch {
             .chain(manifest)
     }
 
-    pub(super) fn check_invariants(&self, in_flight: usize, config: &Config) -> Result<(), Violation> {
+    pub(super) fn check_invariants(
+        &self,
+        in_flight: usize,
+        config: &Config,
+    ) -> Result<(), Violation> {
         let wrong = |what: &str| Err(Violation(format!("{}: {what}", self.id)));
         if self.requests_in_flight as usize != in_flight {
             return wrong(

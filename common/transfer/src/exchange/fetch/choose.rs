@@ -65,8 +65,9 @@ impl Fetcher {
         }
         let tried = &blob.manifest_retry.failed_peers;
         let usable = blob.holders.iter().filter(|(peer, _)| !tried.contains(peer));
-        let pick =
-            usable.min_by_key(|(peer, holder)| (!holder.is_source, outstanding_requests(&self.peer_loads, **peer)));
+        let pick = usable.min_by_key(|(peer, holder)| {
+            (!holder.is_source, outstanding_requests(&self.peer_loads, **peer))
+        });
         match pick.map(|(peer, _)| *peer) {
             Some(peer) if outstanding_requests(&self.peer_loads, peer) < config.peer_chunks_max => {
                 let retry = core::mem::take(&mut blob.manifest_retry);
@@ -80,12 +81,20 @@ impl Fetcher {
                 );
             }
             Some(_) => {}
-            None if !blob.holders.is_empty() => start_next_round(config, now, &mut blob.manifest_retry),
+            None if !blob.holders.is_empty() => {
+                start_next_round(config, now, &mut blob.manifest_retry)
+            }
             None => {}
         }
     }
 
-    fn retry_chunks(&mut self, config: &Config, now: Instant, blob_id: BlobId, out: &mut Vec<Action>) {
+    fn retry_chunks(
+        &mut self,
+        config: &Config,
+        now: Instant,
+        blob_id: BlobId,
+        out: &mut Vec<Action>,
+    ) {
         let Some(blob) = self.blobs.get_mut(&blob_id) else { return };
         let due = blob.retries.iter().filter(|(_, retry)| retry.not_before <= now);
         let due: Vec<u32> = due.map(|(chunk, _)| *chunk).collect();
@@ -117,7 +126,9 @@ impl Fetcher {
         }
     }
 
-    /// Asks the sources (holders of the whole blob) for the chunks that no other holder has. Pending retries count against the request limit, so a node that was redirected for many chunks fetches some of those first.
+    /// Asks the sources (holders of the whole blob) for the chunks that no other holder has.
+    /// Pending retries count against the request limit, so a node that was redirected for many
+    /// chunks fetches some of those first.
     fn request_from_sources(
         &mut self,
         config: &Config,
@@ -160,7 +171,9 @@ impl Fetcher {
             }
             let secondaries = blob.holders.iter().filter(|(_, holder)| !holder.is_source);
             let next = secondaries
-                .map(|(peer, holder)| (outstanding_requests(&self.peer_loads, *peer), *peer, holder))
+                .map(|(peer, holder)| {
+                    (outstanding_requests(&self.peer_loads, *peer), *peer, holder)
+                })
                 .filter(|(load, _, _)| *load < config.peer_chunks_max)
                 .filter_map(|(load, peer, holder)| {
                     let chunk = blob
@@ -210,12 +223,20 @@ impl Fetcher {
         self.next_number += 1;
         out.push(match piece {
             BlobPiece::Manifest => Action::RequestManifest { peer, request, blob: blob_id },
-            BlobPiece::Chunk(chunk) => {
-                Action::RequestChunk { peer, request, blob: blob_id, chunk, failed_peers: retry.failed_peers.clone() }
-            }
+            BlobPiece::Chunk(chunk) => Action::RequestChunk {
+                peer,
+                request,
+                blob: blob_id,
+                chunk,
+                failed_peers: retry.failed_peers.clone(),
+            },
         });
-        let load =
-            || PeerLoad { requests: 0, unstored_responses: 0, last_bytes_at: now, last_response_at: now };
+        let load = || PeerLoad {
+            requests: 0,
+            unstored_responses: 0,
+            last_bytes_at: now,
+            last_response_at: now,
+        };
         let load = self.peer_loads.entry(peer).or_insert_with(load);
         if load.requests == load.unstored_responses {
             // No response from the peer was outstanding until now, so its timeouts start here.
@@ -230,11 +251,13 @@ impl Fetcher {
             blob.order_key = request.0;
             self.blob_queue.insert(blob.order_key, blob_id);
         }
-        let asked = InFlightRequest { blob: blob_id, peer, piece, sent_at: now, received_at: None, retry };
+        let asked =
+            InFlightRequest { blob: blob_id, peer, piece, sent_at: now, received_at: None, retry };
         self.requests.insert(request, asked);
     }
 
-    /// Fails all local waiters for a blob if no holder has had its missing chunks for `no_holder_timeout`.
+    /// Fails all local waiters for a blob if no holder has had its missing chunks for
+    /// `no_holder_timeout`.
     pub(super) fn fail_if_unavailable(
         &mut self,
         config: &Config,
@@ -247,9 +270,13 @@ impl Fetcher {
             || !blob.redial_at.is_empty()
             || (blob.blob_bytes.is_some() && blob.waiters.values().any(|waiter| !waiter.reserved))
             || match blob.blob_bytes {
-                None => !blob.holders.is_empty() && blob.manifest_retry.failed_rounds <= config.retry_rounds_max,
+                None => {
+                    !blob.holders.is_empty()
+                        && blob.manifest_retry.failed_rounds <= config.retry_rounds_max
+                }
                 Some(_) => {
-                    // A source is of no use while pending retries fill the request limit, because `request_from_sources` then requests nothing.
+                    // A source is of no use while pending retries fill the request limit, because
+                    // `request_from_sources` then requests nothing.
                     let source = blob.holders.values().any(|holder| holder.is_source)
                         && blob.retries.len() < config.total_chunks_max as usize;
                     let open = blob.unrequested.iter().any(|run| {
@@ -267,7 +294,8 @@ impl Fetcher {
             return;
         }
         let since = *blob.unavailable_since.get_or_insert(now);
-        // A pipelined fetch only uses the holders that it was given, so there is no point in waiting for another holder to announce itself.
+        // A pipelined fetch only uses the holders that it was given, so there is no point in
+        // waiting for another holder to announce itself.
         if blob.is_pipelined || since + config.no_holder_timeout <= now {
             let holders = blob.past_holders.iter().copied().collect();
             self.fail_all_wants(id, &WantFailure::Lost { holders }, out);
@@ -302,7 +330,8 @@ fn decide_retry(
     }
 }
 
-/// Starts another round after all holders failed: each holder may be asked again after a backoff, up to `retry_rounds_max` times.
+/// Starts another round after all holders failed: each holder may be asked again after a backoff,
+/// up to `retry_rounds_max` times.
 fn start_next_round(config: &Config, now: Instant, retry: &mut RetryState) {
     if retry.failed_rounds > config.retry_rounds_max {
         return;

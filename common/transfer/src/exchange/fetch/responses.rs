@@ -90,7 +90,9 @@ impl Fetcher {
         request: FetchRequestId,
         out: &mut Vec<Action>,
     ) {
-        let Some(InFlightRequest { blob: id, peer, .. }) = self.requests.get(&request) else { return };
+        let Some(InFlightRequest { blob: id, peer, .. }) = self.requests.get(&request) else {
+            return;
+        };
         let id = *id;
         let peer = *peer;
         self.record_response(peer, now);
@@ -116,27 +118,31 @@ impl Fetcher {
         request: FetchRequestId,
         to: Peer,
     ) {
-        let Some(InFlightRequest { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request)
+        let Some(InFlightRequest { blob: id, peer, piece, mut retry, .. }) =
+            self.remove_request(request)
         else {
             return;
         };
         self.record_response(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         if blob.is_pipelined {
-            // A pipelined fetch does not follow redirects. Listing `to` as failed in the next request makes the holder serve the chunk itself.
+            // A pipelined fetch does not follow redirects. Listing `to` as failed in the next
+            // request makes the holder serve the chunk itself.
             retry.record_failure(to);
             return self.requeue(id, piece, retry);
         }
         blob.add_holder(config, to, false);
         retry.redirects += 1;
         let is_holder = blob.holders.contains_key(&to);
-        if is_holder && !retry.failed_peers.contains(&to) && retry.redirects <= config.redirects_max {
+        if is_holder && !retry.failed_peers.contains(&to) && retry.redirects <= config.redirects_max
+        {
             retry.redirected_to = Some(to);
         } else {
             retry.record_failure(to);
         }
         if blob.holders.get(&peer).is_some_and(|holder| holder.is_source) {
-            // A redirect from a source means that another node is fetching the same region just ahead of us, so continue at a random offset.
+            // A redirect from a source means that another node is fetching the same region just
+            // ahead of us, so continue at a random offset.
             let end = blob.wanted.iter().next_back().map_or(0, |run| run.end);
             blob.cursor = random_below(config.seed ^ request.0, end);
         }
@@ -150,15 +156,19 @@ impl Fetcher {
         request: FetchRequestId,
         why: RefusalReason,
     ) {
-        let Some(InFlightRequest { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request)
+        let Some(InFlightRequest { blob: id, peer, piece, mut retry, .. }) =
+            self.remove_request(request)
         else {
             return;
         };
         self.record_response(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        // `Busy` from a source (a holder of the whole blob) only means overload, so waiting is safe. Any other holder may itself be waiting for the chunk, possibly from this node, so waiting for it could deadlock.
+        // `Busy` from a source (a holder of the whole blob) only means overload, so waiting is
+        // safe. Any other holder may itself be waiting for the chunk, possibly from this node, so
+        // waiting for it could deadlock.
         let is_source = blob.holders.get(&peer).is_some_and(|holder| holder.is_source);
-        let may_be_in_a_circle = retry.redirected_to == Some(peer) && !retry.failed_peers.is_empty();
+        let may_be_in_a_circle =
+            retry.redirected_to == Some(peer) && !retry.failed_peers.is_empty();
         let waits =
             is_source || (retry.busy_count < config.busy_retries_max && !may_be_in_a_circle);
         if why == RefusalReason::Busy && waits {
@@ -279,7 +289,8 @@ impl Fetcher {
 
     /// Marks a request as failed at its peer, and queues it for a retry.
     fn fail_request(&mut self, request: FetchRequestId) {
-        let Some(InFlightRequest { blob, peer, piece, mut retry, .. }) = self.remove_request(request)
+        let Some(InFlightRequest { blob, peer, piece, mut retry, .. }) =
+            self.remove_request(request)
         else {
             return;
         };

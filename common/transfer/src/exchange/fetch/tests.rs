@@ -9,8 +9,8 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
 use super::LocalChunks;
 use crate::exchange::{
-    Action, Config, Event, Exchange, FetchRequestId, Peer, RefusalReason, RequestTicket, WantFailure,
-    WantId, WantSpec,
+    Action, Config, Event, Exchange, FetchRequestId, Peer, RefusalReason, RequestTicket,
+    WantFailure, WantId, WantSpec,
 };
 
 const BLOB: BlobId = BlobId([1; 32]);
@@ -133,8 +133,15 @@ impl Asks {
         let byte_range = Some(u64::from(of - chunks) << 20..u64::from(of) << 20);
         let holders = vec![(SOURCE, true)];
         let deadline = Instant(u64::MAX);
-        let spec =
-            WantSpec { blob, byte_range, holders, local, deadline, is_repair: false, is_pipelined: false };
+        let spec = WantSpec {
+            blob,
+            byte_range,
+            holders,
+            local,
+            deadline,
+            is_repair: false,
+            is_pipelined: false,
+        };
         self.hear(Event::Want { want: WantId(want), spec });
     }
 
@@ -243,8 +250,18 @@ fn node_in_a_chain_of_downloaders_fetches_chunks_in_order_from_its_predecessor_o
     };
     asks.hear(Event::Want { want: WantId(0), spec });
     let all = || vec![ChunkRange::new(0, 100)];
-    asks.hear(Event::Have { peer: SOURCE, blob: BLOB, chunks: all(), other_requesters: vec![SECONDARY] });
-    asks.hear(Event::Have { peer: SECONDARY, blob: BLOB, chunks: all(), other_requesters: Vec::new() });
+    asks.hear(Event::Have {
+        peer: SOURCE,
+        blob: BLOB,
+        chunks: all(),
+        other_requesters: vec![SECONDARY],
+    });
+    asks.hear(Event::Have {
+        peer: SECONDARY,
+        blob: BLOB,
+        chunks: all(),
+        other_requesters: Vec::new(),
+    });
     assert_eq!(asks.open.len(), 8, "a second holder would get requests of its own");
 
     let (request, ..) = asks.open.pop_back().unwrap();

@@ -27,10 +27,18 @@ impl Fetcher {
         let WantSpec { byte_range, deadline, is_repair, .. } = wanted;
         // The store's list of chunks may predate the latest writes. In that case the store is
         // queried again.
-        let local = wanted.local.filter(|local| !blob.has_lost_chunks(byte_range.clone(), &local.present));
+        let local =
+            wanted.local.filter(|local| !blob.has_lost_chunks(byte_range.clone(), &local.present));
         let reserved = local.is_some();
-        let waiter =
-            Waiter { byte_range, deadline, reserved, arrived_while_reserving, chunks, missing_count: 0, is_repair };
+        let waiter = Waiter {
+            byte_range,
+            deadline,
+            reserved,
+            arrived_while_reserving,
+            chunks,
+            missing_count: 0,
+            is_repair,
+        };
         blob.waiters.insert(want, waiter);
         blob.unavailable_since = None;
         for (peer, whole) in wanted.holders {
@@ -49,7 +57,8 @@ impl Fetcher {
         }
     }
 
-    /// Records that store space is reserved for `want`, and that the store already has the chunks in `present`.
+    /// Records that store space is reserved for `want`, and that the store already has the chunks
+    /// in `present`.
     pub(in super::super) fn on_reserved(
         &mut self,
         want: WantId,
@@ -204,16 +213,22 @@ impl Fetcher {
             .values()
             .flat_map(|blob| blob.waiters.iter().map(move |(want, waiter)| (blob, want, waiter)))
             .filter(|(_, _, waiter)| waiter.deadline <= now)
-            .map(|(blob, want, waiter)| (blob.id, *want, blob.blob_bytes.map(|_| waiter.missing_count)))
+            .map(|(blob, want, waiter)| {
+                (blob.id, *want, blob.blob_bytes.map(|_| waiter.missing_count))
+            })
             .collect();
         for (id, want, missing_chunks) in late {
-            out.push(Action::FinishWant { want, result: Err(WantFailure::TimedOut { missing_chunks }) });
+            out.push(Action::FinishWant {
+                want,
+                result: Err(WantFailure::TimedOut { missing_chunks }),
+            });
             self.remove_wants(id, &[want], out);
         }
     }
 }
 
-/// The chunk at which a node starts to fetch a blob. It is pseudo-random, so that different nodes start at different chunks.
+/// The chunk at which a node starts to fetch a blob. It is pseudo-random, so that different nodes
+/// start at different chunks.
 fn start_chunk(seed: u64, id: BlobId, chunks: u32) -> u32 {
     let salt = id.0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
     random_below(seed ^ salt, chunks)

@@ -1,4 +1,5 @@
-//! Tracks the *followers* of each blob, the peers that subscribe to it, and batches the *adverts* that tell them about new chunks and about each other.
+//! Tracks the *followers* of each blob, the peers that subscribe to it, and batches the *adverts*
+//! that tell them about new chunks and about each other.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,8 @@ impl Adverts {
         self.next_send_at
     }
 
-    /// Adds `peer` as a follower of `blob`. Returns `false` if the peer already follows this blob, or follows too many blobs.
+    /// Adds `peer` as a follower of `blob`. Returns `false` if the peer already follows this blob,
+    /// or follows too many blobs.
     pub(super) fn add_follower(
         &mut self,
         config: &Config,
@@ -39,10 +41,15 @@ impl Adverts {
         may_be_introduced: bool,
         reachable: &dyn Fn(Peer) -> bool,
     ) -> bool {
-        if self.followers_by_blob.get(&blob).is_some_and(|followers| followers.contains_key(&peer)) {
+        if self.followers_by_blob.get(&blob).is_some_and(|followers| followers.contains_key(&peer))
+        {
             return false;
         }
-        let follows = self.followers_by_blob.values().filter(|followers| followers.contains_key(&peer)).count();
+        let follows = self
+            .followers_by_blob
+            .values()
+            .filter(|followers| followers.contains_key(&peer))
+            .count();
         if follows >= config.follows_max {
             return false;
         }
@@ -90,7 +97,9 @@ impl Adverts {
         blob: BlobId,
         chunks: &ChunkSet,
     ) {
-        if let Some(follower) = self.followers_by_blob.get_mut(&blob).and_then(|all| all.get_mut(&peer)) {
+        if let Some(follower) =
+            self.followers_by_blob.get_mut(&blob).and_then(|all| all.get_mut(&peer))
+        {
             for run in chunks.iter() {
                 follower.unannounced_chunks.insert(run);
             }
@@ -120,10 +129,12 @@ impl Adverts {
         let mut more = false;
         for (blob, followers) in &mut self.followers_by_blob {
             for (peer, follower) in followers {
-                if follower.unannounced_chunks.is_empty() && follower.peers_to_introduce.is_empty() {
+                if follower.unannounced_chunks.is_empty() && follower.peers_to_introduce.is_empty()
+                {
                     continue;
                 }
-                let chunks: Vec<ChunkRange> = follower.unannounced_chunks.iter().take(HAVE_RANGES_MAX).collect();
+                let chunks: Vec<ChunkRange> =
+                    follower.unannounced_chunks.iter().take(HAVE_RANGES_MAX).collect();
                 for run in &chunks {
                     follower.unannounced_chunks.remove(*run);
                 }

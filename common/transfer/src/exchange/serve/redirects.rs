@@ -38,7 +38,8 @@ pub(super) struct RecentSends {
 }
 
 impl RecentSends {
-    /// Returns the node to which `peer`'s request is redirected, or `None` if this node should serve it.
+    /// Returns the node to which `peer`'s request is redirected, or `None` if this node should
+    /// serve it.
     pub(super) fn redirect_target(
         &mut self,
         now: Instant,

@@ -32,7 +32,8 @@ impl Shell {
             }
             Action::Reserve { want } => self.reserve_space(want),
             Action::RequestChunk { peer, request, blob, chunk, failed_peers: tried } => {
-                let fetched = self.waiters_by_blob.get(&blob).and_then(|blob| blob.stored_manifest.as_ref());
+                let fetched =
+                    self.waiters_by_blob.get(&blob).and_then(|blob| blob.stored_manifest.as_ref());
                 let manifest = fetched.map(|fetched| &fetched.manifest);
                 let Some(id) = manifest.and_then(|all| all.chunks().get(chunk as usize)) else {
                     // An earlier action of the same event has removed the blob's last waiter.
@@ -75,7 +76,8 @@ impl Shell {
             }
             Action::FinishWant { want, result } => self.finish_want(want, result),
             Action::Serve { ticket, blob, chunk } => {
-                // If the requester has disconnected, do nothing: an event that tells the exchange is already on its way.
+                // If the requester has disconnected, do nothing: an event that tells the exchange
+                // is already on its way.
                 let Some(link) = self.requesters.get(&ticket.peer) else { return };
                 let link = link.downgrade();
                 let store = Arc::clone(&self.serve_from.0);
@@ -104,9 +106,11 @@ impl Shell {
                 self.respond(ticket.peer, OutgoingResponse { response, completed_request: None });
             }
             Action::LookUp { blob, peer } => {
-                // Skip the store query if this peer has too many in progress. The peer then learns only of chunks that arrive from now on.
-                let theirs =
-                    self.pending_lookups.range((peer, BlobId([0; 32]))..=(peer, BlobId([0xff; 32])));
+                // Skip the store query if this peer has too many in progress. The peer then learns
+                // only of chunks that arrive from now on.
+                let theirs = self
+                    .pending_lookups
+                    .range((peer, BlobId([0; 32]))..=(peer, BlobId([0xff; 32])));
                 if theirs.count() >= self.options.config.follows_max
                     || !self.pending_lookups.insert((peer, blob))
                 {
@@ -121,9 +125,11 @@ impl Shell {
                 });
             }
             Action::Advertise { peer, blob, chunks, other_requesters } => {
-                let others =
-                    other_requesters.into_iter().filter_map(|other| self.peers.dialable_holder(other));
-                let response = DataResponse::Have { blob, chunks, other_requesters: others.collect() };
+                let others = other_requesters
+                    .into_iter()
+                    .filter_map(|other| self.peers.dialable_holder(other));
+                let response =
+                    DataResponse::Have { blob, chunks, other_requesters: others.collect() };
                 self.respond(peer, OutgoingResponse { response, completed_request: None });
             }
         }
@@ -133,7 +139,11 @@ impl Shell {
     fn reserve_space(&mut self, want: WantId) {
         let found = self.waiters_by_blob.iter().find_map(|(blob, awaited)| {
             let waiter = awaited.waiters.get(&want)?;
-            Some((*blob, Arc::clone(&awaited.stored_manifest.as_ref()?.manifest), waiter.byte_range.clone()))
+            Some((
+                *blob,
+                Arc::clone(&awaited.stored_manifest.as_ref()?.manifest),
+                waiter.byte_range.clone(),
+            ))
         });
         // An earlier action of the same event may have removed the waiter.
         let Some((blob, manifest, bytes)) = found else { return };
@@ -174,7 +184,8 @@ impl Shell {
             let route = Route { endpoint, node, addresses, connection, traffic_counter };
             let here = self.options.addresses.clone();
             let inputs = self.inputs.clone();
-            let task = self.tasks.spawn(holder_link::run(peer, link_id, route, here, queue, inputs));
+            let task =
+                self.tasks.spawn(holder_link::run(peer, link_id, route, here, queue, inputs));
             self.holder_links.insert(peer, HolderLink { link_id, requests, task });
         }
         let Some(holder_link) = self.holder_links.get(&peer) else { return false };
@@ -203,7 +214,8 @@ impl Shell {
     pub(super) fn respond(&mut self, peer: Peer, outgoing: OutgoingResponse) {
         let Some(responses) = self.requesters.get(&peer) else { return };
         if responses.try_send(outgoing).is_err() {
-            // The requester is not reading its responses. Dropping the queue ends the link, and the exchange is told to forget the requester.
+            // The requester is not reading its responses. Dropping the queue ends the link, and the
+            // exchange is told to forget the requester.
             self.requesters.remove(&peer);
             let inputs = self.inputs.clone();
             let event = Event::RequesterGone { peer };
@@ -257,9 +269,17 @@ impl Shell {
                 let closed = closed.flat_map(|holder| holder.addresses).collect();
                 let nodes = holders.into_iter().filter_map(|peer| self.peers.node(peer));
                 let holders = nodes.cloned().collect();
-                Err(FetchError::BlobLost { blob, holders, unreached, closed, has_unreachable_holder })
+                Err(FetchError::BlobLost {
+                    blob,
+                    holders,
+                    unreached,
+                    closed,
+                    has_unreachable_holder,
+                })
             }
-            Err(WantFailure::TimedOut { missing_chunks }) => Err(FetchError::TimedOut { blob, missing: missing_chunks }),
+            Err(WantFailure::TimedOut { missing_chunks }) => {
+                Err(FetchError::TimedOut { blob, missing: missing_chunks })
+            }
             Err(WantFailure::StoreFailed) => Err(failure
                 .map_or(FetchError::Stopped { blob }, |source| FetchError::Store { blob, source })),
         };

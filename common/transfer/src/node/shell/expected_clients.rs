@@ -1,4 +1,6 @@
-//! Tracks clients that hold a blob but may not be connected yet. A client cannot be dialled. It connects to this node when the leader tells it to, which may be after the leader has listed it as a holder.
+//! Tracks clients that hold a blob but may not be connected yet. A client cannot be dialled. It
+//! connects to this node when the leader tells it to, which may be after the leader has listed it
+//! as a holder.
 
 use allhands_common::net::access::Role;
 use allhands_common::wire::data::{Holder, Node};

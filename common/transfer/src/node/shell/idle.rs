@@ -19,7 +19,8 @@ use crate::exchange::Peer;
 /// response. By then its keep-alives have cost as much as a handshake.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(1500);
 
-/// How many sweeps a new connection survives unused. If the node that dialled is overloaded, its first request may come late.
+/// How many sweeps a new connection survives unused. If the node that dialled is overloaded, its
+/// first request may come late.
 const GRACE_SWEEPS: u32 = 20;
 
 /// Tracks a worker's connections with other workers, in order to close the idle ones.
@@ -35,7 +36,8 @@ struct PeerConnections {
     connections: Vec<Connection>,
     /// How many more sweeps the connections survive unused.
     sweeps_left: u32,
-    /// The number of frames received as of the last sweep. A change reveals traffic on direct links, which share the connection but bypass this event loop.
+    /// The number of frames received as of the last sweep. A change reveals traffic on direct
+    /// links, which share the connection but bypass this event loop.
     frames_at_last_sweep: u64,
 }
 

@@ -59,12 +59,15 @@ impl Shell {
                 _ = response.send(self.peers.connection_with(&node));
             }
             Input::AcceptDirectLinks(applicants) => self.direct_link_sender = Some(applicants),
-            Input::IncomingDirectLink(applicant) => match self.direct_link_sender.as_ref().map(mpsc::Sender::try_reserve) {
-                Some(Ok(room)) => room.send(*applicant),
-                Some(Err(_)) | None => {
-                    self.tasks.spawn(async move { drop(applicant.refuse(Refusal::Busy).await) });
+            Input::IncomingDirectLink(applicant) => {
+                match self.direct_link_sender.as_ref().map(mpsc::Sender::try_reserve) {
+                    Some(Ok(room)) => room.send(*applicant),
+                    Some(Err(_)) | None => {
+                        self.tasks
+                            .spawn(async move { drop(applicant.refuse(Refusal::Busy).await) });
+                    }
                 }
-            },
+            }
             Input::Disconnected(peer) => {
                 self.peers.on_disconnected(peer);
                 // The link's task was aborted before it could report its end.
@@ -92,7 +95,8 @@ impl Shell {
                     self.handle_event(Event::Stored { request, blob, chunk });
                 }
                 WriteResult::Corrupt => self.handle_event(Event::VerificationFailed { request }),
-                // This is a late response for a chunk that nobody needs any more. No space is reserved for such a chunk, so the failed write is not a store failure.
+                // This is a late response for a chunk that nobody needs any more. No space is
+                // reserved for such a chunk, so the failed write is not a store failure.
                 WriteResult::Failed(_)
                     if self.waiters_by_blob.get(&blob).is_none_or(|all| !all.needs(chunk)) =>
                 {
@@ -138,7 +142,9 @@ impl Shell {
                     }
                     ChunkLookup::Intact(_) | ChunkLookup::Absent => {}
                     ChunkLookup::Damaged => {
-                        // Tell the exchange about the damage first. If that makes it refetch the chunk, the peer's request waits for the new copy instead of being refused.
+                        // Tell the exchange about the damage first. If that makes it refetch the
+                        // chunk, the peer's request waits for the new copy instead of being
+                        // refused.
                         self.handle_event(Event::Damaged { blob, chunk });
                         if is_asked {
                             self.handle_event(Event::Served { ticket, found: false });
@@ -177,18 +183,25 @@ impl Shell {
         let mut expected = ExpectedClients::default();
         expected.add(&fetch.holders);
         let holders = self.resolve_holders(fetch.holders);
-        let awaited = self.waiters_by_blob.get(&blob).and_then(|awaited| awaited.stored_manifest.as_ref());
+        let awaited =
+            self.waiters_by_blob.get(&blob).and_then(|awaited| awaited.stored_manifest.as_ref());
         let known_bytes = awaited.map(|fetched| fetched.manifest.bytes());
         let bytes = local_blob.as_ref().map(|opened| opened.manifest.bytes()).or(known_bytes);
         if let Some(bytes) = bytes.filter(|bytes| *bytes != fetch.blob_bytes) {
-            let error = FetchError::HandleLengthMismatch { blob, expected: fetch.blob_bytes, bytes };
+            let error =
+                FetchError::HandleLengthMismatch { blob, expected: fetch.blob_bytes, bytes };
             // The caller may have stopped waiting for the result.
             let _ = result_sender.send(Err(error));
             return;
         }
         let awaited = self.waiters_by_blob.entry(blob).or_default();
         let guard = local_blob.as_ref().map(|opened| opened.guard.clone());
-        let waiter = Waiter { blob_bytes: fetch.blob_bytes, byte_range: fetch.byte_range.clone(), guard, result_sender };
+        let waiter = Waiter {
+            blob_bytes: fetch.blob_bytes,
+            byte_range: fetch.byte_range.clone(),
+            guard,
+            result_sender,
+        };
         awaited.waiters.insert(want, waiter);
         awaited.expected_clients.merge(expected);
         let local = local_blob.map(|OpenedBlob { manifest, present_chunks, guard }| {
@@ -197,8 +210,15 @@ impl Shell {
             LocalChunks { blob_bytes, present: present_chunks }
         });
         let deadline = self.now() + fetch.timeout;
-        let spec =
-            WantSpec { blob, byte_range: fetch.byte_range, holders, local, deadline, is_repair, is_pipelined };
+        let spec = WantSpec {
+            blob,
+            byte_range: fetch.byte_range,
+            holders,
+            local,
+            deadline,
+            is_repair,
+            is_pipelined,
+        };
         self.handle_event(Event::Want { want, spec });
     }
 
@@ -222,7 +242,9 @@ impl Shell {
                     self.waiters_by_blob.remove(&blob);
                 }
                 // The caller may have stopped waiting for the result.
-                let _ = waiter.result_sender.send(Err(FetchError::Store { blob, source: Arc::new(error) }));
+                let _ = waiter
+                    .result_sender
+                    .send(Err(FetchError::Store { blob, source: Arc::new(error) }));
                 self.handle_event(Event::CancelWant { want });
             }
         }
@@ -235,8 +257,11 @@ impl Shell {
         let others: Vec<(WantId, Waiter)> = others.collect();
         for (want, Waiter { blob_bytes, result_sender, .. }) in others {
             // The caller may have stopped waiting for the result.
-            let _ =
-                result_sender.send(Err(FetchError::HandleLengthMismatch { blob, expected: blob_bytes, bytes }));
+            let _ = result_sender.send(Err(FetchError::HandleLengthMismatch {
+                blob,
+                expected: blob_bytes,
+                bytes,
+            }));
             self.handle_event(Event::CancelWant { want });
         }
         if self.waiters_by_blob.get(&blob).is_some_and(|awaited| awaited.waiters.is_empty()) {
@@ -265,7 +290,8 @@ impl Shell {
         peers
     }
 
-    /// Converts holders that another node has introduced into peer numbers, and leaves out this node itself.
+    /// Converts holders that another node has introduced into peer numbers, and leaves out this
+    /// node itself.
     fn resolve_introduced_holders(&mut self, holders: Vec<Holder>) -> Vec<Peer> {
         let others = holders.into_iter().filter(|holder| !self.is_this_node(holder));
         let others: Vec<_> = others.collect();
@@ -305,7 +331,8 @@ impl Shell {
 
     fn on_response(&mut self, peer: Peer, response: DataResponse) {
         match response {
-            // Chunks do not normally get here, because the link's reader turns them into `HolderResponse::Chunk`.
+            // Chunks do not normally get here, because the link's reader turns them into
+            // `HolderResponse::Chunk`.
             DataResponse::Chunk { request, bytes } => {
                 self.on_chunk(peer, request, vec![bytes.bytes]);
             }
@@ -325,7 +352,11 @@ impl Shell {
                         && let Some(node) = self.peers.node(peer).cloned()
                     {
                         tracing::warn!(%node, %blob, bytes = blob_bytes, "a peer reports a different length for a blob");
-                        self.report(Report::LengthMismatch { node, blob, reported_bytes: blob_bytes });
+                        self.report(Report::LengthMismatch {
+                            node,
+                            blob,
+                            reported_bytes: blob_bytes,
+                        });
                     }
                     let request = FetchRequestId(request);
                     let reason = RefusalReason::NotHere;
@@ -337,7 +368,10 @@ impl Shell {
                     }),
                     ManifestProgress::NeedsPage(first_chunk) => {
                         self.requests.insert(FetchRequestId(request), pending);
-                        self.send_request(peer, DataRequest::Manifest { request, blob, first_chunk });
+                        self.send_request(
+                            peer,
+                            DataRequest::Manifest { request, blob, first_chunk },
+                        );
                         self.handle_event(Event::PartialResponse { peer });
                     }
                     ManifestProgress::Complete(bytes, ids) => {
@@ -413,7 +447,8 @@ impl Shell {
             DataRequest::Manifest { request, blob, first_chunk } => {
                 if self.manifest_reads >= MANIFEST_READS_MAX {
                     let response = DataResponse::Busy { request };
-                    return self.respond(peer, OutgoingResponse { response, completed_request: None });
+                    return self
+                        .respond(peer, OutgoingResponse { response, completed_request: None });
                 }
                 self.manifest_reads += 1;
                 let store = Arc::clone(&self.serve_from.0);
@@ -423,7 +458,8 @@ impl Shell {
                 self.tasks.spawn(async move {
                     let page = store_io::manifest_page(store, blob, first_chunk).await;
                     // Sending fails only if the node's event loop has ended.
-                    let _ = inputs.send(Input::ManifestRead { ticket, link, first_chunk, page }).await;
+                    let _ =
+                        inputs.send(Input::ManifestRead { ticket, link, first_chunk, page }).await;
                 });
             }
             DataRequest::Chunk { request, blob, chunk, failed_holders } => {
@@ -433,7 +469,9 @@ impl Shell {
                 self.handle_event(Event::ChunkRequested { ticket, blob, chunk, failed_peers });
             }
             DataRequest::Cancel { request } => {
-                self.handle_event(Event::RequestCancelled { ticket: RequestTicket { peer, request } });
+                self.handle_event(Event::RequestCancelled {
+                    ticket: RequestTicket { peer, request },
+                });
             }
             DataRequest::Follow { blob } => self.handle_event(Event::Followed { peer, blob }),
             DataRequest::Unfollow { blob } => self.handle_event(Event::Unfollowed { peer, blob }),

@@ -43,7 +43,12 @@ pub(crate) const AMPLE: u64 = 1 << 30;
 
 /// For a node that gives nobody up because this machine stalls.
 pub(crate) fn patient() -> Config {
-    Config { silence_timeout: DEADLINE, no_holder_timeout: DEADLINE, redials_max: 1_000, ..Config::default() }
+    Config {
+        silence_timeout: DEADLINE,
+        no_holder_timeout: DEADLINE,
+        redials_max: 1_000,
+        ..Config::default()
+    }
 }
 
 /// How a store misbehaves.

@@ -12,8 +12,8 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_transfer::exchange::{
-    Action, Config, Event, Exchange, FetchRequestId, Peer, RefusalReason, RequestTicket, WantFailure,
-    WantId, WantSpec,
+    Action, Config, Event, Exchange, FetchRequestId, Peer, RefusalReason, RequestTicket,
+    WantFailure, WantId, WantSpec,
 };
 
 pub(crate) const CHUNK: u64 = 1 << 20;
@@ -286,7 +286,9 @@ impl World {
             }
             Message::Redirect(request, holder) => Event::Redirected { request, to: holder },
             Message::Refused(request, reason) => Event::Refused { request, reason },
-            Message::Have(chunks, other_requesters) => Event::Have { peer, blob, chunks, other_requesters },
+            Message::Have(chunks, other_requesters) => {
+                Event::Have { peer, blob, chunks, other_requesters }
+            }
         };
         self.step(to, event);
     }

@@ -15,7 +15,7 @@ use allhands_common::wire::worker::{Order, Run, WorkerBatch};
 use bytes::Bytes;
 
 use super::report::ReportOrigin;
-use super::{Attempt, ResourceHold, NOT_YET_SENT};
+use super::{Attempt, NOT_YET_SENT, ResourceHold};
 use crate::dispatch::backlog::ActiveBatch;
 use crate::dispatch::graph::{outcome_bytes, outcome_placeholder};
 use crate::dispatch::handlers::AttemptHandler;
@@ -36,7 +36,8 @@ const RANGE_BYTES_MAX: u64 = 1 << 20;
 /// message.
 const FIXED_RANGE_BYTES_MAX: u64 = BUNDLE_BYTES_MAX as u64;
 
-/// What an `Order::Run` counts towards the message size limit, excluding arguments: four times its header of about 120 bytes.
+/// What an `Order::Run` counts towards the message size limit, excluding arguments: four times its
+/// header of about 120 bytes.
 const RUN_ORDER_OVERHEAD_BYTES: usize = 4 * 120;
 
 /// What each input outcome of a range counts towards the message size limit, besides its own bytes.
@@ -46,7 +47,8 @@ const INPUT_OVERHEAD_BYTES: usize = 4 * 30;
 /// alone needs more.
 const INPUT_BYTES_MAX: usize = BUNDLE_BYTES_MAX;
 
-/// A retried range lists the failed child calls of its earlier tries, so that they are repeated. Calls beyond this limit keep their failed outcome.
+/// A retried range lists the failed child calls of its earlier tries, so that they are repeated.
+/// Calls beyond this limit keep their failed outcome.
 const FAILED_CALLS_MAX: usize = 4096;
 
 /// How long a task is postponed while it is unknown whether the values of its earlier calls still
@@ -76,13 +78,21 @@ impl AttemptHandler<'_> {
             self.workers.get(&worker).map_or(1, |it| spread::slot_count(batch, cost, it, wanted));
         let maps_blobs = self.blobs.chunk_needs.contains(id);
         let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
-        let sizing = SizingInputs { learned_cost, cluster_slots, threads, idle_threads, maps_blobs, spread_slots };
+        let sizing = SizingInputs {
+            learned_cost,
+            cluster_slots,
+            threads,
+            idle_threads,
+            maps_blobs,
+            spread_slots,
+        };
         let cut = cut_next_range(self.state, id, batch, active, sizing, within);
         let Some(NextRange { range, is_chain }) = cut else {
             // All pending tasks have ended in the meantime.
             return self.task_handler().requeue(id);
         };
-        // A retried task is told which child calls to repeat. Postpone it until the leader knows which of their values are lost.
+        // A retried task is told which child calls to repeat. Postpone it until the leader knows
+        // which of their values are lost.
         let is_in_doubt = |value| self.values.is_on_last_replica(self.state, value);
         if earlier_calls(batch, range)
             .any(|(_, call)| self.state.resident_values_of(call).any(is_in_doubt))
@@ -91,7 +101,9 @@ impl AttemptHandler<'_> {
             return self.task_handler().postpone(id, range, until);
         }
         active.pending.remove(range);
-        for index in active.large_value_consumers.intersection(range).flat_map(|it| it.start..it.end) {
+        for index in
+            active.large_value_consumers.intersection(range).flat_map(|it| it.start..it.end)
+        {
             for (task, value) in self.state.large_inputs(batch, index) {
                 self.values.note_use(worker, task, value);
             }
@@ -138,8 +150,10 @@ impl AttemptHandler<'_> {
                 required_resources: need.clone(),
             }),
         );
-        let placement =
-            SpanPlacement { queued_for: queue_reason(policy, &total, cluster_slots), slots: need.cpus };
+        let placement = SpanPlacement {
+            queued_for: queue_reason(policy, &total, cluster_slots),
+            slots: need.cpus,
+        };
         let origin = ReportOrigin { batch: id, attempt, worker };
         self.records.note_assigned(origin, batch, range, placement, 0);
         self.workers.assign(worker, attempt, &need, if is_short { 0 } else { spread_slots });
@@ -154,7 +168,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Sends an attempt's range to its worker, preceded by the batch's description (`Order::Batch`) if the worker lacks it.
+    /// Sends an attempt's range to its worker, preceded by the batch's description (`Order::Batch`)
+    /// if the worker lacks it.
     fn send_run_order(&mut self, attempt: AttemptId, range: TaskRange) {
         let Some(attempt_state) = self.attempts.get(&attempt) else { return };
         let id = attempt_state.batch;
@@ -189,7 +204,8 @@ impl AttemptHandler<'_> {
         let mut bytes = arguments.sum::<usize>() + RUN_ORDER_OVERHEAD_BYTES;
         // Values passed within a chain are already on the worker.
         let is_there = |task: &TaskId| chained && task.batch == id && range.contains(task.index);
-        let inputs = input_outcomes(self.state, batch, range).filter(|input| !is_there(&input.task));
+        let inputs =
+            input_outcomes(self.state, batch, range).filter(|input| !is_there(&input.task));
         // An outcome that several tasks take is sent once.
         let inputs: SortedSet<Awaited> = inputs.collect();
         bytes += inputs
@@ -197,7 +213,8 @@ impl AttemptHandler<'_> {
             .map(|input| INPUT_OVERHEAD_BYTES + outcome_bytes(self.state, input.task))
             .sum::<usize>();
         let previous_tries = earlier_tries(self.state, batch, range);
-        bytes += 4 * previous_tries.iter().map(|task| 16 * (1 + task.failed_calls.len())).sum::<usize>();
+        bytes +=
+            4 * previous_tries.iter().map(|task| 16 * (1 + task.failed_calls.len())).sum::<usize>();
         let run = Run {
             attempt,
             batch: id,
@@ -234,7 +251,8 @@ impl AttemptHandler<'_> {
         else {
             return;
         };
-        // The arguments of a cancelled task may be gone. The cancellation may even be a later command of the same log entry.
+        // The arguments of a cancelled task may be gone. The cancellation may even be a later
+        // command of the same log entry.
         let batch = self.state.batches.get(&origin.batch);
         let whole = !attempt_state.has_cancelled_tasks
             && batch.is_none_or(|batch| batch.unfinished(range).iter().eq([range]));
@@ -247,7 +265,8 @@ impl AttemptHandler<'_> {
     }
 }
 
-/// The child batches that earlier tries of the tasks in `range` have created, each with the index of its parent task.
+/// The child batches that earlier tries of the tasks in `range` have created, each with the index
+/// of its parent task.
 fn earlier_calls(batch: &Batch, range: TaskRange) -> impl Iterator<Item = (u32, BatchId)> {
     let callers = batch
         .links()
@@ -266,7 +285,9 @@ fn earlier_tries(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierT
             .try_counts
             .range(range.start..range.end)
             .filter(|(_, counts)| counts.tries_in_past_rounds > 0);
-        earlier.extend(tried.map(|(index, counts)| (*index, (counts.tries_in_past_rounds, Vec::new()))));
+        earlier.extend(
+            tried.map(|(index, counts)| (*index, (counts.tries_in_past_rounds, Vec::new()))),
+        );
     }
     let must_be_repeated = |(_, id): &(u32, BatchId)| {
         state.batches.get(id).is_some_and(Batch::is_repeated_on_retry)
@@ -282,19 +303,23 @@ fn earlier_tries(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierT
     retried.collect()
 }
 
-/// The outcomes that are sent along with the tasks of `range`: their inputs, and the values of tasks that they were only ordered after. Prefetching the latter saves a task from blocking to read them.
+/// The outcomes that are sent along with the tasks of `range`: their inputs, and the values of
+/// tasks that they were only ordered after. Prefetching the latter saves a task from blocking to
+/// read them.
 fn input_outcomes<'a>(
     state: &'a State,
     batch: &'a Batch,
     range: TaskRange,
 ) -> impl Iterator<Item = Awaited> + 'a {
     let links = batch.links().into_iter();
-    let dependencies = links.flat_map(move |links| links.dependencies.range(range.start..range.end));
+    let dependencies =
+        links.flat_map(move |links| links.dependencies.range(range.start..range.end));
     dependencies.flat_map(move |(_, dependencies)| {
         let mut bytes = 0;
         dependencies.iter().filter_map(move |&(task, need)| {
-            let is_prefetched =
-                need == DependencyKind::Completion && state.task_status(task) == TaskStatus::Value && {
+            let is_prefetched = need == DependencyKind::Completion
+                && state.task_status(task) == TaskStatus::Value
+                && {
                     bytes += INPUT_OVERHEAD_BYTES + outcome_bytes(state, task);
                     bytes <= INPUT_BYTES_MAX
                 };
@@ -329,7 +354,9 @@ fn end_within_input_limit(state: &State, batch: &Batch, range: TaskRange) -> u32
 fn spec_bytes(spec: &BatchSpec) -> usize {
     let functions = spec.functions.iter().map(|function| 32 + function.label.len());
     let custom = spec.policy.resources.custom.keys().map(|name| 16 + name.len());
-    512 + spec.name.len() + spec.options.encoded_bytes_max() + functions.chain(custom).sum::<usize>()
+    512 + spec.name.len()
+        + spec.options.encoded_bytes_max()
+        + functions.chain(custom).sum::<usize>()
 }
 
 /// The resources that a range occupies on a worker that has `total`. With processes, it occupies
@@ -372,7 +399,14 @@ fn cut_next_range(
     sizing: SizingInputs,
     within: TaskRange,
 ) -> Option<NextRange> {
-    let SizingInputs { learned_cost, cluster_slots, threads, idle_threads, maps_blobs, spread_slots } = sizing;
+    let SizingInputs {
+        learned_cost,
+        cluster_slots,
+        threads,
+        idle_threads,
+        maps_blobs,
+        spread_slots,
+    } = sizing;
     let policy = &batch.spec.policy;
     let pending = &active.pending;
     let first = pending.intersection(within).next()?;
@@ -385,17 +419,22 @@ fn cut_next_range(
     let unfinished = || pending.len().saturating_add(active.assigned.len());
     let tasks = match policy.batch_size {
         Some(size) => size.saturating_mul(lanes) - first.start % size,
-        // The concurrency limit allows a thread per task, and tasks may wait for each other, so no task may be queued behind another.
-        None if idle_threads > 0 && unfinished() <= policy.concurrency_limit(cluster_slots) => idle_threads,
+        // The concurrency limit allows a thread per task, and tasks may wait for each other, so no
+        // task may be queued behind another.
+        None if idle_threads > 0 && unfinished() <= policy.concurrency_limit(cluster_slots) => {
+            idle_threads
+        }
         // A task that blocks gives up its slot, so no tasks should be queued behind it.
         None if !policy.idempotent || active.has_blocked => lanes,
-        // Workers do not split ranges that need special resources, and a task of unknown cost may take seconds.
+        // Workers do not split ranges that need special resources, and a task of unknown cost may
+        // take seconds.
         None if !policy.resources.is_plain() && active.cost.or(learned_cost).task_ns.is_none() => {
             lanes
         }
         None => {
             let slots = cluster_slots.max(lanes);
-            let tasks = match batch.sealed || batch.keeps_outcomes || active.cost.task_ns.is_none() {
+            let tasks = match batch.sealed || batch.keeps_outcomes || active.cost.task_ns.is_none()
+            {
                 true => active.cost.range_len(pending.len(), slots, learned_cost),
                 false => active.cost.streamed_range_len(unfinished(), slots, learned_cost),
             };

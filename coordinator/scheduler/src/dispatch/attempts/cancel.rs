@@ -1,6 +1,9 @@
 //! Cancelling single tasks that belong to attempts.
 //!
-//! The replicated state counts a cancelled task as ended. But the task stays in its attempt until the worker has dropped it, so that no concurrency limit is exceeded meanwhile. All unstarted tasks of the attempt are retracted, cancelled or not. The attempt is stopped once only cancelled tasks remain. Orders may be lost, so they are repeated whenever the worker sends its inventory.
+//! The replicated state counts a cancelled task as ended. But the task stays in its attempt until
+//! the worker has dropped it, so that no concurrency limit is exceeded meanwhile. All unstarted
+//! tasks of the attempt are retracted, cancelled or not. The attempt is stopped once only cancelled
+//! tasks remain. Orders may be lost, so they are repeated whenever the worker sends its inventory.
 
 use alloc::vec::Vec;
 
@@ -71,7 +74,8 @@ impl AttemptHandler<'_> {
                 self.stop_cancelled(attempt);
                 continue;
             }
-            // The attempt's start is still being committed. After the commit, this flag makes the leader requeue the remaining tasks instead of sending them.
+            // The attempt's start is still being committed. After the commit, this flag makes the
+            // leader requeue the remaining tasks instead of sending them.
             attempt_state.has_cancelled_tasks = true;
             if parts.iter().map(|part| part.len()).sum::<u32>() == attempt_state.open.len() {
                 for part in parts {
@@ -148,8 +152,9 @@ pub(in crate::dispatch) fn cancel_tasks(
 ) {
     let job = state.batches.get(&batch).and_then(|batch| state.job_of(batch));
     if job.is_some_and(|job| job.owner == owner) {
-        let failed =
-            cancellation_error("another task cancelled this one, and no longer needs the result".into());
+        let failed = cancellation_error(
+            "another task cancelled this one, and no longer needs the result".into(),
+        );
         out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
     }
 }

@@ -1,4 +1,5 @@
-//! Handles the outcomes that workers report. A failure that will be retried counts as one try of its task. All other outcomes are proposed to the log.
+//! Handles the outcomes that workers report. A failure that will be retried counts as one try of
+//! its task. All other outcomes are proposed to the log.
 
 use alloc::vec::Vec;
 
@@ -73,7 +74,8 @@ impl AttemptHandler<'_> {
             self.discard_outcomes(origin, range);
             return self.propose_failure(origin, range, Cause::Program { message }, out);
         };
-        // If the cluster keeps a batch's outcomes, the client fetches them only on demand, so they do not count as unfetched.
+        // If the cluster keeps a batch's outcomes, the client fetches them only on demand, so they
+        // do not count as unfetched.
         if let Some(active) = self.backlog.get_mut(&batch).filter(|_| !batch_state.keeps_outcomes) {
             active.unfetched_results.add(range, &segment);
         }
@@ -102,8 +104,8 @@ impl AttemptHandler<'_> {
         let is_being_recomputed = |blob: &BlobId| self.blobs.recomputing_session(blob).is_some();
         let has_exclusions =
             self.health.get(batch_state).is_some_and(FunctionHealth::has_exclusions);
-        let excluded_tries =
-            has_exclusions.then_some(|index| self.tries_on_excluded_workers(batch_state, origin, index));
+        let excluded_tries = has_exclusions
+            .then_some(|index| self.tries_on_excluded_workers(batch_state, origin, index));
         let to_retry = tasks_to_retry(
             batch_state,
             origin,
@@ -159,9 +161,15 @@ impl AttemptHandler<'_> {
 
     /// Counts the excluded workers on which a task has failed, including this failure. These tries
     /// do not count against its retries. Returns 0 if no other worker could run the task.
-    pub(super) fn tries_on_excluded_workers(&self, batch: &Batch, origin: ReportOrigin, index: u32) -> u32 {
+    pub(super) fn tries_on_excluded_workers(
+        &self,
+        batch: &Batch,
+        origin: ReportOrigin,
+        index: u32,
+    ) -> u32 {
         let Some(function) = self.health.get(batch) else { return 0 };
-        let tried = self.backlog.get(&origin.batch).and_then(|active| active.tried_tasks.get(index));
+        let tried =
+            self.backlog.get(&origin.batch).and_then(|active| active.tried_tasks.get(index));
         let earlier =
             tried.into_iter().flat_map(TryHistory::workers).filter(|it| *it != origin.worker);
         let excluded_tries =
@@ -241,7 +249,8 @@ fn with_corrected_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> O
     Segment::parse(builder.finish()).ok()
 }
 
-/// Replaces the `*_NO_RETRY` tags with the plain tags that the log stores. Also returns the affected tasks, which must not be retried.
+/// Replaces the `*_NO_RETRY` tags with the plain tags that the log stores. Also returns the
+/// affected tasks, which must not be retried.
 fn strip_non_retryable_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet) {
     let mut non_retryable = RangeSet::new();
     for (tag, rows) in segment.tag_ranges() {

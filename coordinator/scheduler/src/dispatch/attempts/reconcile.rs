@@ -131,13 +131,20 @@ impl AttemptHandler<'_> {
             .is_some_and(|batch_state| !batch_state.spec.policy.idempotent)
         {
             // The non-idempotent range may have started, so it must fail instead of running again.
-            self.propose_failure(ReportOrigin { batch, attempt, worker }, range, Cause::Abandoned, out);
+            self.propose_failure(
+                ReportOrigin { batch, attempt, worker },
+                range,
+                Cause::Abandoned,
+                out,
+            );
         } else {
             self.task_handler().return_to_pending(batch, range);
         }
     }
 
-    /// Tells a worker to drop an unwanted attempt and its unacknowledged outcomes. A worker that has `just_registered` has yet to report its outcomes, so it keeps those that are still needed.
+    /// Tells a worker to drop an unwanted attempt and its unacknowledged outcomes. A worker that
+    /// has `just_registered` has yet to report its outcomes, so it keeps those that are still
+    /// needed.
     fn drop_unwanted_attempt(
         &mut self,
         worker: WorkerId,
@@ -159,9 +166,15 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Starts tracking the attempts that a worker got from an earlier leader, or before the worker was declared lost.
-    pub(in crate::dispatch) fn adopt_reported_attempts(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
-        let Some(total) = self.workers.get(&worker).map(|worker_state| worker_state.capacity.clone())
+    /// Starts tracking the attempts that a worker got from an earlier leader, or before the worker
+    /// was declared lost.
+    pub(in crate::dispatch) fn adopt_reported_attempts(
+        &mut self,
+        worker: WorkerId,
+        inventory: &[InventoryEntry],
+    ) {
+        let Some(total) =
+            self.workers.get(&worker).map(|worker_state| worker_state.capacity.clone())
         else {
             return;
         };
@@ -178,7 +191,8 @@ impl AttemptHandler<'_> {
             if self.attempts.all().contains_key(&held.attempt) {
                 continue;
             }
-            let Some(batch) = self.state.batches.get(&held.batch).filter(|b| b.stop_reason().is_none())
+            let Some(batch) =
+                self.state.batches.get(&held.batch).filter(|b| b.stop_reason().is_none())
             else {
                 continue;
             };
@@ -198,7 +212,8 @@ impl AttemptHandler<'_> {
             };
             // A task that must not run twice belongs to the attempt that the log names. Any other
             // attempt that lists it is from an earlier round.
-            let started = batch.progress().into_iter().flat_map(|progress| &progress.started_ranges);
+            let started =
+                batch.progress().into_iter().flat_map(|progress| &progress.started_ranges);
             let others = started.filter(|started| started.attempt != held.attempt);
             let others: Vec<TaskRange> = others.map(|started| started.range).collect();
             let mut take = |ranges: &[TaskRange]| -> RangeSet {
@@ -251,14 +266,17 @@ impl AttemptHandler<'_> {
                 has_cancelled_tasks: false,
                 assigned_at: self.now,
                 is_short: false,
-                // The leader need not know this: the worker knows its chains, and returns a chain only as a whole.
+                // The leader need not know this: the worker knows its chains, and returns a chain
+                // only as a whole.
                 is_chain: false,
                 threads: estimate_threads(policy, roster),
                 spread_slots: 1,
                 required_resources,
             };
-            let placement =
-                SpanPlacement { queued_for: QueueReason::Slot, slots: attempt.required_resources.cpus };
+            let placement = SpanPlacement {
+                queued_for: QueueReason::Slot,
+                slots: attempt.required_resources.cpus,
+            };
             let parts = attempt.open.iter().chain(attempt.unreported.iter());
             for range in parts {
                 let origin = ReportOrigin { batch: held.batch, attempt: held.attempt, worker };
@@ -281,7 +299,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Fails the non-idempotent tasks that may have started, and that no worker has reported to the new leader.
+    /// Fails the non-idempotent tasks that may have started, and that no worker has reported to the
+    /// new leader.
     pub(in crate::dispatch) fn fail_abandoned(&mut self, out: &mut Vec<Action>) {
         for (id, batch) in &self.state.batches {
             let Some(progress) = batch.progress() else { continue };

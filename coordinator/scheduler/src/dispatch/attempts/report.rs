@@ -1,6 +1,9 @@
-//! Handles what workers report about ranges: outcomes, executor crashes, and tasks that they return unstarted.
+//! Handles what workers report about ranges: outcomes, executor crashes, and tasks that they return
+//! unstarted.
 //!
-//! A report may be a duplicate, or come from an attempt that the leader has abandoned. It is fully handled only for tasks that still belong to the attempt. For any other task, only a successful outcome is accepted, and only if the task is unfinished.
+//! A report may be a duplicate, or come from an attempt that the leader has abandoned. It is fully
+//! handled only for tasks that still belong to the attempt. For any other task, only a successful
+//! outcome is accepted, and only if the task is unfinished.
 
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
@@ -27,7 +30,8 @@ use crate::dispatch::place::retries::PROVEN_WORKER_TIMEOUT;
 use crate::state::{Batch, large_values};
 use crate::{Action, Command, RerunReason};
 
-/// Executor crashes on workers that are excluded for the function do not count against a task, up to this number. The limit exists because the log stores a task's crash count in one byte.
+/// Executor crashes on workers that are excluded for the function do not count against a task, up
+/// to this number. The limit exists because the log stores a task's crash count in one byte.
 const UNCOUNTED_CRASHES_MAX: u32 = 100;
 
 /// The attempt that a report or log entry is about.
@@ -38,7 +42,8 @@ pub(in crate::dispatch) struct ReportOrigin {
     pub(in crate::dispatch) worker: WorkerId,
 }
 
-/// Outcomes that a worker has reported for `range`, although some of these tasks no longer belong to its attempt.
+/// Outcomes that a worker has reported for `range`, although some of these tasks no longer belong
+/// to its attempt.
 #[derive(Clone, Copy)]
 struct LateReport<'a> {
     range: TaskRange,
@@ -81,7 +86,10 @@ impl AttemptHandler<'_> {
         let mut newly_ended = RangeSet::new();
         let mut duplicates = RangeSet::new();
         if let Some(known_attempt) = known_attempt {
-            let here = known_attempt.open.intersection(range).chain(known_attempt.unreported.intersection(range));
+            let here = known_attempt
+                .open
+                .intersection(range)
+                .chain(known_attempt.unreported.intersection(range));
             for part in here {
                 newly_ended.insert(part);
             }
@@ -91,13 +99,15 @@ impl AttemptHandler<'_> {
             }
         }
         if let RangeEnd::Ran { segment, dependencies, run_us } = &end {
-            let run_info = RunInfo { is_known_attempt, ..RunInfo::new(dependencies, *run_us, range) };
+            let run_info =
+                RunInfo { is_known_attempt, ..RunInfo::new(dependencies, *run_us, range) };
             let late: Vec<TaskRange> = duplicates.gaps(range).collect();
             let report = LateReport { range, outcome_bytes: segment, run_info };
             for part in late {
                 self.handle_late_outcomes(origin, report, part, out);
             }
-            // Tell the worker again to forget the removed batch, because it remembers only a limited number of such orders.
+            // Tell the worker again to forget the removed batch, because it remembers only a
+            // limited number of such orders.
             if !self.state.batches.contains_key(&batch) {
                 self.workers.queue_order(worker, Order::Forget { batch });
             }
@@ -117,14 +127,18 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let ReportOrigin { batch, attempt, worker } = origin;
-        // If a worker returns tasks that the leader has not retracted, either an earlier task held them up, or the worker does not know their batch.
+        // If a worker returns tasks that the leader has not retracted, either an earlier task held
+        // them up, or the worker does not know their batch.
         let unasked = |attempt_state: &Attempt| {
             attempt_state.retract_sent_at.is_none() && !attempt_state.is_chain
         };
         let is_unknown = self.attempts.get(&attempt).is_none_or(unasked);
         let ran = matches!(how, RangeEnd::Ran { .. });
-        let Some(batch_state) =
-            self.state.batches.get(&batch).filter(|batch_state| batch_state.stop_reason().is_none())
+        let Some(batch_state) = self
+            .state
+            .batches
+            .get(&batch)
+            .filter(|batch_state| batch_state.stop_reason().is_none())
         else {
             self.remove_from_attempt(attempt, range, false);
             if ran {
@@ -136,9 +150,12 @@ impl AttemptHandler<'_> {
         self.remove_from_attempt(attempt, range, ran);
         match how {
             RangeEnd::Ran { segment, run_us, dependencies } => {
-                // Large results that stay on workers count towards the size of future ranges too, because the tasks that consume them can start only between ranges.
-                let kept =
-                    batch_state.keeps_outcomes.then(|| Segment::parse(segment.bytes.clone()).ok()).flatten();
+                // Large results that stay on workers count towards the size of future ranges too,
+                // because the tasks that consume them can start only between ranges.
+                let kept = batch_state
+                    .keeps_outcomes
+                    .then(|| Segment::parse(segment.bytes.clone()).ok())
+                    .flatten();
                 let large = kept.iter().flat_map(large_values).map(|(_, bytes, _)| bytes as usize);
                 let bytes = large.fold(Stub::real_bytes(&segment.bytes), usize::saturating_add);
                 self.backlog.learn_cost(self.state, batch, range.len(), run_us, bytes);
@@ -166,7 +183,8 @@ impl AttemptHandler<'_> {
             {
                 self.propose_failure(origin, range, Cause::Abandoned, out);
             }
-            // Record the retry in the log, so that the task's child calls and cancellations are committed before it runs again.
+            // Record the retry in the log, so that the task's child calls and cancellations are
+            // committed before it runs again.
             RangeEnd::Interrupted if batch_state.has_children(range) => {
                 for index in range.start..range.end {
                     self.propose_retry(origin, index, RerunReason::ReturnedUnstarted, 0, out);
@@ -242,8 +260,10 @@ impl AttemptHandler<'_> {
             RangeEnd::Refused { .. } => (EndReason::Refused, 0),
             RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => return,
         };
-        let lanes =
-            self.attempts.get(&id).map_or(1, |attempt| attempt.spread_slots.max(attempt.threads.into()));
+        let lanes = self
+            .attempts
+            .get(&id)
+            .map_or(1, |attempt| attempt.spread_slots.max(attempt.threads.into()));
         let lanes = lanes.min(range.len()).into();
         self.records.note_ended(id, range, end, run_us, lanes);
     }
@@ -262,7 +282,8 @@ impl AttemptHandler<'_> {
             .by_id
             .get_mut(&attempt)
             .filter(|attempt_state| attempt_state.worker == worker);
-        let Some(attempt_state) = known_attempt.filter(|attempt_state| attempt_state.open.contains(index))
+        let Some(attempt_state) =
+            known_attempt.filter(|attempt_state| attempt_state.open.contains(index))
         else {
             return;
         };
@@ -324,7 +345,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Handles the outcomes of the tasks in `part`, which do not belong to the reporting attempt, or no longer do.
+    /// Handles the outcomes of the tasks in `part`, which do not belong to the reporting attempt,
+    /// or no longer do.
     fn handle_late_outcomes(
         &mut self,
         origin: ReportOrigin,
@@ -334,8 +356,11 @@ impl AttemptHandler<'_> {
     ) {
         let LateReport { range, outcome_bytes, run_info } = report;
         let ReportOrigin { batch, attempt, worker } = origin;
-        let live_batch =
-            self.state.batches.get(&batch).filter(|batch_state| batch_state.stop_reason().is_none());
+        let live_batch = self
+            .state
+            .batches
+            .get(&batch)
+            .filter(|batch_state| batch_state.stop_reason().is_none());
         let wanted = live_batch.map(|batch_state| batch_state.unfinished(part)).unwrap_or_default();
         let mut kept = RangeSet::new();
         if let Ok(segment) = Segment::parse(outcome_bytes.bytes.clone())
@@ -433,7 +458,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Proposes a log entry that counts one try of a task. Once the entry is applied, the task runs again, at the earliest `wait_ms` from now.
+    /// Proposes a log entry that counts one try of a task. Once the entry is applied, the task runs
+    /// again, at the earliest `wait_ms` from now.
     pub(in crate::dispatch) fn propose_retry(
         &mut self,
         origin: ReportOrigin,
@@ -489,7 +515,8 @@ impl AttemptHandler<'_> {
         out.push(Action::Propose(Command::Fail { batch, range, failed }));
     }
 
-    /// Makes a task pending, or delays it for its backoff, once the log entry for its retry is applied.
+    /// Makes a task pending, or delays it for its backoff, once the log entry for its retry is
+    /// applied.
     pub(in crate::dispatch) fn on_retry_applied(&mut self, batch: BatchId, index: u32) {
         let Some(batch_state) = self.state.batches.get(&batch) else { return };
         let not_before = batch_state.try_counts(index).not_before;
@@ -543,7 +570,8 @@ pub(in crate::dispatch) fn propose_finish(
 ) {
     let ReportOrigin { batch, attempt, worker } = origin;
     let segment = segment.into();
-    let dependencies = dependencies.iter().filter(|m| range.contains(m.dependent_index)).copied().collect();
+    let dependencies =
+        dependencies.iter().filter(|m| range.contains(m.dependent_index)).copied().collect();
     // The shell fills in the wall-clock time.
     let at_ms = 0;
     out.push(Action::Propose(Command::Finish {
@@ -555,7 +583,7 @@ pub(in crate::dispatch) fn propose_finish(
         dependencies,
         task_us: mean_task_us,
         at_ms,
-        is_known_attempt: is_known_attempt,
+        is_known_attempt,
     }));
 }
 

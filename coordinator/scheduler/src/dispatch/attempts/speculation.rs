@@ -1,6 +1,10 @@
-//! Speculative execution: an unusually slow task (a straggler) starts again on an idle worker, if its batch has the option `speculate` or its worker's disk hangs. Otherwise the leader suggests that option to the program.
+//! Speculative execution: an unusually slow task (a straggler) starts again on an idle worker, if
+//! its batch has the option `speculate` or its worker's disk hangs. Otherwise the leader suggests
+//! that option to the program.
 //!
-//! The task leaves its attempt and is pending again, as if its worker were lost. But the original run continues, and keeps its slot. The first of the two runs to return a value ends the task, and the other run is cancelled.
+//! The task leaves its attempt and is pending again, as if its worker were lost. But the original
+//! run continues, and keeps its slot. The first of the two runs to return a value ends the task,
+//! and the other run is cancelled.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -20,11 +24,13 @@ use crate::dispatch::place::affinity::affinity;
 use crate::dispatch::view::usage::{STRAGGLER_MS_MIN, Straggler};
 use crate::state::Batch;
 
-/// The wait before each further copy of a task grows by this factor. If a copy is slow as well, the cause is more likely the task than the worker.
+/// The wait before each further copy of a task grows by this factor. If a copy is slow as well, the
+/// cause is more likely the task than the worker.
 const COPY_BACKOFF_FACTOR: u64 = 8;
 
 impl Dispatcher {
-    /// Handles the stragglers that a worker has just reported. Skips jobs that have queued tasks to fill the idle slots.
+    /// Handles the stragglers that a worker has just reported. Skips jobs that have queued tasks to
+    /// fill the idle slots.
     pub(in crate::dispatch) fn handle_stragglers(
         &mut self,
         now: Instant,
@@ -45,7 +51,8 @@ impl Dispatcher {
             {
                 continue;
             }
-            // Retract the tasks that are queued behind the straggler. Load balancing would miss them if another range has taken their slots.
+            // Retract the tasks that are queued behind the straggler. Load balancing would miss
+            // them if another range has taken their slots.
             self.retract_movable_tasks(now, state, worker, Some(job));
             let speculates = batch.spec.options.speculates || self.workers.disk_hangs(worker);
             if !speculates || !batch.spec.policy.idempotent {
@@ -59,7 +66,8 @@ impl Dispatcher {
         }
     }
 
-    /// Asks a worker to return the unstarted tasks that could run elsewhere: those of `job`, or of all jobs if it is `None`.
+    /// Asks a worker to return the unstarted tasks that could run elsewhere: those of `job`, or of
+    /// all jobs if it is `None`.
     pub(in crate::dispatch) fn retract_movable_tasks(
         &mut self,
         now: Instant,
@@ -83,7 +91,8 @@ impl Dispatcher {
     /// Whether there is an idle worker that has not run the task yet.
     fn has_idle_worker_for(&self, attempt: AttemptId, task: TaskId) -> bool {
         let Some(attempt) = self.attempts.get(&attempt) else { return false };
-        let tried = self.backlog.get(&task.batch).and_then(|active| active.tried_tasks.get(task.index));
+        let tried =
+            self.backlog.get(&task.batch).and_then(|active| active.tried_tasks.get(task.index));
         let had_it =
             |id| id == attempt.worker || tried.is_some_and(|it| it.workers().any(|on| on == id));
         self.workers.idle_workers(attempt.class).any(|id| !had_it(id))
@@ -155,7 +164,9 @@ impl AttemptHandler<'_> {
         true
     }
 
-    /// Stops tracking the original runs of the speculatively copied tasks in `range`, because these runs have ended or blocked. A blocked run never gets the outcomes that it awaits, and is later cancelled as an unknown attempt.
+    /// Stops tracking the original runs of the speculatively copied tasks in `range`, because these
+    /// runs have ended or blocked. A blocked run never gets the outcomes that it awaits, and is
+    /// later cancelled as an unknown attempt.
     pub(in crate::dispatch) fn forget_original_runs(&mut self, id: AttemptId, range: TaskRange) {
         let attempt = self.attempts.by_id.get_mut(&id);
         let Some(attempt) = attempt.filter(|it| it.superseded.intersection(range).next().is_some())
@@ -169,8 +180,13 @@ impl AttemptHandler<'_> {
         self.backlog.deactivate_if_finished(self.state, batch);
     }
 
-    /// Stops tracking the original run of a speculatively copied task if the worker's inventory does not show it as running.
-    pub(super) fn reconcile_original_runs(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
+    /// Stops tracking the original run of a speculatively copied task if the worker's inventory
+    /// does not show it as running.
+    pub(super) fn reconcile_original_runs(
+        &mut self,
+        worker: WorkerId,
+        inventory: &[InventoryEntry],
+    ) {
         let attempts = self.workers.get(&worker).into_iter().flat_map(|worker| &worker.attempts);
         let originals =
             attempts.filter_map(|id| Some((*id, self.attempts.get(id)?))).flat_map(|(id, it)| {

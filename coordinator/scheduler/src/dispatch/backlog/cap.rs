@@ -1,4 +1,5 @@
-//! Enforces the cap `n_jobs`: how many tasks of one `Parallel` call may run at once. Such a call has one batch, or several if its tasks have different policies.
+//! Enforces the cap `n_jobs`: how many tasks of one `Parallel` call may run at once. Such a call
+//! has one batch, or several if its tasks have different policies.
 
 use alloc::vec::Vec;
 
@@ -55,7 +56,10 @@ impl Backlog {
         let Some(capped) = self.capped_calls.get(&call_of(batch)) else {
             return CallUsage::default();
         };
-        let mut out = CallUsage { process_ranges: capped.process_ranges, threads_by_worker: SortedMap::new() };
+        let mut out = CallUsage {
+            process_ranges: capped.process_ranges,
+            threads_by_worker: SortedMap::new(),
+        };
         let threaded = capped.threaded_batches.iter().filter_map(|id| self.get(id));
         // Only one of a call's ranges runs on a worker at a time. The others are queued.
         for (worker, threads) in threaded.flat_map(|active| attempts.threads_in_use(active)) {
@@ -78,7 +82,8 @@ impl Backlog {
         }
         let cap = policy.concurrency_limit(slots);
         let CallUsage { process_ranges, threads_by_worker } = self.call_usage(attempts, batch);
-        // A cap of at least the slot count needs no enforcing for processes, which never outnumber the slots. Threads can outnumber them.
+        // A cap of at least the slot count needs no enforcing for processes, which never outnumber
+        // the slots. Threads can outnumber them.
         let binds = cap < slots || !threads_by_worker.is_empty();
         let most = cap.saturating_add(u32::from(crate::planted("cap_off_by_one")));
         binds && process_ranges + threads_by_worker.values().sum::<u32>() >= most
@@ -140,11 +145,15 @@ impl TaskHandler<'_> {
         let Some(capped) = capped else { return self.requeue(id) };
         let threaded = !capped.threaded_batches.is_empty();
         if batch.spec.policy.prefer == Prefer::Processes {
-            capped.process_ranges =
-                if increment { capped.process_ranges + 1 } else { capped.process_ranges.saturating_sub(1) };
+            capped.process_ranges = if increment {
+                capped.process_ranges + 1
+            } else {
+                capped.process_ranges.saturating_sub(1)
+            };
         }
         // Check whether the count has just reached the cap, or just dropped below it.
-        let crossed_cap = threaded || (cap.saturating_sub(1)..=cap).contains(&capped.process_ranges);
+        let crossed_cap =
+            threaded || (cap.saturating_sub(1)..=cap).contains(&capped.process_ranges);
         if crossed_cap && capped.batches.len() > 1 {
             self.requeue_call(call);
         } else {

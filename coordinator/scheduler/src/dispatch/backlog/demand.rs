@@ -1,4 +1,5 @@
-//! Estimates how many additional workers of a given kind the waiting tasks could use. Only tasks that wait for free resources count.
+//! Estimates how many additional workers of a given kind the waiting tasks could use. Only tasks
+//! that wait for free resources count.
 
 use alloc::collections::BTreeMap;
 
@@ -22,7 +23,8 @@ struct RunnableTasks {
 }
 
 impl Dispatcher {
-    /// Estimates how many more workers a pool should start. Each would have the resources `offer` and, if known, the architecture `arch`. Also records that the pool can provide such workers.
+    /// Estimates how many more workers a pool should start. Each would have the resources `offer`
+    /// and, if known, the architecture `arch`. Also records that the pool can provide such workers.
     pub fn demand(
         &mut self,
         now: Instant,
@@ -61,7 +63,8 @@ impl Dispatcher {
                 continue;
             }
             let mut waiting = tasks.waiting;
-            if let Some((cap, used)) = cap(batch).zip(used.get_mut(&(batch.job, batch.call_number))) {
+            if let Some((cap, used)) = cap(batch).zip(used.get_mut(&(batch.job, batch.call_number)))
+            {
                 waiting = waiting.min(cap.max(1).saturating_sub(*used));
                 *used += waiting;
             }
@@ -79,7 +82,8 @@ impl Dispatcher {
             u64::from(tasks.div_ceil(batch.spec.policy.batch_size.unwrap_or(1).max(1)))
         };
         let mut all = BTreeMap::<BatchId, RunnableTasks>::new();
-        // Include batches at their concurrency cap: a negative `n_jobs` is relative to the slot count, so more workers would raise the cap.
+        // Include batches at their concurrency cap: a negative `n_jobs` is relative to the slot
+        // count, so more workers would raise the cap.
         let at_cap = self.backlog.iter().map(|(id, _)| *id).filter(|id| {
             let is_at_cap =
                 |batch| self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots());
@@ -87,7 +91,8 @@ impl Dispatcher {
         });
         for id in self.backlog.queues.batches().chain(at_cap) {
             let Some(batch) = state.batches.get(&id) else { continue };
-            let pending = self.backlog.get(&id).map_or(batch.task_count, |active| active.pending.len());
+            let pending =
+                self.backlog.get(&id).map_or(batch.task_count, |active| active.pending.len());
             all.entry(id).or_default().waiting = concurrency(batch, pending);
         }
         // Workers are given more ranges than they have slots, and run the oldest.
@@ -112,7 +117,8 @@ impl Dispatcher {
     }
 }
 
-/// How many tasks fit on one worker at once, if each task requires `need` and the worker has `offer`. `need` must fit into `offer`.
+/// How many tasks fit on one worker at once, if each task requires `need` and the worker has
+/// `offer`. `need` must fit into `offer`.
 fn tasks_per_worker(need: &Resources, offer: &Resources) -> u64 {
     let counted = need
         .custom

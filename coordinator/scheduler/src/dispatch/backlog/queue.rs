@@ -1,4 +1,6 @@
-//! The queue of batches. The sort order is: the user whose turn it is under fair sharing, then the highest priority, then the job with the fewest assigned ranges, then the batch with the fewest assigned ranges.
+//! The queue of batches. The sort order is: the user whose turn it is under fair sharing, then the
+//! highest priority, then the job with the fewest assigned ranges, then the batch with the fewest
+//! assigned ranges.
 //!
 //! A queued batch costs one entry here and nothing else in the dispatcher. Each *class* (resource
 //! needs and program) has its own queue, so that a class without a free worker is skipped as a
@@ -18,9 +20,11 @@ pub(in crate::dispatch) struct QueuePosition {
     pub(in crate::dispatch) priority: i16,
     pub(in crate::dispatch) class: ClassId,
     pub(in crate::dispatch) job: JobId,
-    /// How deeply the batch is nested in calls by tasks. Within a job, the deepest batch comes first, because its ancestors wait for it. Ties are broken by the following fields, in order.
+    /// How deeply the batch is nested in calls by tasks. Within a job, the deepest batch comes
+    /// first, because its ancestors wait for it. Ties are broken by the following fields, in order.
     pub(in crate::dispatch) depth: Reverse<u32>,
-    /// Whether some tasks consume large values. Such a batch comes first, so that the values can be freed.
+    /// Whether some tasks consume large values. Such a batch comes first, so that the values can be
+    /// freed.
     pub(in crate::dispatch) has_consumers: Reverse<bool>,
     pub(in crate::dispatch) running_ranges: u32,
     /// The batch's number within its session. Older batches come first.
@@ -30,7 +34,8 @@ pub(in crate::dispatch) struct QueuePosition {
 /// Batches of one priority and class, by job.
 type ClassQueue = SortedMap<JobId, BTreeSet<QueueKey>>;
 
-/// The sort key of a batch within its job: the last four fields of [`QueuePosition`], then the batch's id.
+/// The sort key of a batch within its job: the last four fields of [`QueuePosition`], then the
+/// batch's id.
 type QueueKey = (Reverse<u32>, Reverse<bool>, u32, u32, BatchId);
 
 /// All queued batches.
@@ -48,14 +53,26 @@ impl Queues {
             .or_default()
             .entry(position.job)
             .or_default()
-            .insert((position.depth, position.has_consumers, position.running_ranges, position.sequence, batch));
+            .insert((
+                position.depth,
+                position.has_consumers,
+                position.running_ranges,
+                position.sequence,
+                batch,
+            ));
     }
 
     pub(in crate::dispatch) fn remove(&mut self, position: QueuePosition, batch: BatchId) {
         let key = (Reverse(position.priority), position.class);
         let Some(queue) = self.class_queues.get_mut(&key) else { return };
         let Some(batches) = queue.get_mut(&position.job) else { return };
-        batches.remove(&(position.depth, position.has_consumers, position.running_ranges, position.sequence, batch));
+        batches.remove(&(
+            position.depth,
+            position.has_consumers,
+            position.running_ranges,
+            position.sequence,
+            batch,
+        ));
         if batches.is_empty() {
             queue.remove(&position.job);
             if queue.is_empty() {
@@ -79,7 +96,9 @@ impl Queues {
             })
     }
 
-    /// The next batch to assign to a worker. Ignores the batches in `skipped`, and the classes in `full` (for one job only, if a job is given). `rank` orders jobs by their owners' fair share, if there are several owners.
+    /// The next batch to assign to a worker. Ignores the batches in `skipped`, and the classes in
+    /// `full` (for one job only, if a job is given). `rank` orders jobs by their owners' fair
+    /// share, if there are several owners.
     pub(in crate::dispatch) fn next_batch<R: Ord>(
         &self,
         rank: Option<impl Fn(JobId) -> R>,

@@ -1,6 +1,10 @@
-//! Claims on the arrays that a task passes to its child calls. A claim protects an array from eviction until those calls have ended.
+//! Claims on the arrays that a task passes to its child calls. A claim protects an array from
+//! eviction until those calls have ended.
 //!
-//! If the program has shared an array, its session is told to hold the array, even after dropping its own handles. An array made by a task is kept by a worker, and is copied only if that worker leaves. The claims are in the log, so a new leader knows them. It learns the holders from the workers, as for the claims of [jobs](super::job_claims).
+//! If the program has shared an array, its session is told to hold the array, even after dropping
+//! its own handles. An array made by a task is kept by a worker, and is copied only if that worker
+//! leaves. The claims are in the log, so a new leader knows them. It learns the holders from the
+//! workers, as for the claims of [jobs](super::job_claims).
 
 use alloc::vec::Vec;
 
@@ -73,7 +77,10 @@ impl BlobHandler<'_> {
         self.notify_holder(holder, &held, ToClient::Hold, out);
     }
 
-    /// Makes a worker that has the complete blob a replica, if the blob has too few. The worker need not have reported the blob yet. Replicas that are still fetching are not counted, because they may find no source. If the call is repeated, no replica is counted, because an unnoticed death of a replica may have caused the repeat.
+    /// Makes a worker that has the complete blob a replica, if the blob has too few. The worker
+    /// need not have reported the blob yet. Replicas that are still fetching are not counted,
+    /// because they may find no source. If the call is repeated, no replica is counted, because an
+    /// unnoticed death of a replica may have caused the repeat.
     fn make_holder_a_replica(
         &mut self,
         worker: WorkerId,
@@ -87,7 +94,8 @@ impl BlobHandler<'_> {
             new && **replica_state == ReplicaState::Complete
                 && self.workers.get(id).is_some_and(|worker_state| worker_state.is_usable())
         };
-        if claimed.replicas.iter().filter(has).count() < wanted && !claimed.replicas.contains_key(&worker)
+        if claimed.replicas.iter().filter(has).count() < wanted
+            && !claimed.replicas.contains_key(&worker)
         {
             claimed.refused_by.remove(&worker);
             self.blobs.add_replica(worker, blob.id, ReplicaState::Complete);
@@ -118,7 +126,9 @@ impl BlobHandler<'_> {
         self.notify_holder(holder, &free, ToClient::Release, out);
     }
 
-    /// Tells a session that offers a blob to hold or release it, depending on whether calls claim the blob. `holds` says whether a leader has already told the session to hold it. While the session holds the blob, no worker needs to keep it.
+    /// Tells a session that offers a blob to hold or release it, depending on whether calls claim
+    /// the blob. `holds` says whether a leader has already told the session to hold it. While the
+    /// session holds the blob, no worker needs to keep it.
     pub(super) fn reconcile_offer(
         &mut self,
         session: SessionId,
@@ -127,8 +137,8 @@ impl BlobHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let claimed = self.blobs.claimed.get(&blob);
-        let is_for_calls =
-            claimed.is_some_and(|claimed| claimed.claims.contains_key(&Owner::Calls(Some(session))));
+        let is_for_calls = claimed
+            .is_some_and(|claimed| claimed.claims.contains_key(&Owner::Calls(Some(session))));
         match (is_for_calls, holds) {
             (true, false) => self.notify_holder(Some(session), &[blob], ToClient::Hold, out),
             (false, true) => self.notify_holder(Some(session), &[blob], ToClient::Release, out),

@@ -24,7 +24,8 @@ pub(super) enum Owner {
     Job(JobId),
     /// A program that has handles on the blob.
     Session(SessionId),
-    /// Child calls of tasks whose arguments refer to the blob. The session, if given, keeps the blobs that its program has shared.
+    /// Child calls of tasks whose arguments refer to the blob. The session, if given, keeps the
+    /// blobs that its program has shared.
     Calls(Option<SessionId>),
     /// The result cache. Its blobs may be evicted to make room for those of other owners.
     Cache,
@@ -91,7 +92,8 @@ impl Blobs {
 
     /// Removes a blob if it has no claims left. Returns its former replicas.
     fn forget_unclaimed(&mut self, blob: BlobId) -> Vec<WorkerId> {
-        let Some(claimed) = self.claimed.get(&blob).filter(|claimed| claimed.claims.is_empty()) else {
+        let Some(claimed) = self.claimed.get(&blob).filter(|claimed| claimed.claims.is_empty())
+        else {
             return Vec::new();
         };
         let at: Vec<WorkerId> = claimed.replicas.keys().copied().collect();

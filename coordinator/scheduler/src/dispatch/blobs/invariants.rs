@@ -4,7 +4,8 @@ use alloc::format;
 use alloc::string::String;
 
 use allhands_common::limit::{
-    SESSION_OFFERS_MAX, SESSION_PINS_MAX, SESSION_BLOB_REQUESTS_MAX, WORKER_BLOBS_MAX, WORKER_BLOB_REQUESTS_MAX,
+    SESSION_BLOB_REQUESTS_MAX, SESSION_OFFERS_MAX, SESSION_PINS_MAX, WORKER_BLOB_REQUESTS_MAX,
+    WORKER_BLOBS_MAX,
 };
 use allhands_common::sorted::SortedMap;
 use allhands_common::violation::{Violation, violated};
@@ -91,7 +92,8 @@ impl Blobs {
         }
         self.check_claims(clients)?;
         let full = self.stores.values().any(|store| {
-            store.blobs.len() > WORKER_BLOBS_MAX || store.wanted_blobs.len() > WORKER_BLOB_REQUESTS_MAX
+            store.blobs.len() > WORKER_BLOBS_MAX
+                || store.wanted_blobs.len() > WORKER_BLOB_REQUESTS_MAX
         });
         let full = full || self.session_wants.values().any(|w| w.len() > SESSION_BLOB_REQUESTS_MAX);
         if full || self.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX) {

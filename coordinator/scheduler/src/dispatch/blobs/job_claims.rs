@@ -1,4 +1,5 @@
-//! Claims the blobs that detached jobs need, and tells each job's client once workers have stored them.
+//! Claims the blobs that detached jobs need, and tells each job's client once workers have stored
+//! them.
 //!
 //! The claims are in the log (`state::JobBlobs`), so a new leader knows them at once. It learns the
 //! holders from the workers. Replicas chosen by an earlier leader keep the blobs in the meantime.
@@ -61,7 +62,8 @@ impl BlobHandler<'_> {
         for blob in blobs {
             let needed = detached.and_then(|detached| detached.blobs.get(blob));
             if let Some(needed) = needed {
-                let kept = self.blobs.claimed_entry(BlobRef { id: *blob, bytes: needed.size_bytes });
+                let kept =
+                    self.blobs.claimed_entry(BlobRef { id: *blob, bytes: needed.size_bytes });
                 kept.claims.insert(Owner::Job(job), Claim::with_replicas(needed.replicas()));
                 self.plan_replicas(*blob, &mut orders);
             } else {

@@ -17,7 +17,8 @@ use allhands_common::sorted::SortedMap;
 /// Maximum number of blobs tracked per worker.
 pub(super) const TRACKED_BLOBS_MAX: usize = 256;
 
-/// Maximum number of chunk ranges tracked per worker and blob. With this limit and [`TRACKED_BLOBS_MAX`] both reached, tracking one worker takes 2 MiB.
+/// Maximum number of chunk ranges tracked per worker and blob. With this limit and
+/// [`TRACKED_BLOBS_MAX`] both reached, tracking one worker takes 2 MiB.
 pub(super) const TRACKED_RANGES_MAX: usize = 1024;
 
 /// Maximum number of entries in `ChunkLocations::last_assigned`: about 5 MiB.
@@ -27,7 +28,8 @@ pub(super) const LAST_ASSIGNED_RANGES_MAX: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct ChunkLocations {
     pub(super) by_worker: SortedMap<WorkerId, SortedMap<BlobId, WorkerChunks>>,
-    /// The worker that most recently got tasks which need each range of chunks. Maps (blob, first chunk) to (exclusive end, worker).
+    /// The worker that most recently got tasks which need each range of chunks. Maps (blob, first
+    /// chunk) to (exclusive end, worker).
     pub(super) last_assigned: SortedMap<(BlobId, u32), (u32, WorkerId)>,
 }
 
@@ -70,7 +72,12 @@ impl ChunkLocations {
 
     /// How many of these chunks a worker has or is fetching. `None` if the blob is not tracked for
     /// that worker.
-    pub(super) fn count_held_chunks(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> Option<u32> {
+    pub(super) fn count_held_chunks(
+        &self,
+        worker: WorkerId,
+        blob: &BlobId,
+        chunks: ChunkRange,
+    ) -> Option<u32> {
         let seen = self.by_worker.get(&worker)?.get(blob)?;
         let count =
             |set: &ChunkSet, of: ChunkRange| set.intersection(of).map(|run| run.len()).sum();
@@ -91,7 +98,8 @@ impl ChunkLocations {
         before.into_iter().chain(within).map(|(_, (_, worker))| *worker)
     }
 
-    /// Stops tracking a worker's chunks of a blob, because the worker now has the whole blob or none of it.
+    /// Stops tracking a worker's chunks of a blob, because the worker now has the whole blob or
+    /// none of it.
     pub(in crate::dispatch) fn forget(&mut self, worker: WorkerId, blob: BlobId) {
         let Some(blobs) = self.by_worker.get_mut(&worker) else { return };
         if blobs.remove(&blob).is_none() {

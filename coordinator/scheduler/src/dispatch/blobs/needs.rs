@@ -1,4 +1,5 @@
-//! The *needs* of tasks: which blob chunks each will memory-map, as announced by its client (`common::wire::needs`). The module `place` uses them to choose workers.
+//! The *needs* of tasks: which blob chunks each will memory-map, as announced by its client
+//! (`common::wire::needs`). The module `place` uses them to choose workers.
 //!
 //! Needs arrive before the tasks are committed, and are kept until the tasks end. They are lost
 //! with the leader. A batch that maps nothing has no entry and costs one lookup. Needs of a batch
@@ -20,7 +21,8 @@ use super::Blobs;
 use crate::State;
 use crate::dispatch::Dispatcher;
 
-/// Maximum number of [`TaskGroup`]s per session. That suffices for a thousand segments, and takes about 10 MiB. Further tasks are placed as if they mapped nothing.
+/// Maximum number of [`TaskGroup`]s per session. That suffices for a thousand segments, and takes
+/// about 10 MiB. Further tasks are placed as if they mapped nothing.
 const SESSION_GROUPS_MAX: usize = 1 << 16;
 
 /// The chunks of blobs that the tasks of each batch will map.
@@ -37,7 +39,8 @@ struct BatchNeeds {
     session: SessionId,
     /// The task groups, keyed by the index of their first task. They do not overlap.
     groups: SortedMap<u32, TaskGroup>,
-    /// The task at which the next search for tasks to place starts, if the last search was cut short.
+    /// The task at which the next search for tasks to place starts, if the last search was cut
+    /// short.
     scan_from: u32,
 }
 

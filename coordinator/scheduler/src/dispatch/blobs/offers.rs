@@ -1,4 +1,6 @@
-//! Blobs that clients offer to workers. A client may serve a blob straight from a user's file. If that file changes, workers that lack chunks of it are told at once, so that they do not wait in vain.
+//! Blobs that clients offer to workers. A client may serve a blob straight from a user's file. If
+//! that file changes, workers that lack chunks of it are told at once, so that they do not wait in
+//! vain.
 //!
 //! A partial holder may still have the missing chunks, but is not asked. A task that uses a changed
 //! file may fail wherever it runs.

@@ -23,7 +23,8 @@ const RELAY_PERIOD: Duration = Duration::from_secs(60);
 const LOSS_DETECTION_WINDOW: Duration = Duration::from_secs(5);
 
 impl Blobs {
-    /// Records the loss of a worker or client. Ends the relay periods that began just now, because their failed transfers may be due to this loss.
+    /// Records the loss of a worker or client. Ends the relay periods that began just now, because
+    /// their failed transfers may be due to this loss.
     pub(in crate::dispatch) fn note_peer_lost(&mut self, now: Instant) {
         self.last_peer_lost_at = Some(now);
         self.relayed_until.retain(|_, until| *until + LOSS_DETECTION_WINDOW <= now + RELAY_PERIOD);
@@ -68,8 +69,10 @@ impl BlobHandler<'_> {
         {
             return false;
         }
-        // Just after a loss, the unreachable holder may simply be the lost node. Other holders may be reachable, so no relay period starts.
-        let is_cut_off = self.blobs.last_peer_lost_at.is_none_or(|lost| lost + LOSS_DETECTION_WINDOW < now);
+        // Just after a loss, the unreachable holder may simply be the lost node. Other holders may
+        // be reachable, so no relay period starts.
+        let is_cut_off =
+            self.blobs.last_peer_lost_at.is_none_or(|lost| lost + LOSS_DETECTION_WINDOW < now);
         if is_requested && is_cut_off {
             self.blobs.relayed_until.retain(|_, until| *until > now);
             self.blobs.relayed_until.insert(to, now + RELAY_PERIOD);

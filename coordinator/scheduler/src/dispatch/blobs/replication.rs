@@ -7,7 +7,11 @@
 //! None of this is in the log: sessions repeat their claims to a new leader, which tells the
 //! workers again.
 //!
-//! The result cache claims blobs like a session that never ends. Two workers keep each of its blobs, if two have room. A worker that is out of room evicts blobs that only the cache needs. Such an evicted copy is not replaced, because that might evict another blob in turn. Claims of detached [jobs](super::job_claims) and of [calls](super::call_claims) work like those of sessions.
+//! The result cache claims blobs like a session that never ends. Two workers keep each of its
+//! blobs, if two have room. A worker that is out of room evicts blobs that only the cache needs.
+//! Such an evicted copy is not replaced, because that might evict another blob in turn. Claims of
+//! detached [jobs](super::job_claims) and of [calls](super::call_claims) work like those of
+//! sessions.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -27,7 +31,8 @@ use crate::dispatch::clients::Clients;
 use crate::dispatch::handlers::BlobHandler;
 use crate::dispatch::workers::Workers;
 
-/// What each blob in an order counts towards the message size limit. See [`Workers::queue_sized_order`](crate::dispatch::Workers::queue_sized_order).
+/// What each blob in an order counts towards the message size limit. See
+/// [`Workers::queue_sized_order`](crate::dispatch::Workers::queue_sized_order).
 const ORDER_BYTES_PER_BLOB: usize = 4 * 42;
 
 /// The claims on a blob, and its replicas.
@@ -41,7 +46,8 @@ pub(in crate::dispatch) struct ClaimedBlob {
     pub(super) replicas: SortedMap<WorkerId, ReplicaState>,
     /// Workers that have reported that they cannot keep the blob.
     pub(super) refused_by: SortedSet<WorkerId>,
-    /// The kind of owner that the last keep order named. Workers use it to decide what they may evict.
+    /// The kind of owner that the last keep order named. Workers use it to decide what they may
+    /// evict.
     announced_owner: NeededBy,
 }
 
@@ -120,7 +126,8 @@ impl Blobs {
         }
     }
 
-    /// Compares a worker's full list of blobs with those that it must keep, and marks each missing blob as `Fetching`.
+    /// Compares a worker's full list of blobs with those that it must keep, and marks each missing
+    /// blob as `Fetching`.
     pub(super) fn mark_missing_as_fetching(&mut self, worker: WorkerId) {
         let there = self.stores.get(&worker).map(|store| &store.blobs);
         for blob in self.kept_by_worker.get(&worker).into_iter().flatten() {
@@ -137,7 +144,10 @@ impl Blobs {
     pub(in crate::dispatch) fn recomputing_session(&self, blob: &BlobId) -> Option<SessionId> {
         let claimed = self.claimed.get(blob)?;
         let again = |session: &&SessionId| {
-            claimed.claims.get(&Owner::Session(**session)).is_some_and(|claim| claim.is_recomputable)
+            claimed
+                .claims
+                .get(&Owner::Session(**session))
+                .is_some_and(|claim| claim.is_recomputable)
         };
         claimed.sessions().find(again).copied()
     }
@@ -175,7 +185,8 @@ impl Blobs {
         })
     }
 
-    /// Marks a session's claims as unconfirmed when its client reconnects. The client then sends the claims that it still needs.
+    /// Marks a session's claims as unconfirmed when its client reconnects. The client then sends
+    /// the claims that it still needs.
     pub(in crate::dispatch) fn unconfirm_claims(&mut self, session: SessionId) {
         let claims = self.session_claims.get_mut(&session).into_iter();
         for is_confirmed in claims.flat_map(SortedMap::values_mut) {
@@ -189,7 +200,8 @@ impl Blobs {
 }
 
 impl BlobHandler<'_> {
-    /// Adds a session's claims. If `all` is set, the session has now resent every claim since it attached, and its unconfirmed claims are released.
+    /// Adds a session's claims. If `all` is set, the session has now resent every claim since it
+    /// attached, and its unconfirmed claims are released.
     pub(in crate::dispatch) fn add_session_claims(
         &mut self,
         session: SessionId,
@@ -307,7 +319,8 @@ impl BlobHandler<'_> {
         self.send_keep_orders(orders);
     }
 
-    /// Chooses replicas again for the blobs of a worker that was lost, or has begun to drain or to leave.
+    /// Chooses replicas again for the blobs of a worker that was lost, or has begun to drain or to
+    /// leave.
     pub(in crate::dispatch) fn replan_worker_blobs(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         for blob in self.blobs.blobs_kept_by(worker) {
@@ -316,7 +329,8 @@ impl BlobHandler<'_> {
         self.send_keep_orders(orders);
     }
 
-    /// Handles a replica's disconnection. Nothing is copied yet, because the replica may come back. Meanwhile, another worker that happens to have the blob is told to keep it.
+    /// Handles a replica's disconnection. Nothing is copied yet, because the replica may come back.
+    /// Meanwhile, another worker that happens to have the blob is told to keep it.
     pub(in crate::dispatch) fn on_replica_disconnected(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         for blob in self.blobs.blobs_kept_by(worker) {
@@ -347,7 +361,8 @@ impl BlobHandler<'_> {
         if let Some(replica_state) = claimed.replicas.get_mut(&worker) {
             *replica_state = ReplicaState::Complete;
         } else if claimed.needed_by() != NeededBy::Cache {
-            // The worker failed to fetch the blob earlier, but has it now. If only the cache needs the blob, the refusal stays, because the worker would evict the blob again.
+            // The worker failed to fetch the blob earlier, but has it now. If only the cache needs
+            // the blob, the refusal stays, because the worker would evict the blob again.
             claimed.refused_by.remove(&worker);
         }
         let mut orders = KeepOrders::default();
@@ -384,7 +399,8 @@ impl BlobHandler<'_> {
             }
         }
         let Some(claimed) = self.blobs.claimed.get(&blob) else { return };
-        let mut keeping = claimed.replicas.keys().filter(|id| self.workers.is_staying(**id)).count();
+        let mut keeping =
+            claimed.replicas.keys().filter(|id| self.workers.is_staying(**id)).count();
         while keeping < wanted
             && let Some((worker, replica_state)) = self.choose_replica(blob)
         {
@@ -402,7 +418,8 @@ impl BlobHandler<'_> {
         }
         let have: Vec<WorkerId> =
             claimed.holders().filter(|id| self.workers.is_staying(*id)).collect();
-        // An array that a task has passed to a child call cannot be recomputed. Keep every copy, because any replica may have died unnoticed.
+        // An array that a task has passed to a child call cannot be recomputed. Keep every copy,
+        // because any replica may have died unnoticed.
         let staying = if wanted > 0 && claimed.is_claimed_by_calls() { have.len() } else { wanted };
         let mut spare: Vec<WorkerId> = have.iter().skip(staying).copied().collect();
         // Draining replicas are released once enough others have the blob, or if none ever will.
@@ -448,7 +465,8 @@ impl BlobHandler<'_> {
         let attached = |id: &SessionId| self.clients.is_attached(id);
         let mut whole = entry.into_iter().flat_map(|entry| &entry.complete_holders);
         let mut offered = entry.into_iter().flat_map(|entry| &entry.offered_by);
-        // A new leader starts no copies while it waits for workers to register, because one of them may have the blob already.
+        // A new leader starts no copies while it waits for workers to register, because one of them
+        // may have the blob already.
         let has_source = !self.workers.is_resuming()
             && (claimed.holders().any(|id| present(&id))
                 || whole.any(present)
@@ -456,10 +474,12 @@ impl BlobHandler<'_> {
         let stores = &self.blobs.stores;
         let can_be_reached =
             |id: &WorkerId| stores.get(id).is_some_and(|store| !store.holder.addresses.is_empty());
-        let mut others =
-            rotate_after(self.blobs.last_chosen_replica, |range| stores.range(range).map(|(id, _)| id));
-        let found =
-            others.find(|id| has_source && self.is_replica_candidate(claimed, *id) && can_be_reached(id))?;
+        let mut others = rotate_after(self.blobs.last_chosen_replica, |range| {
+            stores.range(range).map(|(id, _)| id)
+        });
+        let found = others.find(|id| {
+            has_source && self.is_replica_candidate(claimed, *id) && can_be_reached(id)
+        })?;
         self.blobs.last_chosen_replica = Some(found);
         Some((found, ReplicaState::Fetching))
     }
@@ -478,7 +498,11 @@ impl BlobHandler<'_> {
             for (needed_by, blobs) in by_need {
                 for some in blobs.chunks(BLOB_UPDATES_MAX) {
                     let order = Order::Keep { blobs: some.to_vec(), needed_by };
-                    self.workers.queue_sized_order(worker, order, some.len() * ORDER_BYTES_PER_BLOB);
+                    self.workers.queue_sized_order(
+                        worker,
+                        order,
+                        some.len() * ORDER_BYTES_PER_BLOB,
+                    );
                 }
             }
         }

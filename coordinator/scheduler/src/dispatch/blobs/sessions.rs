@@ -1,6 +1,7 @@
 //! Sessions that ask for blobs, such as results that stayed on workers.
 //!
-//! When a session disconnects, the leader forgets which blobs it has asked for. The session asks again when it reconnects.
+//! When a session disconnects, the leader forgets which blobs it has asked for. The session asks
+//! again when it reconnects.
 
 use alloc::vec::Vec;
 
@@ -40,7 +41,8 @@ impl Blobs {
         }
     }
 
-    /// Handles a client's disconnection. If the client offered blobs, it counts as a lost peer, because transfers from it may now fail.
+    /// Handles a client's disconnection. If the client offered blobs, it counts as a lost peer,
+    /// because transfers from it may now fail.
     pub(in crate::dispatch) fn on_client_disconnected(&mut self, now: Instant, session: SessionId) {
         if self.offers.contains_key(&session) {
             self.note_peer_lost(now);

@@ -14,7 +14,8 @@ use allhands_common::segment::{STORED, Segment};
 /// The sizes of a batch's unfetched results, by task.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct UnfetchedResults {
-    /// Counting starts only when the client reports its first fetch. Otherwise a client that fetches results lazily would pause its batch for ever.
+    /// Counting starts only when the client reports its first fetch. Otherwise a client that
+    /// fetches results lazily would pause its batch for ever.
     is_counting: bool,
     bytes_by_task: BTreeMap<u32, u64>,
     total_bytes: u64,
@@ -41,7 +42,8 @@ impl UnfetchedResults {
         }
         for (_, rows) in outcomes.tag_ranges().filter(|(tag, _)| *tag == STORED) {
             for row in rows.start..rows.end {
-                let named = outcomes.tag_and_value(row).and_then(|(_, string)| BlobRef::from_bytes(string));
+                let named =
+                    outcomes.tag_and_value(row).and_then(|(_, string)| BlobRef::from_bytes(string));
                 let bytes = named.map_or(0, |named| named.bytes);
                 // If two attempts report a task, the client gets only one result.
                 let before = self.bytes_by_task.insert(range.start + row, bytes).unwrap_or(0);

@@ -5,7 +5,7 @@ use alloc::string::String;
 use allhands_common::id::SessionId;
 use allhands_common::sorted::SortedSet;
 use allhands_common::wire::admin::{
-    HOLDER_NAME_BYTES_MAX, HOLDER_NAMES_SHOWN_MAX, BLOBS_SHOWN_MAX, BlobView, Blobs,
+    BLOBS_SHOWN_MAX, BlobView, Blobs, HOLDER_NAME_BYTES_MAX, HOLDER_NAMES_SHOWN_MAX,
 };
 
 use super::super::Dispatcher;

@@ -1,4 +1,5 @@
-//! Sends outcome segments to their client in commit order. A cursor per batch prevents duplicates, and flow control limits the bytes that the client has not consumed yet.
+//! Sends outcome segments to their client in commit order. A cursor per batch prevents duplicates,
+//! and flow control limits the bytes that the client has not consumed yet.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -47,7 +48,8 @@ impl Clients {
         // The outcomes of a child batch, which a task has created, are sent only on request.
         let Some(job) = state.job_of(batch).filter(|_| batch.depth() == 0) else { return };
         let session = job.session;
-        // A client that has attached to a detached job gets only the batches that it has asked to read.
+        // A client that has attached to a detached job gets only the batches that it has asked to
+        // read.
         let reader = self.deliveries.get(&id).and_then(|delivery| delivery.reader);
         let unread = job.was_attached() && reader != Some(session);
         if unread && !crate::planted("delivered_without_read") {
@@ -58,7 +60,8 @@ impl Clients {
         }
         let over = batch.is_over();
         let total = batch.outcome_segment_count();
-        // A batch without a reader remains only because other tasks depend on it. Its client has received everything, perhaps from an earlier leader.
+        // A batch without a reader remains only because other tasks depend on it. Its client has
+        // received everything, perhaps from an earlier leader.
         let done = batch.progress().is_some_and(|progress| progress.has_no_reader);
         if done || total == 0 && !over {
             return;
@@ -66,7 +69,8 @@ impl Clients {
         let delivery = self.deliveries.entry(id).or_default();
         delivery.reader = Some(session);
         if let Some(progress) = batch.progress() {
-            // Skip the segments that were deleted. A client that attaches to the job can reread only the rest.
+            // Skip the segments that were deleted. A client that attaches to the job can reread
+            // only the rest.
             delivery.sent_segments = delivery.sent_segments.max(progress.dropped_segments);
             while delivery.in_flight_bytes < UNACKED_OUTCOME_BYTES_MAX {
                 let at = (delivery.sent_segments - progress.dropped_segments) as usize;
@@ -75,10 +79,18 @@ impl Clients {
                 delivery.sent_segments += 1;
                 delivery.in_flight.push_back((sequence, outcome.size_bytes));
                 delivery.in_flight_bytes += outcome.size_bytes as usize;
-                // If the batch ended normally, a flag on its last segment replaces a separate `Ended` message.
-                let is_last = over && delivery.sent_segments == total && batch.stop_reason().is_none();
+                // If the batch ended normally, a flag on its last segment replaces a separate
+                // `Ended` message.
+                let is_last =
+                    over && delivery.sent_segments == total && batch.stop_reason().is_none();
                 delivery.end_sent |= is_last;
-                out.push(Action::DeliverOutcomes { session, batch: id, sequence, outcome, is_last });
+                out.push(Action::DeliverOutcomes {
+                    session,
+                    batch: id,
+                    sequence,
+                    outcome,
+                    is_last,
+                });
                 self.messaged_this_step.insert(session);
             }
         }

@@ -70,9 +70,11 @@ impl Clients {
             let name = &batch.spec.name;
             let name = name[..name.floor_char_boundary(NAME_BYTES_MAX)].into();
             let functions = batch.spec.functions.iter();
-            let mut types = functions.map(|function| (&*function.return_type_name, function.return_type_hash));
+            let mut types =
+                functions.map(|function| (&*function.return_type_name, function.return_type_hash));
             let returns = types.next().filter(|first| types.all(|other| other == *first));
-            // The outcome of a recurring task is the value wrapped in its return type, so reporting that type would mislead.
+            // The outcome of a recurring task is the value wrapped in its return type, so reporting
+            // that type would mislead.
             let returns = returns.filter(|_| batch.spec.policy.repeat_until.is_none());
             let (returns, shape_hash) = returns.unwrap_or_default();
             let return_type = returns[..returns.floor_char_boundary(NAME_BYTES_MAX)].into();

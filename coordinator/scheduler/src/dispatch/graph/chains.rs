@@ -1,6 +1,11 @@
-//! A chain is a sequence of tasks in which each takes the value of the previous task. The whole chain is sent to one executor as one range.
+//! A chain is a sequence of tasks in which each takes the value of the previous task. The whole
+//! chain is sent to one executor as one range.
 //!
-//! Only the first task has its dependencies met when the chain is sent. The executor passes each value on directly, without a round trip through the log, so a chain costs one order, one report and one log entry. Each outcome identifies its input, and the replicated state accepts it only if that input is the committed outcome. If a task fails or blocks, the worker returns the rest of the chain, which then waits for its dependencies as usual.
+//! Only the first task has its dependencies met when the chain is sent. The executor passes each
+//! value on directly, without a round trip through the log, so a chain costs one order, one report
+//! and one log entry. Each outcome identifies its input, and the replicated state accepts it only
+//! if that input is the committed outcome. If a task fails or blocks, the worker returns the rest
+//! of the chain, which then waits for its dependencies as usual.
 
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::BatchOptions;
@@ -42,7 +47,8 @@ impl ActiveBatch {
     }
 }
 
-/// Whether the tasks of a batch may be chained. Options that need the leader to schedule each task separately prevent it.
+/// Whether the tasks of a batch may be chained. Options that need the leader to schedule each task
+/// separately prevent it.
 fn may_chain(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
     // Every field is named, so that a new option does not compile until it is considered here.
     let Policy {

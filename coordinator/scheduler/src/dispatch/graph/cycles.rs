@@ -48,9 +48,13 @@ impl Graph {
 }
 
 impl WaitSearch<'_> {
-    /// Finds the stuck tasks among `tasks` and everything that they transitively wait for. Maps each task to the number of its waits that can never end, so 0 means that it is not stuck.
+    /// Finds the stuck tasks among `tasks` and everything that they transitively wait for. Maps
+    /// each task to the number of its waits that can never end, so 0 means that it is not stuck.
     ///
-    /// Running and finished tasks can make progress, as can a task that was already sent a cycle error. An unstarted task can if all its dependencies can, and a blocked task if any task that it awaits can. The remaining tasks wait in a cycle, or for a pending task of a batch for which `has_no_room` holds.
+    /// Running and finished tasks can make progress, as can a task that was already sent a cycle
+    /// error. An unstarted task can if all its dependencies can, and a blocked task if any task
+    /// that it awaits can. The remaining tasks wait in a cycle, or for a pending task of a batch
+    /// for which `has_no_room` holds.
     pub(super) fn count_stuck_waits(
         &self,
         tasks: Vec<TaskId>,
@@ -90,7 +94,8 @@ impl WaitSearch<'_> {
         waits
     }
 
-    /// The tasks that a batch's next outcome segment waits for, and how many must end. Any one unfinished task suffices, so the list is empty unless all of them are waiting too.
+    /// The tasks that a batch's next outcome segment waits for, and how many must end. Any one
+    /// unfinished task suffices, so the list is empty unless all of them are waiting too.
     fn tasks_awaited_by_batch(&self, id: BatchId, has_no_room: bool) -> (Vec<TaskId>, usize) {
         let Some(batch) = self.state.batches.get(&id) else { return (Vec::new(), 0) };
         let all = batch.unfinished(TaskRange::new(0, batch.task_count));
@@ -129,7 +134,8 @@ impl WaitSearch<'_> {
             }
             TaskStatus::Unfinished => match self.graph.blocked.get(&task) {
                 Some(BlockedTask { awaited, is_in_cycle }) => {
-                    // If an awaited outcome already exists, it is on its way, and the task will resume.
+                    // If an awaited outcome already exists, it is on its way, and the task will
+                    // resume.
                     let there =
                         |of: &Awaited| self.graph.pending_target(self.state, None, *of).is_none();
                     // A list of the maximum length may be truncated, so the task may also wait for
@@ -165,7 +171,8 @@ impl WaitSearch<'_> {
 }
 
 impl TaskHandler<'_> {
-    /// Fails an unstarted task if its new dependency closes a cycle. A task that nobody waits for cannot be in a cycle.
+    /// Fails an unstarted task if its new dependency closes a cycle. A task that nobody waits for
+    /// cannot be in a cycle.
     pub(super) fn fail_if_in_cycle(&mut self, task: TaskId) {
         if self.graph.watchers.contains_key(&task) && self.is_in_unbreakable_cycle(task) {
             let message = format!("execution {task} depends on itself, through its arguments");
@@ -173,14 +180,16 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Rechecks a worker's wait after the awaited task has ended, or has forwarded its outcome to another task. Forwarding may close a cycle.
+    /// Rechecks a worker's wait after the awaited task has ended, or has forwarded its outcome to
+    /// another task. Forwarding may close a cycle.
     pub(super) fn recheck_worker_wait(&mut self, worker: WorkerId, awaited: Awaited) {
         self.graph.respond_to_worker(self.workers, self.state, worker, awaited);
         let Some((end, _)) = self.graph.pending_target(self.state, None, awaited) else { return };
         if !self.is_in_unbreakable_cycle(end) {
             return;
         }
-        let theirs = self.graph.blocked.iter().filter(|(_, blocked)| blocked.awaited.contains(&awaited));
+        let theirs =
+            self.graph.blocked.iter().filter(|(_, blocked)| blocked.awaited.contains(&awaited));
         let tasks: Vec<TaskId> = theirs.map(|(task, _)| *task).collect();
         for task in tasks {
             if self.attempts.is_blocked_on_worker(self.backlog, worker, task)
@@ -191,7 +200,9 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Whether `task` can never continue because its waits lead into a cycle. First tries to break the cycle: a task that waits for another with the same cache key is made to compute the result itself.
+    /// Whether `task` can never continue because its waits lead into a cycle. First tries to break
+    /// the cycle: a task that waits for another with the same cache key is made to compute the
+    /// result itself.
     pub(in crate::dispatch) fn is_in_unbreakable_cycle(&mut self, task: TaskId) -> bool {
         loop {
             let left = self.wait_search().count_stuck_waits(alloc::vec![task], &|_| false);

@@ -1,7 +1,9 @@
 //! Resource deadlocks: blocked tasks hold memory or custom resources that the tasks they wait for
 //! need.
 //!
-//! A blocked task releases its slots but keeps its other resources, so the awaited task may never fit on a worker. The check runs on a timer, and only while some task is blocked and tasks that need such resources are queued.
+//! A blocked task releases its slots but keeps its other resources, so the awaited task may never
+//! fit on a worker. The check runs on a timer, and only while some task is blocked and tasks that
+//! need such resources are queued.
 //!
 //! All blocked ranges are first assumed to be stuck. A range is removed if its tasks can continue
 //! without resources of stuck ranges. Its own resources then count as free, and the search repeats.
@@ -30,7 +32,8 @@ use crate::dispatch::workers::classes::{Class, ClassId};
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
-/// Minimum and maximum delay before a deadlock check. Each check that finds nothing doubles the delay, so detection at most doubles the time that tasks have waited.
+/// Minimum and maximum delay before a deadlock check. Each check that finds nothing doubles the
+/// delay, so detection at most doubles the time that tasks have waited.
 const CHECK_DELAY_BOUNDS: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 
 /// Maximum number of rounds of one search. The next check tries again.
@@ -57,7 +60,8 @@ struct Deadlock {
     attempts: Vec<AttemptId>,
     /// The resources that the deadlocked attempts hold on each worker.
     held_resources: SortedMap<WorkerId, Resources>,
-    /// Task classes (a program and its resource needs) that fit on no worker while `held_resources` are held, even if all other work ends.
+    /// Task classes (a program and its resource needs) that fit on no worker while `held_resources`
+    /// are held, even if all other work ends.
     starved_classes: SortedSet<ClassId>,
     /// The result of [`WaitSearch::count_stuck_waits`] for the blocked tasks of `attempts`.
     stuck_waits: SortedMap<TaskId, usize>,
@@ -99,8 +103,9 @@ impl Dispatcher {
             let Some(class_state) = self.workers.class(class) else { continue };
             let need = Resources { memory_bytes: 0, ..class_state.required_resources.clone() };
             let workers = class_state.eligible_workers.iter().map(|(_, worker)| *worker);
-            let lacking =
-                |id: &WorkerId| self.wait_search(state).missing_resource(&need, *id, &stuck.held_resources);
+            let lacking = |id: &WorkerId| {
+                self.wait_search(state).missing_resource(&need, *id, &stuck.held_resources)
+            };
             let able: Vec<WorkerId> = workers.clone().filter(|id| lacking(id).is_none()).collect();
             let range = match task.segment_number() {
                 Some(_) => FULL_RANGE,
@@ -151,17 +156,21 @@ impl WaitSearch<'_> {
                     .add(&attempt.held_resources());
             }
             let is_full = |class: &Class| {
-                let lacks =
-                    |id: &WorkerId| self.missing_resource(&class.required_resources, *id, &held_resources).is_some();
+                let lacks = |id: &WorkerId| {
+                    self.missing_resource(&class.required_resources, *id, &held_resources).is_some()
+                };
                 // A class without suitable workers is handled by `unplaceable`.
-                !class.eligible_workers.is_empty() && class.eligible_workers.iter().all(|(_, id)| lacks(id))
+                !class.eligible_workers.is_empty()
+                    && class.eligible_workers.iter().all(|(_, id)| lacks(id))
             };
-            let scarce = self.workers.classes().filter(|(_, class)| !class.required_resources.is_plain());
+            let scarce =
+                self.workers.classes().filter(|(_, class)| !class.required_resources.is_plain());
             let full = scarce.filter(|(_, class)| is_full(class)).map(|(id, _)| *id);
             let starved_classes: SortedSet<ClassId> = full.collect();
             let tasks = attempts.iter().flat_map(|id| self.attempts.blocked_tasks(*id)).collect();
-            let stuck_waits =
-                self.count_stuck_waits(tasks, &|batch| self.class_if_among(batch, &starved_classes).is_some());
+            let stuck_waits = self.count_stuck_waits(tasks, &|batch| {
+                self.class_if_among(batch, &starved_classes).is_some()
+            });
             let before = attempts.len();
             let is_stuck = |task: &TaskId| stuck_waits.get(task).is_some_and(|left| *left > 0);
             attempts.retain(|id| self.attempts.blocked_tasks(*id).any(|task| is_stuck(&task)));
@@ -199,7 +208,8 @@ impl WaitSearch<'_> {
         need.missing(&rest).map(|(name, need, _)| (name, need))
     }
 
-    /// The pending tasks that an attempt transitively waits for and that fit on no worker, each with its class.
+    /// The pending tasks that an attempt transitively waits for and that fit on no worker, each
+    /// with its class.
     fn starved_dependencies(&self, id: AttemptId, stuck: &Deadlock) -> Vec<(TaskId, ClassId)> {
         let full = |batch| self.class_if_among(batch, &stuck.starved_classes);
         let mut open: VecDeque<TaskId> = self.attempts.blocked_tasks(id).collect();
@@ -220,7 +230,10 @@ impl WaitSearch<'_> {
     /// Lists the stuck tasks that hold a resource, for an error message.
     fn describe_holders(&self, name: &str, stuck: &Deadlock) -> String {
         let has = |id: &&AttemptId| {
-            let need = self.attempts.get(id).and_then(|attempt| attempt.required_resources.custom.get(name));
+            let need = self
+                .attempts
+                .get(id)
+                .and_then(|attempt| attempt.required_resources.custom.get(name));
             need.is_some_and(|count| *count > 0)
         };
         let holders: Vec<&AttemptId> = stuck.attempts.iter().filter(has).collect();
@@ -245,7 +258,8 @@ impl WaitSearch<'_> {
 }
 
 impl TaskHandler<'_> {
-    /// Schedules a deadlock check if a deadlock could explain why the tasks of `class` fit on no worker.
+    /// Schedules a deadlock check if a deadlock could explain why the tasks of `class` fit on no
+    /// worker.
     pub(in crate::dispatch) fn schedule_deadlock_check(&mut self, now: Instant, class: ClassId) {
         let class = self.workers.class(class);
         let is_plain = class.is_none_or(|class| class.required_resources.is_plain());

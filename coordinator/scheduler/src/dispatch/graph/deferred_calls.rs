@@ -1,4 +1,6 @@
-//! A deferred call is replaced by a newer, equal call if it has not started yet. Only the leader knows which calls have started, so it proposes to forward each unstarted call to the newer one. The log makes that final.
+//! A deferred call is replaced by a newer, equal call if it has not started yet. Only the leader
+//! knows which calls have started, so it proposes to forward each unstarted call to the newer one.
+//! The log makes that final.
 
 use alloc::vec::Vec;
 
@@ -12,7 +14,8 @@ use crate::dispatch::handlers::{AttemptHandler, TaskHandler};
 use crate::{Action, Batch, Command, State};
 
 impl TaskHandler<'_> {
-    /// Makes a deferred task pending again, because the newer call that should have replaced it was cancelled.
+    /// Makes a deferred task pending again, because the newer call that should have replaced it was
+    /// cancelled.
     pub(in crate::dispatch) fn on_forward_failed(&mut self, task: TaskId) {
         let TaskId { batch, index } = task;
         let one = TaskRange::new(index, index + 1);
@@ -26,7 +29,8 @@ impl TaskHandler<'_> {
 }
 
 impl AttemptHandler<'_> {
-    /// Replaces `task` with a newer equal call. If the task is already assigned, asks its worker to return it, which succeeds only if it has not started.
+    /// Replaces `task` with a newer equal call. If the task is already assigned, asks its worker to
+    /// return it, which succeeds only if it has not started.
     pub(in crate::dispatch) fn supersede(&mut self, task: TaskId, out: &mut Vec<Action>) {
         let TaskId { batch, index } = task;
         if self.workers.is_resuming() {
@@ -51,7 +55,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// After a worker has returned `range`, supersedes each of its tasks for which a newer equal call exists.
+    /// After a worker has returned `range`, supersedes each of its tasks for which a newer equal
+    /// call exists.
     pub(in crate::dispatch) fn supersede_returned(
         &mut self,
         id: BatchId,

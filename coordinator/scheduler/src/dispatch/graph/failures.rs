@@ -1,4 +1,5 @@
-//! Remembers recently failed tasks, so that users can ask for the reason even after their program has ended. A change of leader loses this list.
+//! Remembers recently failed tasks, so that users can ask for the reason even after their program
+//! has ended. A change of leader loses this list.
 
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -20,7 +21,8 @@ impl RecentFailures {
     pub(in crate::dispatch) fn record(&mut self, state: &State, batch: BatchId, range: TaskRange) {
         let batch_state = state.batches.get(&batch);
         if batch_state.is_none_or(|batch_state| {
-            !batch_state.keeps_outcomes || batch_state.links().is_none_or(|links| links.faults.is_empty())
+            !batch_state.keeps_outcomes
+                || batch_state.links().is_none_or(|links| links.faults.is_empty())
         }) {
             return;
         }

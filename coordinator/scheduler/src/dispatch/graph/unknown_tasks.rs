@@ -1,4 +1,5 @@
-//! Waits for tasks that the replicated state does not contain. The log entry that creates such a task may still be in flight, so each wait gets a grace period before it fails.
+//! Waits for tasks that the replicated state does not contain. The log entry that creates such a
+//! task may still be in flight, so each wait gets a grace period before it fails.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;

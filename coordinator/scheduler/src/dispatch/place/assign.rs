@@ -37,7 +37,8 @@ impl Dispatcher {
                 continue;
             }
             let candidate = CandidateBatch { class, batch, job, is_short };
-            // A worker on which the function keeps failing is usually idle. Without the streak filter, it would make every waiting batch of the job appear placeable.
+            // A worker on which the function keeps failing is usually idle. Without the streak
+            // filter, it would make every waiting batch of the job appear placeable.
             let placer = self.placer(now, state);
             let least_loaded = self.workers.least_loaded_with_room(
                 candidate,
@@ -52,8 +53,12 @@ impl Dispatcher {
                 for shares in &shares {
                     self.retract_for_fairness(now, shares, job);
                 }
-                // Skip only this job if other jobs of the class may still fit: on workers where this job fails, or on slots that it leaves to others while its processes start.
-                full.push((class, (has_failed || self.workers.is_job_starting(job)).then_some(job)));
+                // Skip only this job if other jobs of the class may still fit: on workers where
+                // this job fails, or on slots that it leaves to others while its processes start.
+                full.push((
+                    class,
+                    (has_failed || self.workers.is_job_starting(job)).then_some(job),
+                ));
                 self.task_handler(state).on_no_worker_free(now, class);
                 continue;
             };

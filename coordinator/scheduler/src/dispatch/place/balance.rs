@@ -21,7 +21,8 @@ use crate::dispatch::{Dispatcher, Timer};
 /// How long a worker stays idle before others are asked to return queued tasks.
 const IDLE_BEFORE_BALANCING: Duration = Duration::from_millis(5);
 
-/// Maximum number of attempts that one balancing pass examines. This costs about 20 µs every 5 ms. The next pass continues where this one stopped.
+/// Maximum number of attempts that one balancing pass examines. This costs about 20 µs every 5 ms.
+/// The next pass continues where this one stopped.
 const ATTEMPTS_PER_PASS_MAX: usize = 256;
 
 /// The result of a balancing pass.
@@ -39,7 +40,8 @@ struct BalancePlan {
 pub(in crate::dispatch) struct Balancing {
     /// Whether [`Timer::Balance`] is set.
     is_scheduled: bool,
-    /// If the last pass stopped early, the next pass continues with the attempts older than this one.
+    /// If the last pass stopped early, the next pass continues with the attempts older than this
+    /// one.
     resume_cursor: Option<AttemptId>,
 }
 
@@ -118,7 +120,8 @@ impl Placer<'_> {
             .collect();
         let mut idle_lenders = SortedMap::new();
         let mut idle_and_warm = SortedMap::new();
-        let retractions_max = self.workers.idle_slots() as usize + self.workers.with_lent_slots().count();
+        let retractions_max =
+            self.workers.idle_slots() as usize + self.workers.with_lent_slots().count();
         let mut retractions: Vec<(AttemptId, u32)> = Vec::new();
         let mut move_deferred = Vec::new();
         let mut stopped_at = None;
@@ -138,7 +141,9 @@ impl Placer<'_> {
             }
             let mut warm = None;
             if attempt.occupies_slots() && self.workers.is_cold_starting(*id, attempt) {
-                // This worker is still starting the job's process. Each warm worker, which already runs the job, takes over one range. Skip tasks whose data is only on the starting worker, as they would be placed there again.
+                // This worker is still starting the job's process. Each warm worker, which already
+                // runs the job, takes over one range. Skip tasks whose data is only on the starting
+                // worker, as they would be placed there again.
                 let all = || self.workers.idle_warm_workers(class, job).peekable();
                 let has_data = |warm: &WorkerId| self.extra_transfer_time(attempt, *warm).is_zero();
                 warm = idle_and_warm.entry((class, job)).or_insert_with(all).next_if(has_data);
@@ -148,7 +153,8 @@ impl Placer<'_> {
                 *idle_lenders.entry((class, job)).or_insert_with(lender)
             });
             let candidate = CandidateBatch { class, batch: attempt.batch, job, is_short: false };
-            let would_get = |id: &WorkerId| self.passes_failure_filters(candidate, &attempt.open, *id);
+            let would_get =
+                |id: &WorkerId| self.passes_failure_filters(candidate, &attempt.open, *id);
             let other = || self.workers.idle_workers(class).find(would_get);
             let idle = idle.and_then(|idle| Some(idle).filter(would_get).or_else(other));
             let Some(idle) = idle.filter(|id| *id != attempt.worker) else { continue };
@@ -159,7 +165,8 @@ impl Placer<'_> {
                     .batches
                     .get(&attempt.batch)
                     .is_none_or(|b| b.spec.policy.batch_size.is_some());
-            // Retract all tasks if the range waits for a process to start, is behind a straggler, or may be queued on its worker. Otherwise retract half.
+            // Retract all tasks if the range waits for a process to start, is behind a straggler,
+            // or may be queued on its worker. Otherwise retract half.
             let waits = warm.is_some()
                 || !attempt.superseded.is_empty()
                 || worker.slots_held(Some(job)) > worker.capacity.cpus;

@@ -1,7 +1,10 @@
 //! Limits the number of processes for tasks that keep their own process while they wait
 //! ([`Isolation::Task`]).
 //!
-//! When such a task blocks, it frees its slot for the next task. If all of them wait for the same thing, every queued task would get a process. So a worker with a *crowd* (many blocked tasks of one function and nesting depth) gets more such tasks only after a growing pause. They cannot be withheld for good, because the crowd may be waiting for one of them.
+//! When such a task blocks, it frees its slot for the next task. If all of them wait for the same
+//! thing, every queued task would get a process. So a worker with a *crowd* (many blocked tasks of
+//! one function and nesting depth) gets more such tasks only after a growing pause. They cannot be
+//! withheld for good, because the crowd may be waiting for one of them.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -10,7 +13,7 @@ use allhands_common::id::WorkerId;
 use allhands_common::options::Isolation;
 use allhands_common::time::Instant;
 
-use super::{CandidateBatch, WorkerFilter, WaitUntil};
+use super::{CandidateBatch, WaitUntil, WorkerFilter};
 use crate::dispatch::handlers::Placer;
 use crate::state::Batch;
 
@@ -31,10 +34,12 @@ impl Placer<'_> {
         }
     }
 
-    /// If a worker has too many blocked tasks of the same function and depth as `batch`, returns when it may get the next such task.
+    /// If a worker has too many blocked tasks of the same function and depth as `batch`, returns
+    /// when it may get the next such task.
     fn paused_until(&self, batch: &Batch, id: WorkerId) -> Option<Instant> {
         let worker = self.workers.get(&id)?;
-        if !self.graph.has_blocked_tasks() || batch.spec.options.isolation != Some(Isolation::Task) {
+        if !self.graph.has_blocked_tasks() || batch.spec.options.isolation != Some(Isolation::Task)
+        {
             return None;
         }
         let is_alike = |other: &Batch| {

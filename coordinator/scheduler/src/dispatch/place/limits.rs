@@ -15,7 +15,8 @@ use crate::state::{ArgumentSegment, Batch};
 use crate::{Action, Command};
 
 impl Timers {
-    /// Schedules a check of a batch's queue timeout for the current step, before any tasks are assigned.
+    /// Schedules a check of a batch's queue timeout for the current step, before any tasks are
+    /// assigned.
     pub(in crate::dispatch) fn schedule_queue_timeout_check(&mut self, batch: &Batch, id: BatchId) {
         if batch.spec.policy.queue_timeout_ms.is_some() {
             self.set_immediate(Timer::BatchTimeLimit(id));
@@ -90,7 +91,8 @@ impl AttemptHandler<'_> {
             deadline.into_iter().chain(retry).map(|at| self.timers.instant_of(at)).chain(late);
         if let Some(next) = moments.min() {
             // Cluster time counts whole milliseconds. Never fire again in the same instant.
-            self.timers.set(next.max(self.now + Duration::from_millis(1)), Timer::BatchTimeLimit(id));
+            self.timers
+                .set(next.max(self.now + Duration::from_millis(1)), Timer::BatchTimeLimit(id));
         }
         self.task_handler().requeue(id);
     }

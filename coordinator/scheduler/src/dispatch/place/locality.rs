@@ -1,4 +1,5 @@
-//! Ranks workers by data locality. A task that maps blobs or uses large values goes to a worker that has the bytes, unless waiting for that worker takes longer than moving the bytes.
+//! Ranks workers by data locality. A task that maps blobs or uses large values goes to a worker
+//! that has the bytes, unless waiting for that worker takes longer than moving the bytes.
 //!
 //! The least loaded worker with room (`fallback`) gets a task unless another worker, the *holder*,
 //! has more of its data. In that case the task goes to:
@@ -9,9 +10,13 @@
 //! | finishes before the bytes could be moved | the holder, or waits | the holder, or waits |
 //! | finishes later, or at an unknown time | `fallback` | the holder, or waits |
 //!
-//! A task waits if the holder has no room. Estimates may be wrong, so while another worker is idle, the task waits no longer than the transfer would take. Network speed is not measured, but assumed to be [`TRANSFER_BYTES_PER_S`].
+//! A task waits if the holder has no room. Estimates may be wrong, so while another worker is idle,
+//! the task waits no longer than the transfer would take. Network speed is not measured, but
+//! assumed to be [`TRANSFER_BYTES_PER_S`].
 //!
-//! Workers report which blobs they have completely. For a partial blob, the leader infers the chunks from the tasks that it assigned (`blobs::locations`). Without that history, as after a change of leader, the worker is assumed to have half of the chunks.
+//! Workers report which blobs they have completely. For a partial blob, the leader infers the
+//! chunks from the tasks that it assigned (`blobs::locations`). Without that history, as after a
+//! change of leader, the worker is assumed to have half of the chunks.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -23,7 +28,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
-use super::{CandidateBatch, WorkerChoice, FULL_RANGE, WaitUntil, is_eligible};
+use super::{CandidateBatch, FULL_RANGE, WaitUntil, WorkerChoice, is_eligible};
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::attempts::Attempt;
@@ -36,13 +41,15 @@ use crate::state::LargeValue;
 /// Assumed transfer rate to a worker: that of a 2.5 GBit/s network, or a tenth of a 25 GBit/s one.
 const TRANSFER_BYTES_PER_S: u64 = 256 << 20;
 
-/// Maximum number of pieces (consecutive tasks that need the same data) that are examined to place one range. Each takes some microseconds.
+/// Maximum number of pieces (consecutive tasks that need the same data) that are examined to place
+/// one range. Each takes some microseconds.
 const PIECES_EXAMINED_MAX: usize = 64;
 
 /// Maximum number of pieces in one range. A piece is a run of tasks that need the same data.
 const PIECES_PER_RANGE_MAX: usize = 64;
 
-/// The search for the best holder examines this many of the least loaded workers, and as many known holders.
+/// The search for the best holder examines this many of the least loaded workers, and as many known
+/// holders.
 const HOLDERS_EXAMINED_MAX: usize = 8;
 
 /// Maximum number of attempts from which a worker's remaining run time is estimated.
@@ -67,14 +74,16 @@ impl Dispatcher {
         fallback: WorkerId,
     ) -> WorkerChoice {
         let id = candidate.batch;
-        let has_consumers = self.backlog.get(&id).is_some_and(|it| !it.large_value_consumers.is_empty());
+        let has_consumers =
+            self.backlog.get(&id).is_some_and(|it| !it.large_value_consumers.is_empty());
         if !has_consumers && !self.blobs.chunk_needs.contains(id) {
             return Ok((fallback, FULL_RANGE));
         }
         let Some(policy) = state.batches.get(&id).map(|batch| &batch.spec.policy) else {
             return Ok((fallback, FULL_RANGE));
         };
-        // A threaded call with an `n_jobs` limit divides its threads among the workers, which overrides locality.
+        // A threaded call with an `n_jobs` limit divides its threads among the workers, which
+        // overrides locality.
         if policy.prefer == Prefer::Threads && policy.n_jobs != -1 {
             return Ok((fallback, FULL_RANGE));
         }
@@ -104,7 +113,8 @@ impl Placer<'_> {
         let mut rest = range;
         core::iter::from_fn(move || {
             let (mut piece, chunks) = self.blobs.chunk_needs.split_by_chunks(id, rest).next()?;
-            let consumer = active.and_then(|active| active.large_value_consumers.intersection(piece).next());
+            let consumer =
+                active.and_then(|active| active.large_value_consumers.intersection(piece).next());
             piece.end = consumer.map_or(piece.end, |it| it.start.max(piece.start + 1));
             rest.start = piece.end;
             let inputs = self.state.large_inputs(self.state.batches.get(&id)?, piece.start);
@@ -112,7 +122,8 @@ impl Placer<'_> {
         })
     }
 
-    /// Searches the pending tasks for some to place, starting with those that consume large values. Returns the choice, and the task at which the search hit its limit, if it did.
+    /// Searches the pending tasks for some to place, starting with those that consume large values.
+    /// Returns the choice, and the task at which the search hit its limit, if it did.
     fn scan_pending(
         &self,
         candidate: CandidateBatch,
@@ -123,17 +134,17 @@ impl Placer<'_> {
         let to_fallback = (Ok((fallback, FULL_RANGE)), None);
         let Some(class) = self.workers.class(class_id) else { return to_fallback };
         let Some(active) = self.backlog.get(&id) else { return to_fallback };
-        let fallback_is_idle = self
-            .workers
-            .get(&fallback)
-            .is_some_and(|worker_state| worker_state.is_idle_for(&class.required_resources, Some(job)));
+        let fallback_is_idle = self.workers.get(&fallback).is_some_and(|worker_state| {
+            worker_state.is_idle_for(&class.required_resources, Some(job))
+        });
         let since = active.locality_wait_since;
         let first = active.pending.first().map(|first| first.start);
         let mut busy_for = SortedMap::new();
         let mut moved = None;
         let mut late_at = None;
         let mut scanned_to = None;
-        // If the user has fixed the range length, the consumers of large values cannot be picked out to go first.
+        // If the user has fixed the range length, the consumers of large values cannot be picked
+        // out to go first.
         let consumers = active.large_value_consumers.iter().take_while(|_| fixed.is_none());
         let consumers = consumers.flat_map(|range| active.pending.intersection(range));
         let ranges = consumers.chain(self.blobs.chunk_needs.scan_order(id, &active.pending));
@@ -191,10 +202,11 @@ impl Placer<'_> {
         let least_loaded = class.workers_below_load(u32::MAX).take(HOLDERS_EXAMINED_MAX);
         let holders =
             data.values.iter().flat_map(|(task, value)| self.values.holders(*task, value));
-        let holders =
-            holders.chain(data.chunks.iter().flat_map(|it| self.blobs.likely_holders(it.blob, it.chunks)));
+        let holders = holders
+            .chain(data.chunks.iter().flat_map(|it| self.blobs.likely_holders(it.blob, it.chunks)));
         for worker in least_loaded.chain(holders.take(HOLDERS_EXAMINED_MAX)) {
-            // A value in workers' memory has two holders, so keep searching in case the second is less busy.
+            // A value in workers' memory has two holders, so keep searching in case the second is
+            // less busy.
             if lacking == 0 && (best == fallback || data.values.is_empty()) {
                 break;
             }
@@ -217,7 +229,8 @@ impl Placer<'_> {
         best
     }
 
-    /// Extends `piece` with the following tasks of `all`, for as long as `worker` is an equally good location for their data.
+    /// Extends `piece` with the following tasks of `all`, for as long as `worker` is an equally
+    /// good location for their data.
     fn extend_piece(
         &self,
         class: &Class,
@@ -269,7 +282,8 @@ impl Placer<'_> {
         Some(Duration::from_nanos(sum_ns / u64::from(worker.capacity.cpus.max(1))))
     }
 
-    /// How much more time `other` would need than the attempt's own worker to fetch the data of the attempt's last task.
+    /// How much more time `other` would need than the attempt's own worker to fetch the data of the
+    /// attempt's last task.
     pub(super) fn extra_transfer_time(&self, attempt: &Attempt, other: WorkerId) -> Duration {
         let last = attempt.open.iter().next_back();
         let last = last.map(|last| TaskRange::new(last.end - 1, last.end));
@@ -302,7 +316,8 @@ impl Placer<'_> {
     }
 }
 
-/// How many unstarted tasks are worth moving to another worker, given the cost of moving their data.
+/// How many unstarted tasks are worth moving to another worker, given the cost of moving their
+/// data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RetractionLimit {
     /// The cost of moving the data does not limit the number of tasks.

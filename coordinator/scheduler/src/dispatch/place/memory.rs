@@ -10,20 +10,22 @@ use allhands_common::id::{AttemptId, BatchId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 
-use super::{CandidateBatch, WorkerFilter, WaitUntil};
+use super::{CandidateBatch, WaitUntil, WorkerFilter};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::attempts::report::ReportOrigin;
 use crate::dispatch::handlers::{AttemptHandler, Placer};
 use crate::dispatch::workers::RANGES_PER_SLOT;
 use crate::dispatch::workers::classes::ClassId;
 
-/// How long a memory measurement stays valid. Workers resend it with each heartbeat, unless the tasks now use little memory.
+/// How long a memory measurement stays valid. Workers resend it with each heartbeat, unless the
+/// tasks now use little memory.
 const MEASUREMENT_TTL: Duration = Duration::from_secs(10);
 
 /// The memory that the tasks of a batch need.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct MemoryNeed {
-    /// The latest memory use of a task that a worker has reported, in bytes, and the time of the report.
+    /// The latest memory use of a task that a worker has reported, in bytes, and the time of the
+    /// report.
     last_measurement: Option<(u64, Instant)>,
     /// Tasks that were too large for a worker, each with the memory of that worker.
     exceeded_limits: BTreeMap<u32, u64>,
@@ -66,7 +68,8 @@ impl AttemptHandler<'_> {
         let larger = policy.resources.clone().memory(had.saturating_add(1));
         let Some(active) = self.backlog.get_mut(&origin.batch) else { return false };
         // An affinity may have placed the task on the same worker again.
-        let is_news = active.memory_need.exceeded_limits.get(&index).is_none_or(|before| *before < had);
+        let is_news =
+            active.memory_need.exceeded_limits.get(&index).is_none_or(|before| *before < had);
         let moves = policy.idempotent && is_news && self.workers.any_can_run(&larger, &job.program);
         if moves {
             active.memory_need.exceeded_limits.insert(index, had);
@@ -77,7 +80,10 @@ impl AttemptHandler<'_> {
 
 impl Placer<'_> {
     /// Refuses a worker that lacks the memory.
-    pub(super) fn memory_filter(&self, CandidateBatch { class, batch, .. }: CandidateBatch) -> impl WorkerFilter {
+    pub(super) fn memory_filter(
+        &self,
+        CandidateBatch { class, batch, .. }: CandidateBatch,
+    ) -> impl WorkerFilter {
         let need = self.memory_need(class, batch);
         move |worker| self.has_memory(worker, batch, need).then_some(()).ok_or(WaitUntil(None))
     }
@@ -87,8 +93,9 @@ impl Placer<'_> {
     pub(super) fn memory_need(&self, class: ClassId, batch: BatchId) -> u64 {
         let Some(active) = self.backlog.get(&batch) else { return 0 };
         let MemoryNeed { last_measurement, exceeded_limits } = &active.memory_need;
-        let measured =
-            last_measurement.filter(|(_, at)| self.now < *at + MEASUREMENT_TTL).map(|(need, _)| need);
+        let measured = last_measurement
+            .filter(|(_, at)| self.now < *at + MEASUREMENT_TTL)
+            .map(|(need, _)| need);
         let pending = exceeded_limits.iter().filter(|(index, _)| active.pending.contains(**index));
         let Some(need) = pending.map(|(_, had)| had + 1).chain(measured).max() else { return 0 };
         let able = self
@@ -112,6 +119,7 @@ impl Placer<'_> {
         let Some(at_once) = worker.capacity.memory_bytes.checked_div(need) else { return true };
         let attempts = worker.attempts.iter().filter_map(|attempt| self.attempts.get(attempt));
         let held = attempts.filter(|attempt| attempt.batch == batch && attempt.occupies_slots());
-        at_once >= worker.capacity.cpus.into() || (held.count() as u64) < at_once * u64::from(RANGES_PER_SLOT)
+        at_once >= worker.capacity.cpus.into()
+            || (held.count() as u64) < at_once * u64::from(RANGES_PER_SLOT)
     }
 }

@@ -1,6 +1,9 @@
-//! Places a retried task on a worker on which it has not failed yet. If all such workers are busy, the task waits.
+//! Places a retried task on a worker on which it has not failed yet. If all such workers are busy,
+//! the task waits.
 //!
-//! Other workers may be faulty too, without that being known yet. So at first the task accepts only a *proven* worker, on which its function has succeeded. This applies only if a proven worker exists or is likely to exist soon.
+//! Other workers may be faulty too, without that being known yet. So at first the task accepts only
+//! a *proven* worker, on which its function has succeeded. This applies only if a proven worker
+//! exists or is likely to exist soon.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
@@ -11,7 +14,7 @@ use allhands_common::time::Instant;
 use smallvec::SmallVec;
 
 use super::affinity::affinity;
-use super::{CandidateBatch, WorkerFilter, WaitUntil};
+use super::{CandidateBatch, WaitUntil, WorkerFilter};
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::health::FunctionHealth;
 use crate::dispatch::workers::Worker;
@@ -34,7 +37,8 @@ pub(in crate::dispatch) struct TriedTasks(BTreeMap<u32, TryHistory>);
 /// where.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TryHistory {
-    /// The workers on which the task failed, most recent last. Each has the number of the worker's failure streak at that time.
+    /// The workers on which the task failed, most recent last. Each has the number of the worker's
+    /// failure streak at that time.
     failed_on: SmallVec<[(WorkerId, Option<u64>); 1]>,
     /// Until when the task waits for a proven worker. If `None`, the wait counts from this leader's
     /// start.
@@ -113,14 +117,18 @@ impl Suitability {
 }
 
 impl Placer<'_> {
-    /// Groups the first pending tasks in `within` by the workers on which they have been tried. Groups of retried tasks come first. A group of untried tasks follows, so that retries do not hold those up.
+    /// Groups the first pending tasks in `within` by the workers on which they have been tried.
+    /// Groups of retried tasks come first. A group of untried tasks follows, so that retries do not
+    /// hold those up.
     pub(super) fn split_by_tries(
         &self,
         candidate: CandidateBatch,
         within: TaskRange,
     ) -> SmallVec<[(TaskRange, Option<&TryHistory>); 1]> {
         let has_choice = || {
-            self.workers.class(candidate.class).is_some_and(|class| class.eligible_workers.len() > 1)
+            self.workers
+                .class(candidate.class)
+                .is_some_and(|class| class.eligible_workers.len() > 1)
                 && affinity(self.state, candidate.batch).is_none()
         };
         let active = self.backlog.get(&candidate.batch);
@@ -141,9 +149,10 @@ impl Placer<'_> {
             let behind = tried.next_back().map_or(start, |(last, _)| last) + 1;
             let around = [TaskRange::new(run.start, start), TaskRange::new(behind, run.end)];
             fresh = fresh.or_else(|| around.into_iter().find(|part| !part.is_empty()));
-            let alike = (start..).zip(active.tried_tasks.in_range(run)).take(RANGE_TASKS_MAX).take_while(
-                |(next, (index, other))| next == index && other.workers().eq(first.workers()),
-            );
+            let alike =
+                (start..).zip(active.tried_tasks.in_range(run)).take(RANGE_TASKS_MAX).take_while(
+                    |(next, (index, other))| next == index && other.workers().eq(first.workers()),
+                );
             parts.push((TaskRange::new(start, start + alike.count() as u32), Some(first)));
         }
         parts.extend(fresh.map(|part| (part, None)));
@@ -151,7 +160,11 @@ impl Placer<'_> {
     }
 
     /// Refuses a worker if the cluster has one that suits the task better.
-    pub(super) fn retry_filter(&self, candidate: CandidateBatch, tried: &TryHistory) -> impl WorkerFilter {
+    pub(super) fn retry_filter(
+        &self,
+        candidate: CandidateBatch,
+        tried: &TryHistory,
+    ) -> impl WorkerFilter {
         let function = self.function_health(candidate);
         let fit = move |worker| Suitability::for_worker(tried, function, worker);
         let until = tried.wait_until.unwrap_or(self.leader_since + PROVEN_WORKER_TIMEOUT);
@@ -178,7 +191,11 @@ impl Placer<'_> {
             false => fits().min().unwrap_or(Suitability::Excluded),
         };
         move |worker| {
-            if fit(worker) <= least { Ok(()) } else { Err(WaitUntil(waits_for_proven.then_some(until))) }
+            if fit(worker) <= least {
+                Ok(())
+            } else {
+                Err(WaitUntil(waits_for_proven.then_some(until)))
+            }
         }
     }
 

@@ -1,4 +1,5 @@
-//! Fair sharing between identities (users): the next free slot goes to the identity that has the fewest assigned ranges.
+//! Fair sharing between identities (users): the next free slot goes to the identity that has the
+//! fewest assigned ranges.
 //!
 //! A worker usually has a range queued behind each running one, and that range would take the free
 //! slot. So while identities compete, ranges go only to idle slots, and unstarted tasks are
@@ -18,10 +19,12 @@ use crate::dispatch::backlog::queue::Queues;
 use crate::dispatch::workers::Workers;
 use crate::dispatch::{Dispatcher, Timer};
 
-/// The interval between searches for tasks to retract. Attempts younger than this are left alone, because most finish soon anyway.
+/// The interval between searches for tasks to retract. Attempts younger than this are left alone,
+/// because most finish soon anyway.
 const RETRACT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Caps how much past slot time counts against an identity, so that a newcomer does not win all ties for hours.
+/// Caps how much past slot time counts against an identity, so that a newcomer does not win all
+/// ties for hours.
 const EXCESS_USE_MAX: Duration = Duration::from_secs(60);
 
 /// The fair-share state that persists between placements.
@@ -53,7 +56,12 @@ pub(in crate::dispatch) fn has_several_owners(state: &State) -> bool {
 
 impl FairShare {
     /// Notes that a range of `job` has held its slot for `time`.
-    pub(in crate::dispatch) fn record_slot_time(&mut self, state: &State, job: JobId, time: Duration) {
+    pub(in crate::dispatch) fn record_slot_time(
+        &mut self,
+        state: &State,
+        job: JobId,
+        time: Duration,
+    ) {
         let owner = owner(state, job);
         let own = self.excess_use.remove_entry(owner);
         self.excess_use.retain(|_, lead| {
@@ -75,7 +83,11 @@ impl<'a> Shares<'a> {
             workers.class(class).is_some_and(|it| it.workers_below_load(u32::MAX).next().is_some())
         };
         let jobs = queues.jobs().filter(|(class, _)| can_run(*class));
-        Self { state, ranges_by_owner, waiting_owners: jobs.map(|(_, job)| owner(state, job)).collect() }
+        Self {
+            state,
+            ranges_by_owner,
+            waiting_owners: jobs.map(|(_, job)| owner(state, job)).collect(),
+        }
     }
 
     /// The number of ranges that are assigned for all jobs of `job`'s owner.
@@ -89,7 +101,8 @@ impl<'a> Shares<'a> {
         (self.ranges_held(job), lead.copied().unwrap_or_default())
     }
 
-    /// Whether a range of `job` may only go to an idle slot. Queued at a worker, it would either take a slot that other identities wait for, or wait behind their ranges.
+    /// Whether a range of `job` may only go to an idle slot. Queued at a worker, it would either
+    /// take a slot that other identities wait for, or wait behind their ranges.
     pub(super) fn needs_idle_slot(&self, job: JobId) -> bool {
         let own = owner(self.state, job);
         self.ranges_held(job) == 0 || self.waiting_owners.iter().any(|other| *other != own)

@@ -1,16 +1,18 @@
 //! Chooses how many tasks the next range of a batch has.
 //!
-//! A range should be long enough to amortise its overhead ([`range_target_ms`]), and short enough that all
-//! executors finish together. So it is at most a fair share of the pending tasks, but at least
-//! about a millisecond of run time. Ranges that turn out too long are split later, by `balance` and
-//! by the agent. A range with large results is shorter, because its worker holds them in memory
-//! until they are committed.
+//! A range should be long enough to amortise its overhead ([`range_target_ms`]), and short enough
+//! that all executors finish together. So it is at most a fair share of the pending tasks, but at
+//! least about a millisecond of run time. Ranges that turn out too long are split later, by
+//! `balance` and by the agent. A range with large results is shorter, because its worker holds them
+//! in memory until they are committed.
 
 use allhands_common::limit::{RANGE_TARGET_MS, range_target_ms};
 
 /// The shortest run time for which a separate range is worth its overhead.
 const RANGE_NS_MIN: u64 = 1_000_000;
-/// Tasks shorter than this take about as long to submit as to run, so submission is the bottleneck and idle slots cost nothing. While more such tasks may arrive, their ranges are sized to run for at least `STREAMED_RANGE_NS_MIN`.
+/// Tasks shorter than this take about as long to submit as to run, so submission is the bottleneck
+/// and idle slots cost nothing. While more such tasks may arrive, their ranges are sized to run for
+/// at least `STREAMED_RANGE_NS_MIN`.
 const TINY_TASK_NS: u64 = 10_000;
 const STREAMED_RANGE_NS_MIN: u64 = 5_000_000;
 /// Length of a range without measurements. It is small because each task may take seconds, and fast
@@ -20,7 +22,8 @@ const INITIAL_RANGE_TASKS: u32 = 2;
 const SHORT_RANGE_NS: u64 = 200_000;
 /// Maximum expected bytes of a range's outcomes.
 const OUTCOME_BYTES_MAX: u32 = 4 << 20;
-/// Caps the weight of earlier measurements in the mean run time, as a multiple of the newest measurement's weight. So the newest makes up at least a quarter.
+/// Caps the weight of earlier measurements in the mean run time, as a multiple of the newest
+/// measurement's weight. So the newest makes up at least a quarter.
 const HISTORY_WEIGHT_MAX: u32 = 3;
 
 /// The measured run time of a task, and the size of its outcome.
@@ -28,7 +31,8 @@ const HISTORY_WEIGHT_MAX: u32 = 3;
 pub(in crate::dispatch) struct Cost {
     /// The mean run time per task in nanoseconds. `None` until the first measurement.
     pub(in crate::dispatch) task_ns: Option<u64>,
-    /// Number of tasks that the mean is based on. One task alone is unreliable, as it may have waited for a page fault or a lock.
+    /// Number of tasks that the mean is based on. One task alone is unreliable, as it may have
+    /// waited for a page fault or a lock.
     sample_count: u32,
     /// The recent maximum size of one task's outcome.
     outcome_bytes: u32,
@@ -63,13 +67,16 @@ impl Cost {
         self.task_ns.is_some_and(|ns| ns.saturating_mul(tasks.into()) <= SHORT_RANGE_NS)
     }
 
-    /// How many tasks fit into the target run time of a range, `RANGE_TARGET_MS`. Returns 1 without a measurement.
+    /// How many tasks fit into the target run time of a range, `RANGE_TARGET_MS`. Returns 1 without
+    /// a measurement.
     pub(in crate::dispatch) fn tasks_in_target_time(self) -> u32 {
         let tasks = self.task_ns.map_or(1, |ns| (RANGE_TARGET_MS * 1_000_000 / ns).max(1));
         u32::try_from(tasks).unwrap_or(u32::MAX)
     }
 
-    /// The number of tasks in the next range, when `pending` tasks wait for `slots` slots. If this batch has no measurement yet, the cost `learned` from other batches is used to aim at about a millisecond.
+    /// The number of tasks in the next range, when `pending` tasks wait for `slots` slots. If this
+    /// batch has no measurement yet, the cost `learned` from other batches is used to aim at about
+    /// a millisecond.
     pub(in crate::dispatch) fn range_len(self, pending: u32, slots: u32, learned: Self) -> u32 {
         let share = u64::from(pending.div_ceil(2 * slots.max(1)));
         let tasks = match self.task_ns {
@@ -86,7 +93,9 @@ impl Cost {
         self.or(learned).limit_by_outcome_bytes(tasks)
     }
 
-    /// Like [`Self::range_len`], for a batch that is still growing. The caller adds tasks as others finish, so the size is based on all `unfinished` tasks, and does not shrink as the pending tasks run out.
+    /// Like [`Self::range_len`], for a batch that is still growing. The caller adds tasks as others
+    /// finish, so the size is based on all `unfinished` tasks, and does not shrink as the pending
+    /// tasks run out.
     pub(in crate::dispatch) fn streamed_range_len(
         self,
         unfinished: u32,

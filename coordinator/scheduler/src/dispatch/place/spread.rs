@@ -1,6 +1,7 @@
 //! Decides how many slots of a worker share one range.
 //!
-//! In a large cluster several slots share a range, so that the leader's work grows with the number of workers instead of the number of slots.
+//! In a large cluster several slots share a range, so that the leader's work grows with the number
+//! of workers instead of the number of slots.
 
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
@@ -16,13 +17,20 @@ const SPREAD_TASK_NS_MAX: u64 = 2_000_000_000;
 
 /// The number of slots for the next range of `batch` on `worker`: `wanted`, or fewer if the batch
 /// or the worker does not allow as many.
-pub(in crate::dispatch) fn slot_count(batch: &Batch, cost: Cost, worker: &Worker, wanted: u32) -> u32 {
-    // A spread range reports its outcomes together, which delays them. Avoid that if the cluster keeps the batch's outcomes, because other tasks may be waiting for them.
+pub(in crate::dispatch) fn slot_count(
+    batch: &Batch,
+    cost: Cost,
+    worker: &Worker,
+    wanted: u32,
+) -> u32 {
+    // A spread range reports its outcomes together, which delays them. Avoid that if the cluster
+    // keeps the batch's outcomes, because other tasks may be waiting for them.
     let is_plain = || !batch.keeps_outcomes && may_spread(&batch.spec);
     if wanted < 2 || !is_plain() || cost.task_ns.is_some_and(|ns| ns > SPREAD_TASK_NS_MAX) {
         return 1;
     }
-    // Use only the idle slots, if there are any: tasks that queued on this worker could have started on another.
+    // Use only the idle slots, if there are any: tasks that queued on this worker could have
+    // started on another.
     let room = match worker.idle_slots() {
         0 => worker.capacity.cpus,
         idle => idle,

@@ -1,10 +1,12 @@
-//! Throttles a worker on which a function has a [streak](crate::dispatch::health) of failures. The worker gets only single test calls (probes), as long as another worker can do the work. If the function fails everywhere, no worker is throttled.
+//! Throttles a worker on which a function has a [streak](crate::dispatch::health) of failures. The
+//! worker gets only single test calls (probes), as long as another worker can do the work. If the
+//! function fails everywhere, no worker is throttled.
 
 use allhands_common::id::WorkerId;
 use allhands_common::range::TaskRange;
 
 use super::affinity::affinity;
-use super::{CandidateBatch, WorkerFilter, WaitUntil};
+use super::{CandidateBatch, WaitUntil, WorkerFilter};
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::health::{FunctionHealth, Probe};
 use crate::dispatch::workers::Worker;
@@ -18,7 +20,8 @@ enum CallAllowance {
 }
 
 impl Placer<'_> {
-    /// Rejects a failing worker until its next probe is due. No retry time is returned, because a timer is already set for that probe.
+    /// Rejects a failing worker until its next probe is due. No retry time is returned, because a
+    /// timer is already set for that probe.
     pub(super) fn streak_filter(&self, candidate: CandidateBatch) -> impl WorkerFilter {
         let function = self.function_health(candidate);
         move |worker| match function.map(|function| self.allowance(candidate, function, worker)) {
@@ -45,7 +48,8 @@ impl Placer<'_> {
         let run = self.backlog.get(&candidate.batch)?.pending.intersection(within).next()?;
         let further = match probe {
             Probe::Next | Probe::Control => 0,
-            // Pick a pseudo-random offset. Multiples of the golden ratio are spread evenly over the range.
+            // Pick a pseudo-random offset. Multiples of the golden ratio are spread evenly over the
+            // range.
             Probe::SkipAhead => {
                 let share = self.attempts.next_number().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
                 ((share * u64::from(run.len())) >> 32) as u32
@@ -54,7 +58,8 @@ impl Placer<'_> {
         Some((probe, TaskRange::new(run.start + further, run.start + further + 1)))
     }
 
-    /// The success and failure history of the batch's function. `None` if the function has never failed, or if an affinity pins the batch to a worker.
+    /// The success and failure history of the batch's function. `None` if the function has never
+    /// failed, or if an affinity pins the batch to a worker.
     pub(super) fn function_health(
         &self,
         CandidateBatch { batch, .. }: CandidateBatch,

@@ -1,4 +1,5 @@
-//! Chooses the worker and thread count of a range. A `Parallel` call that prefers threads has one executor per worker. Its `n_jobs` threads are divided among the workers, and never exceeded.
+//! Chooses the worker and thread count of a range. A `Parallel` call that prefers threads has one
+//! executor per worker. Its `n_jobs` threads are divided among the workers, and never exceeded.
 
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::policy::Prefer;
@@ -21,7 +22,9 @@ pub(in crate::dispatch) struct Assignment {
 }
 
 impl Placer<'_> {
-    /// Assigns the next range of a batch to `worker`, which is known to have room. If `n_jobs` leaves no threads for that worker, chooses a worker that already runs the call instead. Returns `None` if no such worker has room.
+    /// Assigns the next range of a batch to `worker`, which is known to have room. If `n_jobs`
+    /// leaves no threads for that worker, chooses a worker that already runs the call instead.
+    /// Returns `None` if no such worker has room.
     pub(in crate::dispatch) fn assignment(
         &self,
         class: ClassId,
@@ -39,7 +42,8 @@ impl Placer<'_> {
             return Some(assign(worker, cpus));
         }
         let class = self.workers.class(class)?;
-        let CallUsage { process_ranges, threads_by_worker } = self.backlog.call_usage(self.attempts, batch);
+        let CallUsage { process_ranges, threads_by_worker } =
+            self.backlog.call_usage(self.attempts, batch);
         let cap = policy.concurrency_limit(self.workers.slots()).saturating_sub(process_ranges);
         let out: u32 = threads_by_worker.values().sum();
         let others = class.eligible_workers.len().saturating_sub(threads_by_worker.len()).max(1);
@@ -50,21 +54,28 @@ impl Placer<'_> {
         if share > 0 && !threads_by_worker.contains_key(&worker) {
             return Some(assign(worker, share));
         }
-        // A worker that already runs the call may take another range with the same thread count. The count is lowered if a new leader has overestimated the threads in use, so that the total returns to the cap.
+        // A worker that already runs the call may take another range with the same thread count.
+        // The count is lowered if a new leader has overestimated the threads in use, so that the
+        // total returns to the cap.
         let choices = threads_by_worker.iter().filter_map(|(worker, threads)| {
             let threads = (*threads).min(cap.saturating_sub(out - threads));
             let worker_state =
                 self.workers.get(worker).filter(|worker_state| worker_state.is_usable())?;
-            // Check the resources again: the worker may be running another batch of the call, which needs fewer.
+            // Check the resources again: the worker may be running another batch of the call, which
+            // needs fewer.
             let able = worker_state.can_run(&class.required_resources, &class.program);
-            let room =
-                able && threads > 0 && worker_state.has_room(&class.required_resources, Some(batch.job), false);
+            let room = able
+                && threads > 0
+                && worker_state.has_room(&class.required_resources, Some(batch.job), false);
             room.then(|| assign(*worker, threads))
         });
         choices.min_by_key(|choice| choice.idle_threads == 0)
     }
 
-    /// Assigns the next range of a batch to idle threads of its call, even if their worker is at its usual limit of ranges. Tasks that arrive one by one each form a range, and would otherwise leave threads idle. If `others_wait` for room, this is allowed only if `n_jobs` covers all tasks of the batch.
+    /// Assigns the next range of a batch to idle threads of its call, even if their worker is at
+    /// its usual limit of ranges. Tasks that arrive one by one each form a range, and would
+    /// otherwise leave threads idle. If `others_wait` for room, this is allowed only if `n_jobs`
+    /// covers all tasks of the batch.
     pub(in crate::dispatch) fn assign_to_idle_threads(
         &self,
         class: ClassId,
@@ -93,7 +104,9 @@ impl Placer<'_> {
             let may_take = worker.is_usable()
                 && worker.can_run(required_resources, program)
                 && worker.has_room_at_depth(required_resources, None, most as u32);
-            may_take && worker.attempts.len() < most && !worker.has_room(required_resources, None, false)
+            may_take
+                && worker.attempts.len() < most
+                && !worker.has_room(required_resources, None, false)
         };
         let full = threads_by_worker
             .iter()

@@ -1,4 +1,6 @@
-//! Fails the tasks that no worker can run, with an error that says what is missing. Their user would otherwise wait for ever. Tasks do keep waiting if the cluster has no worker at all, or if a worker pool could start a suitable one.
+//! Fails the tasks that no worker can run, with an error that says what is missing. Their user
+//! would otherwise wait for ever. Tasks do keep waiting if the cluster has no worker at all, or if
+//! a worker pool could start a suitable one.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -26,7 +28,8 @@ impl Workers {
         self.slots() > 0 && self.class(id).is_some_and(|class| class.eligible_workers.is_empty())
     }
 
-    /// Each worker's name, with the reason why it cannot run a task of `program` that requires `need`.
+    /// Each worker's name, with the reason why it cannot run a task of `program` that requires
+    /// `need`.
     pub(in crate::dispatch) fn rejection_reasons<'a>(
         &'a self,
         program: &'a Program,
@@ -50,7 +53,8 @@ impl Workers {
 }
 
 impl TaskHandler<'_> {
-    /// Handles a class of queued tasks for which no worker has room. If no worker could ever run them, starts a grace period in which a suitable worker may still join.
+    /// Handles a class of queued tasks for which no worker has room. If no worker could ever run
+    /// them, starts a grace period in which a suitable worker may still join.
     pub(super) fn on_no_worker_free(&mut self, now: Instant, id: ClassId) {
         self.schedule_deadlock_check(now, id);
         let is_unplaceable =

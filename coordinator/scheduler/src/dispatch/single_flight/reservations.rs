@@ -1,4 +1,6 @@
-//! Cached calls whose result the caller computes in its own process ([`CacheStep`]). The first caller that misses the cache reserves the key. The other callers wait until the first stores its result, releases the key, or ends.
+//! Cached calls whose result the caller computes in its own process ([`CacheStep`]). The first
+//! caller that misses the cache reserves the key. The other callers wait until the first stores its
+//! result, releases the key, or ends.
 //!
 //! Reservations are lost when the leader changes. At worst a result is then computed twice.
 
@@ -117,8 +119,10 @@ impl TaskHandler<'_> {
                 }
             }
             CacheStep::Store { .. } | CacheStep::Upload { .. } => {
-                // Register this step as the key's computation. When the waiters are looked up again, they either wait for it or find its result in the cache.
-                let waiting = reserved.remove(&key).map(|one| one.waiting_steps).unwrap_or_default();
+                // Register this step as the key's computation. When the waiters are looked up
+                // again, they either wait for it or find its result in the cache.
+                let waiting =
+                    reserved.remove(&key).map(|one| one.waiting_steps).unwrap_or_default();
                 if let Entry::Vacant(vacant) = flights.in_progress.entry(key) {
                     vacant.insert(Computation { computing_task: task, waiting: Vec::new() });
                     flights.computing_keys.insert(task, key);

@@ -124,7 +124,9 @@ impl Dispatcher {
     /// How a task has ended.
     fn explain_end(&self, state: &State, batch: &Batch, task: TaskId) -> Explanation {
         let ending = match state.task_status(task) {
-            _ if batch.progress().is_some_and(|progress| progress.failed_count == 0) && !batch.keeps_outcomes => {
+            _ if batch.progress().is_some_and(|progress| progress.failed_count == 0)
+                && !batch.keeps_outcomes =>
+            {
                 TaskEnd::Value
             }
             TaskStatus::Value => TaskEnd::Value,
@@ -149,7 +151,13 @@ impl Dispatcher {
     }
 
     /// An [`Explanation::Ended`] with the recorded attempts and worker.
-    fn ended_explanation(&self, state: &State, job: JobId, task: TaskId, ending: TaskEnd) -> Explanation {
+    fn ended_explanation(
+        &self,
+        state: &State,
+        job: JobId,
+        task: TaskId,
+        ending: TaskEnd,
+    ) -> Explanation {
         let recorded =
             self.records.get(job).into_iter().flat_map(|record| record.stretches_from(0));
         let begun = recorded.filter_map(|(_, stretch)| {
@@ -160,7 +168,11 @@ impl Dispatcher {
         });
         let (attempts, last) =
             begun.fold((0, None), |(count, _), worker| (count + 1, Some(worker)));
-        Explanation::Ended { ending, attempts, worker_name: last.map(|worker| state.worker_name(worker)) }
+        Explanation::Ended {
+            ending,
+            attempts,
+            worker_name: last.map(|worker| state.worker_name(worker)),
+        }
     }
 
     /// Explains the status of a task.
@@ -197,7 +209,10 @@ impl Dispatcher {
             && let Some(on) = self.graph.blocked_on(task)
         {
             let worker_name = state.worker_name(attempt.worker);
-            return Explanation::Blocked { worker_name, awaited: on.iter().map(|on| on.task).collect() };
+            return Explanation::Blocked {
+                worker_name,
+                awaited: on.iter().map(|on| on.task).collect(),
+            };
         }
         if let Some((id, attempt)) = holder {
             return Explanation::Assigned {
@@ -231,7 +246,9 @@ impl Dispatcher {
             }
         }
         if self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots()) {
-            return Explanation::AtConcurrencyLimit { cap: policy.concurrency_limit(self.workers.slots()) };
+            return Explanation::AtConcurrencyLimit {
+                cap: policy.concurrency_limit(self.workers.slots()),
+            };
         }
         if let Some(workers) = self.workers.unregistered_count() {
             return Explanation::Resuming { workers };
@@ -274,17 +291,20 @@ impl Dispatcher {
     ) -> Option<Vec<(String, String)>> {
         let need = &batch.spec.policy.resources;
         let class = self.workers.find_class(&state.job_of(batch)?.program, need)?;
-        let candidate = CandidateBatch { class, batch: task.batch, job: batch.job, is_short: false };
+        let candidate =
+            CandidateBatch { class, batch: task.batch, job: batch.job, is_short: false };
         let placer = self.placer(now, state);
         let one = RangeSet::from_range(TaskRange::new(task.index, task.index + 1));
-        let tried = self.backlog.get(&task.batch).and_then(|active| active.tried_tasks.get(task.index));
+        let tried =
+            self.backlog.get(&task.batch).and_then(|active| active.tried_tasks.get(task.index));
         let why = |worker| match tried.is_some_and(|tried| tried.workers().any(|it| it == worker)) {
             true => Some("the task was tried there".into()),
             false => self.health.get(batch)?.describe_streak(batch.spec.label(), worker),
         };
         let able = self.workers.class(class)?.workers_below_load(u32::MAX);
         let named = able.filter_map(|worker| Some((worker, why(worker)?)));
-        let avoided = named.filter(|(worker, _)| !placer.passes_failure_filters(candidate, &one, *worker));
+        let avoided =
+            named.filter(|(worker, _)| !placer.passes_failure_filters(candidate, &one, *worker));
         let quarantined = self.workers.iter().filter(|(_, worker)| !worker.is_usable());
         let quarantined =
             quarantined.filter_map(|(id, it)| Some((*id, it.disk_fault()?.description.clone())));
@@ -311,6 +331,7 @@ impl Dispatcher {
 fn unfinished_dependencies(state: &State, task: TaskId) -> Vec<TaskId> {
     let links = state.batches.get(&task.batch).and_then(Batch::links);
     let named = links.and_then(|links| links.dependencies.get(&task.index)).into_iter().flatten();
-    let ends = named.filter(|(_, need)| need.delays_start()).map(|(on, _)| state.follow_forwards(*on));
+    let ends =
+        named.filter(|(_, need)| need.delays_start()).map(|(on, _)| state.follow_forwards(*on));
     ends.filter(|(_, status)| !status.is_final()).map(|(end, _)| end).collect()
 }

@@ -1,4 +1,5 @@
-//! Collects events for the job history. The server's event loop takes them from here and stores them.
+//! Collects events for the job history. The server's event loop takes them from here and stores
+//! them.
 
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
@@ -29,7 +30,8 @@ const SAMPLED_BATCHES_MAX: usize = 256;
 /// response can hold.
 const LIVE_BATCHES_MAX: usize = 2048;
 
-/// In a run of failed tasks, only this many errors are decoded individually. All remaining failures are counted as having the same error as the first of them.
+/// In a run of failed tasks, only this many errors are decoded individually. All remaining failures
+/// are counted as having the same error as the first of them.
 const DECODED_ERRORS_MAX: usize = 256;
 
 impl Dispatcher {
@@ -53,8 +55,7 @@ impl Dispatcher {
         for job in unread.collect::<SortedSet<_>>() {
             self.records.push_event(job, || Event::ResultsUnread);
         }
-        let buffer =
-            self.records.history_buffer.as_mut().map(core::mem::take).unwrap_or_default();
+        let buffer = self.records.history_buffer.as_mut().map(core::mem::take).unwrap_or_default();
         buffer
             .into_details()
             .map(|details| self.add_cluster_info(state, details, clock_ms))
@@ -79,7 +80,9 @@ impl Dispatcher {
             let totals = || self.workers.values().map(|worker| &worker.capacity);
             let total = totals().find(|total| policy.resources.fits(total));
             let queued_for = (total.or_else(|| totals().next()))
-                .map_or(QueueReason::Slot, |total| queue_reason(policy, total, self.workers.slots()));
+                .map_or(QueueReason::Slot, |total| {
+                    queue_reason(policy, total, self.workers.slots())
+                });
             let placement = SpanPlacement { queued_for, slots: 0 };
             open.push_span(job, stretch, batch.spec.label(), batch.parent(), placement);
         }
@@ -109,7 +112,8 @@ impl Dispatcher {
 }
 
 impl Records {
-    /// Records what a worker has observed about an attempt. Ignores it unless the attempt is assigned to that worker.
+    /// Records what a worker has observed about an attempt. Ignores it unless the attempt is
+    /// assigned to that worker.
     pub(in crate::dispatch) fn note_observation(
         &mut self,
         attempts: &Attempts,
@@ -129,7 +133,8 @@ impl Records {
         self.push_event(attempt_state.job, || Event::Observed { attempt, observation });
     }
 
-    /// Adds the errors and the returned task handles in `outcomes` to the history. `first` is the task of the first row.
+    /// Adds the errors and the returned task handles in `outcomes` to the history. `first` is the
+    /// task of the first row.
     pub(in crate::dispatch) fn note_outcomes(
         &mut self,
         batch: &Batch,
@@ -142,9 +147,11 @@ impl Records {
         let task = |row| TaskId { index: first.index + row, ..first };
         let error = |row| {
             let mut error = describe_error(task(row), batch.spec.label(), outcomes, row);
-            let description =
-                outcomes.failure_description(row).and_then(|description| description.split_once('\n'));
-            if let (Some((ERROR, _)), Some((_, stack))) = (outcomes.tag_and_value(row), description) {
+            let description = outcomes
+                .failure_description(row)
+                .and_then(|description| description.split_once('\n'));
+            if let (Some((ERROR, _)), Some((_, stack))) = (outcomes.tag_and_value(row), description)
+            {
                 error.cause = truncate_text(&alloc::format!("{}\n{stack}", error.cause));
             }
             error
@@ -154,7 +161,8 @@ impl Records {
             match tag {
                 FAILED | ERROR => {
                     // Returned errors without a text cannot be told apart.
-                    let is_bare = tag == FAILED && outcomes.failure_description(rows.start).is_none();
+                    let is_bare =
+                        tag == FAILED && outcomes.failure_description(rows.start).is_none();
                     let read = each.by_ref().take(if is_bare { 0 } else { DECODED_ERRORS_MAX });
                     for row in read {
                         buffer.push_error(job, now, error(row), 1);
@@ -183,7 +191,11 @@ impl Records {
     }
 
     /// Records the failures that the leader has proposed in this step.
-    pub(in crate::dispatch) fn note_proposed_failures(&mut self, state: &State, actions: &[Action]) {
+    pub(in crate::dispatch) fn note_proposed_failures(
+        &mut self,
+        state: &State,
+        actions: &[Action],
+    ) {
         for action in actions {
             // Executor deaths and timeouts are already recorded at each try.
             if let Action::Propose(Command::Fail { batch, range, failed }) = action
@@ -223,7 +235,8 @@ impl Records {
     }
 }
 
-/// Why tasks with this policy would have to queue: the limit that they reach first, on a worker with the resources `total` in a cluster of `slots` slots.
+/// Why tasks with this policy would have to queue: the limit that they reach first, on a worker
+/// with the resources `total` in a cluster of `slots` slots.
 pub(in crate::dispatch) fn queue_reason(
     policy: &Policy,
     total: &Resources,

@@ -1,4 +1,5 @@
-//! A bounded buffer of task spans and events that wait to be written to the job history. Excess items are dropped.
+//! A bounded buffer of task spans and events that wait to be written to the job history. Excess
+//! items are dropped.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -15,7 +16,8 @@ const DETAILS_BYTES_MAX: usize = 256 << 10;
 /// Approximate size limit of the buffer, for all jobs.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
 
-/// How many errors per job are buffered individually. A further error only increments the count of the last buffered error of the same kind.
+/// How many errors per job are buffered individually. A further error only increments the count of
+/// the last buffered error of the same kind.
 const ERRORS_PER_JOB_MAX: usize = 256;
 
 /// Maximum size of a span or event without its lists and texts.
@@ -98,8 +100,12 @@ impl HistoryBuffer {
         let buffer = self.jobs.entry(job).or_default();
         let kind = error.grouping_key();
         match buffer.last_error_by_kind.get(&kind) {
-            Some(last) if buffer.errors.len() >= ERRORS_PER_JOB_MAX => buffer.errors[*last].2 += count,
-            None if buffer.errors.len() >= 2 * ERRORS_PER_JOB_MAX => buffer.current_chunk.is_truncated = true,
+            Some(last) if buffer.errors.len() >= ERRORS_PER_JOB_MAX => {
+                buffer.errors[*last].2 += count
+            }
+            None if buffer.errors.len() >= 2 * ERRORS_PER_JOB_MAX => {
+                buffer.current_chunk.is_truncated = true
+            }
             Some(_) | None => {
                 buffer.last_error_by_kind.insert(kind, buffer.errors.len());
                 buffer.errors.push((at, error, count));
@@ -108,14 +114,16 @@ impl HistoryBuffer {
     }
 
     pub(in crate::dispatch) fn into_details(mut self) -> impl Iterator<Item = Details> {
-        let errors = self.jobs.iter_mut().map(|(job, buffer)| (*job, core::mem::take(&mut buffer.errors)));
+        let errors =
+            self.jobs.iter_mut().map(|(job, buffer)| (*job, core::mem::take(&mut buffer.errors)));
         for (job, errors) in errors.collect::<Vec<_>>() {
             for (at, error, count) in errors {
                 self.push_event(job, at, Event::Failed { error, count });
             }
         }
         self.jobs.into_iter().flat_map(|(job, buffer)| {
-            buffer.filled_chunks
+            buffer
+                .filled_chunks
                 .into_iter()
                 .chain([buffer.current_chunk])
                 .map(move |details| Details { job, ..details })

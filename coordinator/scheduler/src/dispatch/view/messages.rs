@@ -1,7 +1,10 @@
 //! Messages from tasks to users: each job's latest log lines, the progress of its tasks, and
 //! forwarding to its client.
 //!
-//! None of this is replicated, and no task waits for its messages to be delivered. A client over its rate limit gets a count of the dropped lines instead. A new leader starts without messages, but workers resend their [findings](allhands_common::findings), which are warnings about what tasks lack on a worker.
+//! None of this is replicated, and no task waits for its messages to be delivered. A client over
+//! its rate limit gets a count of the dropped lines instead. A new leader starts without messages,
+//! but workers resend their [findings](allhands_common::findings), which are warnings about what
+//! tasks lack on a worker.
 
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -30,17 +33,20 @@ const LINES_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of tasks per job whose progress is kept.
 const PROGRESS_ENTRIES_MAX: usize = 4096;
 
-/// Maximum number of jobs whose messages are stored. Beyond that, the oldest job's messages are dropped.
+/// Maximum number of jobs whose messages are stored. Beyond that, the oldest job's messages are
+/// dropped.
 const JOBS_MAX: usize = 64;
 
-/// The rate limit for task messages to one client. Excess messages are dropped. This bounds the memory that a stalled client can tie up until its lease ends.
+/// The rate limit for task messages to one client. Excess messages are dropped. This bounds the
+/// memory that a stalled client can tie up until its lease ends.
 const FORWARDED_BYTES_PER_SECOND_MAX: usize = 256 << 10;
 
 /// The messages of tasks, by job.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TaskMessages {
     jobs: SortedMap<JobId, JobMessages>,
-    /// Each job's warnings about what its tasks lack on workers. They are resent when the client reconnects.
+    /// Each job's warnings about what its tasks lack on workers. They are resent when the client
+    /// reconnects.
     findings: SortedMap<JobId, Findings>,
     /// The leader's own warnings, which are sent to programs at the end of this step.
     pending_notices: Vec<(JobId, Note)>,
@@ -61,7 +67,8 @@ pub(in crate::dispatch) struct MessageBudget {
     window_start: Instant,
     /// Bytes counted in the current second.
     window_bytes: usize,
-    /// A pending `Dropped` note. It counts the lines that the rate limit has discarded, and names the task of the last such line.
+    /// A pending `Dropped` note. It counts the lines that the rate limit has discarded, and names
+    /// the task of the last such line.
     dropped_note: Option<Note>,
 }
 
@@ -111,7 +118,8 @@ impl TaskMessages {
         self.findings.entry(job).or_default().push(note);
     }
 
-    /// Queues `text` for the program of `job` to print on its standard error. The text is also stored as a log line of `task`.
+    /// Queues `text` for the program of `job` to print on its standard error. The text is also
+    /// stored as a log line of `task`.
     pub(in crate::dispatch) fn queue_notice(
         &mut self,
         job: JobId,
@@ -143,7 +151,8 @@ impl TaskMessages {
 }
 
 impl Dispatcher {
-    /// Stores and forwards messages from a worker's tasks. If a task is no longer assigned to that worker, only its findings (warnings about its environment) are accepted.
+    /// Stores and forwards messages from a worker's tasks. If a task is no longer assigned to that
+    /// worker, only its findings (warnings about its environment) are accepted.
     pub(in crate::dispatch) fn handle_notes(
         &mut self,
         now: Instant,
@@ -169,7 +178,8 @@ impl Dispatcher {
             let session = state.jobs.get(&job).map(|job| job.session);
             let Some(session) = session.filter(|_| !note.is_copy()) else { continue };
             let Some(message_budget) = self.clients.message_budget(session) else { continue };
-            // Two kinds bypass the rate limit: `Dropped` notes, which are short, and findings (environment warnings), which executors already limit.
+            // Two kinds bypass the rate limit: `Dropped` notes, which are short, and findings
+            // (environment warnings), which executors already limit.
             let is_exempt = matches!(note.said, TaskMessage::Dropped(_)) || note.is_finding();
             if !is_exempt && !message_budget.try_spend(now, note.bytes()) {
                 let before = message_budget.dropped_note.as_ref().map_or(0, line_count);

@@ -1,9 +1,14 @@
 //! The record: what happened to tasks, and when. It is only for display and never affects
 //! scheduling.
 //!
-//! The newest [`STRETCHES_MAX`] stretches of each job are stored. A *stretch* is consecutive tasks with the same times and the same end. It starts as the range of an attempt, and is split where its tasks fare differently. Outcomes that arrive in order are merged, so a large range stays one stretch. Tasks that users hold handles on are not merged, because users tell them apart. The cost is therefore per range or report, never per task.
+//! The newest [`STRETCHES_MAX`] stretches of each job are stored. A *stretch* is consecutive tasks
+//! with the same times and the same end. It starts as the range of an attempt, and is split where
+//! its tasks fare differently. Outcomes that arrive in order are merged, so a large range stays one
+//! stretch. Tasks that users hold handles on are not merged, because users tell them apart. The
+//! cost is therefore per range or report, never per task.
 //!
-//! A record outlives its job, because users often inspect it after the program has ended. If the job history is enabled, it gets an attempt's stretches when the attempt ends.
+//! A record outlives its job, because users often inspect it after the program has ended. If the
+//! job history is enabled, it gets an attempt's stretches when the attempt ends.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -48,12 +53,14 @@ const CHECKED_STRETCHES_MAX: usize = 200;
 pub(in crate::dispatch) struct Records {
     /// The time of the current step.
     pub(in crate::dispatch) now: Moment,
-    /// Spans and events that wait to be written to the job history. `None` if the history is disabled.
+    /// Spans and events that wait to be written to the job history. `None` if the history is
+    /// disabled.
     pub(in crate::dispatch) history_buffer: Option<HistoryBuffer>,
     jobs: BTreeMap<JobId, Record>,
     /// The stretches of open attempts.
     open_attempts: BTreeMap<AttemptId, OpenAttempt>,
-    /// When tasks became ready, if that was later than their submission. Maps (batch, first task) to (end of the range, time).
+    /// When tasks became ready, if that was later than their submission. Maps (batch, first task)
+    /// to (end of the range, time).
     ready_times: SortedMap<(BatchId, u32), (u32, Moment)>,
     /// Number of stretches of all jobs.
     total_stretches: usize,
@@ -64,9 +71,11 @@ pub(in crate::dispatch) struct Records {
 pub(in crate::dispatch) struct Record {
     /// The sequence number of `stretches[0]`. Earlier stretches have been dropped.
     first_stretch_number: u64,
-    /// The job's stretches in order of assignment. One with an empty range is a tombstone, left behind by a merge.
+    /// The job's stretches in order of assignment. One with an empty range is a tombstone, left
+    /// behind by a merge.
     stretches: VecDeque<Stretch>,
-    /// Stretches that the size limit pushed out of `stretches` while their attempts were still running, by number. They stay here until the history has received them.
+    /// Stretches that the size limit pushed out of `stretches` while their attempts were still
+    /// running, by number. They stay here until the history has received them.
     evicted: SortedMap<u64, Stretch>,
     /// The batches that the recorded stretches belong to.
     batches: HashMap<BatchId, RecordedBatch>,
@@ -110,7 +119,8 @@ impl Records {
         let mut stretch = new_stretch(id, batch, range);
         stretch.attempt = Some((attempt, worker));
         stretch.submitted_at = stretch.submitted_at.min(at);
-        stretch.ready_at = ready.or_else(|| delayed_until(batch, &stretch)).map(|ready| ready.min(at));
+        stretch.ready_at =
+            ready.or_else(|| delayed_until(batch, &stretch)).map(|ready| ready.min(at));
         stretch.assigned_at = Some(at);
         let number = self.push(batch, stretch);
         let merges_stretches = !batch.keeps_outcomes || batch.is_read_in_segments();
@@ -188,7 +198,8 @@ impl Records {
         let since = self.now.before(since_us);
         self.update_unfinished(attempt, TaskRange::new(index, index + 1), |stretch| {
             if stretch.pauses.is_empty() {
-                let started = run_us.map(|run_us| Some(since.before(run_us)).max(stretch.assigned_at));
+                let started =
+                    run_us.map(|run_us| Some(since.before(run_us)).max(stretch.assigned_at));
                 stretch.started_at = started.unwrap_or(stretch.started_at);
             }
             let waits = stretch.pauses.last().is_some_and(|pause| pause.until.is_none());
@@ -251,12 +262,16 @@ impl Records {
         });
         // Usually an attempt ends as a whole, so there is no other stretch to update or merge.
         if end != EndReason::Ran
-            || self.open_attempts.get(&attempt).is_none_or(|open_attempt| open_attempt.stretch_numbers.len() == 1)
+            || self
+                .open_attempts
+                .get(&attempt)
+                .is_none_or(|open_attempt| open_attempt.stretch_numbers.len() == 1)
         {
             return;
         }
         if frees_lane && lanes <= 1 {
-            // The remaining tasks still carry the start time of the original range. With a single thread, they really start now.
+            // The remaining tasks still carry the start time of the original range. With a single
+            // thread, they really start now.
             self.update_unfinished(attempt, TaskRange::new(range.end, u32::MAX), |rest| {
                 if rest.range.start == range.end && rest.pauses.is_empty() {
                     rest.started_at = rest.started_at.and(Some(now));
@@ -292,7 +307,8 @@ impl Records {
         self.update_finished(attempt, range, |stretch| stretch.committed_at = Some(now));
     }
 
-    /// Ends the recording of an attempt, and passes its stretches to the history. Its unfinished tasks are marked as abandoned.
+    /// Ends the recording of an attempt, and passes its stretches to the history. Its unfinished
+    /// tasks are marked as abandoned.
     pub(in crate::dispatch) fn close_attempt(&mut self, attempt: AttemptId) {
         self.note_abandoned(attempt, TaskRange::new(0, u32::MAX));
         let Some((open_attempt, buffer)) =
@@ -310,7 +326,9 @@ impl Records {
     /// Copies the stretches of a job's open attempts.
     pub(super) fn copy_open_spans(&self, job: JobId, into: &mut HistoryBuffer) {
         let Some(record) = self.jobs.get(&job) else { return };
-        for open_attempt in self.open_attempts.values().filter(|open_attempt| open_attempt.job == job) {
+        for open_attempt in
+            self.open_attempts.values().filter(|open_attempt| open_attempt.job == job)
+        {
             record.copy_spans(open_attempt, into);
         }
     }
@@ -352,7 +370,8 @@ impl Records {
         let mut moved = 0;
         for number in &open_attempt.stretch_numbers {
             let is_counted = *number >= record.first_stretch_number;
-            let Some(stretch) = record.get_mut(*number).filter(|one| one.end_reason.is_none()) else {
+            let Some(stretch) = record.get_mut(*number).filter(|one| one.end_reason.is_none())
+            else {
                 continue;
             };
             let whole = stretch.range;
@@ -376,7 +395,9 @@ impl Records {
         record.edge_count -= moved;
         if !rest.is_empty() {
             self.total_stretches += rest.len();
-            open_attempt.stretch_numbers.extend(rest.into_iter().map(|stretch| record.push(stretch)));
+            open_attempt
+                .stretch_numbers
+                .extend(rest.into_iter().map(|stretch| record.push(stretch)));
             let job = open_attempt.job;
             self.enforce_limits(job);
         }
@@ -392,7 +413,8 @@ impl Records {
         let Some(open_attempt) = self.open_attempts.get(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&open_attempt.job) else { return };
         for number in &open_attempt.stretch_numbers {
-            let stretch = record.get_mut(*number).filter(|one| one.end_reason == Some(EndReason::Ran));
+            let stretch =
+                record.get_mut(*number).filter(|one| one.end_reason == Some(EndReason::Ran));
             if let Some(stretch) = stretch.filter(|one| !one.range.intersection(range).is_empty()) {
                 change(stretch);
             }
@@ -401,7 +423,10 @@ impl Records {
 
     /// Merges the stretch of `range`, which has just ended, into the one before it.
     fn merge_with_previous(&mut self, attempt: AttemptId, range: TaskRange) {
-        let Some(open_attempt) = self.open_attempts.get_mut(&attempt).filter(|open_attempt| open_attempt.merges_stretches)
+        let Some(open_attempt) = self
+            .open_attempts
+            .get_mut(&attempt)
+            .filter(|open_attempt| open_attempt.merges_stretches)
         else {
             return;
         };
@@ -410,7 +435,9 @@ impl Records {
         let mut before = None;
         for number in &open_attempt.stretch_numbers {
             let plain = |one: &&mut Stretch| {
-                one.end_reason == Some(EndReason::Ran) && one.pauses.is_empty() && one.edges.is_empty()
+                one.end_reason == Some(EndReason::Ran)
+                    && one.pauses.is_empty()
+                    && one.edges.is_empty()
             };
             let Some(one) = record.get_mut(*number).filter(plain) else { continue };
             if one.range == range {
@@ -516,7 +543,8 @@ impl Record {
         &self,
         from: u64,
     ) -> impl Iterator<Item = (u64, &Stretch)> {
-        let skipped = usize::try_from(from.saturating_sub(self.first_stretch_number)).unwrap_or(usize::MAX);
+        let skipped =
+            usize::try_from(from.saturating_sub(self.first_stretch_number)).unwrap_or(usize::MAX);
         let numbered = (self.first_stretch_number..).zip(&self.stretches).skip(skipped);
         numbered.filter(|(_, stretch)| !stretch.range.is_empty())
     }
@@ -527,7 +555,8 @@ impl Record {
     }
 
     fn is_consistent(&self) -> bool {
-        // This check runs after every step, so it skips large records. They were checked while they were small.
+        // This check runs after every step, so it skips large records. They were checked while they
+        // were small.
         if self.stretches.len() > CHECKED_STRETCHES_MAX {
             return true;
         }
@@ -553,7 +582,13 @@ impl Record {
         });
         for stretch in stretches {
             if let Some(RecordedBatch { spec, parent, .. }) = self.batches.get(&stretch.batch) {
-                into.push_span(open_attempt.job, stretch.clone(), spec.label(), *parent, open_attempt.placement);
+                into.push_span(
+                    open_attempt.job,
+                    stretch.clone(),
+                    spec.label(),
+                    *parent,
+                    open_attempt.placement,
+                );
             }
         }
     }
@@ -584,7 +619,8 @@ impl Record {
         }
     }
 
-    /// Drops a stretch that was merged into another. Only stretches without edges are merged, so `edge_count` does not change.
+    /// Drops a stretch that was merged into another. Only stretches without edges are merged, so
+    /// `edge_count` does not change.
     fn drop_merged(&mut self, number: u64) {
         self.drop_evicted(number);
         if let Some(stretch) = self.get_mut(number) {
@@ -610,11 +646,16 @@ pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRa
     let links = batch.links().into_iter();
     let named = links.flat_map(|links| links.dependencies.range(range.start..range.end));
     let mut all = named.flat_map(|(index, named)| {
-        named.iter().map(|(on, need)| Dependency { dependent_index: *index, target: *on, kind: *need })
+        named.iter().map(|(on, need)| Dependency {
+            dependent_index: *index,
+            target: *on,
+            kind: *need,
+        })
     });
     let edges: Vec<Dependency> = all.by_ref().take(STRETCH_EDGES_MAX).collect();
     let more_edges = all.count();
-    let argument = batch.arguments_of(range).next().map_or(0, |argument| argument.appended_after_ms);
+    let argument =
+        batch.arguments_of(range).next().map_or(0, |argument| argument.appended_after_ms);
     let submitted = Moment(batch.opened_at.plus_ms(argument.into()).0.saturating_mul(1000));
     let omitted_edges = u32::try_from(more_edges).unwrap_or(u32::MAX);
     Stretch { edges, omitted_edges, ..Stretch::new(id, range, submitted) }

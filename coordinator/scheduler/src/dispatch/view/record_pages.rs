@@ -1,4 +1,5 @@
-//! Splits a job's recorded timeline into pages, for operators' requests. Its entries are *stretches*: consecutive tasks with the same times and the same end.
+//! Splits a job's recorded timeline into pages, for operators' requests. Its entries are
+//! *stretches*: consecutive tasks with the same times and the same end.
 
 use alloc::vec::Vec;
 
@@ -30,8 +31,12 @@ impl Dispatcher {
             return None;
         }
         let dropped_stretches = record.map_or(0, Record::dropped_count);
-        let mut page =
-            Page { job, now: self.timers.cluster_time_us(now), dropped_stretches, ..Page::default() };
+        let mut page = Page {
+            job,
+            now: self.timers.cluster_time_us(now),
+            dropped_stretches,
+            ..Page::default()
+        };
         let mut bytes = 0;
         for (number, stretch) in record.into_iter().flat_map(|record| record.stretches_from(from)) {
             bytes += estimated_bytes(stretch);
@@ -62,15 +67,17 @@ impl Dispatcher {
         Some(page)
     }
 
-    /// Describes a job's unassigned tasks as stretches, from at most `batches_max` batches. Also returns how many stretches did not fit.
+    /// Describes a job's unassigned tasks as stretches, from at most `batches_max` batches. Also
+    /// returns how many stretches did not fit.
     pub(super) fn waiting_stretches(
         &self,
         state: &State,
         job: JobId,
         batches_max: usize,
     ) -> (Vec<Stretch>, u64) {
-        let open =
-            state.batches_of(job).filter(|(_, batch)| !batch.is_over() && batch.spec.policy.records_attempts);
+        let open = state
+            .batches_of(job)
+            .filter(|(_, batch)| !batch.is_over() && batch.spec.policy.records_attempts);
         let batches: SortedMap<(u32, BatchId), &Batch> =
             open.take(batches_max).map(|(id, batch)| ((batch.sequence, *id), batch)).collect();
         let mut waiting = Vec::new();

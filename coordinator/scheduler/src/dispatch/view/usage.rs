@@ -12,7 +12,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::truncate_name;
 use allhands_common::wire::history::truncate_text;
 use allhands_common::wire::usage::{
-    FunctionUsage, Load, RunningTasks, RunningTaskView, TASKS_SHOWN_MAX, TaskSample, Usage,
+    FunctionUsage, Load, RunningTaskView, RunningTasks, TASKS_SHOWN_MAX, TaskSample, Usage,
 };
 
 use crate::State;
@@ -21,7 +21,8 @@ use crate::dispatch::Dispatcher;
 /// How long a worker's report stays valid. A worker that runs tasks sends a new one every second.
 const REPORT_TTL: Duration = Duration::from_secs(3);
 
-/// A task is a straggler once it has run this many times as long as similar tasks did on average, and for at least [`STRAGGLER_MS_MIN`].
+/// A task is a straggler once it has run this many times as long as similar tasks did on average,
+/// and for at least [`STRAGGLER_MS_MIN`].
 const STRAGGLER_FACTOR: u64 = 5;
 pub(in crate::dispatch) const STRAGGLER_MS_MIN: u64 = 3000;
 
@@ -85,7 +86,10 @@ impl UsageTracker {
     }
 
     fn fresh_reports(&self, now: Instant) -> impl Iterator<Item = (WorkerId, &UsageReport)> {
-        let fresh = self.worker_reports.iter().filter(move |(_, report)| now < report.received_at + REPORT_TTL);
+        let fresh = self
+            .worker_reports
+            .iter()
+            .filter(move |(_, report)| now < report.received_at + REPORT_TTL);
         fresh.map(|(id, report)| (*id, report))
     }
 }
@@ -120,10 +124,13 @@ impl OpenTask<'_> {
 }
 
 impl Dispatcher {
-    /// The current load of each worker, and the resources that each function of the unfinished jobs has consumed.
+    /// The current load of each worker, and the resources that each function of the unfinished jobs
+    /// has consumed.
     pub fn usage(&self, now: Instant, state: &State) -> Usage {
-        let workers =
-            self.usages.fresh_reports(now).map(|(id, report)| (id, state.worker_name(id), report.load));
+        let workers = self
+            .usages
+            .fresh_reports(now)
+            .map(|(id, report)| (id, state.worker_name(id), report.load));
         let functions = self.usages.functions.iter().rev().flat_map(|(job, all)| {
             all.iter().map(|(function, used)| (*job, function.clone(), *used))
         });
@@ -154,7 +161,11 @@ impl Dispatcher {
                 stack,
                 ..*open_task.sample
             };
-            RunningTaskView { sample, worker: state.worker_name(open_task.worker), peer_run_us: open_task.peer_mean_us }
+            RunningTaskView {
+                sample,
+                worker: state.worker_name(open_task.worker),
+                peer_run_us: open_task.peer_mean_us,
+            }
         });
         RunningTasks { tasks: tasks.collect(), is_truncated: all.len() >= TASKS_SHOWN_MAX }
     }
@@ -162,7 +173,9 @@ impl Dispatcher {
     /// For each job with a straggler, the age of the oldest in milliseconds.
     pub fn oldest_straggler_ages(&self, now: Instant, state: &State) -> BTreeMap<JobId, u64> {
         let mut oldest = BTreeMap::new();
-        for open_task in self.open_tasks(now, state).filter(|open_task| open_task.peer_mean_us.is_some()) {
+        for open_task in
+            self.open_tasks(now, state).filter(|open_task| open_task.peer_mean_us.is_some())
+        {
             let age_ms = oldest.entry(open_task.job).or_insert(0);
             *age_ms = open_task.age_ms().max(*age_ms);
         }
@@ -202,7 +215,8 @@ impl Dispatcher {
         job: JobId,
     ) -> Option<usize> {
         let theirs = self.open_tasks(now, state).filter(|open_task| open_task.job == job);
-        let attempts = theirs.map(|open_task| open_task.peer_mean_us.and(Some(open_task.sample.attempt)));
+        let attempts =
+            theirs.map(|open_task| open_task.peer_mean_us.and(Some(open_task.sample.attempt)));
         Some(attempts.collect::<Option<BTreeSet<_>>>()?.len())
     }
 
@@ -232,8 +246,12 @@ impl Dispatcher {
             })?;
             let batch = state.batches.get(&attempt.batch)?;
             let measured = self.backlog.estimated_cost(state, attempt.batch, batch).task_ns;
-            // There is no measurement if similar tasks ended under an earlier leader. Assume that they were fast, because a needless copy is better than a job that hangs. A single child call is its own batch, so the batch does not reveal whether similar tasks have ended.
-            let is_inherited_single_call = batch.task_count == 1 && sample.attempt.term < self.term();
+            // There is no measurement if similar tasks ended under an earlier leader. Assume that
+            // they were fast, because a needless copy is better than a job that hangs. A single
+            // child call is its own batch, so the batch does not reveal whether similar tasks have
+            // ended.
+            let is_inherited_single_call =
+                batch.task_count == 1 && sample.attempt.term < self.term();
             let may_have_peers = batch.ended_count() > 0 || is_inherited_single_call;
             let unmeasured = (batch.spec.options.speculates && may_have_peers).then_some(0);
             let peer_mean_us = measured.or(unmeasured).map(|ns| ns / 1000);

@@ -1,4 +1,5 @@
-//! Tracks which workers hold data of a batch: its description (`Order::Batch`), or large results. A worker stays listed until it is told to forget the batch, or until it registers again.
+//! Tracks which workers hold data of a batch: its description (`Order::Batch`), or large results. A
+//! worker stays listed until it is told to forget the batch, or until it registers again.
 
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::limit::WORKER_RESULT_BATCHES_MAX;
@@ -9,19 +10,24 @@ use super::Workers;
 use crate::State;
 
 impl Workers {
-    /// Records that a batch's description is being sent to a worker. Returns `false` if the worker has it already.
+    /// Records that a batch's description is being sent to a worker. Returns `false` if the worker
+    /// has it already.
     pub(in crate::dispatch) fn note_batch_sent(&mut self, id: WorkerId, batch: BatchId) -> bool {
         self.add_holder(id, batch).is_some_and(|is_sent| !core::mem::replace(is_sent, true))
     }
 
-    /// Records that a worker may lack a batch's description, so that it is sent again with the next range.
+    /// Records that a worker may lack a batch's description, so that it is sent again with the next
+    /// range.
     pub(in crate::dispatch) fn forget_batch_sent(&mut self, id: WorkerId, batch: BatchId) {
-        if let Some(is_sent) = self.by_id.get_mut(&id).and_then(|it| it.held_batches.get_mut(&batch)) {
+        if let Some(is_sent) =
+            self.by_id.get_mut(&id).and_then(|it| it.held_batches.get_mut(&batch))
+        {
             *is_sent = false;
         }
     }
 
-    /// Lists a worker as a holder of the batches whose results or tasks it reports. Tells it to drop the batches that no longer exist.
+    /// Lists a worker as a holder of the batches whose results or tasks it reports. Tells it to
+    /// drop the batches that no longer exist.
     pub(super) fn note_held_batches(
         &mut self,
         state: &State,
@@ -29,7 +35,8 @@ impl Workers {
         results: &[BatchId],
         held: &[InventoryEntry],
     ) {
-        let all = results.iter().take(WORKER_RESULT_BATCHES_MAX).chain(held.iter().map(|it| &it.batch));
+        let all =
+            results.iter().take(WORKER_RESULT_BATCHES_MAX).chain(held.iter().map(|it| &it.batch));
         for &batch in all {
             match state.batches.contains_key(&batch) {
                 true => _ = self.add_holder(id, batch),
@@ -38,7 +45,8 @@ impl Workers {
         }
     }
 
-    /// Lists a worker as a holder of a batch. Returns the flag that says whether the worker has the batch's description.
+    /// Lists a worker as a holder of a batch. Returns the flag that says whether the worker has the
+    /// batch's description.
     fn add_holder(&mut self, id: WorkerId, batch: BatchId) -> Option<&mut bool> {
         Some(self.by_id.get_mut(&id)?.held_batches.entry(batch).or_insert_with(|| {
             self.batch_holders.entry(batch).or_default().push(id);

@@ -77,7 +77,8 @@ impl Classes {
 }
 
 impl Workers {
-    /// Returns the class of a batch's tasks. If it does not exist yet, creates it and lists all suitable workers in it.
+    /// Returns the class of a batch's tasks. If it does not exist yet, creates it and lists all
+    /// suitable workers in it.
     pub(in crate::dispatch) fn intern_class(&mut self, job: &Job, policy: &Policy) -> ClassId {
         let program = &job.program;
         let need = &policy.resources;
@@ -129,8 +130,13 @@ impl Workers {
 
     /// Forgets the classes of programs that no job runs any more.
     pub(in crate::dispatch) fn retain_programs(&mut self, used: impl Fn(&ProgramId) -> bool) {
-        let gone: Vec<(ProgramId, Resources)> =
-            self.classes.by_requirements.keys().filter(|(program, _)| !used(program)).cloned().collect();
+        let gone: Vec<(ProgramId, Resources)> = self
+            .classes
+            .by_requirements
+            .keys()
+            .filter(|(program, _)| !used(program))
+            .cloned()
+            .collect();
         for key in gone {
             if let Some(id) = self.classes.by_requirements.remove(&key) {
                 self.classes.by_id.remove(&id);

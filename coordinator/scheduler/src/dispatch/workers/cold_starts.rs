@@ -1,6 +1,10 @@
-//! Cold starts: ranges that wait for their program to start on a worker. Their slots count as occupied only for their own job, and are *lent* to other jobs meanwhile.
+//! Cold starts: ranges that wait for their program to start on a worker. Their slots count as
+//! occupied only for their own job, and are *lent* to other jobs meanwhile.
 //!
-//! A worker is *warm* for a job once it has run one of the job's tasks. Ranges that wait on a cold worker move to idle warm workers, so that a job does not wait for its slowest download or installation. Ranges that wait on a warm worker stay, because a task that is slow to start everywhere would otherwise visit every worker.
+//! A worker is *warm* for a job once it has run one of the job's tasks. Ranges that wait on a cold
+//! worker move to idle warm workers, so that a job does not wait for its slowest download or
+//! installation. Ranges that wait on a warm worker stay, because a task that is slow to start
+//! everywhere would otherwise visit every worker.
 
 use allhands_common::id::{AttemptId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
@@ -10,7 +14,8 @@ use super::{FULL_LOAD, Worker, Workers};
 use crate::dispatch::attempts::{Attempt, Attempts};
 
 impl Worker {
-    /// The slots that count as occupied for `job`. This omits the slots in which other jobs only wait for their programs to start.
+    /// The slots that count as occupied for `job`. This omits the slots in which other jobs only
+    /// wait for their programs to start.
     pub(in crate::dispatch) fn slots_held(&self, job: Option<JobId>) -> u32 {
         let others = self.lent_slots.iter().filter(|(by, _)| job.is_some_and(|job| job != **by));
         self.occupied.cpus.saturating_sub(others.map(|(_, slots)| *slots).sum())
@@ -25,7 +30,8 @@ impl Workers {
         for attempt in all.iter().filter_map(|attempt| attempts.get(attempt)) {
             if attempt.worker == id && attempt.occupies_slots() {
                 let slots = lent.entry(attempt.job).or_insert(0);
-                *slots = slots.saturating_add(attempt.required_resources.cpus).min(worker.occupied.cpus);
+                *slots =
+                    slots.saturating_add(attempt.required_resources.cpus).min(worker.occupied.cpus);
             }
         }
         worker.lent_slots = lent;
@@ -50,7 +56,8 @@ impl Workers {
         self.warm_by_job.remove(&job);
     }
 
-    /// Whether an attempt waits for its program to start on a worker that has never run its job, although other workers have.
+    /// Whether an attempt waits for its program to start on a worker that has never run its job,
+    /// although other workers have.
     pub(in crate::dispatch) fn is_cold_starting(&self, id: AttemptId, attempt: &Attempt) -> bool {
         self.get(&attempt.worker).is_some_and(|worker| worker.starting_attempts.contains(&id))
             && self
@@ -74,7 +81,8 @@ impl Workers {
         )
     }
 
-    /// The usable workers with slots that only wait for a program to start, and that other jobs may use meanwhile.
+    /// The usable workers with slots that only wait for a program to start, and that other jobs may
+    /// use meanwhile.
     pub(in crate::dispatch) fn with_lent_slots(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
         self.slot_lenders
             .iter()
@@ -87,9 +95,16 @@ impl Workers {
     }
 
     /// A worker that could start a task of `job` at once on lent slots.
-    pub(in crate::dispatch) fn find_idle_lent_slot(&self, class: ClassId, job: JobId) -> Option<WorkerId> {
+    pub(in crate::dispatch) fn find_idle_lent_slot(
+        &self,
+        class: ClassId,
+        job: JobId,
+    ) -> Option<WorkerId> {
         let class = self.class(class)?;
-        let mut able = self.with_lent_slots().filter(|(_, one)| one.can_run(&class.required_resources, &class.program));
-        able.find(|(_, worker)| worker.is_idle_for(&class.required_resources, Some(job))).map(|(id, _)| id)
+        let mut able = self
+            .with_lent_slots()
+            .filter(|(_, one)| one.can_run(&class.required_resources, &class.program));
+        able.find(|(_, worker)| worker.is_idle_for(&class.required_resources, Some(job)))
+            .map(|(id, _)| id)
     }
 }

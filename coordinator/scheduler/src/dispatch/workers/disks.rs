@@ -1,7 +1,8 @@
 //! A worker whose disk is faulty is *quarantined*: it gets no tasks and keeps no new blobs, like
 //! one that drains.
 //!
-//! A quarantined worker can still run many tasks, and its disk may only be overloaded. So it is *reinstated* for tasks that no other worker can run, which would otherwise fail.
+//! A quarantined worker can still run many tasks, and its disk may only be overloaded. So it is
+//! *reinstated* for tasks that no other worker can run, which would otherwise fail.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -48,8 +49,9 @@ impl Workers {
         let Some(class) = self.class(id).filter(|class| class.eligible_workers.is_empty()) else {
             return false;
         };
-        let helps =
-            |worker: &Worker| worker.is_quarantined && worker.can_run(&class.required_resources, &class.program);
+        let helps = |worker: &Worker| {
+            worker.is_quarantined && worker.can_run(&class.required_resources, &class.program)
+        };
         let all: Vec<_> = self.iter().filter(|(_, it)| helps(it)).map(|(id, _)| *id).collect();
         for id in &all {
             self.reinstate(now, *id);
@@ -57,7 +59,8 @@ impl Workers {
         !all.is_empty()
     }
 
-    /// Suspends a worker's quarantine for [`REINSTATEMENT_PERIOD`]. Does nothing if the worker is not quarantined.
+    /// Suspends a worker's quarantine for [`REINSTATEMENT_PERIOD`]. Does nothing if the worker is
+    /// not quarantined.
     pub(in crate::dispatch) fn reinstate(&mut self, now: Instant, id: WorkerId) {
         if self.get(&id).is_some_and(|worker| worker.is_quarantined) {
             self.update(id, |worker| {
@@ -88,8 +91,11 @@ impl Dispatcher {
         self.workers.update(id, |worker| {
             let reinstated_until =
                 worker.bad_disk.as_ref().map_or(now, |disk| disk.reinstated_until);
-            worker.bad_disk =
-                Some(BadDisk { fault, reported_in_heartbeat: worker.last_heartbeat_number, reinstated_until });
+            worker.bad_disk = Some(BadDisk {
+                fault,
+                reported_in_heartbeat: worker.last_heartbeat_number,
+                reinstated_until,
+            });
             worker.is_quarantined = has_others && reinstated_until <= now;
         });
         if self.workers.get(&id).is_some_and(|worker| worker.is_quarantined) {

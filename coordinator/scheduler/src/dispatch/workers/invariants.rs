@@ -23,8 +23,11 @@ impl Workers {
                 return violated("what is blocked is open", format!("attempt {id}"));
             }
             if attempt.resource_hold != attempt.expected_hold() {
-                let what =
-                    format!("attempt {id}: {:?}, not {:?}", attempt.resource_hold, attempt.expected_hold());
+                let what = format!(
+                    "attempt {id}: {:?}, not {:?}",
+                    attempt.resource_hold,
+                    attempt.expected_hold()
+                );
                 return violated("a range occupies a slot unless all of it waits", what);
             }
             let long = long.entry(attempt.worker).or_insert(0);
@@ -47,8 +50,10 @@ impl Workers {
                 return violated("a custom resource is not given out twice", what);
             }
             for (number, class) in self.classes() {
-                let listed = class.eligible_workers.iter().filter(|(_, worker)| worker == id).count();
-                let able = worker.is_usable() && worker.can_run(&class.required_resources, &class.program);
+                let listed =
+                    class.eligible_workers.iter().filter(|(_, worker)| worker == id).count();
+                let able =
+                    worker.is_usable() && worker.can_run(&class.required_resources, &class.program);
                 let there = class.eligible_workers.contains(&(worker.load(), *id));
                 if listed != usize::from(able) || able != there {
                     let what = format!(

@@ -1,6 +1,8 @@
-//! Idle workers that want to shut down. Unlike draining workers, they still accept tasks, and keep each blob until another worker has it.
+//! Idle workers that want to shut down. Unlike draining workers, they still accept tasks, and keep
+//! each blob until another worker has it.
 //!
-//! If all workers want to leave, one is treated as staying. The blobs are moved to that worker, so that the others can go.
+//! If all workers want to leave, one is treated as staying. The blobs are moved to that worker, so
+//! that the others can go.
 
 use allhands_common::id::WorkerId;
 

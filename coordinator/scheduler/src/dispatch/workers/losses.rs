@@ -76,7 +76,10 @@ impl Dispatcher {
         if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
             let name = worker.name.clone();
             let resources = worker.capacity.clone();
-            self.workers.note_loss(id, LostWorker { name, resources, lost_at: now, was_connected: connected });
+            self.workers.note_loss(
+                id,
+                LostWorker { name, resources, lost_at: now, was_connected: connected },
+            );
         }
         self.workers.update(id, |worker| worker.is_present = false);
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
@@ -167,7 +170,8 @@ impl AttemptHandler<'_> {
             self.remove_from_attempt(id, *range, false);
         }
         self.workers.remove_attempt(origin.worker, id);
-        let Some(batch) = self.state.batches.get(&origin.batch).filter(|b| b.stop_reason().is_none())
+        let Some(batch) =
+            self.state.batches.get(&origin.batch).filter(|b| b.stop_reason().is_none())
         else {
             return;
         };
@@ -193,7 +197,8 @@ impl AttemptHandler<'_> {
             self.task_handler().return_to_pending(origin.batch, *range);
         }
         let mut rest = open.iter();
-        // Only a running task can have caused the loss. It is unknown how far the range had got, so the loss counts against its first task.
+        // Only a running task can have caused the loss. It is unknown how far the range had got, so
+        // the loss counts against its first task.
         if let Some(first) = rest.next() {
             self.count_loss_against_task(origin, first.start, out);
             self.task_handler()

@@ -30,7 +30,8 @@ impl Dispatcher {
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
         worker.last_seen = now;
         match message {
-            // The server's event loop handles these messages: it reassembles inventories, serves programs, and arranges direct links.
+            // The server's event loop handles these messages: it reassembles inventories, serves
+            // programs, and arranges direct links.
             FromWorker::Register(_)
             | FromWorker::InventoryPart(_)
             | FromWorker::WantProgram { .. }
@@ -90,13 +91,16 @@ impl Dispatcher {
                             self.workers.update(id, |worker| worker.path_mode = Some(paths));
                         }
                         Measurement::Slots(slots) => {
-                            self.workers.update_capabilities(id, |it| it.capacity.cpus = slots.max(1));
+                            self.workers
+                                .update_capabilities(id, |it| it.capacity.cpus = slots.max(1));
                             self.clients.announce_slots(self.workers.slots(), out);
                         }
                         Measurement::MemoryNeeds(needs) => {
                             self.record_memory_needs(now, id, &needs);
                         }
-                        Measurement::ResourcesUsed(used) => self.usages.add_function_usage(state, &used),
+                        Measurement::ResourcesUsed(used) => {
+                            self.usages.add_function_usage(state, &used)
+                        }
                         Measurement::Running(load, tasks) => {
                             self.usages.record_worker_report(now, id, load, tasks);
                             self.handle_stragglers(now, state, id);
@@ -132,7 +136,8 @@ impl Dispatcher {
                     let batch = child.batch;
                     let refusal = refusal_reason(&child.spec);
                     out.push(Action::Propose(Command::Call { worker: id, child }));
-                    // A refusal can reach the calling task only as an outcome, so the batch is opened and then stopped.
+                    // A refusal can reach the calling task only as an outcome, so the batch is
+                    // opened and then stopped.
                     if let Some(message) = refusal {
                         let cause = Cause::Unplaceable { message };
                         let remaining_failure =
@@ -150,7 +155,8 @@ impl Dispatcher {
             }
             FromWorker::Draining => {
                 self.workers.update(id, |worker| worker.draining = true);
-                // Idle workers that wanted to leave may now be needed to take over the draining worker's blobs. Their next heartbeats decide again which can leave.
+                // Idle workers that wanted to leave may now be needed to take over the draining
+                // worker's blobs. Their next heartbeats decide again which can leave.
                 self.workers.leaving.clear();
                 self.blob_handler().replan_worker_blobs(id);
             }
@@ -166,7 +172,8 @@ impl Dispatcher {
         number: u64,
         processed: u64,
     ) -> bool {
-        let Some(worker) = self.workers.by_id.get_mut(&id).filter(|it| number > it.last_heartbeat_number)
+        let Some(worker) =
+            self.workers.by_id.get_mut(&id).filter(|it| number > it.last_heartbeat_number)
         else {
             return false;
         };
@@ -174,11 +181,13 @@ impl Dispatcher {
         if processed
             < core::mem::replace(&mut worker.sent_number_at_heartbeat, worker.last_sent_number)
         {
-            // The last message to the worker may have been lost. Sending an empty message lets the worker notice the gap in the numbers.
+            // The last message to the worker may have been lost. Sending an empty message lets the
+            // worker notice the gap in the numbers.
             self.workers.mark_for_flush(id);
         }
         self.workers.forget_starting(id);
-        // Do this before handling the inventory, so that an outcome is sent again if a task still waits for it.
+        // Do this before handling the inventory, so that an outcome is sent again if a task still
+        // waits for it.
         self.workers.forget_processed_outcomes(id, processed);
         self.workers.expire_refusals(now, id);
         self.expire_disk_fault(id);

@@ -1,4 +1,5 @@
-//! Queues and sends orders to workers. The orders of one dispatcher step are combined into as few messages as possible.
+//! Queues and sends orders to workers. The orders of one dispatcher step are combined into as few
+//! messages as possible.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -19,10 +20,12 @@ const ORDER_DELAY: Duration = Duration::from_millis(5);
 /// Non-urgent orders are sent at once when this many are queued.
 const DELAYED_ORDERS_MAX: usize = 64;
 
-/// What a small order counts towards the message size limit: four times its header of about 60 bytes. See [`Workers::queue_sized_order`].
+/// What a small order counts towards the message size limit: four times its header of about 60
+/// bytes. See [`Workers::queue_sized_order`].
 const SMALL_ORDER_BYTES: usize = 4 * 60;
 
-/// Whether an order stays queued while its worker is absent. Orders that release data must stay, because they are never repeated. `Keep` orders stay too, so that a release cannot overtake them.
+/// Whether an order stays queued while its worker is absent. Orders that release data must stay,
+/// because they are never repeated. `Keep` orders stay too, so that a release cannot overtake them.
 const fn is_kept_for_absent_worker(order: &Order) -> bool {
     matches!(
         order,
@@ -36,15 +39,24 @@ impl Workers {
         self.queue_sized_order(id, order, SMALL_ORDER_BYTES);
     }
 
-    /// Like [`Self::queue_order`], for an order that counts `bytes` towards the message size limit. Callers count header bytes four times, because a message's header may be only a quarter as large as its payload.
-    pub(in crate::dispatch) fn queue_sized_order(&mut self, id: WorkerId, order: Order, bytes: usize) {
+    /// Like [`Self::queue_order`], for an order that counts `bytes` towards the message size limit.
+    /// Callers count header bytes four times, because a message's header may be only a quarter as
+    /// large as its payload.
+    pub(in crate::dispatch) fn queue_sized_order(
+        &mut self,
+        id: WorkerId,
+        order: Order,
+        bytes: usize,
+    ) {
         let worker = self.by_id.get_mut(&id);
         let Some(worker) =
             worker.filter(|worker| worker.is_present || is_kept_for_absent_worker(&order))
         else {
             return;
         };
-        if worker.current_message_bytes + bytes > BUNDLE_BYTES_MAX && worker.current_message_bytes > 0 {
+        if worker.current_message_bytes + bytes > BUNDLE_BYTES_MAX
+            && worker.current_message_bytes > 0
+        {
             worker.message_boundaries.push(worker.unsent_orders.len());
             worker.current_message_bytes = 0;
         }
@@ -99,7 +111,11 @@ impl Workers {
             for cut in core::mem::take(&mut worker.message_boundaries) {
                 let rest = orders.split_off(cut - begun);
                 worker.last_sent_number += 1;
-                out.push(Action::Order { worker: id, message_number: worker.last_sent_number, orders });
+                out.push(Action::Order {
+                    worker: id,
+                    message_number: worker.last_sent_number,
+                    orders,
+                });
                 orders = rest;
                 begun = cut;
             }
@@ -117,7 +133,8 @@ impl Workers {
         self.get(&worker).is_some_and(|worker| worker.outcomes_in_flight.contains_key(&awaited))
     }
 
-    /// Stops treating outcomes as in flight once the worker has `processed` their messages. A task that still waits for such an outcome has missed it, and gets it again.
+    /// Stops treating outcomes as in flight once the worker has `processed` their messages. A task
+    /// that still waits for such an outcome has missed it, and gets it again.
     pub(super) fn forget_processed_outcomes(&mut self, id: WorkerId, processed: u64) {
         if let Some(worker) = self.by_id.get_mut(&id) {
             worker.outcomes_in_flight.retain(|_, number| *number > processed);
@@ -132,7 +149,8 @@ impl Workers {
         }
     }
 
-    /// Marks a worker for flushing, but only if it has unsent orders, so that no empty message is sent.
+    /// Marks a worker for flushing, but only if it has unsent orders, so that no empty message is
+    /// sent.
     pub(in crate::dispatch) fn flush_delayed_orders(&mut self, id: WorkerId) {
         if self.get(&id).is_some_and(|worker| !worker.unsent_orders.is_empty()) {
             self.mark_for_flush(id);
@@ -141,7 +159,8 @@ impl Workers {
 }
 
 impl Worker {
-    /// Drops the unsent orders of a worker that is declared lost, except those that it must get if it returns.
+    /// Drops the unsent orders of a worker that is declared lost, except those that it must get if
+    /// it returns.
     pub(super) fn drop_orders(&mut self) {
         self.unsent_orders.retain(is_kept_for_absent_worker);
         // The sizes of the remaining orders are not known, so each gets its own message.

@@ -1,4 +1,5 @@
-//! Pools: the kinds of workers that `allhands scale` can start. A task that only a pool's workers can run waits for such a worker instead of failing.
+//! Pools: the kinds of workers that `allhands scale` can start. A task that only a pool's workers
+//! can run waits for such a worker instead of failing.
 
 use core::time::Duration;
 
@@ -8,7 +9,8 @@ use allhands_common::time::Instant;
 
 use super::Workers;
 
-/// How long a pool is remembered after its last request. This gives `allhands scale` time to restart or to reconnect.
+/// How long a pool is remembered after its last request. This gives `allhands scale` time to
+/// restart or to reconnect.
 const POOL_TTL: Duration = Duration::from_secs(30);
 
 impl Workers {
@@ -22,7 +24,8 @@ impl Workers {
         self.pools.insert((offer.clone(), arch.map(Into::into)), now + POOL_TTL);
     }
 
-    /// Whether a pool can start a worker with the resources or the processor architecture that all present workers lack. Returns `false` if the tasks cannot run for some other reason.
+    /// Whether a pool can start a worker with the resources or the processor architecture that all
+    /// present workers lack. Returns `false` if the tasks cannot run for some other reason.
     pub(in crate::dispatch) fn can_pool_provide(
         &self,
         now: Instant,

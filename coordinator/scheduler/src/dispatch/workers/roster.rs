@@ -1,4 +1,5 @@
-//! Keeps the roster, the replicated list of workers, up to date. Handles registrations, timeouts, and a new leader's wait for the workers to register.
+//! Keeps the roster, the replicated list of workers, up to date. Handles registrations, timeouts,
+//! and a new leader's wait for the workers to register.
 
 use alloc::vec::Vec;
 
@@ -12,7 +13,8 @@ use crate::dispatch::timers::{SilenceCheck, Timer};
 use crate::{Action, Command, State};
 
 impl Dispatcher {
-    /// Whether the worker has since registered with a newer boot id than `boot`. Messages from `boot` must then be ignored: they are late, or two daemons share an identity.
+    /// Whether the worker has since registered with a newer boot id than `boot`. Messages from
+    /// `boot` must then be ignored: they are late, or two daemons share an identity.
     pub fn is_stale_boot(&self, worker: WorkerId, boot: BootId) -> bool {
         self.workers
             .get(&worker)
@@ -88,13 +90,17 @@ impl Dispatcher {
                 let Some(record) = state.workers.get(&id) else { return };
                 let name = record.name.clone();
                 let resources = record.resources.clone();
-                self.workers.note_loss(id, LostWorker { name, resources, lost_at: now, was_connected: false });
+                self.workers.note_loss(
+                    id,
+                    LostWorker { name, resources, lost_at: now, was_connected: false },
+                );
                 out.push(Action::Propose(Command::LeaveWorker { worker: id }));
             }
         }
     }
 
-    /// Ends a new leader's wait for the workers to register. Tasks that no worker has reported are assigned again.
+    /// Ends a new leader's wait for the workers to register. Tasks that no worker has reported are
+    /// assigned again.
     pub(in crate::dispatch) fn finish_resume(
         &mut self,
         now: Instant,

@@ -11,7 +11,8 @@ const LOG_TARGET: &str = "allhands_server::cache::service::logged";
 
 /// The longest time for which trimming blocks requests.
 const TRIM_TIME_SLICE: Duration = Duration::from_millis(20);
-/// The interval between attempts to trim files to which the log or a snapshot still has a hard link.
+/// The interval between attempts to trim files to which the log or a snapshot still has a hard
+/// link.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of the cache's hard links to the log's files.
@@ -41,7 +42,8 @@ impl Service {
         if self.log_links.last_linked.is_none_or(|(last, _)| last != file) {
             let is_possible =
                 *self.log_links.is_supported.get_or_insert_with(|| table.prepare_links().is_ok());
-            self.log_links.last_linked = Some((file, is_possible && table.link_log_file(&extent.file).is_ok()));
+            self.log_links.last_linked =
+                Some((file, is_possible && table.link_log_file(&extent.file).is_ok()));
         }
         let offset = extent.offset.try_into().ok()?;
         let length = length.try_into().ok()?;
@@ -86,6 +88,7 @@ impl Service {
                 return;
             }
         }
-        self.log_links.next_trim = table.next_untrimmed(0).map(|_| (Instant::now() + TRIM_INTERVAL, 0));
+        self.log_links.next_trim =
+            table.next_untrimmed(0).map(|_| (Instant::now() + TRIM_INTERVAL, 0));
     }
 }

@@ -1,4 +1,5 @@
-//! Creates and removes [spools](allhands_store::spool), the files that hold a named run's newest results. Also recovers the results from spools that killed programs have left.
+//! Creates and removes [spools](allhands_store::spool), the files that hold a named run's newest
+//! results. Also recovers the results from spools that killed programs have left.
 
 use allhands_common::caching::{CacheSelection, Caching};
 use allhands_common::id::BatchId;
@@ -7,7 +8,7 @@ use allhands_store::spool::{Spool, SpooledResult};
 
 use super::Service;
 use crate::cache::Owner;
-use crate::cache::entry::{self, ResultHeader, Outcome, hour_of};
+use crate::cache::entry::{self, Outcome, ResultHeader, hour_of};
 
 impl Service {
     pub(super) fn begin_spool(&mut self, batch: BatchId, owner: &str, caching: &Caching) {
@@ -24,11 +25,15 @@ impl Service {
         self.spools.remove(&batch);
     }
 
-    /// Clears the spools that match `selection`, so that recovery cannot bring back results that were removed from the table.
+    /// Clears the spools that match `selection`, so that recovery cannot bring back results that
+    /// were removed from the table.
     pub(super) fn clear_spools(&mut self, selection: &CacheSelection) {
         self.recover_spools(None);
         for (batch, spool) in Spool::open_all(&self.config.directory) {
-            if spool.read_batch_info().is_some_and(|(_, of)| selection.includes(&of.namespace, &of.function)) {
+            if spool
+                .read_batch_info()
+                .is_some_and(|(_, of)| selection.includes(&of.namespace, &of.function))
+            {
                 spool.clear();
                 // This program's running calls began before the request, so their results do not
                 // count either.
@@ -37,7 +42,9 @@ impl Service {
         }
     }
 
-    /// Moves the results from the spools of killed programs into the table, and removes these spools. Spools of the `wanted` run are read even if they are locked, because a forked child may still hold a dead program's lock.
+    /// Moves the results from the spools of killed programs into the table, and removes these
+    /// spools. Spools of the `wanted` run are read even if they are locked, because a forked child
+    /// may still hold a dead program's lock.
     pub(super) fn recover_spools(&mut self, wanted: Option<&Caching>) {
         let Some(table) = self.table() else { return };
         for (batch, spool) in Spool::open_all(&self.config.directory) {
@@ -53,7 +60,12 @@ impl Service {
                 let key = whose.table_key(&key);
                 let written = reader.as_ref().and_then(|reader| reader.header(&key));
                 if written.is_none_or(|head| head.computed_at_ms < ended_at_ms) {
-                    let head = ResultHeader { computed_at_ms: ended_at_ms, function_id, last_used_hour: hour_of(ended_at_ms), task_us: 0 };
+                    let head = ResultHeader {
+                        computed_at_ms: ended_at_ms,
+                        function_id,
+                        last_used_hour: hour_of(ended_at_ms),
+                        task_us: 0,
+                    };
                     let outcome = Outcome { tag: DONE, codec, value, blob_refs: &[] };
                     self.buffer_result(key, Some(entry::encode(&key, &head, outcome)));
                 }

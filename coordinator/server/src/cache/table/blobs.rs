@@ -14,7 +14,8 @@ use allhands_store::table::heed::{self, RoTxn};
 use super::{Changes, ImportedBlob, Table, blobs_of};
 
 impl Table {
-    /// Saves those of `blobs` that the cache lacks. Blobs that the previous result of `key` used are saved again, because corrupt files may be why the result was recomputed.
+    /// Saves those of `blobs` that the cache lacks. Blobs that the previous result of `key` used
+    /// are saved again, because corrupt files may be why the result was recomputed.
     ///
     /// # Errors
     /// A blob cannot be read or written.
@@ -115,5 +116,6 @@ fn decode_blob_length(row: &[u8]) -> Option<u64> {
 /// Reads a blob's manifest from its row.
 pub(super) fn decode_manifest(row: &[u8]) -> Option<Manifest> {
     let (chunks, _) = row.get(16..)?.as_chunks();
-    Manifest::new(decode_blob_length(row)?, chunks.iter().map(|chunk| ChunkId(*chunk)).collect()).ok()
+    Manifest::new(decode_blob_length(row)?, chunks.iter().map(|chunk| ChunkId(*chunk)).collect())
+        .ok()
 }

@@ -17,7 +17,8 @@ use super::{Table, decode_function};
 /// Approximate size of a page. Reading or writing one takes a few milliseconds.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// The metadata key that records the progress of the copy. Its value is the last copied key, or empty once the copy is complete. It is absent before the first page.
+/// The metadata key that records the progress of the copy. Its value is the last copied key, or
+/// empty once the copy is complete. It is absent before the first page.
 const CATCH_UP_CURSOR_KEY: &[u8] = b"copied";
 
 /// A page of encoded results.
@@ -61,12 +62,19 @@ impl Table {
                 let function = CachedFunction { results: 0, bytes: 0, ..function };
                 unknown.insert(function);
             }
-            let Some(result) = self.logged_values.with_inline_value(result, &mut buffer) else { continue };
+            let Some(result) = self.logged_values.with_inline_value(result, &mut buffer) else {
+                continue;
+            };
             bytes += result.len();
             results.push((CacheKey(key), Bytes::copy_from_slice(result)));
         }
         drop(txn);
-        Ok(Page { results, functions, has_more, is_source_complete: self.catch_up_cursor()?.is_none() })
+        Ok(Page {
+            results,
+            functions,
+            has_more,
+            is_source_complete: self.catch_up_cursor()?.is_none(),
+        })
     }
 
     /// The key after which results remain to be copied; `None` if the table is complete.

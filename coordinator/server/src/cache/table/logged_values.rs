@@ -1,6 +1,8 @@
 //! The values that a coordinator's cache leaves in the [log's files](crate::extent).
 //!
-//! `logged/` has a hard link to each such file, and a table lists the byte ranges that cached results use. Once the cache has the only link to a file, holes are punched into the unused ranges. So the cache takes only the space of its results, and never moves a result.
+//! `logged/` has a hard link to each such file, and a table lists the byte ranges that cached
+//! results use. Once the cache has the only link to a file, holes are punched into the unused
+//! ranges. So the cache takes only the space of its results, and never moves a result.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -54,7 +56,8 @@ impl LoggedValues {
         self.locations.delete(txn, &[&location.to_bytes(), key].concat()).map(drop)
     }
 
-    /// Returns the encoded result with its value inline. If the value is in a log file, the result is assembled in `buffer`. The checksum is not verified.
+    /// Returns the encoded result with its value inline. If the value is in a log file, the result
+    /// is assembled in `buffer`. The checksum is not verified.
     pub(super) fn with_inline_value<'a>(
         &self,
         bytes: &'a [u8],
@@ -64,7 +67,8 @@ impl LoggedValues {
         let file = File::open(self.path(location.file))
             .ok()
             .filter(|_| location.length as usize <= SEGMENT_BYTES_MAX)?;
-        file.read_at(entry::prepare_inline_copy(bytes, location, buffer), location.offset.into()).ok()?;
+        file.read_at(entry::prepare_inline_copy(bytes, location, buffer), location.offset.into())
+            .ok()?;
         Some(buffer)
     }
 
@@ -88,7 +92,8 @@ impl Table {
         file.punch_hole(0..PAGE_BYTES)
     }
 
-    /// Hard-links a log file into the cache. Results that point into the file must be written to the table before the file is [trimmed](Self::trim_log_file).
+    /// Hard-links a log file into the cache. Results that point into the file must be written to
+    /// the table before the file is [trimmed](Self::trim_log_file).
     pub(in crate::cache) fn link_log_file(&self, file: &LogFile) -> io::Result<()> {
         let path = self.logged_values.path(file.number);
         self.logged_values.lock_untrimmed().insert(file.number);
@@ -112,8 +117,11 @@ impl Table {
         self.logged_values.lock_untrimmed().remove(&number);
         let txn = self.env.read_txn()?;
         let path = self.logged_values.path(number);
-        let mut rows =
-            self.logged_values.locations.prefix_iter(&txn, &LogLocation::prefix(number))?.peekable();
+        let mut rows = self
+            .logged_values
+            .locations
+            .prefix_iter(&txn, &LogLocation::prefix(number))?
+            .peekable();
         if rows.peek().is_none() {
             return Ok(fs::remove_file(path)?);
         }
@@ -130,7 +138,9 @@ impl Table {
             if pages.is_empty() { Ok(()) } else { file.punch_hole(pages) }
         };
         for row in rows {
-            let Some(location) = row?.0.get(..16).and_then(LogLocation::from_bytes) else { continue };
+            let Some(location) = row?.0.get(..16).and_then(LogLocation::from_bytes) else {
+                continue;
+            };
             free(used_end, location.offset.into())?;
             used_end = used_end.max(u64::from(location.offset) + u64::from(location.length));
         }

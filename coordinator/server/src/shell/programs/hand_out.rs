@@ -1,6 +1,8 @@
 //! Serves stored programs to workers.
 //!
-//! Along with the manifest, a worker learns two sources for the chunks: a worker that requested the program earlier ([`Tree`](super::tree::Tree)), and the relay. Only workers that reach neither source request chunks here.
+//! Along with the manifest, a worker learns two sources for the chunks: a worker that requested the
+//! program earlier ([`Tree`](super::tree::Tree)), and the relay. Only workers that reach neither
+//! source request chunks here.
 
 use std::fs::File;
 use std::io;
@@ -16,7 +18,9 @@ use tokio::task::spawn_blocking;
 
 use crate::shell::Shell;
 
-/// The most chunks that are being read or sent to all workers together. The limit protects Raft's traffic, which shares the socket. Eight chunks keep a network busy even if some go to slow workers.
+/// The most chunks that are being read or sent to all workers together. The limit protects Raft's
+/// traffic, which shares the socket. Eight chunks keep a network busy even if some go to slow
+/// workers.
 pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 8;
 
 /// Sending a program of up to this size, such as a script, costs less than opening a connection
@@ -55,7 +59,8 @@ impl Shell {
             // Compressed pieces are requested only from clients.
             Piece::Compressed { .. } => return,
         };
-        // Use a weak sender, so that this task does not keep a link open after the loop has dropped it.
+        // Use a weak sender, so that this task does not keep a link open after the loop has dropped
+        // it.
         let out = link.outgoing.downgrade();
         let path = store.path(id);
         let permits = Arc::clone(&self.programs.chunk_permits);
@@ -76,7 +81,8 @@ impl Shell {
             trees.retain(|id, _| self.state.jobs.values().any(|job| job.program.id == *id));
         }
         let hangs = |id| self.dispatcher.as_ref().is_some_and(|it| it.disk_hangs(id));
-        let mut ancestors = trees.entry(program).or_default().next_sources(to).filter(|id| !hangs(*id));
+        let mut ancestors =
+            trees.entry(program).or_default().next_sources(to).filter(|id| !hangs(*id));
         let worker = ancestors.find_map(|id| self.links.worker_link(id)?.address.clone());
         self.links.send_to_worker(to, ToWorker::ProgramHolders { program, worker, relay });
     }

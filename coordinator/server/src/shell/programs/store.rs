@@ -78,14 +78,16 @@ impl Store {
 
     fn insert(&mut self, id: ProgramId, size_bytes: u64, manifest: Option<Arc<Manifest>>) {
         self.use_counter += 1;
-        self.programs.insert(id, StoredProgram { size_bytes, last_used: self.use_counter, manifest });
+        self.programs
+            .insert(id, StoredProgram { size_bytes, last_used: self.use_counter, manifest });
     }
 
     pub(super) fn contains(&self, id: ProgramId) -> bool {
         self.programs.contains_key(&id)
     }
 
-    /// Whether a program's file is verified, or `None` if the program is not stored. Also marks the program as recently used.
+    /// Whether a program's file is verified, or `None` if the program is not stored. Also marks the
+    /// program as recently used.
     pub(super) fn is_verified(&mut self, id: ProgramId) -> Option<bool> {
         self.use_counter += 1;
         let program = self.programs.get_mut(&id)?;
@@ -122,7 +124,8 @@ impl Store {
     }
 }
 
-/// Reads a piece of a program in `dir`, or returns `None` if it is missing. The piece is not verified, because the coordinator that requested it does so. Blocks on the disk.
+/// Reads a piece of a program in `dir`, or returns `None` if it is missing. The piece is not
+/// verified, because the coordinator that requested it does so. Blocks on the disk.
 pub fn read_piece(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
     // A file has this name only once it is complete and synced.
     let file = File::open(program::path(dir, id)).ok()?;
@@ -136,7 +139,8 @@ pub fn read_piece(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
     piece.ok()
 }
 
-/// Hashes the file at `path`, and returns its manifest if it matches the program `id`. Blocks on the disk.
+/// Hashes the file at `path`, and returns its manifest if it matches the program `id`. Blocks on
+/// the disk.
 pub(super) fn verify_file(path: &Path, id: ProgramId) -> io::Result<Option<Arc<Manifest>>> {
     let manifest = manifest_of(&File::open(path)?)?;
     Ok((id_of(&manifest) == id).then(|| Arc::new(manifest)))

@@ -94,7 +94,14 @@ fn rig_in(dir: TempDir) -> Rig {
         let last_calls_all_hit = Arc::default();
         let attach_message = None;
         let attached_term = None;
-        let link = ConnectedClient { owner, outgoing, attach_message, session: Some(session), attached_term, last_calls_all_hit };
+        let link = ConnectedClient {
+            owner,
+            outgoing,
+            attach_message,
+            session: Some(session),
+            attached_term,
+            last_calls_all_hit,
+        };
         shell.links.clients.insert(link_id, link);
         shell.links.sessions.insert(session, link_id);
     }
@@ -115,7 +122,15 @@ fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
     let partial_inventory = Vec::new();
     let pending_registration = None;
     let registered_term = None;
-    let link = ConnectedWorker { node_name, outgoing, address, partial_inventory, pending_registration, worker, registered_term };
+    let link = ConnectedWorker {
+        node_name,
+        outgoing,
+        address,
+        partial_inventory,
+        pending_registration,
+        worker,
+        registered_term,
+    };
     shell.links.workers.insert(LinkId(100 + id.0), link);
     shell.links.registered_workers.insert(id, LinkId(100 + id.0));
     heard

@@ -1,6 +1,8 @@
 //! Chooses the peer from which each worker fetches a program.
 //!
-//! Workers form a binary tree in the order of their requests. So each worker sends two copies, the leader sends one, and a chunk reaches a thousand workers within ten hops. A worker fetches only from earlier requesters, so no two workers wait for each other.
+//! Workers form a binary tree in the order of their requests. So each worker sends two copies, the
+//! leader sends one, and a chunk reaches a thousand workers within ten hops. A worker fetches only
+//! from earlier requesters, so no two workers wait for each other.
 
 use std::collections::BTreeMap;
 use std::iter::successors;
@@ -17,7 +19,8 @@ pub(super) struct Tree {
 }
 
 impl Tree {
-    /// Records a worker's request, and returns its ancestors, nearest first. A repeated request means that the previous source has failed, so each repetition skips one more ancestor.
+    /// Records a worker's request, and returns its ancestors, nearest first. A repeated request
+    /// means that the previous source has failed, so each repetition skips one more ancestor.
     pub(super) fn next_sources(&mut self, worker: WorkerId) -> impl Iterator<Item = WorkerId> {
         let (place, requests) = self.positions.entry(worker).or_insert_with(|| {
             self.workers.push(worker);

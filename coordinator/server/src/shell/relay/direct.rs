@@ -1,6 +1,8 @@
-//! Forwards a direct link between a client and a worker when the client cannot reach the worker. Both have dialled the relay.
+//! Forwards a direct link between a client and a worker when the client cannot reach the worker.
+//! Both have dialled the relay.
 //!
-//! The relay buffers only one message in each direction, so QUIC's flow control slows the sender to the receiver's pace.
+//! The relay buffers only one message in each direction, so QUIC's flow control slows the sender to
+//! the receiver's pace.
 
 use std::error::Error;
 use std::time::Duration;

@@ -14,7 +14,8 @@ use tokio::runtime::Handle;
 
 use super::cache::Cache;
 
-/// The most blobs whose holders the relay remembers. If a blob's entry is dropped, the node that needs the blob asks the leader again.
+/// The most blobs whose holders the relay remembers. If a blob's entry is dropped, the node that
+/// needs the blob asks the leader again.
 const SOURCES_MAX: usize = 4096;
 
 /// Timeout for one chunk. The requester has given up by then.
@@ -63,7 +64,8 @@ impl PassThroughStore {
     /// Fetches a byte range of a blob into the cache, and returns the manifest. Blocks.
     fn fetch_range(&self, blob: BlobId, bytes: Range<u64>) -> Option<Arc<Manifest>> {
         let (blob_bytes, holders) = self.sources.get(blob)?;
-        let fetch = Fetch { blob, blob_bytes, byte_range: Some(bytes), holders, timeout: FETCH_TIMEOUT };
+        let fetch =
+            Fetch { blob, blob_bytes, byte_range: Some(bytes), holders, timeout: FETCH_TIMEOUT };
         match self.runtime.block_on(self.node.get()?.fetch(fetch)) {
             Ok(fetched) => Some(fetched.manifest),
             Err(error) => {

@@ -175,9 +175,11 @@ fn job_results_keep_two_replicas_until_the_job_expires() {
     let given = runs(&leader.submit_in(JOB, 0, 2, policy));
     leader.client(FromClient::Detach);
     let names = |contents: Vec<(BlobRef, bool)>| {
-        let referenced_data = contents.into_iter().map(|(blob, made)| (blob.content(), made)).collect();
+        let referenced_data =
+            contents.into_iter().map(|(blob, made)| (blob.content(), made)).collect();
         let mut string = Vec::new();
-        let names = ResultRefs { worker: Some(WorkerId(1)), referenced_data, has_called_tasks: false };
+        let names =
+            ResultRefs { worker: Some(WorkerId(1)), referenced_data, has_called_tasks: false };
         codec::encode(&names, &mut string).unwrap();
         string
     };

@@ -115,7 +115,8 @@ fn forgotten(actions: &[Action]) -> Vec<(u64, BatchId)> {
 
 fn register_keeping(leader: &mut Leader, worker: u64, results: &[BatchId]) -> Vec<Action> {
     let mut registration = registration(worker, Resources::cpus(1), Vec::new());
-    *registration.store_info = StoreInfo { result_batches: results.into(), ..store_info(worker, &[]) };
+    *registration.store_info =
+        StoreInfo { result_batches: results.into(), ..store_info(worker, &[]) };
     let mut actions = leader.worker(worker, FromWorker::Register(registration));
     actions.extend(leader.live(&[worker], 50));
     actions

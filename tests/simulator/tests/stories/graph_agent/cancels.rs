@@ -95,8 +95,10 @@ fn cancellation_of_a_task_group_is_sent_after_the_child_calls_that_preceded_it()
     let mut out = Vec::new();
     let events = events.map(|event| AgentEvent::Executor(EXECUTOR, event));
     worker.agent.handle(Instant(0), events, &mut out);
-    let [AgentAction::SendToLeader(FromWorker::Submit(_)), AgentAction::SendToLeader(FromWorker::CancelJob { .. })] =
-        out.as_slice()
+    let [
+        AgentAction::SendToLeader(FromWorker::Submit(_)),
+        AgentAction::SendToLeader(FromWorker::CancelJob { .. }),
+    ] = out.as_slice()
     else {
         panic!("{out:?}")
     };

@@ -41,7 +41,10 @@ fn task_whose_threads_call_keeps_its_process_from_new_tasks() {
     let mut worker = working(Policy::default());
     let attempt = worker.loads[0].1.attempt;
     worker.loads.clear();
-    hear(&mut worker, ExecutorEvent::ReservesProcess { attempt, index: 0, has_calling_threads: true });
+    hear(
+        &mut worker,
+        ExecutorEvent::ReservesProcess { attempt, index: 0, has_calling_threads: true },
+    );
     block(&mut worker, task(0, 0));
     order(&mut worker, 1, 2, vec![run(1, 0, range(1, 4))]);
     let executors: Vec<_> = worker.loads.iter().map(|(executor, _)| *executor).collect();

@@ -38,7 +38,12 @@ pub(crate) fn program() -> Program {
 
 pub(crate) fn spec(policy: Policy) -> BatchSpec {
     let name = FunctionName { module: 0, offset: 64 };
-    let functions = vec![Function { name, label: "f".into(), return_type_name: "u64".into(), return_type_hash: 0 }];
+    let functions = vec![Function {
+        name,
+        label: "f".into(),
+        return_type_name: "u64".into(),
+        return_type_hash: 0,
+    }];
     BatchSpec { name: "call".into(), functions, policy, options: Default::default() }
 }
 

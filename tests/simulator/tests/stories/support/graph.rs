@@ -23,7 +23,11 @@ pub(crate) fn task(sequence: u32, index: u32) -> TaskId {
 }
 
 /// The task at `dependent_index` needs `target`.
-pub(crate) const fn names(dependent_index: u32, target: TaskId, kind: DependencyKind) -> Dependency {
+pub(crate) const fn names(
+    dependent_index: u32,
+    target: TaskId,
+    kind: DependencyKind,
+) -> Dependency {
     Dependency { dependent_index, target, kind }
 }
 

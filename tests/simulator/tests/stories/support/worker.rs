@@ -123,7 +123,9 @@ impl TestWorker {
                     let term = leader.dispatcher.term();
                     self.step(leader.now, AgentEvent::Leader(ToWorker::Registered { term }));
                 }
-                Some(Action::Order { message_number, orders, .. }) => self.obey(leader, message_number, orders),
+                Some(Action::Order { message_number, orders, .. }) => {
+                    self.obey(leader, message_number, orders)
+                }
                 Some(other) => others.push(other),
                 None if self.run_one(leader.now) => {}
                 None => return others,

@@ -18,7 +18,9 @@ use super::{TaskCallError, with_task};
 use crate::run::seats::TaskGuard;
 use crate::{initializer, workspace};
 
-/// The most calls that one task may submit individually. Every coordinator remembers each call until the task has ended, so that a retry finds it. That costs about 150 bytes a call, or a kilobyte if the call's outcome is not a plain value.
+/// The most calls that one task may submit individually. Every coordinator remembers each call
+/// until the task has ended, so that a retry finds it. That costs about 150 bytes a call, or a
+/// kilobyte if the call's outcome is not a plain value.
 pub(super) const CALLS_MAX: u32 = 1 << 21;
 
 /// Roughly how many calls may be unfinished. Each costs a kilobyte.
@@ -32,7 +34,8 @@ pub(in crate::run) struct TaskCalls {
     total: u32,
     /// Single calls that may be unfinished, oldest first.
     unchecked: VecDeque<BatchId>,
-    /// Single calls that were unfinished when last checked. They are checked again after those in `unchecked`.
+    /// Single calls that were unfinished when last checked. They are checked again after those in
+    /// `unchecked`.
     to_recheck: VecDeque<BatchId>,
 }
 
@@ -68,7 +71,8 @@ impl TaskCalls {
 /// A batch of calls that a task submits.
 #[derive(Debug)]
 pub struct CallBatch {
-    /// Groups the batches that share one `n_jobs` limit. It is `None` for the first batch, and afterwards the number that [`submit`] returned for that batch.
+    /// Groups the batches that share one `n_jobs` limit. It is `None` for the first batch, and
+    /// afterwards the number that [`submit`] returned for that batch.
     pub call_number: Option<u32>,
     pub spec: BatchSpec,
     /// The context of `map_with`, or empty.
@@ -79,7 +83,8 @@ pub struct CallBatch {
 }
 
 impl CallBatch {
-    /// Hashes the functions and arguments. If threads may make calls in any order, `with_variables` must be set, so that calls that differ only in their environment variables keep their ids.
+    /// Hashes the functions and arguments. If threads may make calls in any order, `with_variables`
+    /// must be set, so that calls that differ only in their environment variables keep their ids.
     fn content_hash(&self, with_variables: bool) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a task");
         for function in &self.spec.functions {
@@ -97,7 +102,8 @@ impl CallBatch {
     }
 }
 
-/// Submits calls from this thread's task. Returns the batch's id, and the call number that later batches use to share its `n_jobs` limit.
+/// Submits calls from this thread's task. Returns the batch's id, and the call number that later
+/// batches use to share its `n_jobs` limit.
 ///
 /// # Errors
 /// No task runs on this thread, it was cancelled, or it has made too many calls.
@@ -152,8 +158,17 @@ fn submit_for(
     }
     let context = context.into();
     let segment = segment.into();
-    let submitted =
-        SubmittedBatch { parent, batch, call_number: call, spec, context, tasks: task_count, segment, dependencies, arrays };
+    let submitted = SubmittedBatch {
+        parent,
+        batch,
+        call_number: call,
+        spec,
+        context,
+        tasks: task_count,
+        segment,
+        dependencies,
+        arrays,
+    };
     // If a subprocess was killed, this call could pass its truncated output to other tasks or into
     // the cache.
     load.exit_if_subprocess_killed(executor);
@@ -172,7 +187,8 @@ pub fn requeue_unfinished(calls: impl Iterator<Item = BatchId>) {
     _ = with_task(|guard| guard.state.calls.to_recheck.extend(calls));
 }
 
-/// Derives the call number for a group of batches from its first batch. The top bit is set, so that the number differs from those that programs assign.
+/// Derives the call number for a group of batches from its first batch. The top bit is set, so that
+/// the number differs from those that programs assign.
 fn call_number(batch: BatchId) -> u32 {
     let [a, b, c, d, ..] = batch.0;
     u32::from_le_bytes([a, b, c, d]) | 1 << 31
@@ -221,6 +237,9 @@ mod tests {
             calls.unchecked.push_back(id(number));
             assert!(calls.unchecked.len() + calls.to_recheck.len() <= UNFINISHED_CALLS_MAX);
         }
-        assert!(checked < 8 * UNFINISHED_CALLS_MAX, "{checked}: what never ends is not looked at each time");
+        assert!(
+            checked < 8 * UNFINISHED_CALLS_MAX,
+            "{checked}: what never ends is not looked at each time"
+        );
     }
 }

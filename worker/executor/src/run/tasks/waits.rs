@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use allhands_common::execution::Awaited;
 
-use super::{EXECUTOR, TaskHandle, TaskCallError, current, with_task};
+use super::{EXECUTOR, TaskCallError, TaskHandle, current, with_task};
 use crate::run::waiters::{WaitId, WakeFn};
 
 /// Blocks this thread's task on the outcomes `on` while `wait` runs. `wake` must end `wait`; it is
@@ -52,7 +52,8 @@ struct WaitHandle {
 impl WaitHandle {
     fn begin(on: Vec<Awaited>, wake: WakeFn) -> Result<Self, TaskCallError> {
         with_task(|held| {
-            let task = TaskHandle { seat: Arc::clone(held.seat), index_in_load: held.task.position };
+            let task =
+                TaskHandle { seat: Arc::clone(held.seat), index_in_load: held.task.position };
             Ok(Self { task, wait_id: held.begin_wait(on, wake)? })
         })?
     }
@@ -96,7 +97,8 @@ impl<F: Future + Unpin> Future for Yielding<F> {
                 .map(|(executor, current)| current.awaited_outcomes(executor));
             let waker = context.waker().clone();
             if let Some(on) = on.filter(|on| !on.is_empty()) {
-                self.current_wait = WaitHandle::begin(on, Box::new(move || waker.wake_by_ref())).ok();
+                self.current_wait =
+                    WaitHandle::begin(on, Box::new(move || waker.wake_by_ref())).ok();
             }
         }
         polled
