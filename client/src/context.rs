@@ -162,7 +162,7 @@ impl Context {
     /// task gets half a minute if other tasks have started in the same process. A task that has not
     /// called this is killed after 50 ms.
     pub fn cancelled(&self) -> Cancelled {
-        for token in &self.token {
+        if let Some(token) = &self.token {
             token.listen_for_cancel();
         }
         Cancelled { token: self.token.clone() }

@@ -64,7 +64,7 @@ impl EnvSettings {
             true => InputsDigest::compute(&self.env, &files, &self.outputs, None)?,
             false => None,
         };
-        options.env.extend(settings_digest.as_ref().map(InputsDigest::to_env_variable));
+        options.env.extend(settings_digest.as_ref().map(InputsDigest::env_variable));
         Ok(ParallelOptions {
             inputs_digest: settings_digest,
             ..ParallelOptions::new(CallOptions::UNSET, options, None)

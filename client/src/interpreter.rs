@@ -375,7 +375,7 @@ pub fn plan() -> Option<Plan> {
 /// printed. The session stays open.
 pub fn stop_listening() {
     let cluster = cluster::default_cluster().clone();
-    for cluster in &cluster {
+    if let Some(cluster) = &cluster {
         cluster.session().listeners.shut_down();
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use allhands_common::id::CoordinatorId;
 use clap::{Args, Subcommand};
 
-use super::{QueryArgs, member, parse_coordinator_id};
+use super::{QueryArgs, parse_coordinator_id, parse_member};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {

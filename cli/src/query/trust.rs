@@ -23,7 +23,7 @@ use crate::output::{self, Table, notice};
 
 pub(crate) fn run_token_command(command: &TokenCommand) -> anyhow::Result<()> {
     match command {
-        TokenCommand::Create(create) => self::create_token(create),
+        TokenCommand::Create(create) => create_token(create),
         TokenCommand::Ls(query) => with_admin_client(query, async |operator| {
             match operator.request(&AdminRequest::Tokens).await? {
                 AdminResponse::Tokens(tokens) => {

@@ -136,7 +136,7 @@ pub(super) fn start(
     let recorder = history.clone().map(|history| Box::new(history) as _);
     let (server, core) = allhands_server::embedded(&segments, cache, recorder)
         .map_err(|error| Error::embedded(chain(&error)))?;
-    for history in &history {
+    if let Some(history) = &history {
         history.serve(&socket, &server);
     }
     let history = history.map(|history| (history, server.clone()));

@@ -295,7 +295,7 @@ impl Shell {
         }
         self.prepend_submit_events();
         if closing {
-            for exit in &exit {
+            if let Some(exit) = &exit {
                 self.report_exit(exit);
             }
             self.events.push(Event::Detach);

@@ -175,7 +175,7 @@ impl RunningSession {
     /// Ends the session, however many handles exist. Waits a limited time for its thread.
     pub fn end(&self) {
         let named_runs = self.named_runs().take();
-        for named_runs in &named_runs {
+        if let Some(named_runs) = &named_runs {
             named_runs.end();
         }
         // A program that is already exiting reads no more values.

@@ -118,10 +118,10 @@ pub(super) fn find_cached(call: Call, cluster: &Cluster) -> Result<UntypedExecut
     let keep_alive = ClusterKeepAlive::new(cluster.clone());
     let outcome = Settled::Outcome(cached_outcome.clone());
     let mut call = Some(call);
-    if is_self_contained(&cached_outcome) {
-        if let Some(unneeded_call) = call.take() {
-            drop_call(unneeded_call);
-        }
+    if is_self_contained(&cached_outcome)
+        && let Some(unneeded_call) = call.take()
+    {
+        drop_call(unneeded_call);
     }
     let hit = CacheHit { cluster, call, cached_outcome, submitted_promise };
     let promise = Promise::for_unsent_call(Box::new(hit), (cluster_id, home, function));

@@ -74,7 +74,7 @@ impl CachedCalls {
     pub(super) fn digest_env_variable(&mut self) -> Result<Option<(String, String)>> {
         let digest =
             if InputsDigest::is_needed_by_tasks() { self.settings_digest()? } else { None };
-        Ok(digest.as_ref().map(InputsDigest::to_env_variable))
+        Ok(digest.as_ref().map(InputsDigest::env_variable))
     }
 
     /// Prepares a cached call for sending: adds the run's settings to its key, and schedules a

@@ -120,7 +120,7 @@ impl Initializer {
 
     /// Returns the environment variable that passes the initializer to executors. `cluster` is
     /// `None` inside a task. Appends the arrays that the initializer needs to `arrays`.
-    pub(super) fn to_env_variable(
+    pub(super) fn env_variable(
         &self,
         cluster: Option<&Cluster>,
         arrays: &mut Vec<ReferencedArray>,

@@ -159,7 +159,7 @@ impl OutcomeReader {
             RunEngine::Cluster(cluster) => Some(&mut cluster.run),
             RunEngine::Inline(_) | RunEngine::FailedToOpen(_) => None,
         };
-        for run in &run {
+        if let Some(run) = &run {
             run.outcomes.run.show_progress(&mut self.display);
         }
         let timeout = self.display.as_ref().map(ProgressDisplay::until_next_update);

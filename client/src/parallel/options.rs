@@ -133,7 +133,7 @@ impl Options {
             plane.prepare_batch_trees(&mut options.trees)?;
         }
         if let Some(Ok(initializer)) = &self.initializer {
-            options.env.push(initializer.to_env_variable(cluster, arrays)?);
+            options.env.push(initializer.env_variable(cluster, arrays)?);
         }
         options.supports_many_threads |= self.raises_thread_limit;
         Ok(options)

@@ -191,7 +191,7 @@ impl Run {
         let name = options.name.clone();
         let defaults = Arc::new(PartDefaults { call_options, batch_options, name, map_context });
         let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());
-        for planned in &mut expected_total {
+        if let Some(planned) = &mut expected_total {
             planned.set(None);
         }
         Ok(Self {
@@ -218,14 +218,14 @@ impl Run {
 
     /// Records that the run has failed. If it is a named run, this process may resume it later.
     pub(super) fn mark_failed(&self) {
-        for keys in &self.resume_keys {
+        if let Some(keys) = &self.resume_keys {
             keys.release();
         }
     }
 
     /// Reports the run's total number of tasks, for the job's progress display.
     pub(super) fn set_total(&mut self, total: Option<u64>) {
-        for planned in &mut self.expected_total {
+        if let Some(planned) = &mut self.expected_total {
             planned.set(total);
         }
     }
@@ -234,7 +234,7 @@ impl Run {
     fn finalize_total(&mut self) {
         self.set_total(Some(self.appended_count as u64));
         self.expected_total = None;
-        for keys in &mut self.resume_keys {
+        if let Some(keys) = &mut self.resume_keys {
             keys.report_reuse(self.backend.cluster());
         }
     }

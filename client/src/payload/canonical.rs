@@ -539,7 +539,7 @@ macro_rules! fields {
 
             fn serialize_field<T: Serialize + ?Sized>(
                 &mut self,
-                write_name: &'static str,
+                name: &'static str,
                 value: &T,
             ) -> Result<(), Refused> {
                 self.field(name, value)

@@ -82,7 +82,7 @@ fn converse(parallel: &Parallel) -> Vec<u64> {
     let mut ask = Some(ask);
     let reply = |response: &u64| {
         ask.take_if(|_| *response == 32);
-        for ask in &ask {
+        if let Some(ask) = &ask {
             ask.send(*response).unwrap();
         }
     };

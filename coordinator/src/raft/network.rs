@@ -149,8 +149,7 @@ impl<T: PeerTransport> PeerClient<T> {
         request: AppendEntriesRequest<TypeConfig>,
         ttl: Duration,
     ) -> impl Future<Output = AppendResponse> + Send + use<T> {
-        let AppendEntriesRequest { vote, prev_log_id: prev_log_id, entries, leader_commit } =
-            request;
+        let AppendEntriesRequest { vote, prev_log_id, entries, leader_commit } = request;
         let (entries, bulk) = message::pack_entries(entries);
         let append = Append { position, vote, prev_log_id, committed: leader_commit, entries };
         let response = self.call(self.class, PeerCall::Append(append), bulk, ttl);

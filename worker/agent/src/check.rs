@@ -83,7 +83,7 @@ impl Agent {
             let open = self.attempts.get(&id).map(|attempt| &attempt.unfinished);
             if open.is_some_and(|open| open.intersection(outcomes.range).next().is_some()) {
                 let what = format!("{} of attempt {id}", outcomes.range);
-                return violation("what is owed is not open", what);
+                return violation("a task with an unacknowledged outcome is not open", what);
             }
         }
         Ok(())

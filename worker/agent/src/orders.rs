@@ -43,7 +43,7 @@ impl Agent {
                 self.resend_cancels(out);
                 self.resend_watches(true, out);
                 self.resend_polls(true, out);
-                if !crate::planted("owed_not_repeated") {
+                if !crate::planted("unacknowledged_not_resent") {
                     self.reports.resend_unacknowledged();
                 }
                 // The leader resends every batch that it uses in this registration.

@@ -260,7 +260,7 @@ impl Workspace {
     /// Records that the running task has submitted a batch. `is_single` marks a single call, which
     /// the task might never wait for.
     pub(crate) fn record_calls(&self, batch: BatchId, is_single: bool) {
-        for outputs in &self.outputs {
+        if let Some(outputs) = &self.outputs {
             lock(outputs).record_calls(batch, is_single);
         }
     }

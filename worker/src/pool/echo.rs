@@ -138,7 +138,7 @@ impl Echo {
             };
             let was_resting = flush.is_some() && self.is_executor_idle();
             let (bytes, has_ended) = self.read();
-            for tail in &listener.tail {
+            if let Some(tail) = &listener.tail {
                 tail.borrow_mut().push(&bytes);
             }
             let is_last = has_ended || was_resting && self.is_executor_idle();

@@ -52,7 +52,7 @@ impl OutputWriter {
     }
 
     pub(super) fn close_batch(&self, batch: BatchId) {
-        for commands in &self.commands {
+        if let Some(commands) = &self.commands {
             _ = commands.send(WriterCommand::CloseBatch(batch));
         }
     }

@@ -71,7 +71,7 @@ impl InputsDigest {
     }
 
     /// The environment variable that passes this digest on to calls made by tasks.
-    pub(crate) fn to_env_variable(&self) -> (String, String) {
+    pub(crate) fn env_variable(&self) -> (String, String) {
         (INPUTS_DIGEST_VARIABLE.to_owned(), self.0.to_string())
     }
 

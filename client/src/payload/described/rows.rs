@@ -103,7 +103,7 @@ pub(crate) fn take_number_vec(value: &mut dyn Any) -> Option<Box<dyn Any + Send 
     macro_rules! find {
         ($number:ident, $tag:ident) => {
             if let Some(vector) = value.downcast_mut::<Vec<$number>>() {
-                return Some(Box::new(std::mem::take_number_vec(vector)));
+                return Some(Box::new(std::mem::take(vector)));
             }
         };
     }

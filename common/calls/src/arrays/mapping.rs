@@ -485,7 +485,7 @@ pub fn find_or_borrow(content: Content, range: &Range<u64>) -> Result<Arc<Mappin
         None => borrow_and_cache(content, range.clone()),
     };
     let mapping = mapping.and_then(|mapping| mapping.check_unchanged().map(|()| mapping));
-    for mapping in &mapping {
+    if let Ok(mapping) = &mapping {
         mapping.last_used.touch();
     }
     task::record_lookup(&mapping);

@@ -16,7 +16,7 @@ pub const GATEWAYS_FILE: &str = "ssh";
 /// Describes how to run `allhands` on a machine that can reach the cluster over UDP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gateway {
-    /// The destination as `ssh_command` takes it. Without a host, the command runs on this machine.
+    /// The destination as `ssh` takes it. Without a host, the command runs on this machine.
     pub host: Option<String>,
     /// The shell command that starts `allhands`, for example `kubectl exec -i POD -- allhands`.
     pub command: String,

@@ -335,7 +335,7 @@ impl State {
                     .entry(dependency.dependent_index)
                     .or_default();
                 named.push((dependency.target, dependency.kind));
-                for values in &mut self.value_table {
+                if let Some(values) = &mut self.value_table {
                     values.add_reference(dependency.target);
                 }
             }
@@ -395,7 +395,7 @@ impl State {
         let dependencies = take_range(&mut links.dependencies, ended);
         take_range(&mut links.wanted_by, ended);
         for (on, _) in dependencies.into_iter().flatten() {
-            for values in &mut self.value_table {
+            if let Some(values) = &mut self.value_table {
                 values.remove_reference(on, out);
             }
             if !crate::planted("dependency_pins_for_ever") {

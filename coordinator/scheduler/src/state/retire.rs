@@ -111,7 +111,7 @@ impl State {
     pub(super) fn forget_batch(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let tasks = self.batches.get(&batch).map_or(0, |batch_state| batch_state.task_count);
         self.unlink_ended_tasks(batch, TaskRange::new(0, tasks), SurvivingChildren::None, out);
-        for values in &mut self.value_table {
+        if let Some(values) = &mut self.value_table {
             values.remove_batch(batch, out);
         }
         self.release_arrays(batch, out);

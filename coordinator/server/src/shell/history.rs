@@ -48,7 +48,7 @@ pub(crate) struct Recording {
 impl Shell {
     /// Starts to record, when this coordinator becomes the leader.
     pub(super) fn begin_recording(&mut self) {
-        for dispatcher in &mut self.dispatcher {
+        if let Some(dispatcher) = &mut self.dispatcher {
             dispatcher.enable_history();
         }
         self.recording.clock_offset_ms = 0;

@@ -142,7 +142,7 @@ async fn serve(endpoint: Endpoint, address: SocketAddr, sources: Arc<Sources>, p
     let (node, _) = Transfer::start_serving_from(endpoint, cache, served, options);
     tokio::spawn(direct::serve(node.clone()));
     pass_through.set_node(node);
-    std::future::pending().await;
+    std::future::pending::<()>().await;
 }
 
 impl Shell {

@@ -73,7 +73,7 @@ fn new_leader_resumes_delivery_of_batch_outcomes() {
     leader.done(1, given[1].1, at(1));
     leader.tell(1, attempt(0), parent, next(parent, 0, 1));
     let mut leader = leader.succeed();
-    let RangeEnd::Blocked { awaited: awaited, .. } = next(parent, 0, 1) else { panic!() };
+    let RangeEnd::Blocked { awaited, .. } = next(parent, 0, 1) else { panic!() };
     let blocked = vec![Blocked { index: 0, awaited, waited_us: 0 }];
     let waits = InventoryEntry { blocked, ..held(attempt(0), parent.batch, &[range(0, 1)], &[]) };
     let other = held(given[0].1, at(0).batch, &[range(0, 1)], &[]);

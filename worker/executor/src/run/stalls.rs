@@ -62,10 +62,10 @@ impl StallDetector {
                 own_threads::spawn(builder, move || run_watchdog(&executor)).ok()?.thread().clone(),
             )
         };
-        if executor.is_native {
-            for thread in self.thread.get_or_init(start) {
-                thread.unpark();
-            }
+        if executor.is_native
+            && let Some(thread) = self.thread.get_or_init(start)
+        {
+            thread.unpark();
         }
     }
 

@@ -33,7 +33,7 @@ impl Progress {
     }
 
     pub(super) fn finish(&self) {
-        for (_, bar) in &self.0 {
+        if let Some((_, bar)) = &self.0 {
             bar.finish_and_clear();
         }
     }

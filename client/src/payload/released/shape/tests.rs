@@ -59,7 +59,7 @@ fn digest_changes_with_the_order_and_the_types_of_fields() {
         ($($field:ident: $type:ty),*) => {{
             #[derive(Deserialize)]
             struct T { $($field: $type),* }
-            of::<Vec<T>>().digest
+            visitor_name::<Vec<T>>().digest
         }};
     }
     let digests = [

@@ -241,7 +241,7 @@ impl TestCluster {
                 let coordinators = Coordinators::Remote { endpoint, addresses: places };
                 let told = async {
                     if drains.await.is_err() {
-                        std::future::pending().await;
+                        std::future::pending::<()>().await;
                     }
                 };
                 tokio::select! {

@@ -56,7 +56,7 @@ impl Fetcher {
         blob.unrequested.remove(single_chunk(chunk));
         blob.retries.remove(&chunk);
         blob.unavailable_since = None;
-        for peer in &from {
+        if let Some(peer) = &from {
             blob.redial_counts.remove(peer);
         }
         let waiters = blob.waiters.values_mut().filter(|waiter| waiter.chunks.contains(chunk));

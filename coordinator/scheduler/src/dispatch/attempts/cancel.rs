@@ -54,7 +54,7 @@ impl Attempts {
 impl AttemptHandler<'_> {
     /// Handles cancelled tasks that may belong to attempts.
     pub(in crate::dispatch) fn on_tasks_cancelled(&mut self, id: BatchId, range: TaskRange) {
-        if crate::planted("cancelled_not_called_off") {
+        if crate::planted("cancellation_not_sent") {
             return;
         }
         let attempts = self.backlog.get(&id).map(|active| active.attempts.clone());

@@ -50,7 +50,7 @@ impl Dispatcher {
                 if self.workers.reinstate_for_class(now, class) {
                     continue;
                 }
-                for shares in &shares {
+                if let Some(shares) = &shares {
                     self.retract_for_fairness(now, shares, job);
                 }
                 // Skip only this job if other jobs of the class may still fit: on workers where

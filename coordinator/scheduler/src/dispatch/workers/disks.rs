@@ -65,7 +65,7 @@ impl Workers {
         if self.get(&id).is_some_and(|worker| worker.is_quarantined) {
             self.update(id, |worker| {
                 worker.is_quarantined = false;
-                for disk in &mut worker.bad_disk {
+                if let Some(disk) = &mut worker.bad_disk {
                     disk.reinstated_until = now + REINSTATEMENT_PERIOD;
                 }
             });

@@ -6,7 +6,7 @@ use super::*;
 
 fn of_run(name: &str) -> Policy {
     let mut policy = Policy { batch_size: Some(1), n_jobs: 1, ..cached() };
-    for caching in &mut policy.caching {
+    if let Some(caching) = &mut policy.caching {
         caching.namespace = format!("run:{name}");
     }
     policy
