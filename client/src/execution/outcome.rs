@@ -235,7 +235,7 @@ struct ExpectedType {
 impl ExpectedType {
     fn of<R: DeserializeOwned>() -> Self {
         let name = std::any::type_name::<R>();
-        Self { name, shape: shape::visitor_name::<R>, is_result: type_probe::is_result::<R> }
+        Self { name, shape: shape::of::<R>, is_result: type_probe::is_result::<R> }
     }
 }
 
@@ -461,7 +461,7 @@ mod tests {
     #[test]
     fn error_for_a_mismatched_result_type_names_both_types() {
         let name = std::any::type_name::<before::Point>();
-        let shape_hash = shape::visitor_name::<before::Point>().digest.to_u64();
+        let shape_hash = shape::of::<before::Point>().digest.to_u64();
         let task = TaskId { batch: BatchId([7; 16]), index: 0 };
         let promise = Promise::new(PromiseParams {
             awaited: Awaited { task, follow: true },

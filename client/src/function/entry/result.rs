@@ -32,7 +32,7 @@ impl ResultType {
         Self {
             name: type_name::<R>,
             type_id: typeid::of::<R>,
-            shape: shape::visitor_name::<R>,
+            shape: shape::of::<R>,
             echo: echo::<R>,
             accepts_value: decodes_losslessly::<R>,
         }

@@ -45,7 +45,7 @@ pub(crate) struct Shape {
 
 /// The shape of `T`.
 #[cold]
-pub(crate) fn visitor_name<T: DeserializeOwned>() -> Shape {
+pub(crate) fn of<T: DeserializeOwned>() -> Shape {
     probe_shape(&|probe| T::deserialize(probe).err())
 }
 

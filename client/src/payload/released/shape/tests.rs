@@ -12,7 +12,7 @@ use super::*;
 
 /// Whether the shape is sound, and whether it is exact.
 fn trust<T: DeserializeOwned>() -> (bool, bool) {
-    let shape = visitor_name::<T>();
+    let shape = of::<T>();
     (shape.trusts_old_results, shape.detects_all_changes)
 }
 
@@ -59,7 +59,7 @@ fn digest_changes_with_the_order_and_the_types_of_fields() {
         ($($field:ident: $type:ty),*) => {{
             #[derive(Deserialize)]
             struct T { $($field: $type),* }
-            visitor_name::<Vec<T>>().digest
+            of::<Vec<T>>().digest
         }};
     }
     let digests = [
