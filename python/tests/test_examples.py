@@ -81,6 +81,7 @@ def test_two_functions_example_prints_the_expected_output():
     assert run("two_functions.py") == "1229 primes, and the squares add up to 333283335000\n"
 
 
+@pytest.mark.nightly
 def test_tasks_can_be_submitted_from_daemonic_processes(project):
     ended = run_tasks_of_the_dag(project, ALLHANDS_FILES="inbox")
     assert ended.stdout.splitlines() == DAG_OUTPUT
