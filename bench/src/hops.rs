@@ -2,8 +2,10 @@
 //! as in a cluster, but no computation.
 //!
 //! ```text
-//! client ─► leader ─► 2 followers ─► leader ─► worker ─► executor ─► worker ─► leader ─► 2 followers ─► leader ─► client
-//!           fsync     fsync                                                    fsync     fsync
+//! call:    client ─► leader ─► 2 followers ─► leader ─► worker ─► executor
+//!                    fsync     fsync
+//! result:  executor ─► worker ─► leader ─► 2 followers ─► leader ─► client
+//!                                fsync     fsync
 //! ```
 //! Each is a process with one thread (the leader's disk has another, so that its fsync runs beside
 //! those of the followers), with QUIC and mutual TLS between them and a Unix socket to the

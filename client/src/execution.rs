@@ -322,7 +322,8 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
     /// let mut level: Vec<Execution<f64>> =
     ///     (0..8).map(|disk| load::submit(disk)?.into_ok()).collect::<Result<_, _>>()?;
     /// while level.len() > 1 {
-    ///     level = level.chunks(2).map(|two| add::submit(&two[0], &two[1])).collect::<Result<_, _>>()?;
+    ///     let sums = level.chunks(2).map(|two| add::submit(&two[0], &two[1]));
+    ///     level = sums.collect::<Result<_, _>>()?;
     /// }
     /// println!("{}", level[0].result()?);
     /// # Ok(())

@@ -154,7 +154,9 @@ impl From<Failure> for eyre::Report {
 /// ```
 /// # #[derive(Debug)] struct DeviceError;
 /// # impl std::fmt::Display for DeviceError {
-/// #     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result { f.write_str("device") }
+/// #     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+/// #         f.write_str("device")
+/// #     }
 /// # }
 /// # impl std::error::Error for DeviceError {}
 /// impl allhands::OpaqueError for DeviceError {

@@ -11,7 +11,7 @@
 //! segment   version u8 = 1 | codec u8 | zero u16 | tasks u32 | runs u32 | run...
 //! run       tag u16 | arity u8 | layout u8 | tasks u32 | payload bytes u32
 //!           layout = 0: tasks x arity x u32 ends;  layout = 1, 2: arity x u32 lengths
-//!           payload: the strings, task by task;  layout = 2: those of one task, which are all tasks'
+//!           payload: the strings, task by task;  layout = 2: one task's, which all tasks share
 //! ```
 //! Integers are little-endian. The codec byte says how user values in the strings are encoded. The
 //! cluster reads it only to recognise a [stub].

@@ -12,8 +12,8 @@ use allhands_common::net::log_throttle::LogThrottle;
 use crate::raft::transport::TrafficClass;
 use crate::raft::types::NodeId;
 
-/// A coordinator counts as silent after this long without a response. That is longer than an
-/// election, but soon enough for an operator who checks the log.
+/// How long requests to another coordinator must keep failing before it is logged as unresponsive.
+/// This is longer than a leader election takes.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A silent coordinator counts as back after this long without a failed call.

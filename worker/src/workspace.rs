@@ -3,13 +3,15 @@
 //! workspace is removed when the executor ends.
 //!
 //! ```text
-//! DIR/work/NAME/root/        stands for `/`: the directories that the worker lacks, or that must be private
+//! DIR/work/NAME/root/        stands for `/`: the directories that the worker lacks,
+//!                            or that must be private
 //! DIR/work/NAME/private      lists those in which a new file would be lost
 //! DIR/work/NAME/foreign      lists what the worker itself has in those
 //! DIR/work/NAME/copies       lists the copies of the program's files and directories
 //! DIR/work/NAME/binds        the mounts of its view
 //! DIR/work/NAME/libraries/   links to the system libraries of the program that this machine lacks
-//! DIR/work/NAME/covered/     the worker's own Python packages, where those of the program have their path
+//! DIR/work/NAME/covered/     the worker's own Python packages,
+//!                            where those of the program have their path
 //! ```
 //!
 //! Without a mount namespace the worker *relocates*: tasks run inside `root`, where only relative

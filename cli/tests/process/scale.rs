@@ -1,5 +1,5 @@
-//! What `allhands scale` refuses, and when a worker leaves by itself. `program/scale.rs` has the
-//! tests with tasks.
+//! What `allhands scale` refuses, and when a worker leaves by itself.
+//! `tests/tests/cluster/scale.rs` has the tests with tasks.
 
 use crate::support::{Again, Dev, allhands, eventually, output, run};
 

@@ -29,8 +29,9 @@ use super::{Action, Client, JobKind, JobState, Peer};
 /// through the log.
 const ARGUMENT_BYTES_MAX: usize = 256 << 20;
 
-/// The maximum total size of the outcomes that have arrived before their stubs. This is twice the
-/// limit on one batch's unread outcomes. Further outcomes are declined.
+/// How many bytes of outcomes the client buffers that workers have sent directly, and that the
+/// leader has not yet confirmed. It declines any more. This is twice the limit on one batch's
+/// unread outcomes.
 const OUTCOME_BYTES_MAX: usize = 512 << 20;
 
 /// The minimum size of one task's arguments for which a worker's extra round trip to fetch them

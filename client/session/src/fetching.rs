@@ -2,7 +2,7 @@
 //! [`data_plane`](super::data_plane).
 //!
 //! ```text
-//! session's loop ── FetchOrder ──► Fetching ── fetch ──► Transfer ◄══► workers
+//! session's loop ── FetchOrder ──► ResultFetcher ── fetch ──► Transfer ◄══► workers
 //!       ▲                             │
 //!       └────── wants, fetched ───────┘
 //! ```

@@ -77,7 +77,8 @@ struct Shell {
     resubmitted_batches: ResubmittedBatches,
     /// The outcomes that are queued until their large results have been fetched from workers.
     deliveries: DeliveryQueue<Arc<ReceivedBlob>>,
-    /// Outcomes that wait for their files to be written.
+    /// Writes the files that tasks send back, and withholds each task's result until its files are
+    /// written.
     output_writer: OutputWriter,
     /// Batches whose outcomes refer to blobs on workers.
     batches_with_blobs: BTreeSet<BatchId>,

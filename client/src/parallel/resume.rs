@@ -2,8 +2,10 @@
 //! unique to that call and that run.
 //!
 //! ```text
-//! call = the cache's key of the arguments, with the run's name, its variables, directory, files and context, and the build of the program
-//! key  = blake3-derive-key("allhands 2026 call of a run", call | how many equal calls came before, u32 LE)
+//! call = the cache's key of the arguments, with the run's name, its variables, directory,
+//!        files and context, and the build of the program
+//! key  = blake3-derive-key("allhands 2026 call of a run",
+//!            call | how many equal calls came before, u32 LE)
 //! ```
 //! The result cache does the rest: it holds the finished results, and makes a call wait if a call
 //! with the same key is still running.

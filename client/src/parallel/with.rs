@@ -99,8 +99,9 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
     /// ```no_run
     /// # use allhands::prelude::*;
     /// let modulus = 1_000_003u64;
-    /// let product =
-    ///     Parallel::new().with(&modulus).reduce(1..500u64, |m, n| n * n % m, |m, a, b| a * b % m)?;
+    /// let product = Parallel::new()
+    ///     .with(&modulus)
+    ///     .reduce(1..500u64, |m, n| n * n % m, |m, a, b| a * b % m)?;
     /// # Ok::<(), allhands::Error>(())
     /// ```
     #[track_caller]

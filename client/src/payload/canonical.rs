@@ -18,9 +18,11 @@
 //!
 //! ```text
 //! function = blake3-derive-key("allhands 2026 cached function",
-//!                text(namespace) | text(name) | text(version) | text(instance) | shape of the result, u128 LE)
+//!                text(namespace) | text(name) | text(version) | text(instance)
+//!                | shape of the result, u128 LE)
 //! key      = blake3-derive-key("allhands 2026 cached call", function | value | value | ...)
-//! key      = blake3-derive-key("allhands 2026 call with more", key | more), for each of the things in `function/call/key.rs`
+//! key      = blake3-derive-key("allhands 2026 call with more", key | more),
+//!                for each of the things in `function/call/key.rs`
 //! text     = length u64 LE | bytes
 //! ```
 //!

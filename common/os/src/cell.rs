@@ -9,7 +9,8 @@
 //!     0  magic u64 | zero
 //!    64  slot 0: window u64 = limit u32 << 32 | next u32 | zero
 //!   128  slot 1 ...                                                     (32 slots, 64 bytes each)
-//!  2112  lane 0: current u64 = sequence u32 << 32 | (index + 1) u32 | started_us u64 | thread u64 | zero
+//!  2112  lane 0: current u64 = sequence u32 << 32 | (index + 1) u32 | started_us u64
+//!               | thread u64 | zero
 //!  2176  lane 1 ...                                                   (272 lanes, 64 bytes each)
 //! ```
 //! A *load* is a range of tasks given to the executor, which holds at most 32 loads. The worker

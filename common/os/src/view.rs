@@ -2,7 +2,8 @@
 //! list of mounts into a directory, and the executor process reads the list and enters the view.
 //!
 //! ```text
-//! DIR/binds     for each mount: a letter for its kind, the source and the target, each ended by a zero byte
+//! DIR/binds     for each mount: a letter for its kind, the source and the target,
+//!               each ended by a zero byte
 //! DIR/view/in   where the new root is put together
 //! ```
 //!

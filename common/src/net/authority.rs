@@ -3,10 +3,11 @@
 //!
 //! ```text
 //! DIR/ca.pem        the authority's certificate, 10 years
-//! DIR/ca.key        its private key (mode 0600): it gives full control of the cluster; keep it off the machines
+//! DIR/ca.key        its private key (mode 0600): it gives full control of the cluster;
+//!                   keep it off the machines
 //! DIR/cluster-id    32 hexadecimal digits
-//! DIR/issuer.*      the intermediate authority for joining with a token, see [`issuing`](super::issuing)
-//! DIR/NAME/         one directory per identity, see [`identity`](super::identity)
+//! DIR/issuer.*      the intermediate authority for joining with a token, see issuing.rs
+//! DIR/NAME/         one directory per identity, see identity.rs
 //! ```
 //!
 //! Files are never overwritten. If a file already exists, the error gives its path.

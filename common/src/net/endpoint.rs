@@ -280,7 +280,7 @@ impl Endpoint {
     /// too. The SSH login does not count against `deadline`.
     ///
     /// The peer checks *our* certificate only after this function has returned. A rejection appears
-    /// as an error from the first [`open_link`](super::establish_or_join::open_link).
+    /// as an error from the first [`open_link`](super::handshake::open_link).
     pub async fn connect(
         &self,
         address: SocketAddr,

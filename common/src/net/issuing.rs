@@ -5,7 +5,8 @@
 //! ```text
 //! issuer.pem    its certificate, by the root: limited to the host names of these roles
 //! issuer.key    its private key (mode 0600)
-//! token-id      optional: the id of a standing token, which admits any number of workers from the cluster's start
+//! token-id      optional: the id of a standing token, which admits any number of workers
+//!               from the cluster's start
 //! ```
 
 use std::io;

@@ -4,7 +4,7 @@
 //! ```text
 //! token    SECRET.HASH: what it is worth, and the hash of the authority's certificate
 //!
-//! joiner ── TLS, shows nothing; believes no coordinator whose chain does not end at HASH ──► coordinator
+//! joiner ── TLS without a certificate; accepts only a chain that ends at HASH ──► coordinator
 //!        ── secret, name, a request for its new key ──►
 //!        ◄── a certificate, or why not ──
 //! ```

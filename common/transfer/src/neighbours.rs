@@ -7,7 +7,8 @@
 //!
 //! ```text
 //! requester ── blob's id ──► lender
-//!           ◄── whether its file is a store's, length, file; the ids of its chunks ── (or nothing: it has not got it)
+//!           ◄── whether its file is a store's, length, file; the ids of its chunks ──
+//!               (or nothing: it has not got it)
 //! ```
 //! Neighbours are not trusted: their chunks are hashed before use, like those from the network.
 

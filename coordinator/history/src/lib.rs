@@ -1,7 +1,7 @@
 //! The history of a cluster: a record of what its jobs did, for later inspection.
 //!
 //! ```text
-//! core loop ── summaries, details ──► History ──► journal: files that only grow ◄──► the other coordinators
+//! core loop ── summaries, details ──► History ──► append-only journal ◄──► other coordinators
 //!                                        │
 //!                                        └──► Run ──► phases, tracks, graph, breakdown, trace
 //! ```

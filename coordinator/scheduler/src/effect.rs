@@ -140,7 +140,8 @@ pub enum Effect {
         job: JobId,
         /// The batch's sequence number.
         sequence: u32,
-        /// Identifies the `Parallel` call whose `n_jobs` limit the batch shared.
+        /// Identifies the `Parallel` call that created the batch. All batches of one call count
+        /// towards the same `n_jobs` limit.
         call_number: u32,
     },
     /// The client has consumed outcomes.

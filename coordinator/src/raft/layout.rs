@@ -1,7 +1,7 @@
 //! The bytes of log ids, votes and memberships, as the log and the snapshots store them.
 //!
 //! ```text
-//! log id      term u64 · node u64 · index u64                                     (all little-endian)
+//! log id      term u64 · node u64 · index u64                               (all little-endian)
 //! vote        term u64 · node u64 · committed u8
 //! membership  configs u16 · { voters u16 · { node u64 } }
 //!             nodes u16 · { node u64 · name (u16 · UTF-8) · addresses u16 · { (u16 · text) } }

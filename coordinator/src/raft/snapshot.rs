@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! snapshots/snapshot-{index:020}-{sequence:020}/state      see `snapshot::format`
-//!                                              /*.seg      hard links of segment files and of the log's files
+//!                                              /*.seg      hard links of segment files
+//!                                                          and of the log's files
 //! snapshots/building-…, snapshots/incoming-…               removed at start
 //! ```
 //!

@@ -28,7 +28,8 @@ pub(crate) const SPARE_EXECUTORS: usize = 4;
 const UNACKNOWLEDGED_BYTES_MAX: usize = 32 << 20;
 
 impl Agent {
-    /// Gives waiting pieces to executors.
+    /// Assigns the queued ranges of tasks to executors. A range stays queued if there is no
+    /// executor or not enough memory for it.
     pub(crate) fn schedule(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let mut kept = VecDeque::new();
         // A task that waits for much memory would never get it if the rest of its batch kept

@@ -22,7 +22,8 @@ pub(super) fn size_for_quota(quota_bytes: u64) -> u64 {
     1 << fair.ilog2()
 }
 
-/// Widens `range` to whole windows of `window` bytes, within a content of `bytes` bytes.
+/// Rounds the start of `range` down and its end up to multiples of `window`. The end is capped at
+/// `bytes`, the length of the data. An empty or out-of-bounds range is returned unchanged.
 pub(super) fn widen(range: &Range<u64>, bytes: u64, window: u64) -> Range<u64> {
     if range.start >= range.end || range.end > bytes {
         return range.clone();

@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! function = blake3-derive-key("allhands 2026 cached function",
-//!                namespace | name | version | instance, each after its length u64 LE | shape of the result u128 LE)
-//! key      = blake3-derive-key("allhands 2026 cached call", function | canonical form of each argument)
+//!                namespace | name | version | instance, each after its length u64 LE
+//!                | shape of the result u128 LE)
+//! key      = blake3-derive-key("allhands 2026 cached call",
+//!                function | canonical form of each argument)
 //! ```
 //! `payload/canonical.rs` explains each part.
 

@@ -1,7 +1,8 @@
 //! The wire format of a tunnel, and a send queue that drops datagrams which have waited too long.
 //!
 //! ```text
-//! the exit's greeting, then each way:   length: u32, little-endian | a `Frame` in the codec of all messages
+//! the exit's greeting, then each way:
+//!     length: u32, little-endian | a `Frame` in the codec of all messages
 //! ```
 
 use std::io;

@@ -59,7 +59,8 @@ pub(super) struct BlobBody {
     /// spin.
     write_lock: Mutex<()>,
     state: Mutex<BodyState>,
-    /// Signalled when writing or freeing a chunk, or renewing the file, has finished.
+    /// Wakes waiting threads after a chunk has been written or evicted, or after a damaged file has
+    /// been replaced.
     io_finished: Condvar,
     /// Held while allocating space for chunks.
     pub(super) allocation_lock: Mutex<()>,

@@ -3,9 +3,11 @@
 //! ```text
 //! lock                    locked by the process that has the store open
 //! stamp                   version of this layout, and whose store it is
-//! blobs/BLOB.bytes        a blob's bytes: its length from the beginning, never cut; holes where nothing is wanted
+//! blobs/BLOB.bytes        a blob's bytes: its length from the beginning, never cut;
+//!                         holes where nothing is wanted
 //! blobs/BLOB.entry        its manifest, which chunks are there, its last use        (entry.rs)
-//! blobs/BLOB.renewed      a copy that did not take the place of a damaged one; nothing of it survives a start
+//! blobs/BLOB.renewed      a copy that did not take the place of a damaged one;
+//!                         nothing of it survives a start
 //! pins/OWNER.BLOB         an empty file: this owner pins this blob
 //! incoming/NUMBER         bytes whose name is not known yet; nothing of it survives a start
 //! ```

@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! DIR/NUMBER/root/      a pack's files by number, or a tree's files by their paths
-//! DIR/NUMBER/seal       written last: what this is, and a digest of the lengths and times in `root`
+//! DIR/NUMBER/seal       written last: what this is, and a digest of the lengths
+//!                       and times in `root`
 //! DIR/NUMBER/bytecode   of a tree: Python's prefix for bytecode. It leads to the next directory
 //! DIR/bytecode/USER/    what tasks have compiled, by the original paths of the sources
 //! ```

@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::{Batch, OutcomeSegment, State};
 use crate::Effect;
 
-/// How many of the newest finished calls remain full batches.
+/// How many finished child calls keep their whole `Batch` in memory. Beyond this number, the oldest
+/// are reduced to compact records.
 const UNSHRUNK_CALLS_MAX: u32 = 1024;
 
 /// Limits how many shrunk calls one command removes. A task that ends may release a million at
@@ -26,7 +27,8 @@ const REMOVALS_PER_COMMAND_MAX: usize = 1024;
 /// The finished calls that tasks have made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EndedCalls {
-    /// How many of the newest finished calls remain full batches.
+    /// How many finished child calls keep their whole `Batch` in memory. Beyond this number, the
+    /// oldest are reduced to compact records.
     unshrunk_max: u32,
     /// The finished calls that are still full batches, oldest first. Some may already have been
     /// removed from the state.

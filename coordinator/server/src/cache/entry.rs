@@ -1,7 +1,8 @@
 //! The encoding of one cached result in the table on disk.
 //!
 //! ```text
-//! at u64 | function u64 | used u32 | task_us u32 | check u32 | names u32 | tag u16 | codec u8 | logged u8 | names... | value...
+//! computed_at_ms u64 | function_id u64 | last_used_hour u32 | task_us u32 | check u32
+//! | length of blob_refs u32 | tag u16 | codec u8 | logged u8 | blob_refs... | value...
 //! ```
 //! Integers are little-endian. `blob_refs` is the encoded list of the blobs that the value refers
 //! to, and the header holds its length. `check` is a truncated blake3 of the key and of all bytes

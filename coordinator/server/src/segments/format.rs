@@ -1,8 +1,10 @@
 //! The format of a segment file. Integers are little-endian. The tests below pin the exact bytes.
 //!
 //! ```text
-//! file      "AHSEGS01" · number u64 · salt [16] · check [8]                   40 bytes, then segments without gaps
-//! segment   "AHSG" · length u32 · id u64 · blake3 of the bytes [32] · check [16]          64 bytes, then the bytes
+//! file      "AHSEGS01" · number u64 · salt [16] · check [8]
+//!           40 bytes, then segments without gaps
+//! segment   "AHSG" · length u32 · id u64 · blake3 of the bytes [32] · check [16]
+//!           64 bytes, then the bytes
 //! ```
 //!
 //! A file's `check` is a truncated blake3 of the preceding 32 bytes. A segment's `check` is a

@@ -1,9 +1,9 @@
 //! Copies cached results that this coordinator has missed from another one, page by page.
 //!
 //! ```text
-//! service ─── lacks what is behind KEY ───► loop ── asks, beside the log's links ──► another coordinator
-//!     ▲                                      │                                         its service writes what is
-//!     └──────────────── page ────────────────┴◄──────────── page ──────────────────── fresh, a thread reads the table
+//! service ── lacks what is behind KEY ──► loop ── asks, beside ──► another coordinator:
+//!     ▲                                    │    the log's links    its service writes what is
+//!     └─────────────── page ───────────────┴◄─────── page ──────── fresh, a thread reads the table
 //! ```
 //! A copied result never replaces a local result, which came through the log and is newer. Copying
 //! must not bring back removed results either, so a page is accepted only if its sender had applied

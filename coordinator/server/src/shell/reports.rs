@@ -43,7 +43,8 @@ impl Reports {
 }
 
 impl Shell {
-    /// Notes what an attached program says about its job.
+    /// Records for the job's history how many tasks a client plans, how it exits, or that it has
+    /// detached. Ignores the message unless `owner` owns the session.
     pub(super) fn handle_program_report(
         &mut self,
         session: SessionId,

@@ -125,8 +125,9 @@ impl CopyQueues {
 }
 
 impl Agent {
-    /// Queues outcomes that have values to copy, or that must not overtake queued ones. Returns the
-    /// outcomes if they need not wait.
+    /// Delays the report of `outcomes` until their large values are copied to a second worker. They
+    /// also wait behind queued outcomes of the same attempt, to preserve the order. Returns `None`
+    /// if they were queued, and gives them back if they can be reported now.
     pub(crate) fn queue_for_copying(
         &mut self,
         attempt: AttemptId,

@@ -4,8 +4,8 @@
 //!  Unallocated ◄─── its space is free ────── Freeing ◄─── nobody uses it, and room is needed
 //!     │                                           └─── it cannot be freed: Absent
 //!     │ space taken
-//!     ▼         bytes with its hash          written
-//!   Absent ────────────────────────► Writing ─────────► Proven ◄─── hash right ─── Claimed (by the entry, at open)
+//!     ▼         bytes with its hash          written                       (by the entry, at open)
+//!   Absent ────────────────────────► Writing ─────────► Proven ◄─── hash right ─── Claimed
 //!     ▲ ▲                               │                  │                          │
 //!     │ └───────── disk refused ────────┘                  │ hash wrong               │ hash wrong
 //!     │                                                    ▼                          │
