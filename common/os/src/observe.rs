@@ -408,8 +408,8 @@ mod tests {
             assert!(nameless.open(path("i")).is_err());
         };
         std::thread::scope(|scope| _ = scope.spawn(work));
-        let all = "Reads a, Checks b, Lists c, Writes d, Reads e, Writes e, Passes f, Lacks g, \
-                   Checks h, Writes h, Reads i";
+        let all = "Reads a, ChecksExistence b, Lists c, Writes d, Reads e, Writes e, \
+                   PassesArgument f, ReadsUnsetVariable g, ChecksExistence h, Writes h, Reads i";
         assert_eq!(SEEN.lock().unwrap().join(", "), all);
     }
 }
