@@ -103,7 +103,7 @@ impl<T: MainOutput, E: Debug> MainOutput for Result<T, E> {
 #[derive(Debug)]
 pub struct Returned<'a, T>(pub &'a T);
 
-/// Reports the exit status of a `main` that returns a [`MainOutput`].
+/// Reports the exit status of a `main` that returns a `MainOutput`.
 pub trait Known {
     fn tell(&self);
 }

@@ -38,7 +38,7 @@ pub struct Lineage {
     _reservation: Reservation,
 }
 
-/// Counts the bytes that a session's lineage uses, up to [`LINEAGE_BYTES_MAX`].
+/// Counts the bytes that a session's lineage uses, up to `LINEAGE_BYTES_MAX`.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryBudget(Arc<AtomicUsize>);
 
