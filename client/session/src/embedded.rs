@@ -55,6 +55,8 @@ pub(super) type ExitCause = Rc<OnceCell<String>>;
 pub(super) struct EmbeddedCluster {
     coordinator: JoinHandle<()>,
     worker: JoinHandle<()>,
+    /// Passes the session's messages to the coordinator, and ends after the last one.
+    session_link: JoinHandle<()>,
     blobs: Blobs,
     cache_directory: PathBuf,
     local_store: cache::LocalStore,
@@ -81,6 +83,9 @@ impl EmbeddedCluster {
     /// are removed.
     pub(super) async fn shut_down(self) {
         if let Some((history, server)) = self.history {
+            // The last messages say how the program has ended. If the history were closed before
+            // they arrive, it would show the job as lost.
+            _ = self.session_link.await;
             history.finish(&server).await;
         }
         // This closes the coordinator's channels. The worker then ends its executors.
@@ -176,7 +181,8 @@ pub(super) fn start(
             _ = coordinators.set(chain(&error));
         }
     });
-    spawn_local(server.clone().serve_client(OWNER_NAME.into(), clients_end.into()));
+    let session_link =
+        spawn_local(server.clone().serve_client(OWNER_NAME.into(), clients_end.into()));
     let core = coordinator.abort_handle();
     spawn_local(async move {
         server.serve_worker("", workers_end.into()).await;
@@ -195,6 +201,7 @@ pub(super) fn start(
     let embedded = EmbeddedCluster {
         coordinator,
         worker,
+        session_link,
         blobs,
         cache_directory,
         local_store,

@@ -110,13 +110,10 @@ impl History {
     /// Waits until the file is complete.
     pub(super) async fn finish(&self, server: &ServerHandle) {
         let (written, is_written) = oneshot::channel();
-        let end = async {
-            // A job whose tasks are still being cancelled has no summary yet.
-            self.queue_interim_summary(server).await;
-            self.queue_record(Record::End(written));
-            _ = is_written.await;
-        };
-        _ = timeout(FLUSH_TIMEOUT, end).await;
+        // A job whose tasks are still being cancelled has no summary yet.
+        self.queue_interim_summary(server).await;
+        self.queue_record(Record::End(written));
+        _ = timeout(FLUSH_TIMEOUT, is_written).await;
     }
 
     /// Queues an interim summary. Returns `None` if the job has finished.
