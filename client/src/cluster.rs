@@ -144,6 +144,11 @@ impl Cluster {
     /// # Errors
     /// As for [`connect`](Self::connect). The next call tries again.
     pub fn from_env() -> Result<Self> {
+        Self::from_env_with_lease(None)
+    }
+
+    /// Like [`from_env`](Self::from_env). A new session with a real cluster gets `lease`.
+    pub(crate) fn from_env_with_lease(lease: Option<Duration>) -> Result<Self> {
         let mut shared = default_cluster();
         if let Some(cluster) = shared.as_ref().filter(|cluster| !cluster.session().has_ended()) {
             return Ok(cluster.clone());
@@ -151,7 +156,9 @@ impl Cluster {
         let cluster =
             match parse_cluster_variables(std::env::var_os(CLUSTER_VARIABLE), identity_from_env())?
             {
-                Some((addresses, identity)) => Self::connect(addresses, identity)?,
+                Some((addresses, identity)) => {
+                    RemoteBuilder { lease, ..Self::remote(addresses, identity) }.connect()?
+                }
                 None => Self::embedded().start()?,
             };
         *shared = Some(cluster.clone());

@@ -29,6 +29,7 @@ pub use crate::function::entry::TextFn;
 pub use crate::parallel::map::lend as lend_context;
 pub use crate::parallel::untyped::{MapValue, Part, ReadAhead, UntypedCall, UntypedRun};
 pub use allhands_calls::inbox::CallNumber;
+pub use allhands_calls::language;
 pub use allhands_common::chain::chain;
 pub use allhands_common::options::CacheStep;
 pub use allhands_common::policy::Backoff;
@@ -378,6 +379,14 @@ pub fn stop_listening() {
     if let Some(cluster) = &cluster {
         cluster.session().listeners.shut_down();
     }
+}
+
+/// Like [`Cluster::from_env`]. A new session with a real cluster gets `lease`.
+///
+/// # Errors
+/// As [`Cluster::from_env`].
+pub fn connect(lease: Option<Duration>) -> Result<Cluster> {
+    Cluster::from_env_with_lease(lease)
 }
 
 /// Makes `cluster` the default cluster.

@@ -264,10 +264,10 @@ def poll_with(sleep: Callable[[float], object]) -> None:
 def start(
     name: str,
     script: tuple[str, bool],
-    interpreter: str,
-    arguments: list[str],
+    command: tuple[str, list[str]],
     slots: int | None,
     job: str | None,
+    lease: float | None,
 ) -> Lines: ...
 def shutdown() -> None: ...
 def shutdown_interrupted() -> None: ...

@@ -73,6 +73,7 @@ mod _native {
 
     #[pymodule_init]
     fn init() {
+        allhands::interpreter::language::set_python();
         crate::function::register(&crate::cache::echo_function());
     }
 }

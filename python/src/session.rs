@@ -12,20 +12,21 @@ use pyo3::prelude::*;
 use crate::error::from_cluster_error;
 use crate::exit::end_pending_session;
 use crate::fork::{ProcessLocal, forget_parent};
-use crate::wait::{run_interruptibly, wait_in_steps};
+use crate::wait::{duration_from_seconds, run_interruptibly, wait_in_steps};
 
 #[pyfunction]
 pub(crate) fn start(
     py: Python<'_>,
     name: String,
     script: (String, bool),
-    interpreter: PathBuf,
-    arguments: Vec<String>,
+    command: (PathBuf, Vec<String>),
     slots: Option<u32>,
     job: Option<String>,
+    lease: Option<f64>,
 ) -> PyResult<Lines> {
     forget_parent();
     let (text, is_portable) = script;
+    let (interpreter, arguments) = command;
     interpreter::describe(Script { name, text, interpreter, is_portable }, arguments);
     interpreter::name_job(job);
     let (sender, receiver) = sync_channel(0);
@@ -34,13 +35,15 @@ pub(crate) fn start(
         if let Some(slots) = slots {
             interpreter::adopt(Cluster::embedded().slots(slots).start()?);
         }
-        Cluster::from_env()?.listen(move |note| match note.said {
-            TaskMessage::Line(line) => _ = sender.send(line),
-            TaskMessage::Dropped(lines) => {
-                let text = format!("{lines} log lines of tasks were dropped");
-                _ = sender.send(Line::new(Level::Warn, &text, &[]));
+        interpreter::connect(lease.map(duration_from_seconds))?.listen(move |note| {
+            match note.said {
+                TaskMessage::Line(line) => _ = sender.send(line),
+                TaskMessage::Dropped(lines) => {
+                    let text = format!("{lines} log lines of tasks were dropped");
+                    _ = sender.send(Line::new(Level::Warn, &text, &[]));
+                }
+                TaskMessage::Progress { .. } => {}
             }
-            TaskMessage::Progress { .. } => {}
         })
     };
     py.detach(start).map_err(from_cluster_error)?;

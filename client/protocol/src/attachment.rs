@@ -249,7 +249,7 @@ impl Client {
                 let reason = format!(
                     "job {job} accepts no more calls, because this program was disconnected from \
                      the cluster for too long. The calls already submitted continue: get their \
-                     results with `Cluster::job`"
+                     results by the job's id"
                 );
                 self.mark_job_refused(reason, out);
             }

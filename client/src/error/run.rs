@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use allhands_calls::language::rust_or_python;
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::execution::TASK_ID_BYTES;
 use allhands_common::segment::{DONE, FAILED, FORWARDED, STORED};
@@ -182,8 +183,12 @@ impl fmt::Display for RunError {
             RunFailure::TooLarge { what, bytes, limit } => write!(
                 f,
                 "cannot send {what}: {bytes} bytes, the limit is {limit}; store a large array \
-                 with `allhands::put` and pass the handle, or pass what all tasks share as the \
-                 context of `map_with`"
+                 with {}",
+                rust_or_python(
+                    "`allhands::put` and pass the handle, or pass what all tasks share as the \
+                     context of `map_with`",
+                    "`allhands.put` and pass what that returns"
+                )
             ),
             RunFailure::SpecTooLarge { bytes, limit } => write!(
                 f,

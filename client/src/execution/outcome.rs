@@ -5,6 +5,7 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
+use allhands_calls::language;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{
     FetchedValue, Outcome, Promise, ResultReference, ReturnType, Settled,
@@ -342,6 +343,7 @@ impl UntypedExecution {
         };
         let returned = self.promise().foreign_return_type().filter(|_| tag == DONE);
         if let Some(message) = returned.and_then(|returned| type_mismatch(returned, expected)) {
+            let message = language::rust_or_python(&message, "the task is not a Python function");
             return Err(self.task_error(undecodable_error(message)));
         }
         let read = match (bytes, Codec::from_byte(codec)) {
@@ -359,6 +361,9 @@ impl UntypedExecution {
     /// The message for a result that does not decode as the type `wanted`. The message names the
     /// function's return type, if that is known.
     fn decode_error_message(&self, wanted: &str, error: &dyn std::fmt::Display) -> String {
+        if language::is_python() {
+            return error.to_string();
+        }
         match self.promise().return_type_name() {
             Some(returns) if returns != wanted => {
                 format!(

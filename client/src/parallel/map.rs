@@ -151,7 +151,7 @@ fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
             // If decoding failed because an array is missing, report that as the task's failure
             // instead of the panic.
             task::force_failure(None);
-            panic!("cannot decode the context of `map_with`: {error}")
+            panic!("cannot read the context that the calls share: {error}")
         }
         None => panic!(
             "the context of `map_with` is missing or has an unknown format; this is a bug in \

@@ -489,7 +489,7 @@ impl<'a> ArgWriter<'a> {
 fn too_large_error(type_name: &'static str) -> EncodeError {
     EncodeError::new(
         type_name,
-        &"the arguments of one call have more than 4 GiB: send large data once with `Shared`",
+        &"the arguments of one call have more than 4 GiB: send large data once with `put`",
     )
 }
 

@@ -2,11 +2,17 @@
 
 use std::fmt::Display;
 
+use allhands_calls::language;
 use thiserror::Error;
+
+/// Names a value by its type. A Python program knows nothing of the types that carry its pickles.
+fn describe_value(type_name: &str) -> String {
+    if language::is_python() { "the value".into() } else { format!("`{type_name}`") }
+}
 
 /// A value could not be written.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("cannot encode `{type_name}`: {cause}")]
+#[error("cannot encode {}: {cause}", describe_value(.type_name))]
 pub struct EncodeError {
     /// Type of the whole value.
     pub type_name: &'static str,
@@ -23,7 +29,7 @@ impl EncodeError {
 
 /// Bytes could not be read as the type that was wanted.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("cannot decode `{type_name}`: {cause}")]
+#[error("cannot decode {}: {cause}", describe_value(.type_name))]
 pub struct DecodeError {
     /// The type that was wanted.
     pub type_name: &'static str,

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_calls::keep_alive::KeepAlive;
+use allhands_calls::language::rust_or_python;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::execution::StandIn;
 use allhands_session::blobs::SessionBlobs;
@@ -138,10 +139,14 @@ impl Offloader {
         if *times == REPEATS_BEFORE_WARNING && !std::mem::replace(&mut self.has_warned, true) {
             notice(format_args!(
                 "{REPEATS_BEFORE_WARNING} calls of {} carry equal arguments of {} bytes, and serializing them \
-                 again for every call is slow: put the value behind an `Arc`, or store it once \
-                 with `allhands::put` and pass the `Shared<[T]>`",
+                 again for every call is slow: {}",
                 entry.label(),
-                reference.bytes
+                reference.bytes,
+                rust_or_python(
+                    "put the value behind an `Arc`, or store it once with `allhands::put` and \
+                     pass the `Shared<[T]>`",
+                    "store the value once with `allhands.put`"
+                )
             ));
         }
         is_new

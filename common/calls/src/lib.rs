@@ -16,6 +16,7 @@ pub mod context;
 pub mod error;
 pub mod inbox;
 pub mod keep_alive;
+pub mod language;
 pub mod lookups;
 pub mod needs;
 pub mod outbox;

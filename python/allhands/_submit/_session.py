@@ -14,6 +14,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any, TypeVar, overload
 
 from allhands import _native
@@ -26,6 +27,7 @@ from allhands._shipping import _launcher, _workspace
 from allhands._shipping._environment import Environment
 from allhands._submit import _warnings
 from allhands._submit._context import CallEnvironment, Context, ContextObserver, Files, tracker_pipe
+from allhands._units import seconds
 from allhands._worker import _output, _template
 
 T = TypeVar("T")
@@ -36,6 +38,12 @@ INSTALL_SECONDS_MAX = 900
 #: How long an exiting program waits for a large cached result to be uploaded to a worker.
 UPLOAD_SECONDS_MAX = 600
 
+#: A shorter lease could expire between two heartbeats of a connected program.
+LEASE_SECONDS_MIN = 2
+
+#: The protocol holds a lease as 32 bits of milliseconds.
+LEASE_SECONDS_MAX = 49 * 24 * 3600
+
 SESSION_ENDED_MESSAGE = (
     "cannot submit the call: this Parallel or Executor was created before allhands.shutdown() or "
     "a fork. Create a new one"
@@ -44,7 +52,12 @@ SESSION_ENDED_MESSAGE = (
 
 class Session:
     def __init__(
-        self, slots: int | None, env: Mapping[str, str], name: str | None, files: Files
+        self,
+        slots: int | None,
+        env: Mapping[str, str],
+        name: str | None,
+        files: Files,
+        lease: float | None,
     ) -> None:
         self.is_embedded = "ALLHANDS_CLUSTER" not in os.environ
         self.files = files
@@ -52,10 +65,10 @@ class Session:
         metadata = "" if self.is_embedded else _launcher.metadata()
         is_portable = bool(metadata) or os.environ.get("ALLHANDS_SEND_ENVIRONMENT") == "0"
         script = _launcher.script(metadata, is_portable)
-        arguments = _launcher.arguments()
+        command = (sys.executable, _launcher.arguments())
         slots = slots if self.is_embedded else None
         _script.register_spawned_main()
-        lines = _native.start(_launcher.name(), script, sys.executable, arguments, slots, name)
+        lines = _native.start(_launcher.name(), script, command, slots, name, lease)
         #: The embedded cluster's initial number of slots, or 0 if the cluster is remote or has a
         #: fixed size.
         self.cores = self._slots = _native.slots() if self.is_embedded and not slots else 0
@@ -137,6 +150,7 @@ def init(
     name: str | None = None,
     files: Iterable[str | os.PathLike[str]] = (),
     outputs: Iterable[str | os.PathLike[str]] = (),
+    lease: float | timedelta | None = None,
 ) -> None:
     """Connect to the cluster with these settings. Without `init`, the first call connects.
 
@@ -154,6 +168,10 @@ def init(
     outputs : iterable of paths
         Files and folders that tasks write. What a task writes there is in this program's
         directory before its result is, also if its worker does not see that directory.
+    lease : float or timedelta, optional
+        How many seconds this program may be paused or disconnected before the cluster cancels its
+        calls, from 2 seconds to 49 days. By default 15. If the program is killed, its tasks also
+        keep running for this long. It has no effect without a cluster.
 
     Raises
     ------
@@ -173,6 +191,10 @@ def init(
     global _session
     if slots is not None and slots < 1:
         raise ValueError(f"slots must be at least 1, not {slots}")
+    if lease is not None:
+        lease = seconds("lease", lease)
+        if not LEASE_SECONDS_MIN <= lease <= LEASE_SECONDS_MAX:
+            raise ValueError(f"lease must be between 2 seconds and 49 days, not {lease} seconds")
     paths, (by_variable, more_outputs, more_env) = _absolute(files), _native.named_by_variables()
     for path in paths:
         # Raise for a missing file even without a cluster, where the files are not sent.
@@ -188,7 +210,7 @@ def init(
             raise ClusterError(
                 "allhands is already connected: call allhands.init() once, before running any task"
             )
-        _session = Session(slots, {**dict(more_env), **(env or {})}, name, named)
+        _session = Session(slots, {**dict(more_env), **(env or {})}, name, named, lease)
         if multiprocessing.parent_process() is not None:
             from multiprocessing.util import Finalize
 

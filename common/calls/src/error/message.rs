@@ -6,6 +6,7 @@ use allhands_common::limit::JOB_BLOBS_MAX;
 use allhands_common::wire::client::Placement;
 
 use super::{Kind, may_connect_later};
+use crate::language::rust_or_python;
 
 /// The maximum number of blobs that one error lists.
 const LISTED_BLOBS_MAX: usize = 4;
@@ -124,10 +125,12 @@ impl fmt::Display for Kind {
                 )?;
                 fatal_error.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
             }
-            Self::Expired => f.write_str(
+            Self::Expired => write!(
+                f,
                 "this process was disconnected from the cluster for longer than its lease (the \
                  time allowed for reconnecting), so its calls were cancelled: run them again. The \
-                 lease is 15 s, or what `Cluster::remote(…).lease(…)` sets",
+                 lease is 15 s, or what `{}` sets",
+                rust_or_python("Cluster::remote(…).lease(…)", "allhands.init(lease=…)")
             ),
             Self::CallForgotten => f.write_str(
                 "the cluster accepted the call but has since lost its record of it: were the \
@@ -138,16 +141,18 @@ impl fmt::Display for Kind {
                 "cannot read the results: {reason}; run the call again. If this recurs, report it \
                  as a bug in allhands, unless a coordinator's disk is failing"
             ),
-            Self::Closed => f.write_str(
+            Self::Closed => f.write_str(rust_or_python(
                 "the program's cluster session has ended: keep a `Cluster` handle alive while you \
                  use its calls and arrays. If you did, this is a bug in allhands",
-            ),
+                "the program's cluster session has ended: its calls and arrays cannot be used \
+                 after `allhands.shutdown()`",
+            )),
             Self::Shape(what) => f.write_str(what),
             Self::Data => f.write_str("cannot access a shared array"),
             Self::HandleBeforeConnect => f.write_str(
                 "cannot send a memory-mapped file to the remote cluster: the call that uses the \
                  file was created before the program connected; create such calls after \
-                 `Cluster::connect`",
+                 it has connected",
             ),
             Self::OtherCluster => f.write_str(
                 "the call uses a shared array that was put into another cluster: use the same \
@@ -156,13 +161,15 @@ impl fmt::Display for Kind {
             Self::NoSession { cluster, others: true } => write!(
                 f,
                 "this `Execution` handle belongs to cluster {cluster}, but this process is \
-                 connected to another one: connect to that cluster (`Cluster::connect`, or \
-                 ALLHANDS_CLUSTER) before the handle is deserialized"
+                 connected to another one: connect to that cluster ({}) before the handle is \
+                 deserialized",
+                rust_or_python("`Cluster::connect`, or ALLHANDS_CLUSTER", "ALLHANDS_CLUSTER")
             ),
-            Self::NoSession { others: false, .. } => f.write_str(
+            Self::NoSession { others: false, .. } => write!(
+                f,
                 "cannot use this `Execution` handle: this process is not connected to a cluster; \
-                 connect to the cluster that runs its task (`Cluster::connect`, or \
-                 `Cluster::from_env`) before the handle is deserialized",
+                 connect to the cluster that runs its task ({}) before the handle is deserialized",
+                rust_or_python("`Cluster::connect`, or `Cluster::from_env`", "`allhands.init()`")
             ),
             Self::OtherExecution { execution, cluster } => write!(
                 f,
@@ -204,7 +211,7 @@ impl fmt::Display for Kind {
             Self::ForeignJob { job } => write!(
                 f,
                 "job {job} was opened by another process, and only that process can submit calls \
-                 to it: open another job (`Cluster::detached`)"
+                 to it: open another detached job"
             ),
             Self::InTask(why) => f.write_str(why),
             Self::TooManyDependencies { function, named, limit } => write!(

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::caller::Carrier;
 use allhands_calls::inbox::{Inbox, InboxState, WaitCondition};
+use allhands_calls::language::rust_or_python;
 use allhands_calls::outbox::{Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::signal::Signal;
@@ -132,8 +133,9 @@ impl ChildCalls {
         if bytes > CALL_BYTES_MAX {
             return Err(BatchEnd::Refused(format!(
                 "cannot submit calls from inside a task ({tasks} at once): their arguments and any \
-                 `map_with` context take {bytes} bytes, more than the {CALL_BYTES_MAX} that can be \
-                 sent at once: store large values with `allhands::put`"
+                 shared context take {bytes} bytes, more than the {CALL_BYTES_MAX} that can be \
+                 sent at once: store large values with `{}`",
+                rust_or_python("allhands::put", "allhands.put")
             )));
         }
         let called = CallBatch { call_number, spec, context, arguments, arrays };
