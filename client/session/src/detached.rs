@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::promise::{Outcome, Settled, error_text_of};
 use allhands_common::batch_end::BatchEnd;
-use allhands_common::id::{BatchId, TaskId};
+use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::wire::admin::JobSummary;
@@ -98,6 +98,11 @@ pub enum JobRequestError {
 impl DetachedJobs {
     fn table(&self) -> MutexGuard<'_, JobTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The job's id, if it is open.
+    pub(super) fn id(&self) -> Option<JobId> {
+        Some(self.table().job.as_ref()?.as_ref().ok()?.job)
     }
 
     /// Changes the table and wakes all waiters.

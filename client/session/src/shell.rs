@@ -3,6 +3,7 @@
 mod calls;
 mod direct;
 mod lineage;
+mod missed_output;
 mod outputs;
 mod pinning;
 mod report;
@@ -414,6 +415,7 @@ impl Shell {
     }
 
     fn run_actions(&mut self) {
+        self.warn_of_missed_output();
         for action in std::mem::take(&mut self.actions) {
             match action {
                 Action::Send { peer, message } => {

@@ -109,6 +109,19 @@ fn disconnected_client_gets_no_log_lines() {
 }
 
 #[test]
+fn reconnected_client_is_told_only_if_it_has_missed_lines() {
+    let mut leader = running();
+    let mut miss = |message| {
+        leader.step(allhands_scheduler::Event::ClientDisconnected { session: SESSION });
+        says(&mut leader, 1, vec![message]);
+        heard(&leader.attach(&[]))
+    };
+    let [TaskMessage::Line(notice)] = &miss(line("a"))[..] else { panic!("it is not told") };
+    assert!(notice.text.contains("were left out"), "{notice}");
+    assert_eq!(miss(TaskMessage::Progress { done: 1, total: 2 }), []);
+}
+
+#[test]
 fn client_that_comes_back_gets_the_findings_before_the_outcomes() {
     let mut leader = running();
     leader.step(allhands_scheduler::Event::ClientDisconnected { session: SESSION });

@@ -58,6 +58,8 @@ struct JobMessages {
     line_bytes: usize,
     dropped_lines: u64,
     progress: SortedMap<TaskId, (u64, u64)>,
+    /// The last task that had a line for the program while that was disconnected.
+    missed_line: Option<(TaskId, AttemptId)>,
 }
 
 /// The rate limiter for task messages to one client.
@@ -108,6 +110,28 @@ impl TaskMessages {
             let Some((_, gone)) = messages.lines.pop_front() else { return };
             messages.line_bytes -= gone.bytes();
             messages.dropped_lines += 1;
+        }
+    }
+
+    /// Notes that the disconnected program of `job` does not get `note`.
+    fn note_missed(&mut self, job: JobId, note: &Note) {
+        if line_count(note) > 0
+            && !note.is_finding()
+            && let Some(messages) = self.jobs.get_mut(&job)
+        {
+            messages.missed_line = Some((note.task, note.attempt));
+        }
+    }
+
+    /// Tells the reconnected program of `job` if it has missed lines.
+    fn report_missed(&mut self, job: JobId) {
+        let missed = self.jobs.get_mut(&job).and_then(|messages| messages.missed_line.take());
+        if let Some((task, attempt)) = missed {
+            let text = format!(
+                "lines that tasks printed or logged while this program was disconnected were left \
+                 out; `allhands job {job} --logs` shows the latest"
+            );
+            self.queue_notice(job, task, attempt, &text);
         }
     }
 
@@ -177,6 +201,10 @@ impl Dispatcher {
             }
             let session = state.jobs.get(&job).map(|job| job.session);
             let Some(session) = session.filter(|_| !note.is_copy()) else { continue };
+            if !self.clients.is_attached(&session) {
+                self.task_messages.note_missed(job, &note);
+                continue;
+            }
             let Some(message_budget) = self.clients.message_budget(session) else { continue };
             // Two kinds bypass the rate limit: `Dropped` notes, which are short, and findings
             // (environment warnings), which executors already limit.
@@ -197,7 +225,8 @@ impl Dispatcher {
         }
     }
 
-    /// Sends a newly attached client the stored warnings about what its tasks lack on workers.
+    /// Sends a newly attached client the stored warnings about what its tasks lack on workers, and
+    /// tells it if it has missed lines.
     pub(in crate::dispatch) fn resend_findings(
         &mut self,
         state: &State,
@@ -208,6 +237,12 @@ impl Dispatcher {
         let theirs = self.task_messages.findings.iter().filter(|(job, _)| is_theirs(*job));
         for notes in theirs.flat_map(|(_, findings)| findings.split_for_messages()) {
             self.clients.send(session, ToClient::Notes(notes), out);
+        }
+        let jobs: Vec<JobId> = self.task_messages.jobs.keys().copied().collect();
+        for job in jobs {
+            if state.jobs.get(&job).is_some_and(|job| job.session == session) {
+                self.task_messages.report_missed(job);
+            }
         }
     }
 
