@@ -100,7 +100,7 @@ pub enum Cause {
         /// The file's path on the machine that opened it.
         path: String,
     },
-    /// The worker could not provide the task's data, for example because the blob store is full.
+    /// The worker could not provide or store the task's data, for example because its disk is full.
     Unlent { message: String },
     /// The task has returned, but its result cannot be fetched from the worker that stored it.
     ResultLost { message: String },
@@ -241,7 +241,7 @@ impl fmt::Display for Cause {
                 "{path} was changed while it was in use: open it again, and write changes to a \
                  new file while this one is in use"
             ),
-            Self::Unlent { message } => write!(f, "a data transfer failed: {message}"),
+            Self::Unlent { message } => write!(f, "cannot store or transfer data: {message}"),
             Self::ResultLost { message } => write!(f, "its result is lost: {message}"),
             Self::DependencyFailed { root, message } => {
                 write!(

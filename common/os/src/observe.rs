@@ -1,21 +1,24 @@
 //! Intercepts calls to the C library, and tells an observer which files, commands and environment
 //! variables this process uses, on any thread and in any library.
 //!
-//! The observer sees each call before it is made, and cannot change the call. Other programs, and
-//! system calls that bypass the C library, are not observed.
+//! The observer sees each call before it is made, and cannot change the call. Afterwards it learns
+//! of failures that a full disk may have caused. Other programs, and system calls that bypass the C
+//! library, are not observed.
 
 #![expect(unsafe_code, reason = "it stands in for functions of the C library")]
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int};
-use std::io::Write;
+use std::io::{self, Write};
+use std::os::fd::BorrowedFd;
 use std::ptr::with_exposed_provenance;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 
 use libc::{AT_FDCWD, O_ACCMODE, O_APPEND, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
-use rustix::fs::{CWD, readlinkat_raw};
+use rustix::fs::{CWD, fstat, readlinkat_raw};
 
+use crate::disk::is_full;
 use crate::interpose::{self, RedirectState, Replacement};
 
 /// What an observed call of the C library does. Relative paths begin at the working directory.
@@ -39,6 +42,11 @@ pub enum Call<'a> {
     LoadsLibrary(&'a [u8]),
     /// The executable has read an environment variable that is not set.
     ReadsUnsetVariable(&'a [u8]),
+    /// A write has failed for lack of space, or a command has failed for any reason.
+    MayLackSpace {
+        /// The device that has no space, if that is known.
+        device: Option<u64>,
+    },
 }
 
 /// A callback for observed calls. It may run in a signal handler, in an allocator or after `vfork`,
@@ -72,8 +80,46 @@ enum Shape {
         arguments: usize,
     },
     Shell,
+    /// Like `Shell`, but it also waits for the command.
+    System,
     Load,
     Variable,
+    /// Only a failure of the function is of interest.
+    Fallible(Failure),
+}
+
+/// How a function reports a failure.
+#[derive(Clone, Copy)]
+enum Failure {
+    /// It returns -1, and sets `errno`.
+    Errno,
+    /// Like `Errno`, and it writes to the file descriptor at this position.
+    Write { file: usize },
+    /// It returns a null pointer, and sets `errno`.
+    Null,
+    /// It returns less than its third argument, and sets `errno`.
+    Count,
+    /// It returns the error's number, and its first argument is a file descriptor.
+    Allocate,
+    /// It returns the status of a command.
+    Status,
+    /// It stores the status of a command through its second argument, as `waitpid` does.
+    Wait,
+}
+
+impl Shape {
+    /// How the function reports a failure, if a full disk can cause one.
+    const fn failure(self) -> Option<Failure> {
+        match self {
+            Self::Fallible(failure) => Some(failure),
+            Self::Open | Self::OpenAt | Self::Create | Self::Link | Self::LinkAt => {
+                Some(Failure::Errno)
+            }
+            Self::Fopen => Some(Failure::Null),
+            Self::System => Some(Failure::Status),
+            _ => None,
+        }
+    }
 }
 
 /// The raw arguments of an intercepted function. Each such function takes at most six integers or
@@ -92,6 +138,7 @@ static OBSERVER_STATE: OnceLock<ObserverState> = OnceLock::new();
 
 struct ObserverState {
     observer: Observer,
+    with_files: bool,
     replacements: Vec<Replacement>,
     redirect_state: Mutex<RedirectState>,
 }
@@ -109,7 +156,7 @@ macro_rules! replacements {
                 // describes.
                 unsafe { call(&ORIGINAL, $shape, [a, b, c, d, e, f]) }
             }
-            Replacement {
+            let entry = Replacement {
                 name: $name,
                 address: replacement as Function as usize,
                 original: &ORIGINAL,
@@ -117,14 +164,15 @@ macro_rules! replacements {
                 // calling object. They also keep `getenv`, because they read many environment
                 // variables of their own.
                 is_for_own_object: matches!($shape, Shape::Load | Shape::Variable),
-            }
+            };
+            ($shape, entry)
         }),+),+]
     };
 }
 
-/// Starts reporting calls to `observer`. Unless `with_files` is set, only library loads and
-/// environment variables are reported. Returns `false` if interception is impossible, as in a
-/// static executable.
+/// Starts reporting calls to `observer`. Unless `with_files` is set, only library loads,
+/// environment variables and failures are reported. Returns `false` if interception is impossible,
+/// as in a static executable.
 pub fn start(observer: Observer, with_files: bool) -> bool {
     let mut replacements = replacements![
         c"dlopen" => Shape::Load,
@@ -145,12 +193,25 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
         c"glob" c"glob64" => Shape::Search,
         c"execv" c"execve" c"execvp" c"execvpe" => Shape::Execute { arguments: 1 },
         c"posix_spawn" c"posix_spawnp" => Shape::Execute { arguments: 4 },
-        c"popen" c"system" => Shape::Shell,
+        c"popen" => Shape::Shell,
+        c"system" => Shape::System,
+        c"write" c"writev" c"pwrite" c"pwrite64" c"pwritev" c"pwritev64" c"pwritev2" c"pwritev64v2"
+        c"sendfile" c"sendfile64" c"fallocate" c"fallocate64" c"fsync" c"fdatasync"
+            => Shape::Fallible(Failure::Write { file: 0 }),
+        c"copy_file_range" c"splice" => Shape::Fallible(Failure::Write { file: 2 }),
+        c"posix_fallocate" c"posix_fallocate64" => Shape::Fallible(Failure::Allocate),
+        c"mkdir" c"mkdirat" c"fflush" c"fclose" => Shape::Fallible(Failure::Errno),
+        c"fwrite" => Shape::Fallible(Failure::Count),
+        c"pclose" => Shape::Fallible(Failure::Status),
+        c"waitpid" c"wait4" => Shape::Fallible(Failure::Wait),
     ];
-    replacements.retain(|replacement| with_files || replacement.is_for_own_object);
+    replacements.retain(|(shape, replacement)| {
+        with_files || replacement.is_for_own_object || shape.failure().is_some()
+    });
     let observation = OBSERVER_STATE.get_or_init(|| ObserverState {
         observer,
-        replacements,
+        with_files,
+        replacements: replacements.into_iter().map(|(_, replacement)| replacement).collect(),
         redirect_state: Mutex::default(),
     });
     observe_new_libraries();
@@ -182,8 +243,14 @@ pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
 /// # Safety
 /// `arguments` must be valid for the original function, and `shape` must describe that function.
 unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> usize {
+    // Signal handlers call `write`, and must not touch a thread-local, which may allocate.
     let observer = OBSERVER_STATE
         .get()
+        .filter(|observation| match shape {
+            Shape::Fallible(_) => false,
+            Shape::Load | Shape::Variable => true,
+            _ => observation.with_files,
+        })
         .filter(|_| !IS_OBSERVATION_PAUSED.get())
         .map(|observation| observation.observer);
     if let Some(observer) = observer {
@@ -197,6 +264,10 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
     // SAFETY: the caller guarantees valid arguments. A function with fewer than six ignores the
     // other registers.
     let result = unsafe { original(a, b, c, d, e, f) };
+    if let Some((failure, observation)) = shape.failure().zip(OBSERVER_STATE.get()) {
+        // SAFETY: the caller guarantees that `shape` describes the function.
+        unsafe { report_failure(failure, arguments, result, observation.observer) };
+    }
     match (shape, observer) {
         (Shape::Load, _) if result != 0 => observe_new_libraries(),
         (Shape::Variable, Some(observer)) if result == 0 => {
@@ -208,6 +279,39 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
         _ => {}
     }
     result
+}
+
+/// Tells `observer` if a function has failed in a way that a full disk may have caused.
+///
+/// # Safety
+/// `failure` must describe a function that has just returned `result` for `arguments`.
+unsafe fn report_failure(
+    failure: Failure,
+    arguments: Arguments,
+    result: usize,
+    observer: Observer,
+) {
+    let code = result as c_int;
+    let lacks_space = || is_full(&io::Error::last_os_error());
+    let (has_failed, file) = match failure {
+        Failure::Errno => (code == -1 && lacks_space(), None),
+        Failure::Write { file } => (code == -1 && lacks_space(), Some(arguments[file])),
+        Failure::Null => (result == 0 && lacks_space(), None),
+        Failure::Count => (result < arguments[2] && lacks_space(), None),
+        Failure::Allocate => (is_full(&io::Error::from_raw_os_error(code)), Some(arguments[0])),
+        Failure::Status => (code != 0, None),
+        Failure::Wait => {
+            let status = with_exposed_provenance::<c_int>(arguments[1]);
+            // SAFETY: the function has returned a process id, so it has written the status.
+            (code > 0 && !status.is_null() && unsafe { *status } != 0, None)
+        }
+    };
+    if has_failed {
+        // SAFETY: the descriptor is open, or the function would have failed with another error.
+        let file = file.map(|file| unsafe { BorrowedFd::borrow_raw(file as c_int) });
+        let device = file.and_then(|file| fstat(file).ok()).map(|stat| stat.st_dev);
+        observer(Call::MayLackSpace { device });
+    }
 }
 
 /// # Safety
@@ -278,13 +382,13 @@ unsafe fn report_call(shape: Shape, arguments: Arguments, observer: Observer) ->
                 is_code = matches!(argument, [b'-', b'c'] | [b'-', b'a'..=b'z', .., b'c']);
             }
         }
-        Shape::Shell => {
+        Shape::Shell | Shape::System => {
             for call in [Call::StartsCommand, Call::RunsCode(string(0)?)] {
                 observer(call);
             }
         }
         Shape::Load => observer(Call::LoadsLibrary(string(0)?)),
-        Shape::Variable => {}
+        Shape::Variable | Shape::Fallible(_) => {}
     }
     Some(())
 }

@@ -1,6 +1,9 @@
-//! Tests a full disk. A file size limit simulates it: the program sees the same failed write, and
-//! the setup needs no privileges.
+//! Tests a full disk. Mostly a file size limit simulates it: the program sees the same failed
+//! write, and the setup needs no privileges.
 
+use std::fs;
+use std::io;
+use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -54,14 +57,14 @@ fn a_coordinator_ends(bytes: u32, names: &str) {
 
     // Without this directory, large segments are copied out of the log.
     let links = dev.dir().join("data/coordinator-1/raft/links");
-    std::fs::remove_dir_all(&links).unwrap();
-    std::fs::write(links, "").unwrap();
+    fs::remove_dir_all(&links).unwrap();
+    fs::write(links, "").unwrap();
 
     let (mut full, log) = dev.start_again_as("coordinator-1", |command| limited(&command, bytes));
     let call = std::thread::spawn(move || heavy_call(&Parallel::new().on(&cluster)).unwrap());
     let status: ExitStatus = eventually("it ends", || full.0.try_wait().unwrap());
     assert!(!status.success(), "{status}");
-    let logged = std::fs::read_to_string(log).unwrap();
+    let logged = fs::read_to_string(log).unwrap();
     for part in [names, "File too large", "free space"] {
         assert!(logged.contains(part), "no `{part}` in: {logged}");
     }
@@ -106,9 +109,58 @@ pub(crate) fn worker_reports_a_full_disk() {
         let (_, text) = get(&dev, 1, "/metrics");
         text.contains("\nallhands_workers_refusing 1\n").then_some(())
     });
-    let logged = std::fs::read_to_string(log).unwrap();
+    let logged = fs::read_to_string(log).unwrap();
     assert!(logged.contains("WARN") && logged.contains("File too large"), "{logged}");
     drop(naps);
+}
+
+const SMALL_DISK_BYTES: usize = 8 << 20;
+
+/// Writes a temporary file that is too large, and removes it.
+fn overfill() -> io::Result<()> {
+    fs::write(tempfile::NamedTempFile::new()?.path(), vec![1; 2 * SMALL_DISK_BYTES])
+}
+
+/// Runs into a full disk at its first try. Returns whether this is a later try.
+fn overfill_once(marks: PathBuf, reaction: String) -> io::Result<bool> {
+    if fs::create_dir(marks.join(&reaction)).is_err() {
+        return Ok(true);
+    }
+    match reaction.as_str() {
+        "return" => overfill()?,
+        "panic" => overfill().unwrap(),
+        "command" => {
+            let file = tempfile::tempfile()?;
+            Command::new("head").args(["-c", "16M", "/dev/zero"]).stdout(file).status()?;
+        }
+        _ => _ = overfill(),
+    }
+    Ok(false)
+}
+
+pub(crate) fn task_that_runs_into_a_full_disk_runs_again() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1", "--slots", "1"])
+    else {
+        return;
+    };
+    let disk = tempfile::tempdir().unwrap();
+    kill_9(dev.pid("worker-1"));
+    eventually("it is gone", || dev.logged().contains("worker-1 (pid ").then_some(()));
+    let _worker = dev.start_again_as("worker-1", |command| {
+        let script =
+            format!(r#"mount -t tmpfs -o size={SMALL_DISK_BYTES} none "$TMPDIR" && exec "$@""#);
+        let mut small = Command::new("unshare");
+        small.args(["--map-root-user", "--mount", "sh", "-c", &script, "sh"]);
+        small.arg(command.get_program()).args(command.get_args()).env("TMPDIR", disk.path());
+        small
+    });
+    let parallel = Parallel::new().on(&connect(&dev));
+    let marks = tempfile::tempdir().unwrap();
+    let calls = ["return", "panic", "command", "ignore"]
+        .map(|reaction| delayed(overfill_once)(marks.path().to_owned(), reaction.to_owned()));
+    assert_eq!(parallel.try_run(calls).unwrap(), [true; 4]);
+    let error = parallel.try_run([delayed(overfill)()]).unwrap_err().to_string();
+    assert!(error.contains("disk was full") && error.contains("No space left"), "{error}");
 }
 
 /// Whoever called is told, at once.
@@ -121,7 +173,7 @@ pub(crate) fn embedded_cluster_reports_a_full_disk_at_once() {
     command.stdin(Stdio::null()).stdout(errors.try_clone().unwrap()).stderr(errors);
     let mut child = command.spawn().unwrap();
     let status = eventually("it ends", || child.try_wait().unwrap());
-    let printed = std::fs::read_to_string(out.path()).unwrap();
+    let printed = fs::read_to_string(out.path()).unwrap();
     assert!(status.success(), "{status}: {printed}");
     for part in ["segments/", "File too large", "free space"] {
         assert!(printed.contains(part), "no `{part}` in: {printed}");

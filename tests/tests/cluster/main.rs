@@ -111,6 +111,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         full_disk::coordinator_exits_when_its_log_disk_is_full,
         full_disk::embedded_cluster_reports_a_full_disk_at_once,
         full_disk::worker_reports_a_full_disk,
+        full_disk::task_that_runs_into_a_full_disk_runs_again,
         user::tasks_run_as_the_user_of_the_worker,
         user::tasks_of_one_identity_cannot_read_those_of_another,
         user::workers_get_the_current_content_of_declared_files_on_each_run,

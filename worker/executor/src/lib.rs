@@ -29,6 +29,7 @@ pub mod calls;
 mod collect;
 mod driver;
 pub mod environment;
+mod full_disk;
 pub mod initializer;
 pub mod last_error;
 mod link;

@@ -41,6 +41,7 @@ use allhands_os::{hex, view};
 use allhands_store::tree::under_root;
 
 use crate::environment;
+use crate::full_disk::{self, DiskWatch};
 use crate::program::Program;
 pub(crate) use lists::LookupLists;
 pub use lookups::skip_listing;
@@ -134,6 +135,7 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let lookups =
         LookupRecorder::new(&layout, owners.collect(), program.interpreter_directories())?;
     let workspace = CURRENT.get_or_init(|| Workspace { layout, outputs, stray_scanner, lookups });
+    full_disk::find_directories();
     if !observe::start(observe_call, workspace.layout.root.is_some()) {
         workspace.lookups.note_unobservable(&workspace.layout, "the program is linked statically");
     }
@@ -152,7 +154,9 @@ pub(crate) fn current() -> Option<&'static Workspace> {
 }
 
 fn observe_call(call: Call<'_>) {
-    if let Some(workspace) = current() {
+    if let Call::MayLackSpace { device } = call {
+        full_disk::check(device);
+    } else if let Some(workspace) = current() {
         workspace.lookups.observe(&workspace.layout, call);
     }
 }
@@ -308,6 +312,8 @@ impl Workspace {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TaskEnd<'a> {
     pub(crate) task: StartedTaskRef,
+    /// The watch that was started before the task.
+    pub(crate) disk: DiskWatch,
     /// Whether the task has returned a value. Only then are its output files sent.
     pub(crate) has_value: bool,
     /// Whether the task is recurring and will run another round.

@@ -3,6 +3,7 @@
 //!
 //! Any thread may send a request. Each request carries its own socket for the reply.
 
+use std::cell::Cell;
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, IoSlice, PipeWriter, Write as _};
@@ -111,7 +112,23 @@ pub fn borrow_range(content: Content, range: Range<u64>) -> Result<LentRange, Ca
 /// # Errors
 /// Memory or the worker's store has no room for the bytes.
 pub fn store_array(task: StartedTaskRef, array: &[u8]) -> Result<BlobRef, Cause> {
-    send_to_store(task, &[array], false)
+    send_to_store(task, &[array], false).inspect_err(|cause| note_refusal(task, cause))
+}
+
+thread_local! {
+    /// The last task on this thread whose array the worker could not store, and why.
+    static LAST_REFUSAL: Cell<Option<(StartedTaskRef, Cause)>> = const { Cell::new(None) };
+}
+
+fn note_refusal(task: StartedTaskRef, cause: &Cause) {
+    if matches!(cause, Cause::Unlent { .. }) {
+        LAST_REFUSAL.set(Some((task, cause.clone())));
+    }
+}
+
+/// Takes the reason why the worker could not store an array of `task`, if that has happened.
+pub fn take_refusal(task: StartedTaskRef) -> Option<Cause> {
+    LAST_REFUSAL.take().and_then(|(refused, cause)| (refused == task).then_some(cause))
 }
 
 /// Hands a task's large result, which consists of `pieces`, to the worker.
@@ -155,6 +172,7 @@ fn blob_ref_from_reply(reply: BlobReply) -> Result<BlobRef, Cause> {
 /// the array.
 #[derive(Debug)]
 pub struct BlobStream {
+    task: StartedTaskRef,
     pipe_writer: PiecesWriter<PipeWriter>,
     reply_socket: OwnedFd,
     _permit: WriterPermit,
@@ -198,7 +216,7 @@ pub fn open_stream(task: StartedTaskRef) -> Result<BlobStream, Cause> {
         let (theirs, mine) = io::pipe()?;
         let request = BlobRequest::Stream { task };
         let reply_socket = send_request(socket, &request, Some(&theirs.into()))?;
-        Ok(BlobStream { pipe_writer: PiecesWriter::new(mine), reply_socket, _permit: permit })
+        Ok(BlobStream { task, pipe_writer: PiecesWriter::new(mine), reply_socket, _permit: permit })
     };
     start().map_err(|error| stream_error(&error))
 }
@@ -221,10 +239,11 @@ impl BlobStream {
     /// # Errors
     /// As [`push`](Self::push).
     pub fn finish(self) -> Result<BlobRef, Cause> {
-        let Self { pipe_writer, reply_socket, _permit } = self;
+        let Self { task, pipe_writer, reply_socket, _permit } = self;
         // If the worker has stopped reading, its reply says why.
         _ = pipe_writer.finish();
         blob_ref_from_reply(receive_reply(&reply_socket).map_err(|error| stream_error(&error))?.0)
+            .inspect_err(|cause| note_refusal(task, cause))
     }
 
     /// Explains a failed write, with the worker's refusal if there is one.
@@ -232,6 +251,7 @@ impl BlobStream {
         if error.kind() == io::ErrorKind::BrokenPipe
             && let Ok((BlobReply::Refused(cause), _)) = receive_reply(&self.reply_socket)
         {
+            note_refusal(self.task, &cause);
             return cause;
         }
         stream_error(error)

@@ -17,13 +17,14 @@ use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RUN_AGAIN, STORED,
     Segment, split_argument_tag,
 };
-use allhands_common::wire::executor::BatchData;
+use allhands_common::wire::executor::{BatchData, StartedTaskRef};
 
 use super::stand_ins::{InputOutcomes, ResolvedArguments};
 use super::tasks;
+use crate::full_disk::{self, DiskWatch};
 use crate::program::{self, CallFn, CallStatus, Callable, Codec, FutureConstructor};
 use crate::workspace::OutputArchive;
-use crate::{panics, predicates};
+use crate::{last_error, panics, predicates};
 
 /// The largest encoded result, in bytes, that can go through the replicated log: one task's outcome
 /// must fit in one log entry.
@@ -195,6 +196,39 @@ pub(super) fn fail(
 ) -> Completion {
     array_refs.clear();
     Completion { tag: write_failure(Err(cause), identity, out), executions: Vec::new() }
+}
+
+/// If a task has run into a full disk, returns the failure that replaces its outcome.
+pub(super) fn blame_full_disk(
+    task: StartedTaskRef,
+    disk: DiskWatch,
+    tag: u16,
+    outcome: &[u8],
+) -> Option<Cause> {
+    if matches!(tag, FAILED | FAILED_NO_RETRY | ERROR | ERROR_NO_RETRY) {
+        if let Some(refusal) = blob_socket::take_refusal(task) {
+            drop(last_error::take());
+            return Some(refusal);
+        }
+        // Not every failed write can be observed.
+        full_disk::check(None);
+    }
+    if !disk.was_full() {
+        return None;
+    }
+    let task_error = match tag {
+        FAILED | FAILED_NO_RETRY => last_error::take(),
+        ERROR | ERROR_NO_RETRY => {
+            let cause = codec::decode::<Failed>(outcome).ok()?.cause;
+            // The leader must see a lost blob, to have it computed again.
+            if matches!(cause, Cause::BlobLost { .. } | Cause::Cancelled { .. }) {
+                return None;
+            }
+            cause.to_string()
+        }
+        _ => String::new(),
+    };
+    Some(full_disk::cause(&task_error))
 }
 
 /// Calls a function with arguments that must first be read from blobs or from other tasks'

@@ -29,6 +29,7 @@ use super::stand_ins::InputOutcomes;
 use super::tasks::CurrentTask;
 use super::threads::Executor;
 use crate::collect::{Outcome, OutcomeCollector, Urgency};
+use crate::full_disk::DiskWatch;
 use crate::workspace::{self, TaskEnd, Workspace};
 use crate::{initializer, last_error, program, watch};
 
@@ -105,6 +106,8 @@ pub(super) struct Load {
     deadlines: Vec<(u32, Option<Instant>)>,
     /// How many of its tasks have ended without a value.
     error_count: AtomicU32,
+    /// The watch for tasks that are suspended as futures.
+    disk: DiskWatch,
 }
 
 /// Why a thread stopped working on a load.
@@ -169,6 +172,7 @@ impl Load {
                 .map(|(from, ms)| (from, instant_after(ms)))
                 .collect(),
             error_count: AtomicU32::new(0),
+            disk: DiskWatch::start(),
         })
     }
 
@@ -333,6 +337,7 @@ impl Load {
                 return LoadExit::Exhausted;
             };
             current.begin(index);
+            let disk = DiskWatch::start();
             let started = several.then(Instant::now);
             let unprepared =
                 if is_prepared { None } else { self.run_initializer(current, executor) };
@@ -368,12 +373,14 @@ impl Load {
             let is_due = executor.subprocesses.is_check_due();
             if let Some(workspace) = workspace {
                 let (taken, limit) = executor.cell.taken_and_limit(self.sequence);
-                if is_due || taken >= limit || workspace.needs_end_task() {
+                let may_lack_space = disk.was_full() || !is_value(ended.tag);
+                if is_due || may_lack_space || taken >= limit || workspace.needs_end_task() {
                     let outcome = (&mut ended, &mut *out, &mut array_refs);
                     self.end_task_in_workspace(
                         workspace,
                         current,
                         outcome,
+                        disk,
                         taken >= limit,
                         executor,
                     );
@@ -428,9 +435,16 @@ impl Load {
         workspace: &Workspace,
         current: &CurrentTask,
         (ended, out, array_refs): (&mut Completion, &mut Vec<u8>, &mut Vec<u8>),
+        disk: DiskWatch,
         is_last: bool,
         executor: &Executor,
     ) {
+        // A task that cannot run again keeps its own outcome.
+        if self.batch.idempotent
+            && let Some(cause) = call::blame_full_disk(current.id(), disk, ended.tag, out)
+        {
+            *ended = call::fail(self.identity, cause, out, array_refs);
+        }
         let task = current.id();
         let tag = ended.tag;
         let is_native = executor.is_native;
@@ -439,6 +453,7 @@ impl Load {
         let forwards = tag == FORWARDED;
         let end = TaskEnd {
             task,
+            disk,
             has_value,
             recurs,
             forwards,
@@ -581,6 +596,7 @@ impl Load {
                     workspace,
                     &current,
                     (&mut ended, &mut out, &mut array_refs),
+                    self.disk,
                     true,
                     executor,
                 );

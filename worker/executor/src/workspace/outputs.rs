@@ -19,10 +19,12 @@ use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::variables::{FILES_TREE, tree_copy_variable};
 use allhands_common::outputs::INLINE_BYTES_MAX;
 use allhands_common::segment::Segment;
+use allhands_os::disk::is_full;
 use allhands_os::proc;
 use allhands_store::tree::under_root;
 
 use super::{Layout, TaskEnd, Warning};
+use crate::full_disk;
 
 /// The most task-created directories that are kept for later tasks, which may rely on directories
 /// made by an initializer or an import. The limit exists because each is listed after every task.
@@ -42,6 +44,8 @@ pub(super) struct OutputTracker {
     /// files that it has shipped in them.
     baseline: BTreeMap<PathBuf, FileVersion>,
     directories_kept: usize,
+    /// Whether a full disk has kept the baseline from being restored for the running task.
+    is_incomplete: bool,
     /// Unpacks the output files that come back from the running task's calls.
     receiver: OutputReceiver,
     /// The running task's single calls whose outcomes have not arrived.
@@ -63,7 +67,7 @@ impl OutputTracker {
             .collect();
         let receiver = new_receiver(layout);
         let unawaited_calls = BTreeSet::new();
-        Ok(Self { baseline, directories_kept: 0, receiver, unawaited_calls })
+        Ok(Self { baseline, directories_kept: 0, is_incomplete: false, receiver, unawaited_calls })
     }
 
     /// Adds the file or directory at `path` to the baseline, so that it is not taken for a task's
@@ -114,8 +118,7 @@ impl OutputTracker {
                         it, or return its execution";
             warn("unread", text.into());
         }
-        let bad = |error: io::Error| Cause::BadResult { message: error.to_string() };
-        let now = list_outputs(layout).map_err(bad)?;
+        let now = list_outputs(layout).map_err(to_cause)?;
         let is_new = |(path, stat): &(&PathBuf, &Metadata)| {
             self.baseline.get(*path) != Some(&file_version(stat))
         };
@@ -166,13 +169,24 @@ impl OutputTracker {
         }
         let paths = new.iter().map(|(path, _)| path.as_path());
         let counts = end.has_value && !new.is_empty();
-        let collected = counts.then(|| pack(&ArchivePlan::scan(root, paths)?, end)).transpose();
+        if end.has_value {
+            // A command may have ignored a failed write.
+            full_disk::check(None);
+        }
+        let collected = match self.is_incomplete || end.has_value && end.disk.was_full() {
+            true => Err(full_disk::cause("")),
+            false => counts
+                .then(|| pack(&ArchivePlan::scan(root, paths)?, end))
+                .transpose()
+                .map_err(to_cause),
+        };
         let kept = self.remove_new_files(root, &new, counts && collected.is_ok());
         let restored = kept.and_then(|()| {
             let changed = new.iter().map(|(path, _)| *path).chain(&gone);
             changed.collect::<BTreeSet<_>>().into_iter().try_for_each(|it| self.restore(root, it))
         });
-        restored.and(collected).map_err(bad)
+        self.is_incomplete = restored.as_ref().is_err_and(is_full);
+        restored.map_err(to_cause).and(collected)
     }
 
     /// Removes the `new` files, but keeps a few directories. `is_sent` means that the program
@@ -213,7 +227,6 @@ impl OutputTracker {
             None => Ok(()),
             Some(None) => fs::create_dir_all(place),
             Some(Some(_)) => {
-                self.baseline.remove(path);
                 let tree =
                     std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
                 // A module that was added later has no original in the tree.
@@ -226,6 +239,8 @@ impl OutputTracker {
                     copy.set_modified(stat.modified()?)?;
                     copy.set_permissions(Permissions::from_mode(stat.mode() | 0o200))?;
                     self.add_to_baseline(root, path);
+                } else {
+                    self.baseline.remove(path);
                 }
                 Ok(())
             }
@@ -265,12 +280,24 @@ fn pack(planned: &ArchivePlan, end: &TaskEnd<'_>) -> io::Result<OutputArchive> {
         let mut archive = Vec::with_capacity(planned.archive_bytes() as usize);
         return planned.write(&mut archive).map(|()| OutputArchive::Inline(archive));
     }
-    let refused = |cause: Cause| io::Error::other(cause.to_string());
-    let stream = BlobWriter(blob_socket::open_stream(end.task).map_err(refused)?);
+    let stream = BlobWriter(blob_socket::open_stream(end.task).map_err(to_io_error)?);
     let mut out = BufWriter::with_capacity(INLINE_BYTES_MAX as usize, stream);
     planned.write(&mut out)?;
     let BlobWriter(stream) = out.into_inner().map_err(io::IntoInnerError::into_error)?;
-    stream.finish().map(OutputArchive::Stored).map_err(refused)
+    stream.finish().map(OutputArchive::Stored).map_err(to_io_error)
+}
+
+/// A lack of space is the worker's fault, so the task may run on another.
+fn to_cause(error: io::Error) -> Cause {
+    let message = error.to_string();
+    if is_full(&error) { Cause::Unlent { message } } else { Cause::BadResult { message } }
+}
+
+fn to_io_error(cause: Cause) -> io::Error {
+    if let Cause::Unlent { message } = cause {
+        return io::Error::new(io::ErrorKind::StorageFull, message);
+    }
+    io::Error::other(cause.to_string())
 }
 
 /// Writes to the worker's store.
@@ -278,7 +305,7 @@ struct BlobWriter(BlobStream);
 
 impl Write for BlobWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.push(bytes).map(|()| bytes.len()).map_err(|it| io::Error::other(it.to_string()))
+        self.0.push(bytes).map(|()| bytes.len()).map_err(to_io_error)
     }
 
     fn flush(&mut self) -> io::Result<()> {
