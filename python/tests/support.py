@@ -48,11 +48,11 @@ def has_user_namespaces():
 
 
 class DevCluster:
-    """`allhands dev` with workers of one slot."""
+    """`allhands dev` with workers of one slot by default."""
 
-    def __init__(self, directory, coordinators, *flags, command=(COMMAND,), workers=2):
+    def __init__(self, directory, coordinators, *flags, command=(COMMAND,), workers=2, slots=1):
         self.directory = directory / "cluster"
-        size = [f"--coordinators={coordinators}", f"--workers={workers}", "--slots=1"]
+        size = [f"--coordinators={coordinators}", f"--workers={workers}", f"--slots={slots}"]
         with open(directory / "log", "w") as log:
             command = [*command, "dev", "--dir", self.directory, *size, *flags]
             self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)

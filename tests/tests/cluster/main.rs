@@ -36,6 +36,7 @@ mod limits;
 mod load;
 mod locality;
 mod lookups;
+mod loss;
 mod lost_directory;
 mod members;
 mod memory;
@@ -187,6 +188,22 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         remote_arrays::lost_arrays_are_recomputed,
         remote_arrays::unrecoverable_array_is_an_error,
         remote_arrays::results_larger_than_the_store_are_delivered,
+        loss::seeded_sample,
+        loss::table_one_killed,
+        loss::table_one_killed_with_leader,
+        loss::table_two_killed,
+        loss::table_two_killed_with_leader,
+        loss::table_all_killed,
+        loss::table_all_killed_with_leader,
+        loss::table_drained,
+        loss::table_drained_with_leader,
+        loss::table_paused,
+        loss::table_paused_with_leader,
+        loss::long_chain_survives_one_worker,
+        loss::long_chain_survives_all_workers,
+        loss::task_that_waits_for_a_recomputation_holds_no_slot,
+        loss::task_survives_any_number_of_drains,
+        loss::killed_program_with_executions_frees_its_slots,
         lifetimes::argument_arrays_are_freed_when_their_calls_end,
         lifetimes::array_for_a_pending_call_survives_its_creator_and_leader,
         lifetimes::tasks_can_read_an_array_after_the_program_drops_its_handles,

@@ -1,0 +1,128 @@
+"""The values of the table, and the tasks that make and read them.
+
+A value repeats one number, its stamp. The name of each task that makes a value begins with
+`produce`, which the oracle looks for in errors.
+"""
+
+import os
+import zlib
+from pathlib import Path
+from typing import NamedTuple
+
+import allhands
+
+from .case import SIZES
+from .gates import AFTER_FAULT
+
+OUTPUTS = "out"
+STAMP_BYTES = 20
+
+
+class Value(NamedTuple):
+    data: object
+    size: str
+    #: Makes the stages of a pipeline differ, since stores keep equal bytes only once.
+    name: str
+
+
+def filled(stamp, size):
+    return stamp.to_bytes(STAMP_BYTES) * (SIZES[size] // STAMP_BYTES)
+
+
+def stamp_of(data, size):
+    stamp = int.from_bytes(data[:STAMP_BYTES])
+    assert data == filled(stamp, size), "the value is damaged"
+    return stamp
+
+
+def new_value(part, step, stamp):
+    value = Value(filled(stamp, part.case.size), part.case.size, f"{part}.{step}")
+    if value.size == "file":
+        Path(OUTPUTS, value.name).write_bytes(filled(stamp, "2mb"))
+    return value
+
+
+def read(value):
+    return stamp_of(bytes(value.data), value.size)
+
+
+def receive(value):
+    """The stamp, for the task's caller, which must also have the output file of the same run."""
+    stamp = read(value)
+    if value.size == "file":
+        in_file = stamp_of(Path(OUTPUTS, value.name).read_bytes(), "2mb")
+        assert in_file == stamp, "the file and the result are from different runs"
+    return stamp
+
+
+def produce(part):
+    stamp = zlib.crc32(str(part).encode() if part.case.is_deterministic else os.urandom(8))
+    value = new_value(part, "source", stamp)
+    part.record(stamp)
+    return value
+
+
+def submit_producer(part, function=produce, **options):
+    return allhands.task(function, idempotent=part.case.is_idempotent, **options).submit(part)
+
+
+def produce_at(part, gate):
+    part.case.gates.hold(part, gate)
+    return produce(part)
+
+
+def produce_list(part):
+    """Only the first part ends before the fault, so that the reduction is half done."""
+    return [produce_at(part, AFTER_FAULT) if part.number else produce(part)]
+
+
+def produce_shared(part):
+    value = produce(part)
+    return value._replace(data=allhands.put(value.data))
+
+
+def produce_numpy(part):
+    # Most processes do not need this slow import.
+    import numpy as np
+
+    value = produce(part)
+    return value._replace(data=np.frombuffer(value.data, np.uint8).copy())
+
+
+@allhands.task
+def produce_from(part, argument, array):
+    assert argument == bytes(array), "an argument is damaged"
+    return produce(part)
+
+
+@allhands.task(wait=True)
+def produce_stage(part, step, source):
+    part.record(step)
+    return new_value(part, step, read(source.result()))
+
+
+@allhands.task
+def produce_execution(part):
+    part.record("parent")
+    return submit_producer(part)
+
+
+@allhands.task
+def produce_by_child(part):
+    part.record("parent")
+    return submit_producer(part).result()
+
+
+@allhands.task(wait=True)
+def read_ended(execution, blocker=None):
+    return read(execution.result())
+
+
+@allhands.task
+def read_handle(execution):
+    return read(execution.result())
+
+
+@allhands.task
+def block(gates, name):
+    gates.hold(name, AFTER_FAULT)
