@@ -30,7 +30,7 @@ pub(super) fn check_all(fault: Fault) {
 }
 
 pub(crate) fn seeded_sample() {
-    let seed = setting("LOSS_SEED", 2);
+    let seed = setting("LOSS_SEED", 7);
     // Ten consecutive seeds have all ten faults.
     let event = Event::ALL[seed as usize % Event::ALL.len()];
     let mut cases = selected_cases(event);
