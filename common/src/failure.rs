@@ -1,11 +1,15 @@
 //! Why a task has failed. This is the wire form, from which the user's `TaskError` is built.
 
 use alloc::string::String;
+use alloc::vec::Vec;
 use core::fmt;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::codec;
 use crate::id::{AttemptId, BlobId, TaskId, WorkerId};
+use crate::segment::{ERROR, SegmentBuilder};
 
 /// A task's failure: what happened, where, and at which try.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +21,17 @@ pub struct Failed {
     pub attempt: Option<AttemptId>,
     /// The number of the failed try, counted from 1; 0 if the task never started.
     pub tries: u32,
+}
+
+impl Failed {
+    /// An outcome segment of one task that has ended with this failure.
+    #[doc(hidden)]
+    pub fn to_outcome(&self) -> Bytes {
+        let mut text = Vec::new();
+        // Encoding strings and numbers cannot fail.
+        _ = codec::encode(self, &mut text);
+        SegmentBuilder::repeated(0, ERROR, &[&text], 1)
+    }
 }
 
 /// What happened to a task.

@@ -51,6 +51,9 @@ pub const PROTOCOL_VERSION: u16 = 19;
 /// The first protocol that has [`InspectRequest`](crate::wire::admin::InspectRequest).
 pub const INSPECT_VERSION: u16 = 19;
 
+/// The first protocol in which coordinators keep [lineage](crate::lineage) and park sessions.
+pub const LINEAGE_VERSION: u16 = 19;
+
 /// The first protocol version whose log may refer to [results in workers' memory](crate::resident).
 /// A stored log keeps an older version until the leader raises it.
 pub const RESIDENT_VALUES_VERSION: u16 = 18;

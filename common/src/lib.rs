@@ -24,6 +24,7 @@ pub mod function;
 pub mod hash_map;
 pub mod id;
 pub mod limit;
+pub mod lineage;
 #[cfg(feature = "net")]
 pub mod net;
 pub mod options;

@@ -39,6 +39,10 @@ pub struct BatchOptions {
     /// The files and directories that tasks send back to the program, as a hex-encoded list of
     /// absolute paths.
     pub output_paths_hex: Option<String>,
+    /// How many workers keep each large result of the batch's executions.
+    pub replicas: Option<u8>,
+    /// Whether the batch [repeats a finished call](crate::lineage), or was called by one that does.
+    pub is_rerun: bool,
 }
 
 impl BatchOptions {
@@ -46,7 +50,13 @@ impl BatchOptions {
     /// copy.
     #[must_use]
     pub fn for_executors(&self) -> Self {
-        Self { cache_step: None, speculates: false, ..self.clone() }
+        Self {
+            cache_step: None,
+            speculates: false,
+            replicas: None,
+            is_rerun: false,
+            ..self.clone()
+        }
     }
 
     /// How many task ranges an executor may hold, given its thread count. Each singly submitted

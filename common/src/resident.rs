@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::failure::{Cause, Failed};
 use crate::id::{AttemptId, BootId, TaskId, WorkerId};
+use crate::lineage::ValueDigest;
 use crate::segment::{ARITY_MAX, DONE, ERROR, RESIDENT, Segment, SegmentBuilder};
 
 /// Identifies a resident value. The attempt is included, because another attempt of the same task
@@ -70,9 +71,8 @@ impl ResidentRef {
         let task = self.id.task;
         let [one, other] = self.replicas.map(|replica| replica.worker);
         format!(
-            "the result of execution {task} is gone: its program has ended or dropped the \
-             execution, or the two workers that kept it ({one} and {other}) were lost together. \
-             To get a new result, call the task again"
+            "neither of the two workers that kept the result of execution {task} ({one} and \
+             {other}) can deliver it. To get a new result, call the task again"
         )
     }
 }
@@ -84,7 +84,7 @@ pub fn inline_values(outcomes: &Bytes, find: impl Fn(&ValueId) -> Option<Bytes>)
         let resident = ResidentRef::from_outcome(tag, string)?;
         Some(
             find(&resident.id)
-                .map_or_else(|| (ERROR, encode_lost_error(&resident)), |value| (DONE, value)),
+                .map_or_else(|| (ERROR, [encode_lost_error(&resident)]), |value| (DONE, [value])),
         )
     })
 }
@@ -97,11 +97,25 @@ fn encode_lost_error(lost: &ResidentRef) -> Bytes {
     string.into()
 }
 
-/// Copies `outcomes`, replacing each row for which `replace(row, tag, string)` returns a new tag
-/// and string. A malformed segment is returned unchanged.
-pub fn rewrite_outcomes(
+/// Copies `outcomes`, replacing each value for which `locate(row, value)` returns a reference.
+///
+/// The value's digest becomes the outcome's third string, which earlier releases ignore.
+pub fn insert_references(
     outcomes: &Bytes,
-    replace: impl Fn(u32, u16, &[u8]) -> Option<(u16, Bytes)>,
+    locate: impl Fn(u32, &[u8]) -> Option<ResidentRef>,
+) -> Bytes {
+    rewrite_outcomes(outcomes, |row, _, value| {
+        let reference = locate(row, value)?.to_bytes().into();
+        let digest = Bytes::copy_from_slice(&ValueDigest::of(value).0);
+        Some((RESIDENT, [reference, Bytes::new(), digest]))
+    })
+}
+
+/// Copies `outcomes`, replacing each row for which `replace(row, tag, string)` returns a new tag
+/// and new strings. A malformed segment is returned unchanged.
+fn rewrite_outcomes<const N: usize>(
+    outcomes: &Bytes,
+    replace: impl Fn(u32, u16, &[u8]) -> Option<(u16, [Bytes; N])>,
 ) -> Bytes {
     let rewritten = || {
         let segment = Segment::parse(outcomes.clone()).ok()?;
@@ -112,10 +126,11 @@ pub fn rewrite_outcomes(
             match (replace(row, tag, strings[0]), segment.task_count()) {
                 // A segment usually has a single row. Skipping the builder for it saves a copy.
                 (None, 1) => return None,
-                (Some((tag, string)), 1) => {
-                    return Some(SegmentBuilder::repeated(segment.codec(), tag, &[&string], 1));
+                (Some((tag, new)), 1) => {
+                    let new = new.each_ref().map(|string| &string[..]);
+                    return Some(SegmentBuilder::repeated(segment.codec(), tag, &new, 1));
                 }
-                (Some((tag, string)), _) => builder.push(tag, [&string[..]].into_iter()),
+                (Some((tag, new)), _) => builder.push(tag, new.iter().map(|string| &string[..])),
                 (None, _) => builder.push(tag, strings[..arity].iter().copied()),
             }
         }

@@ -480,6 +480,27 @@ impl Segment {
         }
     }
 
+    /// Copies this segment, replacing each row for which `replacement` returns a segment by that
+    /// segment's first row.
+    ///
+    /// # Errors
+    /// When a column is corrupt.
+    pub fn replace_rows(
+        &self,
+        mut replacement: impl FnMut(u32) -> Option<Self>,
+    ) -> Result<Self, SegmentError> {
+        let mut builder = SegmentBuilder::new(self.codec);
+        for row in 0..self.task_count {
+            let other = replacement(row);
+            let (from, row) = other.as_ref().map_or((self, row), |other| (other, 0));
+            let mut strings = [&[][..]; ARITY_MAX];
+            let (tag, arity) =
+                from.row(row, &mut strings).ok_or(SegmentError::InvalidField("row"))?;
+            builder.push(tag, strings[..arity].iter().copied());
+        }
+        Self::parse(builder.finish())
+    }
+
     /// Builds a segment of the tasks in `range`, whose indices are relative to this segment. The
     /// bytes are copied, unless the range is the whole segment.
     ///

@@ -16,6 +16,7 @@ mod named_fields;
 pub mod needs;
 pub mod note;
 pub mod record;
+pub mod recovery;
 pub mod report;
 pub mod resident;
 pub mod tree;

@@ -26,6 +26,8 @@ const LIBRARIES_TREE_LISTING: &str = "ALLHANDS_LIBRARIES_TREE_LISTING";
 const AFFINITY: &str = "ALLHANDS_AFFINITY";
 const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
 const SPECULATE: &str = "ALLHANDS_SPECULATE";
+const REPLICAS: &str = "ALLHANDS_RESULT_REPLICAS";
+const RERUN: &str = "ALLHANDS_RERUN";
 
 /// The maximum encoded size of one option with its name, not counting values of unbounded length.
 const OPTION_BYTES_MAX: usize = 128;
@@ -77,6 +79,8 @@ impl BatchOptions {
             self.cache_step.is_some(),
             self.supports_many_threads,
             self.speculates,
+            self.replicas.is_some(),
+            self.is_rerun,
             python.listing_blob.is_some(),
             files.listing_blob.is_some(),
             libraries.listing_blob.is_some(),
@@ -113,6 +117,8 @@ impl BatchOptions {
             OUTPUT_PATHS => set(&mut self.output_paths_hex, Some(value.into())),
             MANY_THREADS => set_flag(&mut self.supports_many_threads, value),
             SPECULATE => set_flag(&mut self.speculates, value),
+            REPLICAS => set(&mut self.replicas, value.parse().ok()),
+            RERUN => set_flag(&mut self.is_rerun, value),
             _ => false,
         }
     }
@@ -147,6 +153,8 @@ impl From<BatchOptions> for Variables {
             trees,
             speculates,
             output_paths_hex,
+            replicas,
+            is_rerun,
         } = options;
         let Trees { python, files, libraries } = trees;
         let listing = |BlobRef { id, bytes }| format!("{id} {bytes}");
@@ -163,6 +171,8 @@ impl From<BatchOptions> for Variables {
             (LIBRARIES_TREE, libraries.id_and_fingerprints),
             (LIBRARIES_TREE_LISTING, libraries.listing_blob.map(listing)),
             (OUTPUT_PATHS, output_paths_hex),
+            (REPLICAS, replicas.map(|count| format!("{count}"))),
+            (RERUN, is_rerun.then(|| "1".into())),
         ];
         env.extend(
             all.into_iter()
@@ -247,6 +257,8 @@ mod tests {
             ("ALLHANDS_LIBRARIES_TREE", "c"),
             ("ALLHANDS_LIBRARIES_TREE_LISTING", &listing_text),
             ("ALLHANDS_OUTPUT_PATHS", "2f61"),
+            ("ALLHANDS_RESULT_REPLICAS", "3"),
+            ("ALLHANDS_RERUN", "1"),
         ]));
         let tree = |stamp: &str| Tree {
             id_and_fingerprints: Some(stamp.into()),
@@ -261,6 +273,8 @@ mod tests {
             speculates: true,
             trees: Trees { python: tree("a"), files: tree("b"), libraries: tree("c") },
             output_paths_hex: Some("2f61".into()),
+            replicas: Some(3),
+            is_rerun: true,
         };
         assert_eq!(encoded(&options), released);
         assert_eq!(codec::decode::<BatchOptions>(&released).unwrap(), options);

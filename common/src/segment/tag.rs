@@ -7,7 +7,7 @@ pub const fn argument_tag(function: u8, stand_ins: u8) -> u16 {
     u16::from_le_bytes([function, stand_ins])
 }
 
-/// Reverses [`argument_tag`]: return_type_name the function's index and the bit mask of
+/// Reverses [`argument_tag`]: returns the function's index and the bit mask of
 /// placeholders.
 pub const fn split_argument_tag(tag: u16) -> (u8, u8) {
     let [function, stand_ins] = tag.to_le_bytes();

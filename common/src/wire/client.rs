@@ -27,6 +27,7 @@ use crate::wire::direct::{Arguments, WantArguments};
 use crate::wire::members::Members;
 use crate::wire::needs::SegmentNeeds;
 use crate::wire::note::Note;
+use crate::wire::recovery::{RecoveryFromClient, RecoveryToClient};
 use crate::wire::report::Exit;
 use crate::wire::resident::{FromReader, ToReader};
 use crate::wire::tree::{FromProgram, ToProgram};
@@ -232,6 +233,8 @@ pub enum FromClient {
     /// The program has dropped its last execution handle for each of these tasks, whose values or
     /// arrays are still on workers. Resent after each attach.
     Dropped { batch: BatchId, tasks: Vec<TaskRange> },
+    /// Sent only after [`RecoveryToClient::Allow`].
+    Recovery(RecoveryFromClient),
 }
 
 /// A blob that workers must keep for a detached job.
@@ -292,6 +295,7 @@ impl HasBulk for FromClient {
                 visit(context);
                 visit(segment);
             }
+            Self::Recovery(message) => message.each_bulk(visit),
             Self::Append { segment: bulk, .. } | Self::ProgramPiece { bytes: bulk, .. } => {
                 visit(bulk);
             }
@@ -491,6 +495,7 @@ pub enum ToClient {
     /// [outputs](crate::options::BatchOptions::output_paths_hex) of that job's batches.
     JobOutputs(Vec<String>),
     Reader(ToReader),
+    Recovery(RecoveryToClient),
 }
 
 /// A batch of a job that a client has attached to.
@@ -554,6 +559,7 @@ impl HasBulk for ToClient {
             | Self::JobOutputs(_)
             | Self::WantArguments(..)
             | Self::Tree(..)
+            | Self::Recovery(_)
             | Self::Holders { .. } => {}
         }
     }

@@ -520,6 +520,9 @@ pub enum ToWorker {
     /// Requests the full inventory. Sent in response to a [`FromWorker::ShortHeartbeat`] from a
     /// worker that the leader had declared lost.
     WantInventory,
+    /// No node has this blob, so tasks must stop waiting for it, and free their slots for its
+    /// recomputation.
+    BlobLost(BlobId),
 }
 
 /// A special count in [`Order::Retract`] that takes back all unstarted tasks, even from a
@@ -680,6 +683,7 @@ impl HasBulk for ToWorker {
             | Self::ProgramUnknown { .. }
             | Self::ProgramHolders { .. }
             | Self::SourceChanged { .. }
+            | Self::BlobLost(_)
             | Self::Revoked(_)
             | Self::Members(_)
             | Self::Jobs(_)

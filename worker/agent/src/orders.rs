@@ -91,6 +91,7 @@ impl Agent {
             | ToWorker::ProgramHolders { .. }
             | ToWorker::Tree(..)
             | ToWorker::SourceChanged { .. }
+            | ToWorker::BlobLost(_)
             | ToWorker::Revoked(_)
             | ToWorker::Dismiss
             | ToWorker::Drain { .. }

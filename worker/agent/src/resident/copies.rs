@@ -11,8 +11,8 @@ use core::time::Duration;
 use allhands_common::id::{AttemptId, BootId, JobId, TaskId, WorkerId};
 use allhands_common::limit::DIRECT_BYTES_MIN;
 use allhands_common::resident::fetch::{FetchAction, Reachability};
-use allhands_common::resident::{Replica, ResidentRef, ValueId, rewrite_outcomes};
-use allhands_common::segment::{DONE, RESIDENT, Segment};
+use allhands_common::resident::{Replica, ResidentRef, ValueId, insert_references};
+use allhands_common::segment::{DONE, Segment};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::resident::{ToReplica, Value};
@@ -247,11 +247,11 @@ impl Agent {
         values.retain(|_, (_, partner)| partner.is_some());
         if !values.is_empty() {
             let own = Replica { worker: self.config.worker, boot: self.config.boot };
-            outcomes.segment = rewrite_outcomes(&outcomes.segment, |row, _, string| {
+            outcomes.segment = insert_references(&outcomes.segment, |row, string| {
                 let id = value_id(attempt, &outcomes, row);
                 let value_bytes = u32::try_from(string.len()).ok()?;
                 let replicas = [own, values.get(&id)?.1?];
-                Some((RESIDENT, ResidentRef { id, value_bytes, replicas }.to_bytes().into()))
+                Some(ResidentRef { id, value_bytes, replicas })
             });
         }
         for (id, (bytes, _)) in values {
