@@ -227,7 +227,10 @@ impl Journal {
 
     pub(crate) fn add_summary(&mut self, summary: &Summary) -> io::Result<()> {
         let previous = self.jobs.get(&summary.job).and_then(|job| job.brief_summary.as_ref());
-        let is_new = previous.is_none_or(|previous| previous.started_ms != summary.started_ms);
+        // A job ends a second time if its program has returned after its lease.
+        let is_new = previous.is_none_or(|previous| {
+            previous.started_ms != summary.started_ms || previous.ended_ms < summary.ended_ms
+        });
         match is_new && summary.ended_ms.is_some_and(|ended_ms| self.is_within_retention(ended_ms))
         {
             true => self.write_frame(SUMMARY, summary.job, summary),

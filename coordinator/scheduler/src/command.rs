@@ -18,6 +18,7 @@ use allhands_common::resources::Resources;
 use allhands_common::time::ClusterTime;
 use allhands_common::trust::TrustChange;
 use allhands_common::wire::client::PersistRequest;
+use allhands_common::wire::recovery::UsageQuery;
 use allhands_common::wire::resident::Value;
 use allhands_common::wire::worker::ChildCall;
 use serde::{Deserialize, Serialize};
@@ -226,6 +227,35 @@ pub enum Command {
     StoreValue(Value),
     /// The program has no handle on these tasks any more.
     DropValues { batch: BatchId, tasks: Vec<TaskRange> },
+    /// Changes the lineage of executions.
+    Lineage(LineageChange),
+    /// Closes the session of a silent client, but keeps its executions in case it returns.
+    ParkSession { session: SessionId },
+    /// The client of a parked session has returned.
+    ResumeSession { session: SessionId },
+}
+
+/// A change of the [lineage](allhands_common::lineage) of executions.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum LineageChange {
+    /// The coordinators keep the lineage of this job from now on.
+    Keep(JobId),
+    /// Resolves a loss by running the task again.
+    Recompute {
+        loss: UsageQuery,
+        /// Whether a program may have read the value.
+        is_read: bool,
+        /// The task's arguments, if the log has only a stub. Else empty.
+        arguments: Bulk,
+    },
+    /// Resolves a loss without a rerun, because a worker or the program has the value after all.
+    Found(UsageQuery),
+    /// A program of another job has been sent this task's outcome.
+    MarkUsed(TaskId),
+    /// The copies of this checkpoint exist.
+    SecureCheckpoint(TaskId),
+    /// The program has dropped the arguments of these tasks.
+    DropRecipes(Vec<TaskId>),
 }
 
 /// Why a task has to be tried again.
@@ -263,11 +293,15 @@ impl HasBulk for Command {
             }
             Self::Append { segment: bulk, .. }
             | Self::Finish { segment: bulk, .. }
+            | Self::Lineage(LineageChange::Recompute { arguments: bulk, .. })
             | Self::CacheHit { segment: bulk, .. } => visit(bulk),
             Self::Call { child, .. } => child.each_bulk(visit),
             Self::StoreValue(value) => value.each_bulk(visit),
             Self::OpenSession { .. }
             | Self::DropValues { .. }
+            | Self::Lineage(_)
+            | Self::ParkSession { .. }
+            | Self::ResumeSession { .. }
             | Self::CloseSession { .. }
             | Self::OpenJob { .. }
             | Self::Seal { .. }

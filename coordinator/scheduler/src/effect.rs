@@ -182,4 +182,12 @@ pub enum Effect {
     /// The copy of a large value at `place` is no longer needed: nothing refers to the value any
     /// more, or the coordinators have stored it.
     ValueRemoved { task: TaskId, place: ValueLocation },
+    /// A tracked value needs other copies than before, or its loss was resolved.
+    LineageChanged { task: TaskId },
+    /// `task` is a new rerun, which computes a lost value again.
+    RerunOpened { task: TaskId },
+    /// A parked session is back in the state. A `BatchResumed` follows for each of its batches.
+    SessionResumed { session: SessionId },
+    /// A batch of `tasks` tasks is back in the state, with the arrays that its caller has passed.
+    BatchResumed { batch: BatchId, session: SessionId, tasks: u32, arrays: Vec<BlobRef> },
 }

@@ -16,11 +16,14 @@ mod invariants;
 mod job_blobs;
 mod large_values;
 mod lazy_box;
+mod lineage;
 mod links;
 mod locate;
 mod outcome;
+mod parking;
 mod result_cache;
 mod retire;
+mod shared_segments;
 mod snapshot;
 mod summaries;
 mod trust;
@@ -53,6 +56,7 @@ pub use job_blobs::{JobBlob, JobBlobs};
 pub(crate) use large_values::large_values;
 pub use large_values::{LargeValue, ValueLocation};
 pub use lazy_box::{Collection, LazyBox};
+pub use lineage::{TrackedValue, ValueData};
 pub use links::{Fault, FaultKind, Links, Parent, TaskStatus};
 pub use locate::OutcomeLocation;
 pub(crate) use locate::unknown_execution_message;
@@ -61,6 +65,9 @@ pub(crate) use summaries::describe_error;
 pub use trust::Trust;
 
 use self::large_values::ValueTable;
+use self::lineage::Lineage;
+use self::parking::ParkedSession;
+use self::shared_segments::SharedSegments;
 use crate::{Command, Effect, Entry};
 use apply::{InitialTasks, NewBatch, NewJob};
 use ended_calls::EndedCalls;
@@ -103,6 +110,15 @@ pub struct State {
     /// protocol is too old for them. A snapshot stores this table after the other fields.
     #[serde(skip)]
     value_table: Option<ValueTable>,
+    /// A snapshot stores this field and the next two after `value_table`, once the cluster's
+    /// protocol [supports](Self::supports_lineage) them.
+    #[serde(skip)]
+    lineage: Lineage,
+    #[serde(skip)]
+    shared_segments: SharedSegments,
+    /// Oldest first.
+    #[serde(skip)]
+    parked: Vec<ParkedSession>,
     /// Batches that may have become removable. Checked at the end of each command.
     #[serde(skip)]
     removal_candidates: Vec<BatchId>,
@@ -175,9 +191,11 @@ impl State {
         self.last_applied = index;
         self.applied_at = self.applied_at.max(entry.at);
         for command in entry.commands {
+            let first_effect = out.len();
             self.apply_command(command, out);
             self.sweep_batches(out);
             self.shrink_ended_calls(out);
+            self.shared_segments.withhold_deletions(out, first_effect);
         }
     }
 
@@ -189,8 +207,13 @@ impl State {
     /// The job of the batch with this id, even if only a compact record of the finished batch
     /// remains.
     pub fn job_by_batch(&self, batch: &BatchId) -> Option<&Job> {
+        self.jobs.get(&self.job_id_by_batch(batch)?)
+    }
+
+    /// The id of the job that [`Self::job_by_batch`] returns.
+    pub fn job_id_by_batch(&self, batch: &BatchId) -> Option<JobId> {
         let job = self.batches.get(batch).map(|batch_state| batch_state.job);
-        self.jobs.get(&job.or_else(|| self.ended_calls.job_of(batch))?)
+        job.or_else(|| self.ended_calls.job_of(batch)).or_else(|| self.lineage.job_of(batch))
     }
 
     /// The batches of a job, in the same order on all replicas. This scans all batches, because it
@@ -199,21 +222,15 @@ impl State {
         self.batches.iter().filter(move |(_, batch)| batch.job == job)
     }
 
-    /// Every segment that the state refers to, in no particular order.
+    /// Every segment that the state refers to, in no particular order, and perhaps repeatedly.
     pub fn segments(&self) -> impl Iterator<Item = SegmentId> + '_ {
-        let of_batches = self.batches.values().flat_map(|batch| {
-            let arguments = batch.arguments.iter().map(|argument| argument.segment);
-            let progress = batch.progress();
-            let outcomes = progress.into_iter().flat_map(|p| p.outcomes.iter());
-            arguments
-                .chain(outcomes.map(|outcome| outcome.segment))
-                .chain(progress.and_then(|progress| progress.context))
-        });
-        let values = self.value_locations().filter_map(|place| match place {
-            ValueLocation::Stored(_, segment) => Some(*segment),
-            ValueLocation::Resident(_) | ValueLocation::Blobs(_) => None,
-        });
-        of_batches.chain(self.ended_calls.segments()).chain(values)
+        let of_batches = self.batches.values().flat_map(Batch::segments);
+        let values = self.value_table.iter().flat_map(ValueTable::stored_segments);
+        of_batches
+            .chain(self.ended_calls.segments())
+            .chain(values.map(|(segment, _)| segment))
+            .chain(self.lineage.segments())
+            .chain(self.parked.iter().flat_map(ParkedSession::segments))
     }
 
     /// A worker's display name: its name, plus its id if the name is ambiguous. Only the id if the
@@ -241,7 +258,13 @@ impl State {
     fn apply_command(&mut self, command: Command, out: &mut Vec<Effect>) {
         match command {
             Command::OpenSession { session, owner } => self.open_session(session, owner, out),
-            Command::CloseSession { session } => self.close_session(session, out),
+            Command::CloseSession { session } => {
+                self.discard_parked(session, out);
+                self.close_session(session, out);
+            }
+            Command::ParkSession { session } => self.park_session(session, out),
+            Command::ResumeSession { session } => self.resume_session(session, out),
+            Command::Lineage(change) => self.change_lineage(change, out),
             Command::OpenJob {
                 session,
                 request,
@@ -322,12 +345,21 @@ impl State {
                 at_ms: finished_at_ms,
                 is_known_attempt,
             } => {
-                if is_known_attempt {
-                    let run = FinishedAttempt { attempt, task_us, finished_at_ms };
-                    self.publish_to_cache(batch, range, &segment.bytes, &dependencies, run, out);
+                if !self.refuse_stale_reader(batch, range, attempt, out) {
+                    if is_known_attempt {
+                        let run = FinishedAttempt { attempt, task_us, finished_at_ms };
+                        self.publish_to_cache(
+                            batch,
+                            range,
+                            &segment.bytes,
+                            &dependencies,
+                            run,
+                            out,
+                        );
+                    }
+                    let by = SurvivingChildren::FromAttempt(attempt);
+                    self.accept_outcomes(batch, range, segment.bytes, &dependencies, by, out);
                 }
-                let by = SurvivingChildren::FromAttempt(attempt);
-                self.accept_outcomes(batch, range, segment.bytes, &dependencies, by, out);
                 self.confirm_report(batch, attempt, worker, range, out);
             }
             Command::Fail { batch, range, failed } => self.fail_tasks(batch, range, &failed, out),

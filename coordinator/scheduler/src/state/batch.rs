@@ -6,6 +6,7 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use allhands_common::execution::DependencyKind;
 use allhands_common::failure::Failed;
 use allhands_common::id::{AttemptId, JobId, SegmentId, TaskId, WorkerId};
 use allhands_common::policy::BatchSpec;
@@ -189,6 +190,27 @@ impl Batch {
 
     pub(crate) fn progress_mut(&mut self) -> &mut Progress {
         self.progress.get_or_insert_with(Box::default)
+    }
+
+    /// The tasks that an unfinished task refers to.
+    pub fn dependencies_of(&self, index: u32) -> &[(TaskId, DependencyKind)] {
+        self.links().and_then(|links| links.dependencies.get(&index)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The segments that the batch owns.
+    pub(super) fn segments(&self) -> impl Iterator<Item = SegmentId> {
+        let outcomes = self.progress().into_iter().flat_map(|progress| &progress.outcomes);
+        let outcomes = outcomes.filter(|it| it.is_last_reference).map(|it| it.segment);
+        let context = self.progress().and_then(|progress| progress.context);
+        self.arguments.iter().map(|argument| argument.segment).chain(outcomes).chain(context)
+    }
+
+    /// Whether the coordinators have opened this batch to compute a lost value again. Its tasks
+    /// before the last one are placeholders, which have ended without outcomes.
+    pub fn is_rerun(&self) -> bool {
+        self.spec.options.is_rerun
+            && self.depth() == 0
+            && self.progress().is_some_and(|it| it.has_no_reader)
     }
 
     /// Why the batch was stopped early, if it was.

@@ -2,6 +2,7 @@
 //! tasks of a `Parallel`. The batch's id is derived from the parent and the call, so a retried
 //! parent that makes the same call gets the existing batch.
 
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::id::WorkerId;
@@ -26,7 +27,7 @@ impl State {
             attempt,
             batch,
             call_number,
-            spec,
+            mut spec,
             context,
             tasks,
             segment,
@@ -40,6 +41,11 @@ impl State {
         });
         let Some(caller) = caller else { return out.push(called) };
         let job = caller.job;
+        let is_rerun = caller.spec.options.is_rerun && self.supports_lineage();
+        if is_rerun {
+            Arc::make_mut(&mut spec).options.is_rerun = true;
+        }
+        let is_refused = is_rerun && !spec.policy.idempotent;
         // The next segment id serves as the sequence number. It only increases, so earlier calls
         // are scheduled first.
         let sequence = self.next_segment.0 as u32;
@@ -99,6 +105,9 @@ impl State {
             *is_new = true;
         }
         out.push(called);
-        self.merge_equal_calls(batch, range, segment.bytes, out);
+        match is_refused {
+            true => self.refuse_repeated_call(batch, out),
+            false => self.merge_equal_calls(batch, range, segment.bytes, out),
+        }
     }
 }

@@ -162,6 +162,7 @@ impl State {
             return;
         }
         self.close_summary(job, out);
+        self.forget_lineage(job, out);
         if let Some(gone) = self.jobs.remove(&job) {
             release_all_blobs(job, &gone, out);
         }

@@ -115,6 +115,12 @@ impl EndedCalls {
         self.unpinned.contains(batch)
     }
 
+    /// The live shrunk calls of a job.
+    pub(super) fn of_job(&self, job: JobId) -> impl Iterator<Item = (BatchId, ShrunkCall)> {
+        let calls = self.shrunk.iter().map(|(id, call)| (*id, *call));
+        calls.filter(move |(_, call)| call.job == job && call.pin_count > 0)
+    }
+
     /// Each shrunk call with its pin count.
     pub(super) fn pin_counts(&self) -> impl Iterator<Item = (&BatchId, u32)> {
         self.shrunk.iter().map(|(batch, record)| (batch, record.pin_count))
@@ -127,6 +133,10 @@ impl EndedCalls {
 }
 
 impl ShrunkCall {
+    pub(super) const fn segment(&self) -> SegmentId {
+        self.segment
+    }
+
     /// The shrunk form of a batch. `None` if shrinking would lose anything that is still needed.
     fn from_batch(batch: &Batch) -> Option<Self> {
         let Batch { job, sequence, call_number, .. } = *batch;
@@ -190,7 +200,10 @@ impl State {
     pub(super) fn shrink_ended_calls(&mut self, out: &mut Vec<Effect>) {
         for _ in 0..REMOVALS_PER_COMMAND_MAX {
             let Some(batch) = self.ended_calls.unpinned.pop_front() else { break };
-            self.forget_shrunk(batch, out);
+            // A resumed session may have pinned the call again.
+            if self.ended_calls.get_pinned(&batch).is_none() {
+                self.forget_shrunk(batch, out);
+            }
         }
         while self.ended_calls.unshrunk.len() > self.ended_calls.unshrunk_max as usize {
             let Some(batch) = self.ended_calls.unshrunk.pop_front() else { return };
@@ -216,6 +229,22 @@ impl State {
         let theirs: Vec<BatchId> = theirs.collect();
         for batch in theirs {
             self.forget_shrunk(batch, out);
+        }
+    }
+
+    /// Puts back a shrunk call of a parked session, whose references have been counted anew.
+    pub(super) fn restore_shrunk_call(
+        &mut self,
+        id: BatchId,
+        call: ShrunkCall,
+        out: &mut Vec<Effect>,
+    ) {
+        // The original record may still await its removal.
+        self.forget_shrunk(id, out);
+        let pin_count = self.absent_batch_pins.remove(&id).unwrap_or(0);
+        self.ended_calls.shrunk.insert(id, ShrunkCall { pin_count, ..call });
+        if pin_count == 0 {
+            self.ended_calls.unpinned.push_back(id);
         }
     }
 

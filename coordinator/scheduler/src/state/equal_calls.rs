@@ -177,8 +177,9 @@ impl State {
         for _ in 0..FORWARD_CHAIN_MAX {
             let links = self.batches.get(&end.batch).and_then(Batch::links);
             let links = links.filter(|links| links.merged.contains(&end.index));
-            match links.and_then(|links| links.forwards.get(&end.index)) {
-                Some(to) => end = *to,
+            let merged = links.and_then(|links| links.forwards.get(&end.index)).copied();
+            match merged.or_else(|| self.lineage.merged_into(end)) {
+                Some(to) => end = to,
                 None => return end,
             }
         }

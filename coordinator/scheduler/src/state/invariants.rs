@@ -117,8 +117,9 @@ impl State {
             return violation("outcomes that go are not noted", format!("{id}: {links:?}"));
         }
         let ended = batch.progress().into_iter().flat_map(|progress| progress.ended.iter());
-        let mut kept =
-            ended.filter(|_| batch.keeps_outcomes).flat_map(|range| range.start..range.end);
+        let mut kept = ended
+            .filter(|_| batch.keeps_outcomes && !batch.is_rerun())
+            .flat_map(|range| range.start..range.end);
         if let Some(index) = kept.find(|index| batch.outcome_of(*index).is_none()) {
             return violation("a kept outcome is found", format!("{id}:{index}"));
         }
@@ -145,12 +146,10 @@ impl State {
     /// not.
     fn check_pins(&self) -> Result<(), Violation> {
         let mut pins: BTreeMap<BatchId, u32> = BTreeMap::new();
-        for links in self.batches.values().filter_map(Batch::links) {
-            let dependencies = links.dependencies.values().flatten().map(|(task, _)| task.batch);
-            let children = links.children.values().flatten().copied();
-            for named in dependencies.chain(children).chain(links.pinned_batches.iter().copied()) {
-                *pins.entry(named).or_default() += 1;
-            }
+        let links = self.batches.values().filter_map(Batch::links);
+        for named in links.flat_map(Links::all_pinned_batches).chain(self.lineage.pinned_batches())
+        {
+            *pins.entry(named).or_default() += 1;
         }
         for (id, batch) in &self.batches {
             let recorded = batch.links().map_or(0, |links| links.pins);

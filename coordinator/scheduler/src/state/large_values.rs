@@ -12,16 +12,19 @@ use core::ops::Range;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, SegmentId, TaskId, WorkerId};
+use allhands_common::lineage::rows_with_remote_data;
 use allhands_common::range::TaskRange;
 use allhands_common::resident::{Replica, ResidentRef, ValueId};
 use allhands_common::result_refs::ResultRefs;
-use allhands_common::segment::{RESIDENT, STORED, Segment};
+use allhands_common::segment::{STORED, Segment};
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::resident::Value;
 use serde::{Deserialize, Serialize};
 
 use super::{Batch, State};
 use crate::Effect;
+
+pub(super) const ALL_TASKS: TaskRange = TaskRange::new(0, u32::MAX);
 
 /// All large values and their reference counts. The state has this table from protocol
 /// [`RESIDENT_VALUES_VERSION`](allhands_common::frame::RESIDENT_VALUES_VERSION) on.
@@ -45,8 +48,8 @@ pub struct LargeValue {
     pub location: ValueLocation,
     /// Whether the program has dropped all its handles on this value.
     handles_dropped: bool,
-    /// The tasks whose values this value was computed from. They are retained until the program
-    /// drops its handles, so that lost blobs can be recomputed.
+    /// The tasks whose values this value was computed from, if the job has no lineage. A program of
+    /// an earlier release needs them to recompute lost blobs, until it drops its handles.
     inputs: Vec<TaskId>,
 }
 
@@ -83,10 +86,7 @@ impl ValueLocation {
 
 /// The rows of a segment whose outcomes are large values, with the length and the location of each.
 pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64, ValueLocation)> {
-    let residents = outcomes.tag_ranges().filter(|(tag, _)| *tag == RESIDENT).map(|(_, rows)| rows);
-    let rows =
-        residents.chain(outcomes.ranges_with_result_refs()).flat_map(|rows| rows.start..rows.end);
-    rows.filter_map(|row| {
+    rows_with_remote_data(outcomes).filter_map(|row| {
         let (tag, string) = outcomes.tag_and_value(row)?;
         if let Some(resident) = ResidentRef::from_outcome(tag, string) {
             return Some((row, resident.value_bytes.into(), ValueLocation::Resident(resident)));
@@ -105,7 +105,7 @@ pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64
     })
 }
 
-fn task_id_range(batch: BatchId, tasks: TaskRange) -> Range<TaskId> {
+pub(super) fn task_id_range(batch: BatchId, tasks: TaskRange) -> Range<TaskId> {
     TaskId { batch, index: tasks.start }..TaskId { batch, index: tasks.end.max(tasks.start) }
 }
 
@@ -134,7 +134,7 @@ impl ValueTable {
 
     /// Removes a value and releases its inputs. The recursion is at most one level deep, because an
     /// input is removed only after its own inputs were released.
-    fn remove(&mut self, task: TaskId, out: &mut Vec<Effect>) {
+    pub(super) fn remove(&mut self, task: TaskId, out: &mut Vec<Effect>) {
         let Some(LargeValue { location, inputs, .. }) = self.by_task.remove(&task) else { return };
         if let ValueLocation::Stored(_, segment) = location {
             out.push(Effect::DeleteSegment { segment });
@@ -149,13 +149,40 @@ impl ValueTable {
         self.by_task.range(task_id_range(batch, tasks)).map(|(task, _)| *task).collect()
     }
 
+    /// The segments of the values that the coordinators store, with their sizes.
+    pub(super) fn stored_segments(&self) -> impl Iterator<Item = (SegmentId, u64)> {
+        self.by_task.values().filter_map(|value| match value.location {
+            ValueLocation::Stored(_, segment) => Some((segment, value.size_bytes)),
+            ValueLocation::Resident(_) | ValueLocation::Blobs(_) => None,
+        })
+    }
+
+    /// Copies the values of some batches, without reference counts.
+    pub(super) fn copy_of(&self, batches: impl Iterator<Item = BatchId>) -> Self {
+        let mut copy = Self::default();
+        for tasks in batches.map(|batch| task_id_range(batch, ALL_TASKS)) {
+            copy.returned_handles.extend(self.returned_handles.range(tasks.clone()));
+            for (task, value) in self.by_task.range(tasks) {
+                copy.by_task.insert(*task, LargeValue { inputs: Vec::new(), ..*value });
+            }
+        }
+        copy
+    }
+
+    /// Adds the values that [`Self::copy_of`] has returned.
+    pub(super) fn restore(&mut self, copy: Self, out: &mut Vec<Effect>) {
+        let residents = copy.by_task.values().filter_map(|value| value.location.resident());
+        out.extend(residents.map(Effect::ResidentValueAdded));
+        self.by_task.extend(copy.by_task);
+        self.returned_handles.extend(copy.returned_handles);
+    }
+
     /// Removes the values of a batch that leaves the state.
     pub(super) fn remove_batch(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
-        let all = TaskRange::new(0, u32::MAX);
-        for task in self.tasks_with_values(batch, all) {
+        for task in self.tasks_with_values(batch, ALL_TASKS) {
             self.remove(task, out);
         }
-        self.returned_handles.extract_if(task_id_range(batch, all), |_| true).for_each(drop);
+        self.returned_handles.extract_if(task_id_range(batch, ALL_TASKS), |_| true).for_each(drop);
     }
 }
 
@@ -171,6 +198,15 @@ impl State {
 
     pub fn large_value(&self, task: TaskId) -> Option<&LargeValue> {
         self.value_table.as_ref()?.by_task.get(&task)
+    }
+
+    /// How many unfinished tasks and retained checkpoints refer to a task.
+    pub(super) fn reference_count(&self, task: TaskId) -> u32 {
+        self.value_table
+            .as_ref()
+            .and_then(|it| it.reference_counts.get(&task))
+            .copied()
+            .unwrap_or(0)
     }
 
     /// The locations of all large values.
@@ -191,7 +227,7 @@ impl State {
         let named = links.and_then(|links| links.dependencies.get(&index)).into_iter().flatten();
         let inputs = named
             .filter(|(_, need)| need.delays_start())
-            .map(|(on, _)| self.follow_forwards(*on).0);
+            .map(|(on, _)| self.value_producer(self.follow_forwards(*on).0));
         inputs.filter_map(|task| Some((task, self.large_value(task)?)))
     }
 
@@ -222,7 +258,7 @@ impl State {
     /// The values in workers' memory that a reader of this batch gets: the batch's own results, and
     /// those of the tasks whose handles it has returned.
     pub(crate) fn resident_values_of(&self, batch: BatchId) -> impl Iterator<Item = ResidentRef> {
-        let own = self.large_values_of(batch, TaskRange::new(0, u32::MAX));
+        let own = self.large_values_of(batch, ALL_TASKS);
         let links = self.batches.get(&batch).and_then(Batch::links).into_iter();
         // Always check task 0, because a finished call that was compacted has just that task, and
         // no links.
@@ -238,8 +274,10 @@ impl State {
         self.workers.get(&replica.worker).is_none_or(|worker| worker.boot != replica.boot)
     }
 
+    /// Whether a value has lost both replicas, and has no lineage.
     pub(crate) fn is_value_lost(&self, value: ResidentRef) -> bool {
-        value.replicas.into_iter().all(|replica| self.is_replica_gone(replica))
+        self.tracked_value(value.id.task).is_none()
+            && value.replicas.into_iter().all(|replica| self.is_replica_gone(replica))
     }
 
     /// Creates the table of large values, with reference counts for the dependencies that already
@@ -264,6 +302,8 @@ impl State {
         named: &[Dependency],
         out: &mut Vec<Effect>,
     ) {
+        let has_lineage =
+            self.batches.get(&first.batch).is_some_and(|it| self.keeps_lineage(it.job));
         let Some(values) = &mut self.value_table else { return };
         let returned = named
             .iter()
@@ -282,6 +322,7 @@ impl State {
                 _ if !accepted.contains(task.index) => continue,
                 ValueLocation::Resident(resident) if resident.id.task != task => continue,
                 ValueLocation::Resident(resident) => out.push(Effect::ResidentValueAdded(resident)),
+                ValueLocation::Blobs(_) | ValueLocation::Stored(..) if has_lineage => {}
                 ValueLocation::Blobs(_) | ValueLocation::Stored(..) => {
                     let named = batch.links().and_then(|links| links.dependencies.get(&task.index));
                     inputs.extend(named.into_iter().flatten().map(|(on, _)| *on));
@@ -309,6 +350,9 @@ impl State {
             || batch.opened_at < values.tracked_since
         {
             return;
+        }
+        for tasks in tasks {
+            self.lineage.drop_handles(id, *tasks, |task| values.returned_handles.contains(task));
         }
         for task in
             tasks.iter().flat_map(|tasks| values.tasks_with_values(id, *tasks)).collect::<Vec<_>>()

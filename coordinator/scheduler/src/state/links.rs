@@ -165,6 +165,13 @@ impl Links {
             && wanted_by.is_empty()
     }
 
+    /// The batches that this batch pins, once for each pin.
+    pub(super) fn all_pinned_batches(&self) -> impl Iterator<Item = BatchId> {
+        let dependencies = self.dependencies.values().flatten().map(|(task, _)| task.batch);
+        dependencies
+            .chain(self.children.values().flatten().chain(self.pinned_batches.iter()).copied())
+    }
+
     fn fault(&self, index: u32) -> Option<&FaultKind> {
         let (_, fault) = self.faults.range(..=index).next_back()?;
         (index < fault.end).then_some(&fault.kind)
@@ -272,7 +279,7 @@ impl State {
     pub fn task_status(&self, task: TaskId) -> TaskStatus<'_> {
         let Some(batch) = self.batches.get(&task.batch) else {
             let has_value = self.job_of_shrunk_task(task).is_some();
-            return if has_value { TaskStatus::Value } else { TaskStatus::Unknown };
+            return if has_value { TaskStatus::Value } else { self.lineage.status_of(task) };
         };
         if let Some(number) = task.segment_number() {
             return match batch.stop_reason() {
@@ -398,6 +405,7 @@ impl State {
             if let Some(values) = &mut self.value_table {
                 values.remove_reference(on, out);
             }
+            self.lineage.check_later(on);
             if !crate::planted("dependency_pins_for_ever") {
                 self.unpin(on.batch);
             }

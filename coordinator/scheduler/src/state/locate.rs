@@ -29,6 +29,9 @@ pub enum OutcomeLocation {
 impl State {
     /// The segment that holds a task's outcome, in a batch of executions.
     pub fn outcome_of(&self, task: TaskId) -> Option<OutcomeSegment> {
+        if let Some(outcome) = self.lineage.outcome_of(task) {
+            return Some(outcome);
+        }
         match self.batches.get(&task.batch) {
             Some(batch) => batch.outcome_of(task.index).copied(),
             None => self.ended_calls.outcome_of(&task.batch).filter(|_| task.index == 0),
@@ -45,15 +48,27 @@ impl State {
         }
     }
 
+    /// The task whose outcome `awaited` stands for, as far as forwards and merges are known.
+    pub fn awaited_task(&self, awaited: Awaited) -> TaskId {
+        match awaited.follow {
+            true => self.follow_forwards(awaited.task).0,
+            false => self.merge_target(awaited.task),
+        }
+    }
+
+    /// If `awaited` is an outcome segment, returns its tasks whose values were lost. Their rows are
+    /// outdated, so their outcomes must be located one by one.
+    pub fn outdated_rows(&self, awaited: TaskId) -> impl Iterator<Item = TaskId> {
+        let tasks =
+            self.outcome_segment_of(awaited).map(|segment| segment.tasks).unwrap_or_default();
+        let tracked = self.tracked_values_in(awaited.batch, tasks);
+        tracked.filter(|(_, value)| value.loss_count > 0).map(|(task, _)| task)
+    }
+
     /// Finds an awaited outcome. With `owner`, outcomes of other identities' jobs are refused.
     pub fn locate_outcome(&self, awaited: Awaited, owner: Option<&str>) -> OutcomeLocation {
-        let (task, status) = match awaited.follow {
-            true => self.follow_forwards(awaited.task),
-            false => {
-                let task = self.merge_target(awaited.task);
-                (task, self.task_status(task))
-            }
-        };
+        let task = self.latest_run(self.awaited_task(awaited));
+        let status = self.task_status(task);
         let job_owner = self.job_by_batch(&task.batch).map(|job| job.owner.as_str());
         if owner.is_some() && job_owner.is_some() && owner != job_owner {
             let message = alloc::format!("execution {task} belongs to a job of another identity");

@@ -28,6 +28,9 @@ impl State {
         survivors: SurvivingChildren,
         out: &mut Vec<Effect>,
     ) {
+        if let Some(error) = self.rerun_error(batch, &bytes) {
+            return self.stop_batch(batch, error, out);
+        }
         let segment = self.next_segment;
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         if batch_state.stop_reason().is_some() || range.end > batch_state.task_count {
@@ -66,6 +69,7 @@ impl State {
             }
             let first = TaskId { batch, index: range.start };
             self.record_values(first, part, &outcomes, dependencies, out);
+            self.record_lineage(first, part, &outcomes, dependencies, out);
             self.unlink_ended_tasks(batch, part, survivors, out);
         }
         if is_detached {
@@ -138,6 +142,8 @@ impl State {
                 self.cancel_batch(batch, failed, out);
             } else if let Some(batch) = self.removal_candidates.pop() {
                 self.forget_if_done(batch, out);
+            } else if let Some(task) = self.lineage.next_to_check() {
+                self.check_entry(task, out);
             } else {
                 return;
             }

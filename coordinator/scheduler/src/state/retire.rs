@@ -8,6 +8,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedSet;
 use allhands_common::wire::client::DONE_WITH_BATCH;
 
+use super::large_values::ALL_TASKS;
 use super::links::SurvivingChildren;
 use super::{Batch, Job, State};
 use crate::Effect;
@@ -47,6 +48,10 @@ impl State {
             // A detached job keeps all outcomes until it expires.
             if job.is_none_or(|job| job.detached.is_none()) {
                 batch_state.progress_mut().has_no_reader = true;
+                // A checkpoint may pin the batch for as long as other values in it are held.
+                if self.lineage.job_of(&batch).is_some() {
+                    self.drop_values(batch, &[ALL_TASKS], out);
+                }
                 self.forget_if_done(batch, out);
             }
         }
@@ -114,6 +119,7 @@ impl State {
         if let Some(values) = &mut self.value_table {
             values.remove_batch(batch, out);
         }
+        self.lineage.forget_batch(batch);
         self.release_arrays(batch, out);
         let Some(removed) = self.batches.remove(&batch) else { return };
         for (index, key) in removed.links().into_iter().flat_map(|links| links.call_keys.iter()) {
@@ -132,15 +138,7 @@ impl State {
         for held in removed.links().into_iter().flat_map(|links| links.pinned_batches.iter()) {
             self.unpin(*held);
         }
-        for argument in &removed.arguments {
-            out.push(Effect::DeleteSegment { segment: argument.segment });
-        }
-        if let Some(progress) = removed.progress() {
-            let outcomes = progress.outcomes.iter().filter(|outcome| outcome.is_last_reference);
-            for segment in outcomes.map(|outcome| outcome.segment).chain(progress.context) {
-                out.push(Effect::DeleteSegment { segment });
-            }
-        }
+        out.extend(removed.segments().map(|segment| Effect::DeleteSegment { segment }));
         let Batch { job, sequence, call_number, keeps_outcomes, .. } = removed;
         if keeps_outcomes {
             self.release_outcome_blobs(job, &batch, out);
@@ -166,6 +164,7 @@ impl State {
         let gone: SortedSet<JobId> = self.jobs.keys().copied().filter(ends_with_session).collect();
         for job in &gone {
             self.close_summary(*job, out);
+            self.forget_lineage(*job, out);
         }
         for batch in batches {
             self.forget_batch(batch, out);

@@ -7,7 +7,11 @@ use allhands_common::codec::{self, DecodeError};
 
 use super::State;
 
-const VERSION: u8 = 14;
+const VERSION: u8 = 15;
+
+/// The format version that lacks lineage and parked sessions. Snapshots use this version until the
+/// log's protocol supports them.
+const VERSION_WITHOUT_LINEAGE: u8 = 14;
 
 /// The format version that lacks `State::value_table`, the large values stored on workers.
 /// Snapshots use this version until the log's protocol supports such values.
@@ -46,11 +50,17 @@ impl State {
     pub fn to_snapshot(&self) -> Vec<u8> {
         let mut bytes = alloc::vec![0; 1 + DIGEST_BYTES];
         codec::encode(self, &mut bytes).expect("the state is plain data");
+        bytes[0] = VERSION_WITHOUT_VALUES;
         if let Some(values) = &self.value_table {
+            bytes[0] = VERSION_WITHOUT_LINEAGE;
             codec::encode(values, &mut bytes).expect("the state is plain data");
         }
+        if self.supports_lineage() {
+            bytes[0] = VERSION;
+            let added = (&self.lineage, &self.shared_segments, &self.parked);
+            codec::encode(&added, &mut bytes).expect("the state is plain data");
+        }
         let digest = blake3::hash(&bytes[1 + DIGEST_BYTES..]);
-        bytes[0] = if self.value_table.is_some() { VERSION } else { VERSION_WITHOUT_VALUES };
         bytes[1..1 + DIGEST_BYTES].copy_from_slice(digest.as_bytes());
         bytes
     }
@@ -63,7 +73,9 @@ impl State {
         let Some((head, body)) = bytes.split_at_checked(1 + DIGEST_BYTES) else {
             return Err(SnapshotError::Damaged);
         };
-        if ![VERSION, VERSION_WITHOUT_VALUES, FIRST_VERSION].contains(&head[0]) {
+        if ![VERSION, VERSION_WITHOUT_LINEAGE, VERSION_WITHOUT_VALUES, FIRST_VERSION]
+            .contains(&head[0])
+        {
             return Err(SnapshotError::Version(head[0]));
         }
         if blake3::hash(body).as_bytes()[..] != head[1..] {
@@ -72,8 +84,17 @@ impl State {
         let decoded = match head[0] {
             FIRST_VERSION => codec::decode_snapshot(&[body, &FIRST_VERSION_PADDING].concat()),
             VERSION_WITHOUT_VALUES => codec::decode_snapshot(body),
-            _ => codec::decode_snapshot(body)
+            VERSION_WITHOUT_LINEAGE => codec::decode_snapshot(body)
                 .map(|(state, values)| Self { value_table: Some(values), ..state }),
+            _ => codec::decode_snapshot(body).map(
+                |(state, values, lineage, shared_segments, parked)| Self {
+                    value_table: Some(values),
+                    lineage,
+                    shared_segments,
+                    parked,
+                    ..state
+                },
+            ),
         };
         let mut state: Self = decoded.map_err(SnapshotError::Decode)?;
         state.intern_specs();

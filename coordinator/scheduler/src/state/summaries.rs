@@ -94,6 +94,13 @@ impl State {
         self.summaries.jobs.insert(job, (summary, started_ms));
     }
 
+    /// Continues the summary of a job that was parked.
+    pub(super) fn reopen_summary(&mut self, summary: Option<Summary>) {
+        if let Some((summary, now_ms)) = summary.zip(self.now_ms()) {
+            self.summaries.jobs.insert(summary.job, (summary, now_ms));
+        }
+    }
+
     /// Emits the final summary of a job that is about to leave the state.
     pub(super) fn close_summary(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let Some(summary) = self.summary(job) else { return };
