@@ -1,0 +1,272 @@
+//! Decides whether a value is lost, and what that means for the tasks that read it.
+//!
+//! A value is recomputed as soon as no connected node has it. That is safe, because the rerun is
+//! cancelled if the value turns up again. Only an error is final, so it waits for the worker.
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::execution::Awaited;
+use allhands_common::failure::Failed;
+use allhands_common::id::{AttemptId, BlobId, TaskId};
+use allhands_common::lineage::DataId;
+use allhands_common::range::TaskRange;
+use allhands_common::time::Instant;
+use allhands_common::wire::client::ToClient;
+use allhands_common::wire::recovery::{RecoveryToClient, UsageQuery};
+
+use super::{Loss, UnheldBlob};
+use crate::dispatch::Dispatcher;
+use crate::dispatch::handlers::AttemptHandler;
+use crate::dispatch::values::REPLICA_RETURN_TIMEOUT;
+use crate::state::{Batch, TrackedValue};
+use crate::{Action, Requester, State};
+
+/// How long a blob may lack a holder although its worker is connected. A worker announces a new
+/// blob shortly after the outcome that refers to it.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl AttemptHandler<'_> {
+    /// The parts of a value that no connected node has.
+    pub(super) fn missing_data(
+        &self,
+        task: TaskId,
+        value: &TrackedValue,
+    ) -> impl Iterator<Item = DataId> {
+        let resident = value
+            .data
+            .resident
+            .filter(|it| !self.values.is_available(self.workers, self.state, *it));
+        let is_with_producer = self.is_with_producer(task, value);
+        let blobs = value
+            .data
+            .blobs
+            .iter()
+            .filter(move |it| !is_with_producer && !self.blobs.has_source(self.workers, it.id));
+        blobs.map(|blob| DataId::Blob(blob.id)).chain(resident.map(|it| DataId::Resident(it.id)))
+    }
+
+    /// Whether the worker that has made a value is connected, and was not told to drop it.
+    fn is_with_producer(&self, task: TaskId, value: &TrackedValue) -> bool {
+        value.data.workers.iter().any(|worker| self.workers.is_replica_present(*worker))
+            && self.state.large_value(self.state.value_producer(task)).is_some()
+    }
+
+    pub(super) fn is_missing(&self, task: TaskId, value: &TrackedValue) -> bool {
+        value.is_void || self.missing_data(task, value).next().is_some()
+    }
+
+    /// Whether all of a value is known to be on connected nodes.
+    pub(super) fn is_found(&self, value: &TrackedValue) -> bool {
+        !value.is_void
+            && value
+                .data
+                .resident
+                .is_none_or(|it| self.values.is_available(self.workers, self.state, it))
+            && value.data.all_blobs().all(|blob| self.blobs.has_source(self.workers, blob.id))
+    }
+
+    /// How much longer a worker that had the value is waited for. `None` if none is expected back.
+    pub(in crate::dispatch) fn time_left_to_return(
+        &self,
+        value: &TrackedValue,
+    ) -> Option<Duration> {
+        let time_left = |worker| match self.workers.lost().get(&worker) {
+            Some(lost) => REPLICA_RETURN_TIMEOUT.checked_sub(self.now.since(lost.lost_at)),
+            None => (self.state.workers.contains_key(&worker) && !self.workers.is_present(worker))
+                .then_some(self.config.worker_timeout),
+        };
+        value.data.workers.iter().filter_map(|replica| time_left(replica.worker)).max()
+    }
+
+    pub(super) fn usage_query(&self, task: TaskId, value: &TrackedValue) -> UsageQuery {
+        UsageQuery { task, next_attempt: self.attempts.next_id(), loss_number: value.loss_count }
+    }
+
+    /// Starts the recovery of a value, unless that is under way or has failed. Returns whether the
+    /// loss is new.
+    pub(super) fn note_loss(&mut self, task: TaskId, is_needed: bool) -> bool {
+        let value = self.state.tracked_value(task).filter(|value| value.rerun.is_none());
+        let Some((value, job)) = value.zip(self.state.job_id_by_batch(&task.batch)) else {
+            return false;
+        };
+        if self.graph.is_lost(self.state, task) {
+            if let Some(loss) = self.recovery.losses.get_mut(&task) {
+                loss.is_needed |= is_needed;
+            }
+            return false;
+        }
+        let query = self.usage_query(task, value);
+        self.graph.note_loss(task, value.loss_count);
+        self.recovery.losses.insert(task, Loss { job, query, is_needed });
+        self.recovery.by_job.entry(job).or_default().queued.push_back(task);
+        true
+    }
+
+    /// Starts the recovery of a value that a reader needs.
+    fn recover(&mut self, task: TaskId) {
+        if self.note_loss(task, true)
+            && let Some(batch) = self.state.batches.get(&task.batch)
+        {
+            self.recovery.affected_callers.insert((batch.job, batch.parent()));
+        }
+    }
+
+    pub(in crate::dispatch) fn recover_if_missing(&mut self, task: TaskId) {
+        if self.state.tracked_value(task).is_some_and(|value| self.is_missing(task, value))
+            && self.state.is_wanted(task)
+        {
+            self.recover(task);
+        }
+    }
+
+    /// Starts the recovery of the lost values among the outcomes that a program asks for.
+    pub(in crate::dispatch) fn recover_awaited(&mut self, awaited: &[Awaited]) {
+        for one in awaited.iter().filter(|_| self.state.has_lineage()) {
+            self.recover_if_missing(self.state.awaited_task(*one));
+        }
+    }
+
+    /// Starts the recovery of the lost inputs of a task. Returns whether the task cannot start.
+    pub(super) fn recover_inputs(&mut self, batch: &Batch, index: u32) -> bool {
+        let mut is_held_up = false;
+        for (named, kind) in
+            batch.dependencies_of(index).iter().filter(|(_, kind)| kind.delays_start())
+        {
+            let (input, _) = self.state.follow_forwards(*named);
+            let Some(value) = self.state.tracked_value(input) else { continue };
+            self.recover_if_missing(input);
+            is_held_up |= match self.state.final_loss_error(input) {
+                Some(_) => kind.takes_value(),
+                None => value.rerun.is_some() || self.graph.is_lost(self.state, input),
+            };
+        }
+        is_held_up
+    }
+
+    /// The first task of `range` that lacks an input.
+    pub(in crate::dispatch) fn first_with_lost_input(
+        &mut self,
+        batch: &Batch,
+        range: TaskRange,
+    ) -> Option<u32> {
+        let links = batch.links().filter(|_| self.state.has_lineage())?;
+        let mut dependants =
+            links.dependencies.range(range.start..range.end).map(|(index, _)| *index);
+        dependants.find(|index| self.recover_inputs(batch, *index))
+    }
+
+    /// Whether `attempt` may have found the value of `input` lost.
+    fn was_lost_for(&self, input: TaskId, attempt: AttemptId) -> bool {
+        let unresolved = self.recovery.losses.get(&input).map(|loss| loss.query.next_attempt);
+        Some(attempt)
+            < unresolved.max(self.state.tracked_value(input).map(|value| value.lost_before))
+    }
+
+    /// Whether a task's failure in `attempt` may be due to a lost value, and so does not count.
+    pub(in crate::dispatch) fn may_have_lacked_input(
+        &self,
+        batch: &Batch,
+        index: u32,
+        attempt: AttemptId,
+    ) -> bool {
+        self.state
+            .readable_values(batch, index)
+            .into_iter()
+            .any(|input| self.was_lost_for(input, attempt))
+    }
+
+    /// Starts the recovery of the values that contain `blob`. Returns whether a task that has missed
+    /// the blob in `attempt` should try again. `repeated` is the value that this task recomputes.
+    ///
+    /// # Errors
+    /// The reason why the blob stays lost.
+    pub(in crate::dispatch) fn recover_blob(
+        &mut self,
+        blob: BlobId,
+        attempt: AttemptId,
+        repeated: Option<TaskId>,
+    ) -> Result<bool, Failed> {
+        let state = self.state;
+        let mut error = None;
+        let mut is_coming = false;
+        for task in state.producers_of(DataId::Blob(blob)).filter(|task| Some(*task) != repeated) {
+            let Some(value) = state.tracked_value(task).filter(|_| state.is_wanted(task)) else {
+                continue;
+            };
+            if let Some(failed) = state.final_loss_error(task) {
+                error = Some(failed);
+            } else if value.data.all_blobs().any(|it| it.id == blob) {
+                let is_missing = !self.blobs.has_source(self.workers, blob);
+                if is_missing {
+                    self.recover(task);
+                }
+                is_coming |= is_missing
+                    || self
+                        .recovery
+                        .unheld_blobs
+                        .get(&blob)
+                        .is_some_and(|it| attempt < it.next_attempt);
+            }
+        }
+        error.filter(|_| !is_coming).map_or(Ok(is_coming), |failed| Err(failed.clone()))
+    }
+}
+
+impl Dispatcher {
+    /// Handles a request for a blob that must be computed again. The requester is told at once,
+    /// since a task would hold its slot while it waits. Returns `false` for any other blob.
+    pub(in crate::dispatch) fn refuse_lost_blob(
+        &mut self,
+        now: Instant,
+        state: &State,
+        requester: Requester,
+        blob: BlobId,
+        out: &mut Vec<Action>,
+    ) -> bool {
+        let data = DataId::Blob(blob);
+        let has_lineage = state.producers_of(data).next().is_some()
+            || self.blobs.recomputing_session(&blob).is_some();
+        if !has_lineage
+            || !state.supports_lineage()
+            || self.workers.is_resuming()
+            || self.blobs.has_source(&self.workers, blob)
+            || self.blobs.may_be_offered_again(&self.clients, blob)
+        {
+            return false;
+        }
+        let first_wanted_at =
+            self.recovery.unheld_blobs.get(&blob).map_or(now, |it| it.first_wanted_at);
+        let next_attempt = self.attempts.next_id();
+        self.recovery
+            .unheld_blobs
+            .insert(blob, UnheldBlob { first_wanted_at, last_wanted_at: now, next_attempt });
+        let is_overdue = first_wanted_at + ANNOUNCEMENT_TIMEOUT <= now;
+        let mut handler = self.attempt_handler(now, state);
+        let mut producers = state
+            .producers_of(data)
+            .filter_map(|task| Some((task, state.tracked_value(task)?)))
+            .peekable();
+        let is_expected = producers.peek().is_none()
+            || producers.any(|(task, value)| {
+                value.data.ids().any(|it| it == data) && handler.is_with_producer(task, value)
+            });
+        if is_expected && !is_overdue {
+            return false;
+        }
+        // The requester learns the result from the outcome, or from the failure of its task.
+        _ = handler.recover_blob(blob, AttemptId::default(), None);
+        match requester {
+            Requester::Worker(worker) => out.push(Action::BlobLost { worker, blob }),
+            Requester::Session(session) if self.blobs.can_adopt(session) => {
+                self.clients.send(
+                    session,
+                    ToClient::Recovery(RecoveryToClient::Lost(alloc::vec![data])),
+                    out,
+                );
+            }
+            Requester::Session(_) => return false,
+        }
+        true
+    }
+}
