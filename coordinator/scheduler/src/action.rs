@@ -110,4 +110,6 @@ pub enum Action {
     MayLeave { worker: WorkerId },
     /// Ask a worker for a heartbeat that lists all its attempts (`ToWorker::WantInventory`).
     WantInventory { worker: WorkerId },
+    /// Tell a worker to stop waiting for a blob that is being recomputed (`ToWorker::BlobLost`).
+    BlobLost { worker: WorkerId, blob: BlobId },
 }

@@ -19,6 +19,7 @@
 //! | dependencies between tasks, and waits for outcomes | `graph` |
 //! | where blobs are, and which workers fetch or keep them | `blobs` |
 //! | when the log stores a value that workers keep | `values` |
+//! | that a lost value is computed again | `recovery` |
 //! | the load of workers, orders to them, and their loss | `workers` |
 //! | on which workers a function fails, although it succeeds elsewhere | `health` |
 //! | messages to clients, and the delivery of outcomes | `clients` |
@@ -37,6 +38,7 @@ mod health;
 mod invariants;
 mod named_runs;
 mod place;
+mod recovery;
 mod single_flight;
 mod timers;
 mod values;
@@ -49,10 +51,12 @@ use core::time::Duration;
 
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, BlobId, CoordinatorId, TaskId, Term, WorkerId};
+use allhands_common::lineage::DataId;
 use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::admin::AdminRequest;
 
+use self::recovery::Recovery;
 use self::values::LargeValues;
 use crate::{Action, Command, Event, State, TryCounts};
 use attempts::Attempts;
@@ -125,6 +129,7 @@ pub struct Dispatcher {
     clients: Clients,
     blobs: Blobs,
     values: LargeValues,
+    recovery: Recovery,
     graph: Graph,
     single_flight: SingleFlight,
     records: Records,
@@ -151,6 +156,7 @@ impl Dispatcher {
             clients: Clients::resume(&config, now, state, &mut timers),
             blobs: Blobs::default(),
             values: LargeValues::resume(state),
+            recovery: Recovery::default(),
             graph: Graph::default(),
             single_flight: SingleFlight::default(),
             records: Records::default(),
@@ -168,24 +174,31 @@ impl Dispatcher {
             dispatcher.timers.set(lost, Timer::WorkerTimeout(*worker));
         }
         for id in state.batches.keys() {
-            dispatcher.task_handler(state).track_batch(*id, place::FULL_RANGE);
-        }
-        // Retries may wait until their function has succeeded somewhere, so track the health of
-        // functions that have failed.
-        for batch in state.batches.values() {
-            let mut try_counts = batch.progress().into_iter().flat_map(|it| it.try_counts.values());
-            if try_counts.any(TryCounts::has_failed) {
-                dispatcher.health.track(batch);
-            }
+            dispatcher.inherit_batch(state, *id, place::FULL_RANGE);
         }
         for job in state.jobs.keys().filter(|_| !crate::planted("new_leader_keeps_jobs")) {
             dispatcher.timers.schedule_job_expiry(state, *job);
         }
         if !crate::planted("new_leader_keeps_nothing") {
             dispatcher.blob_handler().restore_job_claims(state);
-            dispatcher.blob_handler().restore_call_claims(state);
+            dispatcher.blob_handler().restore_call_claims(state.arrays_of_calls());
+        }
+        for (task, _) in state.tracked_values() {
+            dispatcher.update_copies(state, task);
         }
         dispatcher
+    }
+
+    /// Starts tracking a batch that has begun under another leader, or before its session was parked.
+    fn inherit_batch(&mut self, state: &State, id: BatchId, tasks: TaskRange) {
+        self.task_handler(state).track_batch(id, tasks);
+        // Retries may wait until their function has succeeded somewhere, so track the health of
+        // functions that have failed.
+        let Some(batch) = state.batches.get(&id) else { return };
+        let mut try_counts = batch.progress().into_iter().flat_map(|it| it.try_counts.values());
+        if try_counts.any(TryCounts::has_failed) {
+            self.health.track(batch);
+        }
     }
 
     /// Handles the events of one step, and appends the resulting actions to `out` in order. Events
@@ -206,6 +219,20 @@ impl Dispatcher {
         if self.workers.take_slots_changed() {
             self.task_handler(state).requeue_capped();
         }
+        self.clients.resume_returned(&self.attempts, state, out);
+        // A new leader first waits until it knows what is running.
+        if !self.workers.is_resuming() {
+            self.single_flight.flush_lookups(&mut self.timers, now, out);
+            let undelivered =
+                self.values.finish_step(&self.workers, &mut self.timers, now, state, out);
+            for task in
+                undelivered.into_iter().flat_map(|id| state.producers_of(DataId::Resident(id)))
+            {
+                self.attempt_handler(now, state).recover_if_missing(task);
+            }
+            self.assign_work(now, state, out);
+            self.finish_recovery_step(now, state, out);
+        }
         self.graph.finish_step(
             &mut self.clients,
             &mut self.records,
@@ -214,12 +241,6 @@ impl Dispatcher {
             state,
             out,
         );
-        // A new leader first waits until it knows what is running.
-        if !self.workers.is_resuming() {
-            self.single_flight.flush_lookups(&mut self.timers, now, out);
-            self.values.finish_step(&self.workers, &mut self.timers, now, state, out);
-            self.assign_work(now, state, out);
-        }
         self.flush_notices(state, out);
         self.blob_handler().send_placements(out);
         self.workers.flush_orders(&mut self.timers, now, out);

@@ -65,7 +65,9 @@ impl ServerHandle {
     /// Serves a client until its link ends.
     pub async fn serve_client(self, owner: String, link: Transport<ToClient, FromClient>) {
         let convert = |link, event| match event {
-            Event::Up { out, .. } => LinkEvent::ClientUp { link, owner: owner.clone(), out },
+            Event::Up { out, version, .. } => {
+                LinkEvent::ClientUp { link, version, owner: owner.clone(), out }
+            }
             Event::Received(message) => LinkEvent::Client { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };
@@ -75,7 +77,9 @@ impl ServerHandle {
     /// Serves the worker named `node` until its link ends. The embedded worker has no name.
     pub async fn serve_worker(self, node: &str, link: Transport<ToWorker, FromWorker>) {
         let convert = |link, event| match event {
-            Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
+            Event::Up { out, version, .. } => {
+                LinkEvent::WorkerUp { link, version, node: node.to_owned(), out }
+            }
             Event::Received(message) => LinkEvent::Worker { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };

@@ -326,6 +326,8 @@ impl World {
             | Action::CacheHits { .. }
             | Action::CacheResponse { .. }
             | Action::BlobLost(_)
+            | Action::Recovery(_)
+            | Action::RetainArguments { .. }
             | Action::ProgramStored(_)
             | Action::PlacementsChanged(_)
             | Action::HoldBlobs { .. }

@@ -135,7 +135,7 @@ impl World {
             Action::SendHolders { worker, blob, holders } => {
                 self.send_worker(term, worker, ToWorker::Holders { blob, holders });
             }
-            Action::Relay { .. } | Action::SourceChanged { .. } => {
+            Action::Relay { .. } | Action::BlobLost { .. } | Action::SourceChanged { .. } => {
                 unreachable!("nobody in here wants a blob")
             }
             Action::SendAwaited { session, awaited } => {

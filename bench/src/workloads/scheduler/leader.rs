@@ -149,6 +149,7 @@ impl<W: World> Leader<W> {
                 | Action::WantInventory { .. }
                 | Action::SendHolders { .. }
                 | Action::SourceChanged { .. }
+                | Action::BlobLost { .. }
                 | Action::Relay { .. }
                 | Action::LookUpInCache { .. }
                 | Action::ShareOutcome { .. }

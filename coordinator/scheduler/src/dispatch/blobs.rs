@@ -20,14 +20,16 @@ mod relay;
 mod replication;
 mod sessions;
 pub(super) mod unfetched;
+mod value_claims;
 mod view;
 
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Bound;
 
 use allhands_common::blob::BlobRef;
-use allhands_common::id::{BlobId, SessionId, WorkerId};
+use allhands_common::id::{BlobId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::{HOLDERS_LISTED_MAX, WORKER_BLOB_REQUESTS_MAX, WORKER_BLOBS_MAX};
 use allhands_common::result_refs::required_blobs;
 use allhands_common::role::Role;
@@ -39,6 +41,7 @@ use allhands_common::wire::data::{ADDRESSES_MAX, ChunkRange, Holder, Node};
 use allhands_common::wire::worker::StoreInfo;
 use bytes::Bytes;
 
+use self::claims::Owner;
 use super::clients::Clients;
 use super::handlers::BlobHandler;
 use crate::{Action, Requester};
@@ -99,6 +102,10 @@ pub(super) struct Blobs {
     pub(super) chunk_needs: ChunkNeeds,
     /// Lost blobs that tasks have just failed to read, and that a session can recompute.
     to_recompute: SortedSet<BlobId>,
+    /// The blobs that are claimed for the value of each execution.
+    value_claims: BTreeMap<TaskId, (Owner, Vec<BlobRef>)>,
+    /// The sessions whose programs can take over the blobs of draining workers.
+    adopting_sessions: SortedSet<SessionId>,
 }
 
 /// The blobs that one client can send to workers.
@@ -299,6 +306,7 @@ impl Blobs {
     /// Forgets which blobs a session offers and wants, because the session has ended or will
     /// announce them again.
     pub(super) fn remove_session(&mut self, session: SessionId) {
+        self.adopting_sessions.remove(&session);
         self.forget_session_wants(session);
         let Some(offers) = self.offers.remove(&session) else { return };
         for blob in offers.blobs {
@@ -342,7 +350,7 @@ impl Blobs {
 
     /// Whether a disconnected client has offered a blob, or may have offered it to an earlier
     /// leader.
-    fn may_be_offered_again(&self, clients: &Clients, blob: BlobId) -> bool {
+    pub(super) fn may_be_offered_again(&self, clients: &Clients, blob: BlobId) -> bool {
         clients.disconnected().any(|(session, was_attached)| {
             let offers = self.offers.get(session);
             offers.map_or(!was_attached, |offers| offers.blobs.contains(&blob))

@@ -2,6 +2,7 @@
 
 pub(super) mod deliver;
 pub(super) mod detached;
+mod parked;
 
 use alloc::collections::VecDeque;
 use alloc::string::{String, ToString};
@@ -40,6 +41,8 @@ pub(super) struct Clients {
     messaged_this_step: SortedSet<SessionId>,
     /// The latest sessions whose job an operator has cancelled, with that operator's name.
     cancelled_sessions: VecDeque<(SessionId, String)>,
+    /// Parked sessions whose client has sent a message.
+    returned_sessions: SortedSet<SessionId>,
 }
 
 /// A client that this leader knows of.
@@ -118,6 +121,7 @@ impl Clients {
             with_unsent_notices: SortedSet::new(),
             messaged_this_step: SortedSet::new(),
             cancelled_sessions: VecDeque::new(),
+            returned_sessions: SortedSet::new(),
         };
         for session in state.sessions.keys() {
             timers.set(now + clients.lease_of(state, session), Timer::SessionLease(*session));
@@ -147,9 +151,11 @@ impl Clients {
         }
     }
 
-    /// Tells a client that its session is closed, and forgets it.
-    pub(super) fn close(&mut self, session: SessionId, out: &mut Vec<Action>) {
-        self.send(session, ToClient::SessionExpired, out);
+    /// Forgets a client, and tells it if its session cannot be resumed.
+    pub(super) fn close(&mut self, state: &State, session: SessionId, out: &mut Vec<Action>) {
+        if state.parked_job(session).is_none() {
+            self.send(session, ToClient::SessionExpired, out);
+        }
         self.by_session.remove(&session);
     }
 
@@ -225,7 +231,10 @@ impl Clients {
         let next = match SilenceCheck::evaluate(client.last_seen + lease, at, now, lease) {
             SilenceCheck::RecheckAt(then) => then,
             SilenceCheck::TimedOut => {
-                out.push(Action::Propose(Command::CloseSession { session }));
+                out.push(Action::Propose(match state.job_to_park(session) {
+                    Some(_) => Command::ParkSession { session },
+                    None => Command::CloseSession { session },
+                }));
                 now + lease
             }
         };
@@ -359,6 +368,12 @@ impl Dispatcher {
         message: FromClient,
         out: &mut Vec<Action>,
     ) {
+        if let Some((_, parked_owner)) = state.parked_job(session) {
+            return match parked_owner == owner {
+                true => self.clients.on_parked_message(session, &message, out),
+                false => self.clients.send_session_expired(session, out),
+            };
+        }
         if let FromClient::Attach { low_water_mark, batches: resumed_batches, .. } = message {
             let client = ClientEntry {
                 is_attached: true,
@@ -370,7 +385,11 @@ impl Dispatcher {
             return self.attach(state, session, owner, client, out);
         }
         let Some(client) = self.clients.by_session.get_mut(&session) else {
-            return self.clients.send_session_expired(session, out);
+            // The state has the session if this very step resumes it.
+            if !state.sessions.contains_key(&session) {
+                self.clients.send_session_expired(session, out);
+            }
+            return;
         };
         if !client.is_attached {
             return;
@@ -513,14 +532,19 @@ impl Dispatcher {
             }
             // The shell handles this request.
             FromClient::QueryCache { .. } => return,
+            FromClient::Recovery(message) => {
+                return self.handle_recovery_message(now, state, session, message, out);
+            }
             FromClient::WantBlob { blob, use_relay } => {
-                if !self.blob_handler().try_relay(
-                    now,
-                    Requester::Session(session),
-                    blob,
-                    use_relay,
-                    out,
-                ) {
+                if !self.refuse_lost_blob(now, state, Requester::Session(session), blob.id, out)
+                    && !self.blob_handler().try_relay(
+                        now,
+                        Requester::Session(session),
+                        blob,
+                        use_relay,
+                        out,
+                    )
+                {
                     self.blob_handler().on_session_wants_blob(session, blob, out);
                 }
                 return;
@@ -528,7 +552,10 @@ impl Dispatcher {
             FromClient::UnwantBlob { blob } => {
                 return self.blobs.remove_session_want(session, blob);
             }
-            FromClient::Await(of) => return self.graph.add_client_waits(state, session, of),
+            FromClient::Await(of) => {
+                self.attempt_handler(now, state).recover_awaited(&of);
+                return self.graph.add_client_waits(state, session, of);
+            }
             FromClient::Unawait(of) => return self.graph.remove_client_waits(state, session, &of),
             FromClient::Keep { blobs, is_complete } => {
                 return self.blob_handler().add_session_claims(session, blobs, is_complete);

@@ -34,6 +34,16 @@ impl Dispatcher {
             Effect::ValueRemoved { task, place } => {
                 self.values.on_value_removed(&mut self.workers, state, task, place);
             }
+            Effect::LineageChanged { task } => self.on_lineage_changed(state, task),
+            Effect::RerunOpened { task } => self.on_rerun_opened(now, state, task),
+            Effect::SessionResumed { session } => {
+                self.clients.on_session_resumed(&mut self.timers, now, state, session, out);
+            }
+            Effect::BatchResumed { batch, session, tasks, arrays } => {
+                self.blob_handler()
+                    .restore_call_claims(arrays.iter().map(|blob| (Some(session), blob)));
+                self.inherit_batch(state, batch, TaskRange::new(0, tasks));
+            }
             Effect::JobEnded(summary) => {
                 self.affinities.forget_job(summary.job);
                 self.health.forget_job(summary.job);
@@ -49,7 +59,7 @@ impl Dispatcher {
                 self.clients.on_session_opened(self.workers.slots(), state, session, out);
             }
             Effect::SessionClosed { session } => {
-                self.clients.close(session, out);
+                self.clients.close(state, session, out);
                 self.graph.clear_client_waits(session);
                 self.timers.schedule_job_expiries(state, session);
                 if state.jobs.values().any(|job| job.session == session) {

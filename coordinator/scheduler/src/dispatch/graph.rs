@@ -37,7 +37,7 @@ use super::timers::Timers;
 use super::view::record::Records;
 use super::workers::Workers;
 use crate::state::{Batch, FaultKind, TaskStatus, unknown_execution_message};
-use crate::{Action, Command, State};
+use crate::{Action, Command, LineageChange, State};
 use deadlocks::DeadlockCheck;
 use unknown_tasks::UnknownTaskWaits;
 
@@ -77,6 +77,9 @@ pub(super) struct Graph {
     /// For each forwarded task, the furthest known task in its chain of forwards. This saves
     /// walking the chain again for every waiter.
     forward_targets: BTreeMap<TaskId, TaskId>,
+    /// The values that are lost and have no rerun yet, each with the number of its loss. Their
+    /// waiters are registered as if the task were unfinished.
+    lost_values: BTreeMap<TaskId, u32>,
     deadlock_check: DeadlockCheck,
 }
 
@@ -86,10 +89,45 @@ impl Graph {
     fn follow_forwards<'a>(&mut self, state: &'a State, task: TaskId) -> (TaskId, TaskStatus<'a>) {
         let last_known = self.last_known_target(task);
         let (end, status) = state.follow_forwards(last_known);
-        if end != last_known {
+        if end != last_known && state.batches.contains_key(&task.batch) {
             self.forward_targets.insert(task, end);
         }
-        (end, status)
+        match self.recovering_task(state, end) {
+            Some(task) => (task, self.status(state, task)),
+            None => (end, status),
+        }
+    }
+
+    pub(super) fn note_loss(&mut self, task: TaskId, loss_number: u32) {
+        self.lost_values.insert(task, loss_number);
+    }
+
+    pub(super) fn clear_loss(&mut self, task: TaskId) {
+        self.lost_values.remove(&task);
+    }
+
+    /// Whether a value is lost, and no log entry has resolved that yet.
+    pub(super) fn is_lost(&self, state: &State, task: TaskId) -> bool {
+        self.lost_values.get(&task).is_some_and(|number| {
+            state.tracked_value(task).is_some_and(|it| it.loss_count == *number)
+        })
+    }
+
+    /// The status of a task as its waiters see it.
+    fn status<'a>(&self, state: &'a State, task: TaskId) -> TaskStatus<'a> {
+        if self.is_lost(state, task) { TaskStatus::Unfinished } else { state.task_status(task) }
+    }
+
+    /// What the readers of a lost value wait for: its rerun, or the task itself until it has one.
+    /// The readers of an outcome segment wait for each such row in turn.
+    fn recovering_task(&self, state: &State, task: TaskId) -> Option<TaskId> {
+        let of_value = |task| {
+            Some(state.latest_run(task)).filter(|run| *run != task || self.is_lost(state, task))
+        };
+        let Some(segment) = state.outcome_segment_of(task) else { return of_value(task) };
+        let mut rows =
+            state.tracked_values_in(task.batch, segment.tasks).filter_map(|(row, _)| of_value(row));
+        rows.find(|run| self.status(state, *run) == TaskStatus::Unfinished)
     }
 
     /// Follows the forwards of an awaited task, if the waiter wants that.
@@ -120,10 +158,11 @@ impl Graph {
 
     /// The task at which a waiter for `awaited` is registered.
     fn watched_task(&self, state: &State, awaited: Awaited) -> TaskId {
-        match awaited.follow {
+        let end = match awaited.follow {
             true => state.follow_forwards(self.last_known_target(awaited.task)).0,
             false => state.merge_target(awaited.task),
-        }
+        };
+        self.recovering_task(state, end).unwrap_or(end)
     }
 
     /// The unfinished task on which a waiter must be registered, and whether that task is unknown.
@@ -138,7 +177,7 @@ impl Graph {
             return None;
         }
         let end = self.watched_task(state, awaited);
-        match state.task_status(end) {
+        match self.status(state, end) {
             TaskStatus::Unfinished => Some((end, false)),
             TaskStatus::Unknown if !state.batches.contains_key(&end.batch) => Some((end, true)),
             TaskStatus::Unknown
@@ -190,9 +229,9 @@ impl Graph {
                 );
                 DependencyState::Pending
             }
-            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), _) => {
-                DependencyState::Failed(dependency_failure(end, status))
-            }
+            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), _) => DependencyState::Failed(
+                dependency_failure(state.original_of(end.batch).unwrap_or(end), status),
+            ),
         }
     }
 
@@ -371,9 +410,41 @@ impl Graph {
             out.push(Action::Propose(Command::Fail { batch, range, failed }));
         }
         self.unknown_task_waits.start_grace_periods(timers, now);
-        for (session, of) in core::mem::take(&mut self.outcomes_to_send) {
+        for (session, mut of) in core::mem::take(&mut self.outcomes_to_send) {
+            if state.has_lineage() {
+                of.retain(|awaited| self.may_send_outcome(state, session, *awaited, out));
+            }
             clients.send_outcomes(session, of, out);
         }
+    }
+
+    /// Lets a client go on waiting if this step has found the value lost. The client may have been
+    /// asked about the loss by now, and would take the old outcome for the new one.
+    fn may_send_outcome(
+        &mut self,
+        state: &State,
+        session: SessionId,
+        awaited: Awaited,
+        out: &mut Vec<Action>,
+    ) -> bool {
+        let task = state.awaited_task(awaited);
+        let owner = state.sessions.get(&session).map(|it| it.owner.as_str());
+        let Some(value) =
+            state.tracked_value(task).filter(|_| may_read(state, owner, awaited.task))
+        else {
+            return true;
+        };
+        if self.is_lost(state, task) {
+            self.respond_to_client(state, session, awaited);
+            return false;
+        }
+        // Only the job's own program is asked whether it has read a value.
+        if !value.is_used
+            && state.job_by_batch(&task.batch).is_some_and(|job| job.session != session)
+        {
+            out.push(Action::Propose(Command::Lineage(LineageChange::MarkUsed(task))));
+        }
+        true
     }
 
     /// Whether any task has started and waits for outcomes.
@@ -448,6 +519,16 @@ impl TaskHandler<'_> {
                 None => self.fail_if_in_cycle(task),
             }
         }
+    }
+
+    /// Makes a pending task wait for its dependencies again, because some of their values are lost.
+    pub(super) fn wait_for_lost_inputs(&mut self, TaskId { batch, index }: TaskId) {
+        let one = TaskRange::new(index, index + 1);
+        if let Some(active) = self.backlog.get_mut(&batch) {
+            active.large_value_consumers.remove(one);
+        }
+        self.register_dependencies(batch, one);
+        self.requeue(batch);
     }
 
     /// Gives priority to a task whose dependencies are met, if it uses large values.
@@ -575,13 +656,20 @@ pub(super) fn outcome_placeholder(awaited: Awaited) -> OutcomeReply {
 pub(super) fn outcome_bytes(state: &State, task: TaskId) -> usize {
     if task.segment_number().is_some() {
         return state.outcome_segment_of(task).map_or(0, |all| {
-            all.size_bytes as usize + state.resident_bytes(task.batch, all.tasks)
+            let recomputed = state.outdated_rows(task).map(|row| outcome_bytes(state, row));
+            all.size_bytes as usize
+                + state.resident_bytes(task.batch, all.tasks)
+                + recomputed.sum::<usize>()
         });
     }
     let (end, _) = state.follow_forwards(task);
     let share =
         state.outcome_of(end).map_or(0, |outcome| outcome.size_bytes / outcome.tasks.len().max(1));
-    share as usize + state.resident_bytes(end.batch, TaskRange::new(end.index, end.index + 1))
+    share as usize
+        + state.resident_bytes(
+            state.value_producer(end).batch,
+            TaskRange::new(end.index, end.index + 1),
+        )
 }
 
 /// The certificate name of the client that opened a task's job.

@@ -9,6 +9,7 @@ use super::blobs::Blobs;
 use super::clients::Clients;
 use super::graph::Graph;
 use super::health::Health;
+use super::recovery::Recovery;
 use super::single_flight::SingleFlight;
 use super::timers::Timers;
 use super::values::LargeValues;
@@ -56,6 +57,7 @@ pub(super) struct AttemptHandler<'a> {
     pub(super) blobs: &'a mut Blobs,
     pub(super) task_messages: &'a mut TaskMessages,
     pub(super) values: &'a mut LargeValues,
+    pub(super) recovery: &'a mut Recovery,
     pub(super) health: &'a mut Health,
 }
 
@@ -123,6 +125,7 @@ impl Dispatcher {
             blobs: &mut self.blobs,
             task_messages: &mut self.task_messages,
             values: &mut self.values,
+            recovery: &mut self.recovery,
             health: &mut self.health,
         }
     }

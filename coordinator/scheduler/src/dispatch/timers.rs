@@ -45,6 +45,8 @@ pub(super) enum Timer {
     Reservations,
     /// A large result in workers' memory may have lost one of its two replicas.
     ValueReplicas,
+    /// Values on workers may be lost, or may need copies.
+    Recovery,
     /// A worker's delayed orders are due.
     DelayedOrders(WorkerId),
     /// Only wakes the dispatcher, which then sends or assigns whatever is due.
@@ -172,6 +174,7 @@ impl Dispatcher {
                     self.single_flight.check_reservations(&mut self.timers, now, state);
                 }
                 Timer::ValueReplicas => self.values.timer_fired(),
+                Timer::Recovery => self.on_recovery_timer(now, state, out),
                 Timer::DelayedOrders(id) => self.workers.flush_delayed_orders(id),
                 Timer::Wake => {}
             }

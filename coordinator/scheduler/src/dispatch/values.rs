@@ -12,6 +12,7 @@ use core::time::Duration;
 
 use allhands_common::id::{TaskId, WorkerId};
 use allhands_common::limit::HEARTBEAT_MS;
+use allhands_common::lineage::DataId;
 use allhands_common::range::TaskRange;
 use allhands_common::resident::{Replica, ResidentRef, ValueId};
 use allhands_common::sorted::{SortedMap, SortedSet};
@@ -31,7 +32,7 @@ const MOVING_TO_LOG_BYTES_MAX: usize = 16 << 20;
 
 /// How long readers wait while both replicas of a value are disconnected. The replicas may be
 /// alive, and only cut off from the leader.
-const REPLICA_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const REPLICA_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct LargeValues {
@@ -45,6 +46,8 @@ pub(super) struct LargeValues {
     reported_missing: BTreeSet<(TaskId, Replica)>,
     /// The readers that wait for each value to be stored in the log.
     waiting_readers: BTreeMap<ValueId, SortedSet<Requester>>,
+    /// The values that the log must store although both replicas are well.
+    to_store: BTreeSet<TaskId>,
     /// The workers that have fetched a large value for their tasks.
     fetched_by: BTreeMap<TaskId, SortedSet<WorkerId>>,
     /// Whether [`Self::finish_step`] may find something to do.
@@ -92,6 +95,7 @@ impl LargeValues {
             for replica in replicas {
                 self.reported_missing.remove(&(task, replica));
             }
+            self.to_store.remove(&task);
             self.needs_check |=
                 self.moving_to_log.remove(&task).is_some() || !self.waiting_readers.is_empty();
         }
@@ -138,6 +142,28 @@ impl LargeValues {
         replicas.iter().any(|it| state.is_replica_gone(*it)) && replicas.iter().any(may_have)
     }
 
+    /// Whether the log or a connected replica has a value.
+    pub(super) fn is_available(
+        &self,
+        workers: &Workers,
+        state: &State,
+        value: ResidentRef,
+    ) -> bool {
+        let has_it = |it: Replica| {
+            workers.is_replica_present(it) && !self.reported_missing.contains(&(value.id.task, it))
+        };
+        match state.large_value(value.id.task).map(|large| large.location) {
+            Some(ValueLocation::Resident(_)) => value.replicas.into_iter().any(has_it),
+            Some(ValueLocation::Stored(..)) => true,
+            Some(ValueLocation::Blobs(_)) | None => false,
+        }
+    }
+
+    /// Has the log store the value of `task`, if that is resident.
+    pub(super) fn store_in_log(&mut self, state: &State, task: TaskId) {
+        self.needs_check |= state.resident_value(task).is_some() && self.to_store.insert(task);
+    }
+
     /// Whether a worker holds a resident value that is not in the log yet.
     pub(super) fn holds_unstored_value(&self, workers: &Workers, worker: WorkerId) -> bool {
         self.by_replicas.iter().any(|(replicas, pair)| {
@@ -160,7 +186,9 @@ impl LargeValues {
         out: &mut Vec<Action>,
     ) {
         for id in ids {
-            let job = state.job_by_batch(&id.task.batch);
+            // The batch of a rerun may be gone while the lineage of its value remains.
+            let task = state.producers_of(DataId::Resident(id)).next().unwrap_or(id.task);
+            let job = state.job_by_batch(&task.batch);
             match job.is_some_and(|job| owner.is_none_or(|owner| owner == job.owner)) {
                 true => _ = self.waiting_readers.entry(id).or_default().insert(to),
                 false => out.push(Action::SendValue { to, id, segment: None }),
@@ -203,6 +231,7 @@ impl LargeValues {
     }
 
     /// Ends a step: responds to readers, and asks replicas for the values that must be stored.
+    /// Returns the values that readers did not get.
     pub(super) fn finish_step(
         &mut self,
         workers: &Workers,
@@ -210,19 +239,20 @@ impl LargeValues {
         now: Instant,
         state: &State,
         out: &mut Vec<Action>,
-    ) {
+    ) -> Vec<ValueId> {
         if !self.by_replicas.is_empty() && !core::mem::replace(&mut self.has_timer, true) {
             timers.set(now + Duration::from_millis(HEARTBEAT_MS), Timer::ValueReplicas);
         }
         if !core::mem::take(&mut self.needs_check) {
-            return;
+            return Vec::new();
         }
         for (replicas, ReplicaPair { disconnected_since, .. }) in &mut self.by_replicas {
             let is_away = !replicas.iter().any(|replica| workers.is_replica_present(*replica));
             *disconnected_since = is_away.then(|| disconnected_since.unwrap_or(now));
         }
-        self.respond_to_readers(workers, now, state, out);
+        let undelivered = self.respond_to_readers(workers, now, state, out);
         self.request_from_replicas(workers, state, out);
+        undelivered
     }
 
     fn respond_to_readers(
@@ -231,12 +261,16 @@ impl LargeValues {
         now: Instant,
         state: &State,
         out: &mut Vec<Action>,
-    ) {
+    ) -> Vec<ValueId> {
+        let mut undelivered = Vec::new();
         let may_come = |ResidentRef { id, replicas, .. }: ResidentRef| {
             let away_since =
                 self.by_replicas.get(&replicas).and_then(|pair| pair.disconnected_since);
             let lacks = |replica: &Replica| self.reported_missing.contains(&(id.task, *replica));
-            let may_return = !replicas.iter().any(lacks)
+            // The readers of a value with lineage ask for the outcome again, and wait for that.
+            let has_lineage = state.producers_of(DataId::Resident(id)).next().is_some();
+            let may_return = !has_lineage
+                && !replicas.iter().any(lacks)
                 && away_since.is_none_or(|since| now < since + REPLICA_RETURN_TIMEOUT);
             replicas.iter().any(|replica| match workers.is_replica_present(*replica) {
                 true => !lacks(replica),
@@ -250,8 +284,10 @@ impl LargeValues {
                 Some(_) | None => None,
             };
             out.extend(readers.iter().map(|&to| Action::SendValue { to, id, segment }));
+            undelivered.extend(segment.is_none().then_some(id));
             false
         });
+        undelivered
     }
 
     fn request_from_replicas(&mut self, workers: &Workers, state: &State, out: &mut Vec<Action>) {
@@ -267,7 +303,7 @@ impl LargeValues {
         });
         let wanted = self.waiting_readers.keys().map(|id| &id.task);
         let mut asked = SortedMap::<WorkerId, Vec<ValueId>>::new();
-        for &task in wanted.chain(at_risk.flat_map(|(_, pair)| &pair.tasks)) {
+        for &task in wanted.chain(at_risk.flat_map(|(_, pair)| &pair.tasks)).chain(&self.to_store) {
             if storing_bytes >= MOVING_TO_LOG_BYTES_MAX {
                 break;
             }

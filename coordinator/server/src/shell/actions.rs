@@ -1,15 +1,15 @@
 //! Carries out the dispatcher's actions: the only place from which the loop has side effects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use allhands_common::chain::chain;
-use allhands_common::codec;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::id::{BatchId, JobId, SegmentId, SessionId, WorkerId};
+use allhands_common::frame::LINEAGE_VERSION;
+use allhands_common::id::{BatchId, JobId, SegmentId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::ENTRY_BYTES_MAX;
 use allhands_common::range::TaskRange;
-use allhands_common::segment::{ERROR, Segment, SegmentBuilder};
+use allhands_common::segment::Segment;
 use allhands_common::wire::admin::WorkerLoss;
 use allhands_common::wire::client::{CommittedTasks, ToClient};
 use allhands_common::wire::worker::{Order, ToWorker};
@@ -30,7 +30,9 @@ impl Shell {
                 if let Command::LeaveWorker { worker } = &command {
                     self.log_worker_departure(*worker);
                 }
-                if let Command::CloseSession { session } = &command {
+                if let Command::CloseSession { session } | Command::ParkSession { session } =
+                    &command
+                {
                     self.record_exit(*session);
                 }
                 if let Command::OpenJob { .. } = &command {
@@ -95,6 +97,15 @@ impl Shell {
                 if self.state.supports_resident_values() {
                     self.links.send_to_worker(worker, ToWorker::MayLeave);
                 }
+            }
+            Action::BlobLost { worker, blob } => {
+                let is_understood =
+                    self.links.worker_link(worker).is_some_and(|it| it.version >= LINEAGE_VERSION);
+                let message = match is_understood {
+                    true => ToWorker::BlobLost(blob),
+                    false => ToWorker::Holders { blob, holders: Vec::new() },
+                };
+                self.links.send_to_worker(worker, message);
             }
             Action::WantInventory { worker } => {
                 self.links.send_to_worker(worker, ToWorker::WantInventory);
@@ -305,13 +316,30 @@ impl Shell {
                 .read_outcomes(segment, TaskRange::new(row, row + 1))
                 .map(|read| (awaited.task.index, read)),
             OutcomeLocation::Rows { segment, rows, first } => {
-                self.read_outcomes(segment, rows).map(|read| (first, read))
+                let read = self.read_outcomes(segment, rows);
+                read.map(|read| (first, self.update_rows(awaited.task, first, read)))
             }
             OutcomeLocation::Failed(failed) => Err(failed),
         };
         let (first_task_index, outcome) =
-            read.unwrap_or_else(|failed| (awaited.task.index, error_segment(&failed)));
+            read.unwrap_or_else(|failed| (awaited.task.index, failed.to_outcome()));
         OutcomeReply { awaited, first_task_index, outcome: outcome.into() }
+    }
+
+    /// Puts the outcomes of reruns into the outcome segment `awaited`, whose first task is `first`.
+    fn update_rows(&self, awaited: TaskId, first: u32, outcomes: Bytes) -> Bytes {
+        let read =
+            |task| self.read_awaited_outcome(Awaited { task, follow: false }, None).outcome.bytes;
+        let outdated = self.state.outdated_rows(awaited);
+        let mut rows: BTreeMap<u32, Bytes> =
+            outdated.map(|task| (task.index - first, read(task))).collect();
+        if rows.is_empty() {
+            return outcomes;
+        }
+        let updated = Segment::parse(outcomes)
+            .and_then(|old| old.replace_rows(|row| Segment::parse(rows.remove(&row)?).ok()));
+        // The reader reports an empty segment as damaged.
+        updated.map(|segment| segment.bytes().clone()).unwrap_or_default()
     }
 
     fn read_outcomes(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, Failed> {
@@ -354,14 +382,6 @@ impl Shell {
         let whole = Segment::parse(bytes).map_err(|error| error.to_string())?;
         whole.slice(rows).map_err(|error| error.to_string())
     }
-}
-
-/// An outcome segment with one failed task.
-fn error_segment(failed: &Failed) -> Bytes {
-    let mut text = Vec::new();
-    // Encoding strings and numbers cannot fail.
-    _ = codec::encode(failed, &mut text);
-    SegmentBuilder::repeated(0, ERROR, &[&text], 1)
 }
 
 fn cancellation_failure(reason: String) -> Failed {

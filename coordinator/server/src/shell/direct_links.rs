@@ -5,6 +5,7 @@ use allhands_common::id::{BatchId, JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::{Arguments, DIRECT_VERSION, WantArguments};
+use allhands_common::wire::recovery::RecoveryToClient;
 use allhands_common::wire::resident::ToReader;
 use allhands_common::wire::worker::ToWorker;
 
@@ -26,6 +27,9 @@ impl Shell {
         }
         if self.state.supports_resident_values() {
             self.links.send_to_client(link, ToClient::Reader(ToReader::Allow));
+        }
+        if self.state.supports_lineage() {
+            self.links.send_to_client(link, ToClient::Recovery(RecoveryToClient::Allow));
         }
     }
 

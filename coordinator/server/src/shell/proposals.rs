@@ -224,6 +224,8 @@ fn size_without_payload(command: &Command) -> usize {
         | Command::CountTry { .. }
         | Command::Start { .. }
         | Command::CloseSession { .. }
+        | Command::ParkSession { .. }
+        | Command::ResumeSession { .. }
         | Command::AttachJob { .. }
         | Command::Forward { .. }
         | Command::CacheHit { .. }
@@ -245,6 +247,7 @@ fn size_without_payload(command: &Command) -> usize {
         | Command::CancelTasks { .. }
         | Command::CancelGroup { .. }
         | Command::Trust(_)
+        | Command::Lineage(_)
         | Command::DropValues { .. }
         | Command::JoinWorker { .. } => codec::encoded_bytes(command).unwrap_or(usize::MAX / 2),
     }

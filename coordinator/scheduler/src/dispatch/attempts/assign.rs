@@ -87,10 +87,20 @@ impl AttemptHandler<'_> {
             spread_slots,
         };
         let cut = cut_next_range(self.state, id, batch, active, sizing, within);
-        let Some(NextRange { range, is_chain }) = cut else {
+        let Some(NextRange { mut range, mut is_chain }) = cut else {
             // All pending tasks have ended in the meantime.
             return self.task_handler().requeue(id);
         };
+        match self.first_with_lost_input(batch, range) {
+            Some(index) if index == range.start => {
+                return self.task_handler().wait_for_lost_inputs(TaskId { batch: id, index });
+            }
+            Some(index) => {
+                range.end = index;
+                is_chain &= range.len() > 1;
+            }
+            None => {}
+        }
         // A retried task is told which child calls to repeat. Postpone it until the leader knows
         // which of their values are lost.
         let is_in_doubt = |value| self.values.is_on_last_replica(self.state, value);
@@ -100,6 +110,7 @@ impl AttemptHandler<'_> {
             let until = ClusterTime(self.records.now.0 / 1000).plus_ms(VALUE_RECHECK_MS);
             return self.task_handler().postpone(id, range, until);
         }
+        let Some(active) = self.backlog.get_mut(&id) else { return };
         active.pending.remove(range);
         for index in
             active.large_value_consumers.intersection(range).flat_map(|it| it.start..it.end)

@@ -1,6 +1,8 @@
 //! Handles the outcomes that workers report. A failure that will be retried counts as one try of
 //! its task. All other outcomes are proposed to the log.
 
+use alloc::collections::BTreeMap;
+use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use allhands_common::codec;
@@ -42,6 +44,9 @@ enum RetryReason {
     DataUnavailable,
     /// A blob that it maps is lost and is being recomputed.
     BlobLost(BlobId),
+    /// The attempt does not count because of a lost value. The next may start after this many
+    /// milliseconds.
+    ValueLost(u64),
     /// A recurring task needs another round.
     NextRound,
 }
@@ -81,6 +86,7 @@ impl AttemptHandler<'_> {
         }
         let (segment, non_retryable) = strip_non_retryable_tags(range, segment);
         let segment = with_corrected_tries(batch_state, range, &segment).unwrap_or(segment);
+        let (segment, excused) = self.excuse_losses(batch_state, origin, range, segment);
         self.records.note_outcomes(batch_state, TaskId { batch, index: range.start }, &segment);
         let mut failed = 0;
         let mut rounds = 0;
@@ -92,7 +98,7 @@ impl AttemptHandler<'_> {
         }
         if failed < range.len() {
             self.note_success(batch_state, origin, ranges_with_values(&segment, range), failed);
-        } else {
+        } else if excused.is_empty() {
             let task = TaskId { batch, index: range.start };
             let error = describe_error(task, batch_state.spec.label(), &segment, 0).cause;
             self.note_failures(batch_state, origin, (task, error), failed);
@@ -106,7 +112,7 @@ impl AttemptHandler<'_> {
             self.health.get(batch_state).is_some_and(FunctionHealth::has_exclusions);
         let excluded_tries = has_exclusions
             .then_some(|index| self.tries_on_excluded_workers(batch_state, origin, index));
-        let to_retry = tasks_to_retry(
+        let mut to_retry = tasks_to_retry(
             batch_state,
             origin,
             range,
@@ -115,6 +121,13 @@ impl AttemptHandler<'_> {
             is_being_recomputed,
             excluded_tries,
         );
+        to_retry.retain(|retry| !excused.contains_key(&retry.index));
+        to_retry.extend(excused.into_iter().map(|(index, delay_ms)| Retry {
+            index,
+            is_already_counted: false,
+            reason: RetryReason::ValueLost(delay_ms),
+        }));
+        to_retry.sort_unstable_by_key(|retry| retry.index);
         if to_retry.is_empty() {
             return propose_finish(origin, range, segment.bytes().clone(), info, out);
         }
@@ -151,12 +164,64 @@ impl AttemptHandler<'_> {
                     self.blobs.queue_recomputation(blob);
                     (RerunReason::ReturnedUnstarted, BLOB_LOST_DELAY_MS)
                 }
+                RetryReason::ValueLost(delay_ms) => (RerunReason::ReturnedUnstarted, delay_ms),
                 RetryReason::NextRound => {
                     (RerunReason::NextRound, batch_state.spec.policy.round_wait_ms())
                 }
             };
             self.propose_retry(origin, index, charge, wait, out);
         }
+    }
+
+    /// Finds the tasks whose outcomes do not count because of a lost value, with the delays of
+    /// their next tries. A task that lacks a blob for good gets the reason as its error.
+    fn excuse_losses(
+        &mut self,
+        batch: &Batch,
+        origin: ReportOrigin,
+        range: TaskRange,
+        segment: Segment,
+    ) -> (Segment, BTreeMap<u32, u64>) {
+        let mut excused = BTreeMap::new();
+        if !self.state.has_lineage() || !batch.spec.policy.idempotent {
+            return (segment, excused);
+        }
+        let repeated = self.state.original_of(origin.batch);
+        if let Some(original) = repeated.filter(|it| self.state.is_forbidden_change(*it, &segment))
+            && let Some(wait) =
+                self.state.tracked_value(original).and_then(|it| self.time_left_to_return(it))
+        {
+            excused.insert(range.start, wait.as_millis() as u64);
+        }
+        let mut errors = BTreeMap::new();
+        let failures = segment.tag_ranges().filter(|(tag, _)| matches!(*tag, ERROR | FAILED));
+        for row in failures.flat_map(|(_, rows)| rows.start..rows.end) {
+            let index = range.start + row;
+            let recovery = lost_blob(&segment, row)
+                .map(|blob| (blob, self.recover_blob(blob, origin.attempt, repeated)));
+            match recovery {
+                _ if batch.has_ended(index) => {}
+                _ if self.may_have_lacked_input(batch, index, origin.attempt) => {
+                    _ = excused.insert(index, 0)
+                }
+                Some((_, Ok(true))) => _ = excused.insert(index, BLOB_LOST_DELAY_MS),
+                Some((blob, Err(failed))) => {
+                    let cause =
+                        Cause::BlobLost { message: failed.cause.to_string(), blob: Some(blob) };
+                    errors.insert(row, Failed { cause, ..failed }.to_outcome());
+                }
+                Some((_, Ok(false))) | None => {}
+            }
+        }
+        if errors.is_empty() {
+            return (segment, excused);
+        }
+        (
+            segment
+                .replace_rows(|row| Segment::parse(errors.remove(&row)?).ok())
+                .unwrap_or(segment),
+            excused,
+        )
     }
 
     /// Counts the excluded workers on which a task has failed, including this failure. These tries
@@ -215,6 +280,16 @@ impl AttemptHandler<'_> {
             self.backlog.deactivate_if_finished(self.state, batch);
         }
         self.workers.queue_order(worker, Order::Committed { attempt, range });
+    }
+}
+
+/// The blob whose loss has ended the task in `row`.
+fn lost_blob(outcomes: &Segment, row: u32) -> Option<BlobId> {
+    let (_, text) = outcomes.tag_and_value(row).filter(|(tag, _)| *tag == ERROR)?;
+    if let Cause::BlobLost { blob, .. } = codec::decode::<Failed>(text).ok()?.cause {
+        blob
+    } else {
+        None
     }
 }
 
@@ -334,6 +409,6 @@ fn tasks_to_retry(
             }
         }
     }
-    to_retry.sort_unstable_by_key(|to_retry| to_retry.index);
+
     to_retry
 }

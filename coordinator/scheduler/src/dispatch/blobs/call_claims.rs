@@ -16,8 +16,8 @@ use allhands_common::wire::client::ToClient;
 use super::Blobs;
 use super::claims::{Claim, Owner};
 use super::replication::{ClaimedBlob, KeepOrders, ReplicaState};
+use crate::Action;
 use crate::dispatch::handlers::BlobHandler;
-use crate::{Action, State};
 
 impl Blobs {
     pub(super) fn is_offered_by(&self, session: SessionId, blob: &BlobId) -> bool {
@@ -34,10 +34,13 @@ impl Blobs {
 }
 
 impl BlobHandler<'_> {
-    /// Restores the claims of calls for a new leader. Replicas are chosen once holders register.
-    pub(in crate::dispatch) fn restore_call_claims(&mut self, state: &State) {
+    /// Restores the claims of calls for a new leader, or for a resumed session.
+    pub(in crate::dispatch) fn restore_call_claims<'a>(
+        &mut self,
+        arrays: impl Iterator<Item = (Option<SessionId>, &'a BlobRef)>,
+    ) {
         let mut orders = KeepOrders::default();
-        for (holder, blob) in state.arrays_of_calls() {
+        for (holder, blob) in arrays {
             self.blobs.claim_for_call(holder, *blob);
             self.plan_replicas(blob.id, &mut orders);
         }

@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
-use allhands_common::id::{BlobId, JobId, SessionId, WorkerId};
+use allhands_common::id::{BlobId, JobId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::REPLICAS_MAX;
 use allhands_common::wire::worker::NeededBy;
 
@@ -24,6 +24,8 @@ pub(super) enum Owner {
     Job(JobId),
     /// A program that has handles on the blob.
     Session(SessionId),
+    /// An execution of this session's job, whose value refers to the blob.
+    Value(SessionId, TaskId),
     /// Child calls of tasks whose arguments refer to the blob. The session, if given, keeps the
     /// blobs that its program has shared.
     Calls(Option<SessionId>),
@@ -53,7 +55,7 @@ impl ClaimedBlob {
     pub(super) fn needed_by(&self) -> NeededBy {
         match self.claims.keys().next() {
             Some(Owner::Job(job)) => NeededBy::Job(*job),
-            Some(Owner::Session(_) | Owner::Calls(_)) => NeededBy::Session,
+            Some(Owner::Session(_) | Owner::Value(..) | Owner::Calls(_)) => NeededBy::Session,
             Some(Owner::Cache) | None => NeededBy::Cache,
         }
     }
@@ -62,7 +64,7 @@ impl ClaimedBlob {
     pub(super) fn sessions(&self) -> impl Iterator<Item = &SessionId> {
         self.claims.keys().filter_map(|owner| match owner {
             Owner::Session(session) => Some(session),
-            Owner::Job(_) | Owner::Calls(_) | Owner::Cache => None,
+            Owner::Job(_) | Owner::Value(..) | Owner::Calls(_) | Owner::Cache => None,
         })
     }
 
@@ -77,7 +79,9 @@ impl Blobs {
     pub(super) fn wanted_replicas(&self, blob: &BlobId) -> usize {
         let Some(claimed) = self.claimed.get(blob) else { return 0 };
         let wanted = claimed.claims.iter().map(|(owner, claim)| match owner {
-            Owner::Job(_) | Owner::Session(_) => usize::from(claim.replica_count.min(REPLICAS_MAX)),
+            Owner::Job(_) | Owner::Session(_) | Owner::Value(..) => {
+                usize::from(claim.replica_count.min(REPLICAS_MAX))
+            }
             Owner::Calls(Some(program)) if self.is_offered_by(*program, blob) => 0,
             Owner::Calls(_) => usize::from(!crate::planted("arrays_of_calls_not_kept")),
             Owner::Cache => CACHED_REPLICAS.saturating_sub(claimed.refused_by.len()),

@@ -423,7 +423,10 @@ impl BlobHandler<'_> {
         let staying = if wanted > 0 && claimed.is_claimed_by_calls() { have.len() } else { wanted };
         let mut spare: Vec<WorkerId> = have.iter().skip(staying).copied().collect();
         // Draining replicas are released once enough others have the blob, or if none ever will.
-        let is_hopeless = || !claimed.replicas.keys().any(|id| self.workers.is_usable(*id));
+        let is_hopeless = || {
+            !claimed.replicas.keys().any(|id| self.workers.is_usable(*id))
+                && self.blobs.possible_adopter(&blob).is_none()
+        };
         if have.len() >= wanted || is_hopeless() && !self.workers.is_resuming() {
             spare.extend(claimed.replicas.keys().filter(|id| self.workers.is_draining(**id)));
         }

@@ -63,7 +63,8 @@ impl Clients {
         out: &mut Vec<Action>,
     ) {
         let Some(job_state) = state.jobs.get(&job) else { return };
-        let roots = state.batches_of(job).filter(|(_, batch)| batch.depth() == 0);
+        let roots =
+            state.batches_of(job).filter(|(_, batch)| batch.depth() == 0 && !batch.is_rerun());
         let mut roots: Vec<(BatchId, &Batch)> = roots.map(|(id, batch)| (*id, batch)).collect();
         roots.sort_by_key(|(id, batch)| (batch.opened_at, batch.sequence, *id));
         let named = |(id, batch): &(BatchId, &Batch)| {

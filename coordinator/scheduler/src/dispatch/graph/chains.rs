@@ -77,6 +77,8 @@ fn may_chain(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
     } = policy;
     let BatchOptions {
         speculates,
+        replicas: _,
+        is_rerun: _,
         env: _,
         isolation: _,
         affinity: _,

@@ -46,7 +46,7 @@ impl Graph {
         let mut edges: SortedMap<TaskId, u32> = SortedMap::new();
         let mut awaited: SortedMap<SessionId, usize> = SortedMap::new();
         for (end, watchers) in &self.watchers {
-            let status = state.task_status(*end);
+            let status = self.status(state, *end);
             if watchers.is_empty() || status.is_final() {
                 let what = format!("{end}, {status:?}: {watchers:?}");
                 return violated("only what has not ended is waited for", what);
@@ -101,7 +101,9 @@ impl Graph {
                     let end = self.watched_task(state, **awaited);
                     let watcher = Watcher::Worker(attempt.worker, **awaited);
                     let watched = self.watchers.get(&end);
+                    // A task that got the outcome before its value was lost waits for no rerun.
                     state.task_status(end) == TaskStatus::Unfinished
+                        && state.original_of(end.batch).is_none()
                         && !watched.is_some_and(|all| all.contains(&watcher))
                         && !workers.is_outcome_in_flight(attempt.worker, **awaited)
                 });

@@ -68,6 +68,8 @@ fn may_spread(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
     } = policy;
     let BatchOptions {
         speculates,
+        replicas: _,
+        is_rerun: _,
         affinity,
         env: _,
         isolation: _,

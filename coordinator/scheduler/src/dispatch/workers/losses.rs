@@ -71,6 +71,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         self.blobs.note_peer_lost(now);
+        self.recovery.note_worker_gone();
         let connected = self.workers.is_present(id);
         // A draining worker was told to leave, so it is not shown as lost.
         if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
@@ -114,6 +115,7 @@ impl Dispatcher {
     /// Handles a worker's disconnection.
     pub(in crate::dispatch) fn on_worker_disconnected(&mut self, id: WorkerId) {
         self.blobs.forget_wants(id);
+        self.recovery.note_worker_gone();
         if self.workers.get(&id).is_some_and(|worker| worker.is_declared_lost) {
             self.forget_worker(id);
         }
@@ -212,7 +214,10 @@ impl AttemptHandler<'_> {
     fn count_loss_against_task(&mut self, origin: ReportOrigin, index: u32, out: &mut Vec<Action>) {
         let batch_state = self.state.batches.get(&origin.batch);
         let losses = batch_state.map_or(0, |batch| batch.try_counts(index).worker_losses);
-        if losses + 1 > WORKER_LOSSES_MAX {
+        if self.workers.get(&origin.worker).is_some_and(|worker| worker.draining) {
+            // The worker had notice, so the task has not caused its end.
+            self.propose_retry(origin, index, RerunReason::ReturnedUnstarted, 0, out);
+        } else if losses + 1 > WORKER_LOSSES_MAX {
             let range = TaskRange::new(index, index + 1);
             self.propose_failure(origin, range, Cause::Lost { workers: losses + 1 }, out);
         } else {

@@ -49,6 +49,7 @@ impl Dispatcher {
             }
             FromWorker::WantBlob { blob, use_relay } => {
                 if !self.blobs.notify_source_changed(&self.workers, id, blob.id, out)
+                    && !self.refuse_lost_blob(now, state, Requester::Worker(id), blob.id, out)
                     && !self.blob_handler().try_relay(
                         now,
                         Requester::Worker(id),
@@ -158,6 +159,7 @@ impl Dispatcher {
                 // Idle workers that wanted to leave may now be needed to take over the draining
                 // worker's blobs. Their next heartbeats decide again which can leave.
                 self.workers.leaving.clear();
+                self.hand_over_values(state, id);
                 self.blob_handler().replan_worker_blobs(id);
             }
         }
