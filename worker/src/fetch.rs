@@ -331,6 +331,11 @@ impl DataPlane {
     pub(crate) fn handle_source_changed(&self, blob: BlobId, path: String) {
         self.fetcher.requests.handle_source_changed(blob, path);
     }
+
+    /// Ends the waits for a blob that the leader has given up on.
+    pub(crate) fn handle_loss(&self, blob: BlobId) {
+        self.fetcher.requests.handle_loss(blob);
+    }
 }
 
 /// Fetches damaged chunks again, and reports nodes that send wrong bytes to the leader.

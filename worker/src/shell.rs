@@ -596,6 +596,12 @@ impl Shell {
                 }
                 None
             }
+            SessionEvent::Received(ToWorker::BlobLost(blob)) => {
+                if let Some(data_plane) = &self.data_plane {
+                    data_plane.handle_loss(blob);
+                }
+                None
+            }
             SessionEvent::Received(ToWorker::Revoked(names)) => {
                 if let Some(data_plane) = &self.data_plane {
                     data_plane.add_revocations(names);
@@ -673,6 +679,7 @@ impl Shell {
                     | ToWorker::ProgramUnknown { .. }
                     | ToWorker::ProgramHolders { .. }
                     | ToWorker::SourceChanged { .. }
+                    | ToWorker::BlobLost(_)
                     | ToWorker::Revoked(_)
                     | ToWorker::Members(_)
                     | ToWorker::CaptureStacks(_)
@@ -696,7 +703,10 @@ impl Shell {
             Order::Committed { attempt, range } => {
                 self.blobs.release_unreferenced(*attempt, *range);
             }
-            Order::Batch(_) => self.meter.expect_change(),
+            Order::Batch(shared) => {
+                self.blobs.expect_results(shared.batch);
+                self.meter.expect_change();
+            }
             Order::Run(_)
             | Order::Retract { .. }
             | Order::Cancel { .. }

@@ -47,8 +47,6 @@ pub struct OutcomeRules {
     pub failure_limit: Option<u64>,
     /// Whether an `Err` that the user's function returns counts as a failure.
     pub err_is_failure: bool,
-    /// How many workers keep each array that a task returns, if the caller chose a number.
-    pub replicas: Option<u8>,
 }
 
 /// The contents of an inbox.

@@ -33,8 +33,7 @@ pub struct Outbox {
     pub inbox: Arc<Inbox>,
     /// The index of this batch among the batches that share `inbox`.
     pub part_index: u32,
-    /// How many workers keep each array that a task of this batch returns.
-    replicas: u8,
+
     /// Set when the session first picks up this outbox.
     destination: OnceLock<Destination>,
     /// Whether the session will poll this outbox at its next timer tick. Only the session's thread
@@ -120,10 +119,6 @@ pub enum Notify {
 
 impl Outbox {
     pub fn new(spec: BatchSpec, context: Bytes, inbox: Arc<Inbox>, part_index: u32) -> Self {
-        // A task that is not idempotent cannot be rerun, so two workers keep the arrays that it
-        // returns.
-        let least = if spec.policy.idempotent { 1 } else { 2 };
-        let replicas = inbox.rules().replicas.unwrap_or(least);
         let state = OutboxState {
             spec: Some((spec, context)),
             writer: Writer::default(),
@@ -144,24 +139,12 @@ impl Outbox {
         };
         let destination = OnceLock::new();
         let is_poll_scheduled = AtomicBool::new(false);
-        Self {
-            state: Mutex::new(state),
-            inbox,
-            part_index,
-            replicas,
-            destination,
-            is_poll_scheduled,
-        }
+        Self { state: Mutex::new(state), inbox, part_index, destination, is_poll_scheduled }
     }
 
     #[inline]
     fn lock_state(&self) -> MutexGuard<'_, OutboxState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// How many workers keep each array that a task of this batch returns.
-    pub const fn replicas(&self) -> u8 {
-        self.replicas
     }
 
     /// The destination, once the session has taken the batch.

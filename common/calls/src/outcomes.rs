@@ -208,25 +208,16 @@ pub fn large_result_of(segment: &Segment, row: u32) -> Option<BlobRef> {
 /// Copies `segment`, replacing each row whose result is `blob` with the first row of `other`.
 ///
 /// # Errors
-/// The codecs differ, or a segment is invalid.
+/// A segment is invalid.
 #[cold]
 pub fn replace_outcome(
     segment: &Segment,
     blob: &BlobId,
     other: &Segment,
 ) -> Result<Segment, SegmentError> {
-    if segment.codec() != other.codec() {
-        return Err(SegmentError::InvalidField("codec"));
-    }
-    let mut builder = SegmentBuilder::new(segment.codec());
-    for row in 0..segment.task_count() {
-        let is_replaced = large_result_of(segment, row).is_some_and(|result| result.id == *blob);
-        let (from, row) = if is_replaced { (other, 0) } else { (segment, row) };
-        let mut strings = [&[][..]; ARITY_MAX];
-        let (tag, arity) = from.row(row, &mut strings).ok_or(SegmentError::InvalidField("row"))?;
-        builder.push(tag, strings[..arity].iter().copied());
-    }
-    Segment::parse(builder.finish())
+    segment.replace_rows(|row| {
+        large_result_of(segment, row).filter(|it| it.id == *blob).map(|_| other.clone())
+    })
 }
 
 /// Copies `segment`, with a `ResultLost` error in each row for which `why(row, tag, string)`

@@ -132,18 +132,23 @@ impl OutputReceiver {
             let task = TaskId { index: first.index.saturating_add(row), ..first };
             let written = match outputs {
                 Outputs::Inline(mut archive) => self.unpack(task, &mut archive),
-                Outputs::Stored(blob) => find(blob)
-                    .map_err(|cause| io::Error::other(cause.to_string()))
-                    .and_then(|mapping| self.unpack(task, &mut archive::BlobReader::new(mapping))),
+                Outputs::Stored(blob) => match find(blob) {
+                    Ok(mapping) => self.unpack(task, &mut archive::BlobReader::new(mapping)),
+                    Err(Cause::BlobLost { message, .. }) => {
+                        failed.insert(row, Cause::ResultLost { message });
+                        continue;
+                    }
+                    Err(cause) => Err(io::Error::other(cause.to_string())),
+                },
             };
-            failed.extend(written.err().map(|error| (row, error.to_string())));
+            failed.extend(
+                written.err().map(|error| (row, Cause::BadResult { message: error.to_string() })),
+            );
         }
         if Outputs::of_all_rows(&outcomes).next().is_none() {
             return Ok(outcomes);
         }
-        rewrite_rows(&outcomes, without_outputs, |row, _, _| {
-            Some(Cause::BadResult { message: failed.get(&row)?.clone() })
-        })
+        rewrite_rows(&outcomes, without_outputs, |row, _, _| failed.get(&row).cloned())
     }
 
     fn unpack(&mut self, task: TaskId, archive: &mut dyn Read) -> io::Result<()> {

@@ -5,6 +5,7 @@
 //! outcome. Dropping the last handle drops the promise, which notifies the source.
 
 pub mod referenced;
+pub mod renewal;
 pub mod signal;
 pub mod wait_cell;
 
@@ -23,6 +24,7 @@ use allhands_common::segment::{ERROR, FAILED, Segment};
 use allhands_store::blobs::Blob;
 use bytes::Bytes;
 
+use self::renewal::LossClock;
 use self::wait_cell::{WaitCell, Waiter};
 use crate::arrays::mapping::Mapping;
 use crate::keep_alive::KeepAlive;
@@ -50,6 +52,14 @@ pub trait OutcomeSource: fmt::Debug + Send + Sync {
 
     /// Fetches the large result `reference` into `promise`.
     fn fetch_large_result(&self, promise: &Arc<Promise>, reference: ResultReference);
+
+    /// Whether the settled `promise` refers to data that is lost, and needs a [renewal].
+    fn is_outdated(&self, promise: &Promise) -> bool;
+
+    /// Records that the value of `promise` is read, unless it is outdated. Returns whether it may be.
+    fn mark_read(&self, promise: &Arc<Promise>) -> bool {
+        !self.is_outdated(promise)
+    }
 }
 
 /// A function of the user's program.
@@ -92,6 +102,12 @@ pub struct Promise {
     /// Receives a result that is too large to be part of the outcome. Created when that result is
     /// first requested.
     large_result: OnceLock<Box<WaitCell<FetchResult>>>,
+    /// The promise that replaces this one, whose value is lost.
+    renewal: OnceLock<Arc<Self>>,
+    /// How many promises this one has replaced.
+    earlier_losses: u8,
+    created_at: LossClock,
+    is_read: AtomicBool,
 }
 
 /// The call whose outcome a promise holds.
@@ -202,6 +218,10 @@ pub struct PromiseParams {
 
 impl Promise {
     pub fn new(params: PromiseParams) -> Arc<Self> {
+        Arc::new(Self::from_params(params))
+    }
+
+    fn from_params(params: PromiseParams) -> Self {
         let PromiseParams {
             awaited,
             cluster,
@@ -213,7 +233,7 @@ impl Promise {
             is_ref_counted,
             is_outcome_expected,
         } = params;
-        Arc::new(Self {
+        Self {
             promised_call: PromisedCall::Task(awaited),
             cluster,
             source,
@@ -226,7 +246,11 @@ impl Promise {
             is_passed_to_call: AtomicBool::new(false),
             final_state: WaitCell::default(),
             large_result: OnceLock::new(),
-        })
+            renewal: OnceLock::new(),
+            earlier_losses: 0,
+            created_at: LossClock::now(),
+            is_read: AtomicBool::new(false),
+        }
     }
 
     /// A promise for a call that has no task yet.
@@ -247,6 +271,10 @@ impl Promise {
             is_passed_to_call: AtomicBool::new(false),
             final_state: WaitCell::default(),
             large_result: OnceLock::new(),
+            renewal: OnceLock::new(),
+            earlier_losses: 0,
+            created_at: LossClock::now(),
+            is_read: AtomicBool::new(false),
         })
     }
 
@@ -371,6 +399,11 @@ impl Promise {
             fetched.add_waiter(Waiter::Wake(waker.clone()));
         }
         fetched.get()
+    }
+
+    /// The result of fetching the large result, if that has ended.
+    pub fn fetched_result(&self) -> Option<&FetchResult> {
+        self.large_result.get()?.get()
     }
 
     /// Completes the fetch of the large result.

@@ -37,6 +37,8 @@ struct LeaderResponse {
     is_pending: bool,
     /// The number of leaders that were asked before this one.
     leader_generation: u64,
+    /// The leader has given up on the blob, so waiting is pointless.
+    is_lost: bool,
     holders: Vec<(Holder, bool)>,
 }
 
@@ -86,6 +88,7 @@ impl Default for HolderInquiry {
         Self(watch::Sender::new(LeaderResponse {
             is_pending: true,
             leader_generation: 0,
+            is_lost: false,
             holders: Vec::new(),
         }))
     }
@@ -106,7 +109,20 @@ impl HolderInquiry {
 
     /// Publishes the leader's response.
     pub fn publish(&self, holders: Vec<(Holder, bool)>) {
-        self.0.send_modify(|latest| (latest.is_pending, latest.holders) = (false, holders));
+        self.0.send_modify(|latest| {
+            latest.is_pending = false;
+            latest.is_lost = false;
+            latest.holders = holders;
+        });
+    }
+
+    /// Publishes the leader's response that the blob is lost, which ends all waits at once.
+    pub fn publish_loss(&self) {
+        self.0.send_modify(|latest| {
+            latest.is_pending = false;
+            latest.is_lost = true;
+            latest.holders.clear();
+        });
     }
 
     /// Marks the request as unanswered, because it goes to a new leader.
@@ -164,6 +180,9 @@ impl HolderUpdates {
         self.is_latest_discarded &= !latest.has_changed();
         if latest.is_pending || self.is_latest_discarded {
             return None;
+        }
+        if latest.is_lost {
+            return Some(Err(NoHolderReason::NobodyHasIt(self.last_response_at.elapsed())));
         }
         if !latest.holders.is_empty() {
             return Some(Ok(NextStep::FetchFrom(latest.holders.clone())));

@@ -262,6 +262,11 @@ impl Blobs {
         results.forgotten_batches.push_front(batch);
     }
 
+    /// Undoes [`Self::forget`] for later results. A batch returns when its parked session is resumed.
+    pub(crate) fn expect_results(&self, batch: BatchId) {
+        self.results().forgotten_batches.retain(|forgotten| *forgotten != batch);
+    }
+
     /// The batches that have results here.
     pub(crate) fn batches(&self) -> Vec<BatchId> {
         self.results().by_batch.keys().copied().collect()

@@ -107,6 +107,12 @@ impl HolderRequests {
         }
     }
 
+    pub(super) fn handle_loss(&self, blob: BlobId) {
+        if let Some(open) = self.lock_requests().get(&blob) {
+            open.inquiry.publish_loss();
+        }
+    }
+
     pub(super) fn handle_source_changed(&self, blob: BlobId, path: String) {
         if let Some(open) = self.lock_requests().get(&blob) {
             open.changed_source.send_replace(Some(path));

@@ -102,6 +102,10 @@ impl MovableTaskArrays {
 
 /// Records the result of a handle lookup for the running task.
 pub fn record_lookup(found: &Result<Arc<Mapping>, Cause>) {
+    // The task runs again once the blob is recomputed. What it makes of the error must not count.
+    if let Err(cause @ Cause::BlobLost { blob: Some(_), .. }) = found {
+        return force_failure(Some(cause.clone()));
+    }
     // Outside a task the record would never be read.
     if !context::is_set() {
         return;
@@ -159,6 +163,23 @@ pub fn force_failure(cause: Option<Cause>) {
             task.failure = cause;
         }
     });
+}
+
+/// Runs `read`, and also returns whether it has missed a lost blob. That does not make the task
+/// fail, because the caller waits for the blob and reads again.
+pub fn catch_lost_blob<R>(read: impl FnOnce() -> R) -> (R, bool) {
+    let (earlier_failure, must_fail) =
+        TASK_ARRAYS.with_borrow_mut(|task| (task.failure.take(), task.must_fail));
+    let value = read();
+    TASK_ARRAYS.with_borrow_mut(|task| {
+        let lost =
+            task.failure.take_if(|cause| matches!(cause, Cause::BlobLost { blob: Some(_), .. }));
+        if lost.is_some() {
+            task.must_fail = must_fail;
+        }
+        task.failure = task.failure.take().or(earlier_failure);
+        (value, lost.is_some())
+    })
 }
 
 /// If the argument `bytes` is a mapped blob, returns the identity of that blob.

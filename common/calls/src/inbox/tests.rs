@@ -6,12 +6,8 @@ use allhands_common::segment::{DONE, Segment, SegmentBuilder};
 
 use super::*;
 
-const RULES: OutcomeRules = OutcomeRules {
-    holds_all_outcomes: false,
-    failure_limit: Some(2),
-    err_is_failure: false,
-    replicas: None,
-};
+const RULES: OutcomeRules =
+    OutcomeRules { holds_all_outcomes: false, failure_limit: Some(2), err_is_failure: false };
 
 fn outcomes(tags: &[u16]) -> Outcomes {
     let mut builder = SegmentBuilder::new(1);

@@ -16,12 +16,8 @@ use crate::inbox::OutcomeRules;
 use crate::writer::CALL_BYTES_MAX;
 
 fn outbox() -> Outbox {
-    let rules = OutcomeRules {
-        holds_all_outcomes: true,
-        failure_limit: None,
-        err_is_failure: false,
-        replicas: None,
-    };
+    let rules =
+        OutcomeRules { holds_all_outcomes: true, failure_limit: None, err_is_failure: false };
     let spec = BatchSpec {
         name: "b".into(),
         functions: Vec::new(),

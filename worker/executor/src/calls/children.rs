@@ -15,6 +15,7 @@ use allhands_calls::inbox::{Inbox, InboxState, WaitCondition};
 use allhands_calls::language::rust_or_python;
 use allhands_calls::outbox::{Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
+use allhands_calls::promise::renewal::is_failed_fetch;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::writer::{ARRAY_REF_BYTES, CALL_BYTES_MAX, CallSegment, DEPENDENCY_BYTES};
 use allhands_common::batch_end::BatchEnd;
@@ -22,6 +23,7 @@ use allhands_common::codec;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Failed;
 use allhands_common::id::BatchId;
+use allhands_common::lineage::LOSSES_PER_READ_MAX;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment};
@@ -72,6 +74,8 @@ struct ChildBatch {
     remaining: u32,
     /// The index of the next segment of outcomes.
     next_segment: u32,
+    /// How often that segment has arrived with a lost value.
+    losses: u8,
     /// Set once the next segment has been requested.
     request: Option<AwaitGuard>,
 }
@@ -148,7 +152,7 @@ impl ChildCalls {
         calls.open_batches += 1;
         state.open_batches.insert(
             batch,
-            ChildBatch { part, range, remaining: tasks, next_segment: 0, request: None },
+            ChildBatch { part, range, remaining: tasks, next_segment: 0, losses: 0, request: None },
         );
         drop(state);
         self.inbox.mark_committed(part, tasks);
@@ -192,6 +196,14 @@ impl ChildCalls {
         let State { parts, open_batches, .. } = &mut *state;
         let batch = given.awaited.task.batch;
         let Some(child) = open_batches.get_mut(&batch) else { return };
+        if has_lost_value(&outcomes) && child.losses < LOSSES_PER_READ_MAX {
+            // The leader answers the next request when the value has been recomputed.
+            child.losses += 1;
+            child.request = None;
+            drop(state);
+            return self.wake();
+        }
+        child.losses = 0;
         let part = child.part;
         let first = child.range.start + given.first_task_index.min(child.range.len());
         let Some(calls) = parts.get_mut(&part) else { return };
@@ -217,6 +229,10 @@ impl ChildCalls {
             self.inbox.end_part(part, BatchEnd::Complete { remaining_tasks_error: rest.flatten() });
         }
         // Wake last: a waker registered before this point may have seen nothing new.
+        self.wake();
+    }
+
+    fn wake(&self) {
         let waker = self.state().waker.take();
         if let Some(waker) = waker {
             waker.wake();
@@ -338,4 +354,11 @@ impl State {
 fn failure_of(outcomes: &Segment) -> Option<Failed> {
     let (_, text) = outcomes.tag_and_value(0).filter(|(tag, _)| *tag == ERROR)?;
     codec::decode(text).ok()
+}
+
+fn has_lost_value(outcomes: &Segment) -> bool {
+    let errors = outcomes.tag_ranges().filter(|(tag, _)| *tag == ERROR);
+    let rows = errors.flat_map(|(_, rows)| rows.start..rows.end);
+    rows.filter_map(|row| outcomes.tag_and_value(row))
+        .any(|(tag, bytes)| is_failed_fetch(tag, bytes))
 }

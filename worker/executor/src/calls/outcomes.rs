@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 
 use allhands_calls::arrays::mapping;
+use allhands_calls::arrays::task::catch_lost_blob;
+use allhands_calls::promise::renewal::is_failed_fetch;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::{
@@ -51,8 +53,15 @@ impl OutcomeSource for WorkerCaller {
                 return promise.set_large_result(Err(resident.lost_message()));
             }
         };
-        let lent = mapping::map_blob(reference).map(FetchedValue::Lent);
-        promise.set_large_result(lent.map_err(|cause| cause.to_string()));
+        let (lent, is_lost) = catch_lost_blob(|| mapping::map_blob(reference));
+        if is_lost {
+            promise.renew();
+        }
+        promise.set_large_result(lent.map(FetchedValue::Lent).map_err(|cause| cause.to_string()));
+    }
+
+    fn is_outdated(&self, promise: &Promise) -> bool {
+        matches!(promise.settled(), Some(Settled::Outcome(it)) if is_failed_fetch(it.tag, &it.bytes))
     }
 }
 
@@ -60,8 +69,9 @@ impl OutcomeSource for WorkerCaller {
 fn request_outcome(promise: &Arc<Promise>) {
     let by = Arc::as_ptr(promise).addr();
     let of = promise.awaited();
-    if let Some(outcome) =
-        tasks::outcome_sent_with_load(of.task).as_ref().and_then(parse_single_outcome)
+    if !promise.is_renewal()
+        && let Some(outcome) =
+            tasks::outcome_sent_with_load(of.task).as_ref().and_then(parse_single_outcome)
     {
         return promise.settle(Settled::Outcome(outcome));
     }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use allhands_calls::arrays::blob_socket::{self, BlobStream};
 use allhands_calls::arrays::mapping;
+use allhands_calls::arrays::task::catch_lost_blob;
 use allhands_calls::outputs::OutputReceiver;
 use allhands_calls::outputs::archive::ArchivePlan;
 use allhands_common::blob::BlobRef;
@@ -91,7 +92,9 @@ impl OutputTracker {
         let first = TaskId { index: given.first_task_index, ..given.awaited.task };
         self.unawaited_calls.remove(&first.batch);
         let outcomes = Segment::parse(given.outcome.bytes.clone()).ok()?;
-        let outcomes = self.receiver.receive(first, outcomes, mapping::map_blob).ok()?;
+        // A lost archive becomes an error for which the waiter asks again.
+        let find = |blob| catch_lost_blob(|| mapping::map_blob(blob)).0;
+        let outcomes = self.receiver.receive(first, outcomes, find).ok()?;
         Some(OutcomeReply { outcome: outcomes.bytes().clone().into(), ..given.clone() })
     }
 
