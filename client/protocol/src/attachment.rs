@@ -68,6 +68,12 @@ pub(crate) struct Attachment {
     program_holders: SortedSet<Peer>,
 }
 
+impl Attachment {
+    pub(crate) fn forget_program_holders(&mut self) {
+        self.program_holders.clear();
+    }
+}
+
 impl Client {
     /// Asks the leader to open or attach to the job, unless that was done already.
     pub(crate) fn request_job(&mut self, peer: Peer, out: &mut Vec<Action>) {
@@ -149,6 +155,7 @@ impl Client {
         }
         self.job = JobState::Open(job);
         self.finish_job_request();
+        self.request_lineage(out);
         self.send_job_cancel(out);
         self.send_summary_request(out);
         if self.config.job_kind.opens_detached() {

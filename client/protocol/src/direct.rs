@@ -9,8 +9,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::id::{AttemptId, BatchId};
+use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::limit::{DIRECT_BYTES_MIN, LINK_TIMEOUT_MS, LINK_WAIT_BYTES_MIN};
+use allhands_common::lineage::rows_with_remote_data;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::segment::stub::{self, Origin, Stub};
@@ -153,6 +154,26 @@ impl DirectLinks {
             segments.outcomes.remove(&(first_task_index, attempt));
         }
         slice
+    }
+
+    /// Gives the session the kept arguments of the tasks whose `outcomes` can still be lost.
+    pub(crate) fn pass_on_arguments(
+        &self,
+        batch: BatchId,
+        range: TaskRange,
+        outcomes: &Bytes,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(segments) = self.batches.get(&batch) else { return };
+        let Ok(outcomes) = Segment::parse(outcomes.clone()) else { return };
+        for index in rows_with_remote_data(&outcomes).map(|row| range.start + row) {
+            let stored = segments.arguments.range(..=index).next_back();
+            if let Some(arguments) =
+                stored.and_then(|(_, it)| it.slice(TaskRange::new(index, index + 1)))
+            {
+                out.push(Action::RetainArguments { task: TaskId { batch, index }, arguments });
+            }
+        }
     }
 
     pub(crate) fn serve_arguments(&self, request: WantArguments) -> Arguments {

@@ -22,6 +22,7 @@ use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::ClientToWorker;
 use allhands_common::wire::needs::SegmentNeeds;
 use allhands_common::wire::note::Note;
+use allhands_common::wire::recovery::{RecoveryFromClient, RecoveryToClient};
 use bytes::Bytes;
 
 use super::attachment::AttachedJob;
@@ -150,6 +151,8 @@ pub enum Event {
     Worker(WorkerLinkId, WorkerEvent),
     /// The worker of an [`Action::Dial`] cannot be reached.
     WorkerUnreachable { worker: String },
+    /// A message about lost values. It is dropped while there is no leader.
+    Recovery(RecoveryFromClient),
     /// A timer has fired, so deadlines and heartbeats must be checked.
     Tick,
     /// The program has dropped its last handle on the cluster, so the session ends.
@@ -233,4 +236,9 @@ pub enum Action {
     WarnNoWorkers,
     /// Send this piece of the program's executable to a coordinator.
     SendProgram { peer: Peer, program: ProgramId, piece: Piece },
+    /// A message about lost values.
+    Recovery(RecoveryToClient),
+    /// An execution has left its value on workers, and the log has only a stub of its arguments. A
+    /// rerun needs them from the program, as this segment of one row.
+    RetainArguments { task: TaskId, arguments: Bytes },
 }

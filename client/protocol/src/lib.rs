@@ -30,6 +30,7 @@ mod offers;
 mod persist;
 mod pins;
 mod receive;
+mod recovery;
 mod resident;
 mod resubmission;
 mod send;
@@ -150,6 +151,8 @@ pub struct Client {
     pins: Pins,
     direct_links: DirectLinks,
     resident_values: ResidentValues,
+    /// Whether a leader has said that the coordinators can keep lineage.
+    is_lineage_allowed: bool,
     last_sent_at: Instant,
     no_workers_warning: NoWorkersWarning,
 }
@@ -191,6 +194,7 @@ impl Client {
             pins: Pins::default(),
             direct_links: DirectLinks::default(),
             resident_values: ResidentValues::default(),
+            is_lineage_allowed: false,
             last_sent_at: now,
             no_workers_warning: NoWorkersWarning::default(),
         }
@@ -353,6 +357,7 @@ impl Client {
                 self.job_cancel_reason.get_or_insert(reason);
                 self.send_job_cancel(out);
             }
+            Event::Recovery(message) => self.send_recovery_message(message, out),
             Event::Tick => self.tick(out),
             Event::Detach => self.detach(out),
         }

@@ -35,6 +35,7 @@ impl Client {
             ToClient::Members(_) | ToClient::Tree(..) | ToClient::JobOutputs(_) => {}
             ToClient::AllowDirect => self.direct_links.stubs_allowed = true,
             ToClient::Reader(message) => self.on_reader_message(message, out),
+            ToClient::Recovery(message) => self.on_recovery_message(peer, message, out),
             ToClient::Dial(worker) => self.dial_worker(worker, out),
             ToClient::WantArguments(worker, wanted) => {
                 self.send(
@@ -88,6 +89,9 @@ impl Client {
                     outbox.cancelled_tasks.remove(range);
                     outbox.unsent_cancels.remove(range);
                     if wanted && is_whole {
+                        if batch.keeps_outcomes && self.is_lineage_allowed {
+                            self.direct_links.pass_on_arguments(id, range, &segment, out);
+                        }
                         match self.direct_links.resolve_outcomes(id, range, segment) {
                             Some(segment) => {
                                 out.push(Action::Deliver { batch: id, range, segment });

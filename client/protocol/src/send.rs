@@ -304,6 +304,7 @@ impl Client {
         self.send_queue.entries = build_resend_queue(&self.batches);
         self.send_queue.in_flight_bytes = 0;
         self.resend_offers(peer, out);
+        self.request_lineage(out);
         self.resend_persist_requests(peer, out);
         self.resend_pins(peer, out);
         self.resend_blob_requests(peer, out);

@@ -85,6 +85,14 @@ impl OutcomeSource for Session {
             ResultReference::Blob(_) => fetch_large_result(promise, reference),
         }
     }
+
+    fn is_outdated(&self, promise: &Promise) -> bool {
+        self.value_usage.is_outdated(promise)
+    }
+
+    fn mark_read(&self, promise: &Arc<Promise>) -> bool {
+        self.value_usage.mark_read(promise)
+    }
 }
 
 /// Fetches the large result of `promise`, using the session of the promise's cluster.

@@ -16,7 +16,7 @@ use allhands_calls::outcomes::{large_result_of, large_result_rows, replace_outco
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::outputs::Outputs;
+
 use allhands_common::range::TaskRange;
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
@@ -143,22 +143,29 @@ impl<T: Clone> DeliveryQueue<T> {
         self.pending_blobs.contains_key(blob)
     }
 
-    /// Finds a task that produced `blob` and may be rerun. The flag says whether a rerun's outcome
-    /// may replace the old one, which requires that no other task has this result and that the task
-    /// wrote no output files.
-    pub(super) fn rerunnable_producer(&self, blob: &BlobId) -> Option<(TaskId, bool)> {
-        let needed = self.pending_blobs.get(blob)?;
-        let (batch, number) = *needed.waiters.first()?;
-        let mut waiting = self.batches.get(&batch)?.iter();
-        let (range, segment) = waiting.find_map(|waiting| waiting.match_entry(number))?;
-        let mut rows = large_result_rows(segment).filter(|(_, result)| result.id == *blob);
-        let (row, _) = rows.next()?;
-        let names = segment.result_refs(row).and_then(|names| ResultRefs::decode(names).ok())?;
-        let task = TaskId { batch, index: range.start + row };
-        // The task's output files are already written, and a recomputed value might not match them.
-        let has_files = Outputs::of_row(segment, row).is_some();
-        let alone = needed.waiters.len() == 1 && rows.next().is_none() && !has_files;
-        (!names.has_called_tasks).then_some((task, alone))
+    /// The queued tasks whose result is `blob`, with their references to arrays.
+    fn producers_of(&self, blob: &BlobId) -> impl Iterator<Item = (TaskId, Option<&[u8]>)> {
+        let waiters = self.pending_blobs.get(blob).into_iter().flat_map(|needed| &needed.waiters);
+        let entries = waiters.filter_map(|(batch, number)| {
+            Some((*batch, self.batches.get(batch)?.iter().find_map(|it| it.match_entry(*number))?))
+        });
+        entries.flat_map(move |(batch, (range, segment))| {
+            let rows = large_result_rows(segment).filter(move |(_, result)| result.id == *blob);
+            rows.map(move |(row, _)| {
+                (TaskId { batch, index: range.start + row }, segment.result_refs(row))
+            })
+        })
+    }
+
+    /// A queued task whose result is `blob`.
+    pub(super) fn producer_of(&self, blob: &BlobId) -> Option<(TaskId, ResultRefs)> {
+        let (task, refs) = self.producers_of(blob).next()?;
+        Some((task, ResultRefs::decode(refs?).ok()?))
+    }
+
+    /// Whether exactly one queued task has the result `blob`, so that a rerun may change it.
+    pub(super) fn has_one_producer(&self, blob: &BlobId) -> bool {
+        self.producers_of(blob).count() == 1
     }
 
     /// Replaces the outcome of the only task that produced `blob` by `outcome`, a segment of one

@@ -45,6 +45,8 @@ pub(super) enum FetchOrder {
     Cancel(BlobId),
     /// The leader has reported which nodes hold `blob`, each with whether it has the whole blob.
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
+    /// The leader has given up on this blob.
+    Lost(BlobId),
     /// The pending requests for holders were resent to a new leader.
     RequestsResent,
 }
@@ -167,11 +169,13 @@ impl ResultFetcher {
                 self.start_range_fetch(result, range, reply)
             }
             FetchOrder::Holders { blob, holders } => {
-                if let Some((inquiry, _)) = self.whole_fetches.get(&blob) {
+                for inquiry in self.inquiries_about(blob) {
                     inquiry.publish(holders.clone());
                 }
-                for (_, inquiry) in self.range_fetches.range((blob, 0)..=(blob, u64::MAX)) {
-                    inquiry.publish(holders.clone());
+            }
+            FetchOrder::Lost(blob) => {
+                for inquiry in self.inquiries_about(blob) {
+                    inquiry.publish_loss();
                 }
             }
             FetchOrder::RequestsResent => {
@@ -183,6 +187,11 @@ impl ResultFetcher {
                 }
             }
         }
+    }
+
+    fn inquiries_about(&self, blob: BlobId) -> impl Iterator<Item = &HolderInquiry> {
+        let of_ranges = self.range_fetches.range((blob, 0)..=(blob, u64::MAX)).map(|(_, it)| it);
+        of_ranges.chain(self.whole_fetches.get(&blob).map(|(inquiry, _)| inquiry))
     }
 
     fn start_whole_fetch(&mut self, reference: BlobRef) {

@@ -184,6 +184,13 @@ impl Holdings {
         Ok(OfferGuard { holdings: self.clone(), blob, stored_blob, file })
     }
 
+    /// Offers a fetched blob to the cluster. Returns `None` if it is incomplete, or one too many.
+    pub(super) fn offer_fetched(&self, blob: BlobId) -> Option<OfferGuard> {
+        let _received = self.receive(blob);
+        let stored = self.0.store.get(&blob).filter(Blob::is_complete)?;
+        self.offer(blob_ref_of(stored.manifest()), Some(stored), None).ok()
+    }
+
     /// Returns another guard on `blob`, or `None` if it is not offered.
     pub(super) fn retain_offer(&self, blob: BlobId) -> Option<OfferGuard> {
         let mut inventory = self.0.inventory();

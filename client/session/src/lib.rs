@@ -33,9 +33,11 @@ mod outputs;
 pub mod plan;
 pub mod program;
 pub mod remote;
+mod retained;
 mod shell;
 pub mod submits;
 pub mod thread;
+mod usage;
 pub mod warnings;
 mod workers;
 
@@ -120,6 +122,7 @@ pub struct Session {
     /// Limits the memory used for lineage, the arguments that are kept so that tasks with lost
     /// results can be rerun.
     lineage_budget: lineage::MemoryBudget,
+    value_usage: usage::ValueUsage,
     /// Receivers of the tasks' log lines and progress.
     pub listeners: Listeners,
     /// The kind of the session's job. It is set only for a remote cluster, when the session starts.

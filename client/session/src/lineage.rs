@@ -1,30 +1,27 @@
-//! Lineage: everything needed to rerun a task whose output was lost with a worker.
-//! `shell/lineage.rs` does the rerun.
+//! The lineage of a `Parallel`'s tasks: everything needed to rerun one whose result was lost with a
+//! worker. `shell/lineage.rs` does the rerun. The lineage of executions is with the coordinators,
+//! unless those are of an earlier release.
 //!
 //! A handle on an array holds the array's lineage, and the session holds the lineage of each
 //! undelivered large result. A lineage in turn keeps alive the values that the task's arguments
-//! refer to. Lineage is kept in this process's memory, within a budget. Results produced while the
-//! budget is used up cannot be recomputed.
+//! refer to. Lineage is kept in this process's memory, within a budget. Arrays that are produced
+//! while the budget is used up get a second copy instead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_calls::outbox::TaskArguments;
-use allhands_common::caching::Caching;
+
 use allhands_common::execution::{Dependency, DependencyKind, StandIn};
-use allhands_common::policy::{BatchSpec, Policy};
+use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment, split_argument_tag};
 use bytes::Bytes;
 
 /// The maximum size of all arguments in one session's lineage, including those that are stored as
 /// blobs.
-const LINEAGE_BYTES_MAX: usize = 64 << 20;
-
-/// The error message for a task without lineage.
-pub const NO_LINEAGE_MESSAGE: &str = "The task was not rerun automatically, because its options forbid \
-     that, it called other tasks, or its arguments were not kept";
+pub(crate) const LINEAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Everything needed to rerun one task.
 #[derive(Debug)]
@@ -50,7 +47,7 @@ struct Reservation {
 }
 
 impl Lineage {
-    /// Returns `None` if the task is not idempotent or the budget is used up.
+    /// Returns `None` if the budget is used up.
     pub(super) fn new(
         budget: &MemoryBudget,
         spec: Arc<BatchSpec>,
@@ -58,9 +55,7 @@ impl Lineage {
         called: TaskArguments,
     ) -> Option<Self> {
         let TaskArguments { arguments, row, keep_alives } = called;
-        if !spec.policy.idempotent {
-            return None;
-        }
+
         let segment = Segment::parse(arguments.arguments.clone()).ok()?;
         let one = segment.slice(TaskRange::new(row, row + 1)).ok()?;
         let reservation = budget.reserve(one.len() + arguments.offloaded_bytes_per_task())?;
@@ -76,24 +71,7 @@ impl Lineage {
     /// The specification, context and arguments of a batch that reruns the task with a higher
     /// priority.
     pub(super) fn rerun_inputs(&self) -> (Arc<BatchSpec>, Bytes, Bytes) {
-        let caching = self.spec.policy.caching.clone();
-        let policy = Policy {
-            priority: self.spec.policy.priority.saturating_add(1),
-            // The rerun is not part of the original call, whose delays and limits no longer apply.
-            equal_calls: None,
-            delay_ms: None,
-            queue_timeout_ms: None,
-            deadline_ms: None,
-            task_deadline_ms: None,
-            n_jobs: -1,
-            batch_size: None,
-            fail_after: None,
-            // Bypass the cache, because the cached result refers to the lost data.
-            caching: caching.map(|caching| Caching { refresh: true, ..caching }),
-            ..self.spec.policy.clone()
-        };
-        let spec = Arc::new(BatchSpec { policy, ..(*self.spec).clone() });
-        (spec, self.context.clone(), self.arguments.clone())
+        (Arc::new(self.spec.for_rerun()), self.context.clone(), self.arguments.clone())
     }
 
     /// The other tasks whose results are among this task's arguments.

@@ -14,11 +14,12 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
-use allhands_common::id::{BatchId, TaskId};
+use allhands_common::id::{BatchId, BlobId, TaskId};
 use allhands_common::outputs::Outputs;
 use allhands_common::range::TaskRange;
-use allhands_common::segment::Segment;
+use allhands_common::segment::{Segment, SegmentError};
 
+use crate::remote;
 use crate::warnings::Warnings;
 
 /// An item from the cluster that passes through the writer thread on its way to a caller. Outcomes
@@ -33,6 +34,13 @@ pub(super) enum Arrival {
     },
     /// A single outcome that was requested from the leader.
     AwaitedOutcome(OutcomeReply, Vec<Arc<Mapping>>),
+    /// The outcome of a rerun of `task`, which replaces the queued one whose result is `lost`.
+    Replacement {
+        lost: BlobId,
+        task: TaskId,
+        segment: Segment,
+        arrays: Vec<Arc<Mapping>>,
+    },
     /// The end of a batch, which must not overtake its outcomes.
     End(BatchId, BatchEnd),
     /// The files that tasks have tried to access. They are checked for warnings before those tasks'
@@ -95,6 +103,12 @@ fn process_arrival(
             // damaged.
             given.outcome = written.map(|it| it.bytes().clone()).unwrap_or_default().into();
         }
+        Arrival::Replacement { task, segment, arrays, .. } => {
+            match write_output_files(receiver, *task, segment.clone(), arrays) {
+                Ok(written) => *segment = written,
+                Err(why) => return Arrival::End(task.batch, BatchEnd::Unreadable(why)),
+            }
+        }
         Arrival::End(..) => {}
         Arrival::Lookups(lookups) => {
             warnings.warn_about_files(lookups, |path| receiver.is_output(path))
@@ -111,6 +125,7 @@ fn write_output_files(
     outcomes: Segment,
     arrays: &mut Vec<Arc<Mapping>>,
 ) -> Result<Segment, String> {
+    let outcomes = fetch_archives(outcomes, arrays).map_err(|error| error.to_string())?;
     let is_archive = |array: &mut Arc<Mapping>| {
         let is_it = |(_, outputs)| matches!(outputs, Outputs::Stored(it) if it.content() == array.content());
         Outputs::of_all_rows(&outcomes).any(is_it)
@@ -122,4 +137,23 @@ fn write_output_files(
         archive.cloned().ok_or(Cause::BlobLost { message, blob: Some(blob.id) })
     };
     receiver.receive(first, outcomes, find).map_err(|error| error.to_string())
+}
+
+/// Fetches the archives of `outcomes`. Where one was lost, the outcome of its rerun takes its place.
+fn fetch_archives(
+    mut outcomes: Segment,
+    arrays: &mut Vec<Arc<Mapping>>,
+) -> Result<Segment, SegmentError> {
+    for row in 0..outcomes.task_count() {
+        while let Some(Outputs::Stored(blob)) = Outputs::of_row(&outcomes, row)
+            && let Some(at) = arrays.iter().position(|array| array.content() == blob.content())
+            && let Err(replacement) = remote::fetch_archive(&arrays[at])
+        {
+            let (outcome, its_arrays) = *replacement;
+            outcomes = outcomes.replace_rows(|other| (other == row).then(|| outcome.clone()))?;
+            arrays.swap_remove(at);
+            arrays.extend(its_arrays);
+        }
+    }
+    Ok(outcomes)
 }

@@ -5,30 +5,38 @@
 //! when they are read, and then stay in this process's store for later reads.
 
 use std::any::Any;
+use std::cell::OnceCell;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use allhands_calls::arrays::mapping::{self, Origin};
+use allhands_calls::arrays::mapping::{self, Mapping, Origin};
 use allhands_calls::arrays::transport::{BlobPinner, RemoteBlob};
 use allhands_calls::error::chain;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::failure::Cause;
-use allhands_common::id::{BatchId, ClusterId, WorkerId};
+use allhands_common::id::{ClusterId, TaskId, WorkerId};
+use allhands_common::lineage::{DataId, LOSSES_PER_READ_MAX, Unrecoverable};
+use allhands_common::policy::BatchSpec;
+use allhands_common::segment::Segment;
 use allhands_store::map::{FileRange, Map};
 
 use super::LoadError;
+use crate::Session;
 use crate::data_plane::DataPlane;
 use crate::holdings::ReceivedBlob;
-use crate::lineage::{Lineage, NO_LINEAGE_MESSAGE};
+use crate::lineage::Lineage;
 
 /// An array on a remote worker.
 #[derive(Debug)]
 pub struct RemoteArray {
     reference: BlobRef,
     producer: Producer,
-    /// What is needed to rerun the task if the array is lost. It is `None` if the task cannot be
-    /// rerun.
-    lineage: Option<Arc<Lineage>>,
+    /// Whether this array counts as a handle on its execution, so that the coordinators keep the
+    /// execution's lineage.
+    holds_execution: bool,
+    /// Set for an archive of output files that is not being unpacked yet. It receives the outcome
+    /// that replaces the archive's own after a loss.
+    replacement: Mutex<Option<OnceCell<PinnedOutcome>>>,
     /// Why a rerun failed to restore the array.
     rerun_error: OnceLock<String>,
     data_plane: Arc<DataPlane>,
@@ -36,44 +44,66 @@ pub struct RemoteArray {
     local_copy: Mutex<Option<Arc<ReceivedBlob>>>,
 }
 
+/// A segment of one outcome, and the arrays that it refers to.
+pub(crate) type PinnedOutcome = (Segment, Vec<Arc<Mapping>>);
+
 /// The task that produced an array.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Producer {
+    pub task: TaskId,
+    /// `None` if another process has made the call.
+    pub spec: Option<Arc<BatchSpec>>,
     /// The worker that ran the task, or `None` for a cached result.
     pub worker: Option<WorkerId>,
-    pub batch: BatchId,
-    pub task_index: u32,
+    pub remedy: Remedy,
+}
+
+/// How a task's data comes back if it is lost.
+#[derive(Debug, Clone)]
+pub enum Remedy {
+    /// This program submits the task again.
+    Rerun(Arc<Lineage>),
+    /// The coordinators rerun the task when this program awaits its outcome.
+    Await,
+    None(Unrecoverable),
+}
+
+impl Producer {
+    fn describe_worker(&self, session: &Session) -> Option<String> {
+        let worker = self.worker?;
+        let name = session.worker_names().name(worker);
+        Some(format!("worker {}", name.unwrap_or_else(|| worker.to_string())))
+    }
+
+    pub(crate) fn loss_message(&self, session: &Session, why: &Unrecoverable) -> String {
+        let function = self.spec.as_ref().map_or("a task", |spec| spec.label());
+        let call = format!("{function} (execution {})", self.task);
+        why.message(
+            &call,
+            self.describe_worker(session).as_deref().unwrap_or("the workers that kept it"),
+        )
+    }
 }
 
 impl RemoteArray {
     /// The caller must already have reserved a pin for the array in the session. Dropping the
     /// `RemoteArray` releases that pin.
-    pub fn new(
-        reference: BlobRef,
-        producer: Producer,
-        lineage: Option<Arc<Lineage>>,
-        data_plane: Arc<DataPlane>,
-    ) -> Self {
-        let rerun_error = OnceLock::new();
-        let local_copy = Mutex::new(None);
-        Self { reference, producer, lineage, rerun_error, data_plane, local_copy }
-    }
-
-    /// The lineage with which to rerun the task.
-    ///
-    /// # Errors
-    /// The reason why the task is not rerun.
-    fn lineage(&self) -> Result<&Arc<Lineage>, String> {
-        match (self.rerun_error.get(), &self.lineage) {
-            (Some(why), _) => Err(why.clone()),
-            (None, Some(lineage)) => Ok(lineage),
-            (None, None) => Err(NO_LINEAGE_MESSAGE.into()),
+    pub fn new(reference: BlobRef, producer: Producer, data_plane: Arc<DataPlane>) -> Self {
+        let holds_execution = matches!(producer.remedy, Remedy::Await)
+            && data_plane.session().add_handle(producer.task);
+        Self {
+            reference,
+            producer,
+            holds_execution,
+            replacement: Mutex::default(),
+            rerun_error: OnceLock::new(),
+            data_plane,
+            local_copy: Mutex::default(),
         }
     }
 
-    /// Records that a rerun failed to restore the array.
-    fn record_rerun_error(&self, why: &str) {
-        self.rerun_error.get_or_init(|| why.to_owned());
+    fn replacement(&self) -> MutexGuard<'_, Option<OnceCell<PinnedOutcome>>> {
+        self.replacement.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn with_fetched_range<T>(
@@ -94,14 +124,14 @@ impl RemoteArray {
             ),
             blob: Some(self.reference.id),
         };
-        let loaded = match load() {
-            Err(LoadError::Lost(why)) => {
-                let again = self.data_plane.session().recompute(self.reference.id);
-                again.map_err(|not| lost(&format!("{why}. {not}")))?;
-                load()
-            }
-            loaded => loaded,
-        };
+        let mut loaded = load();
+        for _ in 0..LOSSES_PER_READ_MAX {
+            let Err(LoadError::Lost(_)) = loaded else { break };
+            let blob = self.reference.id;
+            let recomputed = self.data_plane.session().recompute(blob);
+            recomputed.map_err(|message| Cause::BlobLost { message, blob: Some(blob) })?;
+            loaded = load();
+        }
         match loaded {
             Ok(_hold) => find(&received).ok_or_else(|| {
                 self.download_failure("the local copy has disappeared: was TMPDIR cleaned?")
@@ -127,15 +157,13 @@ impl RemoteArray {
     /// Describes the array for error messages.
     fn description(&self) -> String {
         let bytes = self.reference.bytes;
-        let Producer { worker, batch, task_index } = self.producer;
-        let Some(worker) = worker else {
-            return format!("the cached array ({bytes} bytes) of execution {batch}:{task_index}");
-        };
-        let name = self.data_plane.session().worker_names().name(worker);
-        let name = name.unwrap_or_else(|| worker.to_string());
-        format!(
-            "the array ({bytes} bytes) that execution {batch}:{task_index} stored on worker {name}"
-        )
+        let task = self.producer.task;
+        match self.producer.describe_worker(self.data_plane.session()) {
+            Some(worker) => {
+                format!("the array ({bytes} bytes) that execution {task} stored on {worker}")
+            }
+            None => format!("the cached array ({bytes} bytes) of execution {task}"),
+        }
     }
 }
 
@@ -168,25 +196,71 @@ fn with_remote_array<R>(
     id: &BlobId,
     inspect: impl FnOnce(&RemoteArray) -> R,
 ) -> Option<R> {
-    let mapping = mapping::find_remote(cluster, id)?;
-    let Origin::Remote(remote) = mapping.origin() else { return None };
-    let remote: &dyn Any = &**remote;
-    remote.downcast_ref().map(inspect)
+    as_remote_array(&*mapping::find_remote(cluster, id)?).map(inspect)
 }
 
-/// Returns the lineage of the array `id`, or the reason why its task cannot be rerun. Returns
-/// `None` if this process has no handle on the array.
-pub(super) fn lineage_for(cluster: ClusterId, id: &BlobId) -> Option<Result<Arc<Lineage>, String>> {
-    with_remote_array(cluster, id, |remote| remote.lineage().cloned())
+fn as_remote_array(mapping: &Mapping) -> Option<&RemoteArray> {
+    let Origin::Remote(remote) = mapping.origin() else { return None };
+    let remote: &dyn Any = &**remote;
+    remote.downcast_ref()
+}
+
+/// Returns the task that produced the array `id`, or the error of an earlier rerun. Returns `None`
+/// if this process has no handle on the array.
+pub(super) fn producer_of(cluster: ClusterId, id: &BlobId) -> Option<Result<Producer, String>> {
+    with_remote_array(cluster, id, |remote| match remote.rerun_error.get() {
+        Some(why) => Err(why.clone()),
+        None => Ok(remote.producer.clone()),
+    })
+}
+
+/// Notes that `id` is an archive of output files, whose outcome no caller has seen yet.
+pub(super) fn mark_as_archive(cluster: ClusterId, id: &BlobId) {
+    with_remote_array(cluster, id, |remote| _ = remote.replacement().get_or_insert_default());
+}
+
+/// Gives the lost archive `id` the outcome of its rerun. Does nothing for any other array.
+pub(super) fn replace_archive(
+    cluster: ClusterId,
+    id: &BlobId,
+    outcome: Segment,
+    arrays: Vec<Arc<Mapping>>,
+) {
+    with_remote_array(cluster, id, |remote| {
+        if let Some(replacement) = &*remote.replacement() {
+            _ = replacement.set((outcome, arrays));
+        }
+    });
+}
+
+/// Fetches a whole archive of output files, so that a loss cannot leave half of them behind.
+///
+/// # Errors
+/// The archive was lost, and its task now has this other outcome.
+pub(super) fn fetch_archive(archive: &Mapping) -> Result<(), Box<PinnedOutcome>> {
+    let Some(remote) = as_remote_array(archive) else { return Ok(()) };
+    let BlobRef { id, bytes } = remote.reference;
+    if remote.rerun_error.get().is_none() {
+        // After any other error the archive is read part by part, which needs less room.
+        _ = remote.file_range(&(0..bytes));
+    }
+    if let Some(outcome) = remote.replacement().take().and_then(OnceCell::into_inner) {
+        return Err(Box::new(outcome));
+    }
+    remote.data_plane.session().value_usage.mark_unpacked(DataId::Blob(id));
+    Ok(())
 }
 
 /// Records that a rerun failed to restore the array `id`.
 pub(super) fn record_rerun_error(cluster: ClusterId, id: &BlobId, why: &str) {
-    with_remote_array(cluster, id, |remote| remote.record_rerun_error(why));
+    with_remote_array(cluster, id, |remote| _ = remote.rerun_error.set(why.to_owned()));
 }
 
 impl Drop for RemoteArray {
     fn drop(&mut self) {
         self.data_plane.session().release(self.reference.id);
+        if self.holds_execution {
+            self.data_plane.session().release_promise(self.producer.task);
+        }
     }
 }

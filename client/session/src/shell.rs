@@ -6,6 +6,7 @@ mod lineage;
 mod missed_output;
 mod outputs;
 mod pinning;
+mod recovery;
 mod report;
 mod results;
 mod single_calls;
@@ -20,6 +21,7 @@ use allhands_calls::outbox::{Destination, Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, BlobId};
+use allhands_common::lineage::DataId;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::SegmentError;
 use allhands_common::time::Instant;
@@ -27,7 +29,7 @@ use allhands_common::wire::client::{FromClient, Offer, ToClient};
 use allhands_protocol::{Action, Client, Config, Event, Peer};
 use calls::{ParallelBatch, ResubmittedBatches};
 use direct::DirectLinks;
-use lineage::{Requester, Rerun};
+use lineage::{Requester, Reruns};
 use outputs::OutputWriter;
 use report::PlanReporter;
 use single_calls::{SingleCalls, shared_batch_spec};
@@ -83,10 +85,8 @@ struct Shell {
     output_writer: OutputWriter,
     /// Batches whose outcomes refer to blobs on workers.
     batches_with_blobs: BTreeSet<BatchId>,
-    /// Tasks being rerun for lost data, each in its own batch.
-    reruns: BTreeMap<BatchId, Rerun>,
-    /// The batches of finished reruns whose large result is still being fetched.
-    unfetched_reruns: BTreeMap<BlobId, BatchId>,
+    reruns: Reruns,
+    recovery: recovery::Recovery,
     /// Guards that keep this process serving its blobs while calls made by tasks need them.
     held_blobs: BTreeMap<BlobId, OfferGuard>,
     /// The outboxes with a partly filled segment, which is checked at the next flush.
@@ -202,8 +202,8 @@ impl Shell {
             resubmitted_batches: ResubmittedBatches::new(),
             deliveries: DeliveryQueue::default(),
             batches_with_blobs: BTreeSet::new(),
-            reruns: BTreeMap::new(),
-            unfetched_reruns: BTreeMap::new(),
+            reruns: Reruns::default(),
+            recovery: recovery::Recovery::default(),
             held_blobs: BTreeMap::new(),
             outboxes_to_flush: Vec::new(),
             next_flush_at: None,
@@ -237,6 +237,9 @@ impl Shell {
 
     /// Runs the client and its actions until no event is left.
     fn step(&mut self) {
+        if self.client.has_cluster_lineage() && self.end_reason.is_none() {
+            self.check_retained();
+        }
         while !self.events.is_empty() {
             let now = self.now();
             self.prepare_batches();
@@ -270,15 +273,7 @@ impl Shell {
         }
         self.events.extend(self.session.detached_job.take_events());
         self.events.extend(self.session.cache_requests.take_events());
-        for some in offers.chunk_by(|(_, one), (_, next)| one.is_some() == next.is_some()) {
-            let blobs: Vec<Offer> = some.iter().filter_map(|(_, offer)| offer.clone()).collect();
-            self.events.push(match blobs.is_empty() {
-                false => Event::OfferBlobs { blobs },
-                true => {
-                    Event::WithdrawBlobs { blobs: some.iter().map(|(blob, _)| *blob).collect() }
-                }
-            });
-        }
+        self.queue_offers(&offers);
         self.events.extend(wants);
         if !pins.is_empty() {
             self.events.push(Event::Pin { blobs: pins });
@@ -305,11 +300,29 @@ impl Shell {
         }
     }
 
+    /// Turns changes to the offered blobs into events. `None` withdraws an offer.
+    fn queue_offers(&mut self, offers: &[(BlobId, Option<Offer>)]) {
+        for some in offers.chunk_by(|(_, one), (_, next)| one.is_some() == next.is_some()) {
+            let blobs: Vec<Offer> = some.iter().filter_map(|(_, offer)| offer.clone()).collect();
+            self.events.push(match blobs.is_empty() {
+                false => Event::OfferBlobs { blobs },
+                true => {
+                    Event::WithdrawBlobs { blobs: some.iter().map(|(blob, _)| *blob).collect() }
+                }
+            });
+        }
+    }
+
     /// Takes the events of individually submitted calls, and puts them before all other events.
     /// Call this after taking the outboxes' changes: their tasks may depend on calls that were
     /// submitted a moment ago, which must reach the cluster first.
     fn prepend_submit_events(&mut self) {
-        let submits = self.session.take_submit_events(self.now());
+        let mut submits = self.session.take_submit_events(self.now());
+        for event in &mut submits {
+            if let Event::StopAwaiting(outcomes) = event {
+                outcomes.retain(|awaited| !self.reruns.is_awaiting(awaited));
+            }
+        }
         self.events.splice(..0, submits);
     }
 
@@ -497,7 +510,16 @@ impl Shell {
                 }
                 Action::BlobLost(blob) => self.recompute(blob, Requester::Task),
                 Action::AwaitedOutcomes(given) => self.deliver_awaited(given),
-                Action::ValueFetched(id, value) => self.session.on_value_fetched(id, value),
+                Action::ValueFetched(id, value) => {
+                    if value.is_err() && self.client.has_leader() {
+                        self.session.value_usage.revoke(&[DataId::Resident(id)]);
+                    }
+                    self.session.on_value_fetched(id, value);
+                }
+                Action::Recovery(message) => self.on_recovery_message(message),
+                Action::RetainArguments { task, arguments } => {
+                    self.recovery.arguments.add_row(task, arguments)
+                }
                 Action::JobOpen(attached) => self.session.detached_job.set_job(Ok(attached)),
                 Action::ProgramStored(by) => self.session.detached_job.set_program_copies(by),
                 Action::JobRefused(reason) => self.session.detached_job.set_job(Err(reason)),
@@ -509,6 +531,7 @@ impl Shell {
                     self.session.reset_plans();
                     self.events.extend(self.session.repersist_event());
                     self.resubmit();
+                    self.resubmit_reruns();
                 }
                 Action::BlobRequestsResent => {
                     _ = self.session.send_to_fetcher(FetchOrder::RequestsResent);

@@ -22,6 +22,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::keep_alive::KeepAlive;
 use allhands_calls::outbox::TaskArguments;
 use allhands_calls::promise::{Promise, PromiseParams, Settled};
 use allhands_calls::submission::Submission;
@@ -321,6 +322,34 @@ impl Session {
     /// memory.
     pub(super) fn submitted_arguments(&self, task: TaskId) -> Option<TaskArguments> {
         self.submits.table().batches.get(&task.batch)?.arguments_of(task.index)
+    }
+
+    /// The arrays and large arguments of a submitted task that has no outcome yet.
+    pub(super) fn keep_alives_of(&self, task: TaskId) -> Vec<KeepAlive> {
+        self.submits
+            .table()
+            .batches
+            .get(&task.batch)
+            .map(|it| it.keep_alives_of(task.index))
+            .unwrap_or_default()
+    }
+
+    /// Those of `tasks` on which this program has no handle.
+    pub(super) fn without_handles(&self, tasks: impl Iterator<Item = TaskId>) -> Vec<TaskId> {
+        let table = self.submits.table();
+        tasks
+            .filter(|task| {
+                !table.batches.get(&task.batch).is_some_and(|it| it.has_promise(task.index))
+            })
+            .collect()
+    }
+
+    /// Counts a further handle on a task that has one, to be released by [`Self::release_promise`].
+    /// Returns `false` if the task has none.
+    pub(super) fn add_handle(&self, task: TaskId) -> bool {
+        let mut table = self.submits.table();
+        let batch = table.batches.get_mut(&task.batch).filter(|it| it.has_promise(task.index));
+        batch.map(|batch| batch.add_promise(task.index)).is_some()
     }
 
     /// Whether `id` is a batch of this session's `submit` calls.

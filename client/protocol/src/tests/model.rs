@@ -158,7 +158,9 @@ impl Model {
         self.core.handle(Instant(self.now), [event], &mut actions);
         for action in actions {
             match action {
-                Action::ValueFetched(..) => panic!("no value is resident here"),
+                Action::ValueFetched(..) | Action::Recovery(_) | Action::RetainArguments { .. } => {
+                    panic!("no value is resident here")
+                }
                 Action::Send { peer, message } => {
                     if self.links[peer.0].up {
                         self.links[peer.0].to.push_back(message);
@@ -375,7 +377,9 @@ impl Model {
 
     fn lead(&mut self, message: FromClient) {
         match message {
-            FromClient::Reader(_) | FromClient::Dropped { .. } => panic!("no value is long here"),
+            FromClient::Reader(_) | FromClient::Dropped { .. } | FromClient::Recovery(_) => {
+                panic!("no value is long here")
+            }
             FromClient::Attach { batches, .. } => {
                 self.attached = true;
                 let task_count =

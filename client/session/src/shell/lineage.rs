@@ -1,64 +1,99 @@
-//! Reruns a task whose result was lost with a worker. The task's saved function and arguments are
-//! called its lineage.
+//! Gets a lost blob back that this program needs.
 //!
-//! The rerun is a new task in its own batch, because the original task's outcome is committed and
-//! cannot change. The rerun must produce identical bytes, because the original result may already
-//! have been read. The exception is an undelivered large result of a `Parallel`: nobody has read
-//! it, so any new outcome may replace it.
+//! For an execution, the coordinators rerun the task, and the program only awaits its outcome again.
+//! For a `Parallel`, the program submits the rerun itself, as a batch of one task. Either outcome
+//! must have the same blob, unless nobody has seen the first: then it replaces the first.
 //!
 //! ```text
-//! a caller reads it ──────────► recompute ─── batch of one task ──► leader
+//! a caller reads it ──────────► recompute ─── rerun or request ────► leader
 //! a large result is missing ───► │  ▲                                 │
-//! a task lacks it ─────────────► │  └─── on_rerun_outcome ◄───────────┘
+//! a task lacks it ─────────────► │  └─── finish_rerun ◄───────────────┘
 //! ```
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
+use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::error::error_of_end;
 use allhands_calls::outcomes::large_result_of;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::Content;
 use allhands_common::chain::chain;
 use allhands_common::codec;
-use allhands_common::failure::Failed;
+use allhands_common::execution::{Awaited, OutcomeReply};
+use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, BlobId, TaskId, WorkerId};
+use allhands_common::lineage::{DataId, LOSSES_PER_READ_MAX, Unrecoverable};
 use allhands_common::range::TaskRange;
 use allhands_common::result_refs::ResultRefs;
-use allhands_common::segment::{ERROR, Segment};
+use allhands_common::segment::{ERROR, FAILED, Segment};
 use allhands_protocol::Event;
 use bytes::Bytes;
 
 use super::{ActiveBatch, Shell};
 use crate::RecomputeResult;
-use crate::lineage::{Lineage, NO_LINEAGE_MESSAGE};
-use crate::remote;
+use crate::lineage::Lineage;
+use crate::outputs::Arrival;
+use crate::remote::{self, Producer, Remedy};
 
-/// A task that is being rerun.
+#[derive(Debug, Default)]
+pub(super) struct Reruns {
+    /// The blobs that are being recomputed.
+    by_blob: BTreeMap<BlobId, Rerun>,
+    /// The reruns that this program has submitted.
+    by_batch: BTreeMap<BatchId, BlobId>,
+    /// The outcomes that are awaited from the coordinators' reruns.
+    by_awaited: BTreeMap<Awaited, Vec<BlobId>>,
+    /// The batches of finished reruns whose large result is still being fetched, each with the
+    /// number of reruns that the task has had.
+    unfetched: BTreeMap<BlobId, (BatchId, u8)>,
+    /// The archives of output files that wait for the writer thread, each with its worker.
+    pub(super) unwritten_archives: BTreeMap<BlobId, Option<WorkerId>>,
+}
+
 #[derive(Debug)]
-pub(super) struct Rerun {
-    lost_blob: BlobId,
+struct Rerun {
+    producer: Producer,
     requesters: Vec<Requester>,
-    /// Whether nobody has read the lost result, so that different bytes may replace it.
-    is_unread: bool,
-    /// Keeps alive the values that the arguments refer to.
-    _lineage: Arc<Lineage>,
 }
 
 /// The party that needs a lost blob.
 #[derive(Debug)]
 pub(super) enum Requester {
-    /// A task on a worker. It needs no notification, because its worker keeps asking for the blob.
+    /// A task on a worker, or a later reader. It needs no notification.
     Task,
     /// A caller that waits on this channel.
     Caller(SyncSender<RecomputeResult>),
-    /// Outcomes that are queued until the blob is fetched. The string says why the fetch failed.
-    QueuedOutcomes(String),
+    /// Outcomes that are queued until the blob is fetched.
+    QueuedOutcomes { earlier_reruns: u8 },
+}
+
+impl Reruns {
+    pub(super) fn is_awaiting(&self, awaited: &Awaited) -> bool {
+        self.by_awaited.contains_key(awaited)
+    }
 }
 
 impl Shell {
-    /// The lineage of a task whose outcome this process has not delivered yet.
-    pub(super) fn task_lineage(&self, task: TaskId) -> Option<Lineage> {
+    /// Describes a task whose outcome, with these `refs`, this process has not delivered yet.
+    pub(super) fn producer(&self, task: TaskId, refs: &ResultRefs) -> Producer {
+        let spec = self.client.spec_and_context(&task.batch).map(|(spec, _)| spec);
+        let is_execution = !self.batches.contains_key(&task.batch);
+        let remedy = if is_execution && self.client.has_cluster_lineage() {
+            Remedy::Await
+        } else if spec.as_ref().is_some_and(|spec| !spec.policy.idempotent) {
+            Remedy::None(Unrecoverable::NotIdempotent)
+        } else {
+            // An earlier release would let the rerun repeat calls that are not idempotent.
+            let is_safe = !refs.has_called_tasks || self.client.has_cluster_lineage();
+            let lineage = is_safe.then(|| self.task_lineage(task)).flatten().map(Arc::new);
+            lineage.map_or(Remedy::None(Unrecoverable::NoLineage), Remedy::Rerun)
+        };
+        Producer { task, spec, worker: refs.worker, remedy }
+    }
+
+    fn task_lineage(&self, task: TaskId) -> Option<Lineage> {
         let called = match self.batches.get(&task.batch) {
             Some(ActiveBatch::Parallel(call)) => {
                 call.outbox.arguments_of(call.first_task + task.index)
@@ -72,39 +107,64 @@ impl Shell {
         Lineage::new(&self.session.lineage_budget, spec, context, called?)
     }
 
-    /// Returns the lineage of the task that produced `blob`, and whether the blob is still unread.
-    fn blob_lineage(&self, blob: &BlobId) -> Result<(Arc<Lineage>, bool), String> {
-        if let Some(lineage) = remote::lineage_for(self.blobs.cluster(), blob) {
-            return lineage.map(|lineage| (lineage, false));
-        }
-        let made = self.deliveries.rerunnable_producer(blob);
-        let lineage =
-            made.and_then(|(task, alone)| Some((Arc::new(self.task_lineage(task)?), alone)));
-        lineage.ok_or_else(|| NO_LINEAGE_MESSAGE.into())
+    /// The task that has produced `blob`, or the reason why it is not rerun.
+    fn blob_producer(&self, blob: &BlobId) -> Result<Producer, String> {
+        remote::producer_of(self.blobs.cluster(), blob).unwrap_or_else(|| {
+            let (task, refs) =
+                self.deliveries.producer_of(blob).ok_or("no worker has it any more")?;
+            Ok(self.producer(task, &refs))
+        })
     }
 
-    /// Reruns the task that produced the lost `lost_blob`, unless a rerun is under way.
-    pub(super) fn recompute(&mut self, lost_blob: BlobId, requester: Requester) {
-        if let Some(running) =
-            self.reruns.values_mut().find(|running| running.lost_blob == lost_blob)
-        {
+    /// Has the lost `blob` computed again, unless that is under way.
+    pub(super) fn recompute(&mut self, blob: BlobId, requester: Requester) {
+        self.start_rerun(blob, requester);
+        // The writer thread would find that worker's other archives lost one after the other.
+        if let Some(worker) = self.reruns.unwritten_archives.remove(&blob) {
+            let others = self.reruns.unwritten_archives.extract_if(.., |_, other| *other == worker);
+            for (archive, _) in others.collect::<Vec<_>>() {
+                self.start_rerun(archive, Requester::Task);
+            }
+        }
+    }
+
+    fn start_rerun(&mut self, blob: BlobId, requester: Requester) {
+        if let Some(running) = self.reruns.by_blob.get_mut(&blob) {
             return running.requesters.push(requester);
         }
-        let (lineage, is_unread) = match self.blob_lineage(&lost_blob) {
-            Ok(found) => found,
-            Err(why) => return self.fail_recompute(lost_blob, vec![requester], &why),
+        let producer = match self.blob_producer(&blob) {
+            Ok(producer) => producer,
+            Err(why) => return self.fail_recompute(blob, vec![requester], &why),
         };
+        match &producer.remedy {
+            Remedy::None(why) => {
+                return self.fail_recompute(
+                    blob,
+                    vec![requester],
+                    &producer.loss_message(&self.session, why),
+                );
+            }
+            Remedy::Rerun(lineage) => self.submit_rerun(blob, lineage),
+            Remedy::Await => {
+                let awaited = Awaited { task: producer.task, follow: true };
+                self.reruns.by_awaited.entry(awaited).or_default().push(blob);
+                self.events.push(Event::AwaitOutcomes(vec![awaited]));
+            }
+        }
+        self.reruns.by_blob.insert(blob, Rerun { producer, requesters: vec![requester] });
+    }
+
+    fn submit_rerun(&mut self, blob: BlobId, lineage: &Lineage) {
         // Cannot fail: `init_batch_ids` runs before the loop.
         let Some((batch, sequence)) = self.session.submits.next_batch_id() else { return };
-        tracing::info!(blob = %lost_blob, %batch, "a task's result is lost; running the task again");
+        tracing::info!(%blob, %batch, "a task's result is lost; running the task again");
         let (spec, context, segment) = lineage.rerun_inputs();
-        let first_sequence = sequence;
         let dependencies = lineage.dependencies();
         self.events.extend([
             Event::OpenBatch {
                 batch,
                 sequence,
-                first_sequence,
+                first_sequence: sequence,
                 spec,
                 context,
                 keeps_outcomes: false,
@@ -112,68 +172,141 @@ impl Shell {
             Event::Append { batch, tasks: 1, segment, dependencies, needs: None },
             Event::Seal { batch },
         ]);
-        let requesters = vec![requester];
-        self.reruns.insert(batch, Rerun { lost_blob, requesters, is_unread, _lineage: lineage });
+        self.reruns.by_batch.insert(batch, blob);
+    }
+
+    /// Submits the unfinished reruns to the session that has replaced an expired one.
+    pub(super) fn resubmit_reruns(&mut self) {
+        for blob in std::mem::take(&mut self.reruns.by_batch).into_values() {
+            if let Some(Remedy::Rerun(lineage)) =
+                self.reruns.by_blob.get(&blob).map(|it| it.producer.remedy.clone())
+            {
+                self.submit_rerun(blob, &lineage);
+            }
+        }
     }
 
     /// Handles the outcome of a rerun. Returns `false` if `batch` is not a rerun.
-    pub(super) fn on_rerun_outcome(&mut self, batch: BatchId, segment: &Bytes) -> bool {
-        let Some(rerun) = self.reruns.remove(&batch) else { return false };
-        let Rerun { lost_blob, requesters, is_unread, _lineage } = rerun;
-        let outcome =
-            Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1);
-        let Some(outcome) = outcome else {
-            self.fail_recompute(
-                lost_blob,
-                requesters,
-                "An automatic rerun returned an unreadable result",
-            );
-            return true;
-        };
-        let (made, by) = produced_blobs(&outcome);
-        let result = large_result_of(&outcome, 0);
-        if made.contains(&lost_blob) {
-            // All blobs of the first run were lost together. Pin the new copies before the rerun's
-            // batch ends, because workers would then release them.
-            self.events.extend(made.into_iter().map(|blob| Event::Recomputed { blob, by }));
-            let is_fetched =
-                requesters.iter().any(Requester::is_queued_outcomes) && self.is_awaited(&lost_blob);
-            for requester in requesters {
-                requester.notify(Ok(()));
-            }
-            match result.filter(|_| is_fetched) {
-                Some(result) => {
-                    self.unfetched_reruns.insert(lost_blob, batch);
-                    self.start_fetch(result);
-                }
-                None => self.events.push(Event::Consumed { batch, segments: 1 }),
-            }
-        } else if is_unread && requesters.iter().all(Requester::is_queued_outcomes) {
-            self.replace_outcome(lost_blob, batch, outcome);
-            match result.filter(|result| self.is_awaited(&result.id)) {
-                Some(result) => _ = self.unfetched_reruns.insert(result.id, batch),
-                None => self.events.push(Event::Consumed { batch, segments: 1 }),
-            }
-        } else {
-            self.events.push(Event::Consumed { batch, segments: 1 });
-            self.fail_recompute(lost_blob, requesters, &rerun_failure_reason(&outcome));
+    pub(super) fn on_rerun_outcome(&mut self, batch: BatchId, outcome: &Bytes) -> bool {
+        let Some(blob) = self.reruns.by_batch.remove(&batch) else { return false };
+        // Workers release the new blobs with the batch, so it stays while its result is fetched.
+        match self.finish_rerun(blob, outcome) {
+            Some((result, reruns)) => _ = self.reruns.unfetched.insert(result, (batch, reruns)),
+            None => self.events.push(Event::Consumed { batch, segments: 1 }),
         }
         true
     }
 
-    /// Handles a rerun that ended without an outcome. Returns `false` if `batch` is not a rerun.
-    pub(super) fn on_rerun_ended(&mut self, batch: BatchId, end: &BatchEnd) -> bool {
-        let Some(Rerun { lost_blob, requesters, .. }) = self.reruns.remove(&batch) else {
+    /// Handles an outcome that may have been awaited for the sake of lost blobs.
+    pub(super) fn on_awaited_rerun(&mut self, reply: &OutcomeReply) {
+        for blob in self.reruns.by_awaited.remove(&reply.awaited).unwrap_or_default() {
+            self.finish_rerun(blob, &reply.outcome.bytes);
+        }
+    }
+
+    /// Ends the wait for a lost blob. If a large result is fetched now, returns it with the number
+    /// of reruns that its task has had.
+    fn finish_rerun(&mut self, blob: BlobId, outcome: &Bytes) -> Option<(BlobId, u8)> {
+        let Rerun { producer, requesters } = self.reruns.by_blob.remove(&blob)?;
+        let Some(outcome) = Segment::parse(outcome.clone()).ok().filter(|it| it.task_count() == 1)
+        else {
+            self.fail_recompute(
+                blob,
+                requesters,
+                "the result of running its task again is unreadable",
+            );
+            return None;
+        };
+        let (blobs, by) = referenced_blobs(&outcome);
+        let reruns = requesters
+            .iter()
+            .find_map(Requester::earlier_reruns)
+            .filter(|_| self.is_awaited(&blob));
+        let to_fetch = large_result_of(&outcome, 0).zip(reruns);
+        if blobs.iter().any(|(id, _)| *id == blob) {
+            // All blobs of the first run were lost together.
+            let made = blobs.into_iter().filter(|(_, is_made)| *is_made && by.is_some());
+            self.events.extend(made.map(|(blob, _)| Event::Recomputed { blob, by }));
+            for requester in requesters {
+                requester.notify(Ok(()));
+            }
+            if let Some((result, _)) = to_fetch {
+                self.start_fetch(result);
+            }
+        } else if !self.replace_unseen_outcome(blob, producer.task, &outcome) {
+            self.fail_recompute(blob, requesters, &self.rerun_error(&producer, &outcome));
+            return None;
+        }
+        to_fetch.map(|(result, earlier)| (result.id, earlier + 1))
+    }
+
+    /// Lets `outcome` replace the one of `task` that has the lost `blob`, unless a caller has got
+    /// that one. Returns whether the blob's requesters need no response.
+    fn replace_unseen_outcome(&mut self, blob: BlobId, task: TaskId, outcome: &Segment) -> bool {
+        let cluster = self.blobs.cluster();
+        let is_queued = remote::producer_of(cluster, &blob).is_none()
+            && self.deliveries.has_one_producer(&blob);
+        let one = TaskRange::new(task.index, task.index + 1);
+        let Ok((segment, arrays)) = self.pin_arrays(task.batch, one, outcome.clone()) else {
             return false;
         };
-        let why = match (end, error_of_end(end)) {
+        match is_queued {
+            true => self.route_arrival(Arrival::Replacement { lost: blob, task, segment, arrays }),
+            false => remote::replace_archive(cluster, &blob, segment, arrays),
+        }
+        is_queued
+    }
+
+    /// Puts a rerun's outcome in place of the queued one whose result is `lost`.
+    pub(super) fn deliver_replacement(
+        &mut self,
+        lost: BlobId,
+        outcome: &Segment,
+        arrays: Vec<Arc<Mapping>>,
+    ) {
+        match self.deliveries.replace_producer_outcome(&lost, outcome, arrays) {
+            Ok(ready) => self.deliver_ready(ready),
+            Err(error) => {
+                let why = format!("the result of running its task again is unusable: {error}");
+                self.complete_fetch(lost, &Err(why));
+            }
+        }
+    }
+
+    /// Explains why the outcome of a rerun did not restore a blob.
+    fn rerun_error(&self, producer: &Producer, outcome: &Segment) -> String {
+        let why = match outcome.tag_and_value(0) {
+            Some((ERROR, text)) => match codec::decode::<Failed>(text).map(|failed| failed.cause) {
+                Ok(Cause::ResultLost { message }) => return message,
+                Ok(Cause::Expired { .. }) => Unrecoverable::NoLineage,
+                Ok(cause) => Unrecoverable::RerunFailed(cause.to_string()),
+                Err(error) => Unrecoverable::RerunFailed(error.to_string()),
+            },
+            Some((FAILED, _)) => Unrecoverable::RerunFailed("it returned an error".into()),
+            Some(_) | None => Unrecoverable::Differs,
+        };
+        producer.loss_message(&self.session, &why)
+    }
+
+    /// Handles a rerun that ended without an outcome. Returns `false` if `batch` is not a rerun.
+    pub(super) fn on_rerun_ended(&mut self, batch: BatchId, end: &BatchEnd) -> bool {
+        if *end == BatchEnd::Expired {
+            // `resubmit_reruns` follows.
+            return self.reruns.by_batch.contains_key(&batch);
+        }
+        let Some(blob) = self.reruns.by_batch.remove(&batch) else { return false };
+        let Some(Rerun { producer, requesters }) = self.reruns.by_blob.remove(&blob) else {
+            return true;
+        };
+        let error = match (end, error_of_end(end)) {
             (BatchEnd::Complete { remaining_tasks_error: Some(failed) }, _) => {
                 failed.cause.to_string()
             }
             (_, Some(error)) => chain(&error),
             (_, None) => "the cluster sent neither a result nor an error".into(),
         };
-        self.fail_recompute(lost_blob, requesters, &format!("An automatic rerun failed: {why}"));
+        let why = producer.loss_message(&self.session, &Unrecoverable::RerunFailed(error));
+        self.fail_recompute(blob, requesters, &why);
         true
     }
 
@@ -183,42 +316,42 @@ impl Shell {
         self.events.push(Event::Recomputed { blob, by: None });
         for requester in waiting {
             match requester {
-                Requester::QueuedOutcomes(lost) => {
-                    self.complete_fetch(blob, &Err(format!("{lost}. {why}")));
-                }
+                Requester::QueuedOutcomes { .. } => self.complete_fetch(blob, &Err(why.to_owned())),
                 requester => requester.notify(Err(why.to_owned())),
             }
         }
     }
 
-    /// Replaces a task's outcome by that of its rerun. This is for a lost large result that had no
-    /// reader.
-    fn replace_outcome(&mut self, blob: BlobId, batch: BatchId, outcome: Segment) {
-        let replaced =
-            self.pin_arrays(batch, TaskRange::new(0, 1), outcome).and_then(|(outcome, named)| {
-                self.deliveries.replace_producer_outcome(&blob, &outcome, named)
-            });
-        match replaced {
-            Ok(ready) => self.deliver_ready(ready),
-            Err(error) => {
-                let why = format!("an automatic rerun returned an unusable result: {error}");
-                self.complete_fetch(blob, &Err(why));
-            }
+    /// Handles a large result whose fetch has found no holder.
+    pub(super) fn on_result_lost(&mut self, blob: BlobId, earlier_reruns: u8, why: String) {
+        let error = Err(why);
+        if self.client.has_cluster_lineage() {
+            // Their readers ask for the outcome again.
+            self.session.value_usage.revoke(&[DataId::Blob(blob)]);
+            self.session.deliver_to_promises(blob, &error);
+        }
+        match self.is_awaited(&blob) && earlier_reruns < LOSSES_PER_READ_MAX {
+            true => self.recompute(blob, Requester::QueuedOutcomes { earlier_reruns }),
+            false => self.complete_fetch(blob, &error),
         }
     }
 
-    /// Releases the rerun's batch once its result is fetched or no longer wanted. Returns whether
-    /// `blob` came from a rerun.
-    pub(super) fn release_rerun(&mut self, blob: &BlobId) -> bool {
-        let batch = self.unfetched_reruns.remove(blob);
-        self.events.extend(batch.map(|batch| Event::Consumed { batch, segments: 1 }));
-        batch.is_some()
+    /// Releases the batch of the rerun that has made `blob`, once that is fetched or no longer
+    /// wanted. Returns how many reruns its task has had.
+    pub(super) fn release_rerun(&mut self, blob: &BlobId) -> u8 {
+        let Some((batch, reruns)) = self.reruns.unfetched.remove(blob) else { return 0 };
+        self.events.push(Event::Consumed { batch, segments: 1 });
+        reruns
     }
 }
 
 impl Requester {
-    const fn is_queued_outcomes(&self) -> bool {
-        matches!(self, Self::QueuedOutcomes(_))
+    const fn earlier_reruns(&self) -> Option<u8> {
+        if let Self::QueuedOutcomes { earlier_reruns } = self {
+            Some(*earlier_reruns)
+        } else {
+            None
+        }
     }
 
     fn notify(self, result: RecomputeResult) {
@@ -229,31 +362,15 @@ impl Requester {
     }
 }
 
-/// Returns the blobs that a task has produced, and the worker that stores them.
-fn produced_blobs(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
-    let Some(Ok(names)) = outcome.result_refs(0).map(ResultRefs::decode) else {
+/// Returns the blobs of an outcome, each with whether its task has made it, and the task's worker.
+fn referenced_blobs(outcome: &Segment) -> (Vec<(BlobId, bool)>, Option<WorkerId>) {
+    let Some(Ok(refs)) = outcome.result_refs(0).map(ResultRefs::decode) else {
         return (Vec::new(), None);
     };
-    let arrays = names.referenced_data.iter().filter_map(|(content, made)| match content {
-        Content::Blob { id, .. } if *made => Some(*id),
-        Content::Blob { .. } | Content::File(_) => None,
+    let arrays = refs.referenced_data.iter().filter_map(|(content, is_made)| match content {
+        Content::Blob { id, .. } => Some((*id, *is_made)),
+        Content::File(_) => None,
     });
-    let result = large_result_of(outcome, 0).map(|result| result.id);
-    (arrays.chain(result).collect(), names.worker)
-}
-
-/// Explains why the outcome of a rerun did not restore the blob.
-fn rerun_failure_reason(outcome: &Segment) -> String {
-    let failed = match outcome.tag_and_value(0) {
-        Some((ERROR, text)) => codec::decode::<Failed>(text).ok(),
-        _ => None,
-    };
-    match failed {
-        Some(failed) => {
-            format!("An automatic rerun failed: {}", failed.cause)
-        }
-        None => {
-            "An automatic rerun returned different bytes, which cannot replace the original".into()
-        }
-    }
+    let result = large_result_of(outcome, 0).map(|result| (result.id, true));
+    (arrays.chain(result).collect(), refs.worker)
 }

@@ -16,6 +16,7 @@ use allhands_protocol::{Event, JobKind};
 
 use super::Shell;
 use crate::outputs::{self, Arrival, WriterCommand};
+use crate::remote;
 use crate::warnings::Warnings;
 
 /// The loop's handle on the thread that writes outputs.
@@ -145,6 +146,7 @@ impl Shell {
         let (batch, has_files) = match &arrival {
             Arrival::Outcomes { batch, segment, .. } => (Some(*batch), has_files(segment)),
             Arrival::End(batch, _) => (Some(*batch), false),
+            Arrival::Replacement { segment, .. } => (None, has_files(segment)),
             Arrival::Lookups(_) => (None, false),
             Arrival::AwaitedOutcome(given, _) => {
                 (None, Segment::parse(given.outcome.bytes.clone()).is_ok_and(|it| has_files(&it)))
@@ -166,6 +168,10 @@ impl Shell {
             // A task may overwrite only output files that arrived before its batch was opened. Seal
             // the open batches, so that later calls may overwrite these files.
             self.session.seal_open_batches();
+            let cluster = self.blobs.cluster();
+            self.reruns
+                .unwritten_archives
+                .retain(|id, _| remote::producer_of(cluster, id).is_some());
         }
         for arrival in written {
             if let Arrival::Outcomes { batch, .. } | Arrival::End(batch, _) = &arrival
@@ -185,6 +191,9 @@ impl Shell {
             }
             Arrival::AwaitedOutcome(given, named) => {
                 self.session.settle_requested(vec![(given, named)])
+            }
+            Arrival::Replacement { lost, segment, arrays, .. } => {
+                self.deliver_replacement(lost, &segment, arrays)
             }
             Arrival::End(batch, end) => self.end_after_deliveries(batch, end),
             Arrival::Lookups(_) => self.output_writer.pending_lookups -= 1,

@@ -9,6 +9,8 @@ use allhands_calls::outcomes::{large_result_of, mark_lost};
 use allhands_common::blob::{BlobRef, Content};
 use allhands_common::execution::OutcomeReply;
 use allhands_common::id::{BatchId, TaskId};
+use allhands_common::lineage::REPLICAS_WITHOUT_LINEAGE;
+use allhands_common::outputs::Outputs;
 use allhands_common::range::TaskRange;
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
@@ -16,9 +18,9 @@ use allhands_common::wire::client::KeepRequest;
 use allhands_protocol::Event;
 
 use super::{ActiveBatch, Shell};
-use crate::lineage::Lineage;
+
 use crate::outputs::Arrival;
-use crate::remote::{Producer, RemoteArray};
+use crate::remote::{self, Producer, Remedy, RemoteArray};
 
 impl Shell {
     /// Pins the arrays that the outcomes of `range` refer to, and returns them with the segment. A
@@ -42,7 +44,7 @@ impl Shell {
             // are decoded.
             let Some(Ok(names)) = names else { continue };
             let task = TaskId { batch, index: range.start + row };
-            let producer = Producer { worker: names.worker, batch, task_index: task.index };
+
             // An execution's large result can be passed to other tasks, so it is pinned like an
             // array.
             let is_kept = || self.blobs.data_plane().is_some() && self.session.is_kept_batch(batch);
@@ -51,13 +53,12 @@ impl Shell {
             let stays_on_worker =
                 || self.leaves_results_on_workers(batch) && names.referenced_data.is_empty();
             let large = large_result_of(&segment, row).filter(|_| is_kept() || stays_on_worker());
-            let made_any = large.is_some() || names.referenced_data.iter().any(|(_, made)| *made);
-            let lineage = match made_any && !names.has_called_tasks {
-                true => self.task_lineage(task).map(Arc::new),
-                false => None,
-            };
+            if large.is_none() && names.referenced_data.is_empty() {
+                continue;
+            }
+            let producer = self.producer(task, &names);
             for (content, made) in names.referenced_data {
-                match self.pin_array(content, made, producer, lineage.as_ref(), &mut pins) {
+                match self.pin_array(content, made, &producer, &mut pins) {
                     Ok(mapping) => arrays.extend(mapping),
                     Err(why) => _ = lost.insert(row, why),
                 }
@@ -65,9 +66,14 @@ impl Shell {
             // A failure to pin is ignored: even at the limit on pins, the worker keeps the result
             // as long as the execution exists.
             let large = large.map(|large| large.content());
-            let kept = large
-                .map(|large| self.pin_array(large, true, producer, lineage.as_ref(), &mut pins));
+            let kept = large.map(|large| self.pin_array(large, true, &producer, &mut pins));
             arrays.extend(kept.and_then(Result::ok).flatten());
+            if let Some(Outputs::Stored(archive)) = Outputs::of_row(&segment, row) {
+                remote::mark_as_archive(self.blobs.cluster(), &archive.id);
+                if let Remedy::Rerun(_) = producer.remedy {
+                    self.reruns.unwritten_archives.insert(archive.id, producer.worker);
+                }
+            }
         }
         if !pins.is_empty() {
             self.events.push(Event::Pin { blobs: pins });
@@ -81,6 +87,7 @@ impl Shell {
     /// Delivers outcomes that were requested individually, and pins the arrays that they refer to.
     pub(super) fn deliver_awaited(&mut self, given: Vec<OutcomeReply>) {
         for mut given in given {
+            self.on_awaited_rerun(&given);
             let task = given.awaited.task;
             let range = TaskRange::new(task.index, task.index.saturating_add(1));
             let kept = Segment::parse(given.outcome.bytes.clone())
@@ -93,7 +100,11 @@ impl Shell {
                 // The segment is damaged. The caller gets an error when it decodes the outcome.
                 Err(_) => Vec::new(),
             };
-            self.route_arrival(Arrival::AwaitedOutcome(given, arrays));
+            // Output files are written only once, since the program may have changed them by now.
+            match self.session.is_first_request(given.awaited) {
+                true => self.route_arrival(Arrival::AwaitedOutcome(given, arrays)),
+                false => self.session.settle_requested(vec![(given, arrays)]),
+            }
         }
     }
 
@@ -101,8 +112,7 @@ impl Shell {
         &self,
         content: Content,
         made: bool,
-        producer: Producer,
-        lineage: Option<&Arc<Lineage>>,
+        producer: &Producer,
         pins: &mut Vec<KeepRequest>,
     ) -> Result<Option<Arc<Mapping>>, String> {
         // This process may already hold the array, if the array was one of the task's arguments or
@@ -114,16 +124,13 @@ impl Shell {
         }
         let blob = BlobRef { id, bytes };
         let Some(data_plane) = self.blobs.data_plane() else {
-            return Ok(self
-                .blobs
-                .claim_array(TaskId { batch: producer.batch, index: producer.task_index }, &id));
+            return Ok(self.blobs.claim_array(producer.task, &id));
         };
         if !self.session.try_reserve_pin() {
             return Err(mapping::too_many_pins_message());
         }
-        let replicas = self.replica_count(producer.batch, producer.task_index);
-        let lineage = lineage.filter(|_| made).cloned();
-        let is_recomputable = lineage.is_some();
+        let replicas = self.replica_count(producer);
+        let is_recomputable = matches!(producer.remedy, Remedy::Rerun(_));
         pins.push(KeepRequest {
             blob,
             replicas,
@@ -132,8 +139,7 @@ impl Shell {
         });
         Ok(Some(Mapping::remote(Box::new(RemoteArray::new(
             blob,
-            producer,
-            lineage,
+            producer.clone(),
             Arc::clone(data_plane),
         )))))
     }
@@ -146,13 +152,14 @@ impl Shell {
     }
 
     /// How many workers should keep a copy of each array that the task has produced.
-    fn replica_count(&self, batch: BatchId, task: u32) -> u8 {
-        match self.batches.get(&batch) {
-            Some(ActiveBatch::Parallel(call)) => call.outbox.replicas(),
-            Some(ActiveBatch::SingleCalls(singles)) => {
-                singles.outbox_of(task).map_or(1, |call| call.replicas())
-            }
-            None => 1,
-        }
+    fn replica_count(&self, producer: &Producer) -> u8 {
+        let has_lineage = match producer.remedy {
+            Remedy::Rerun(_) => true,
+            // An array can outlive the execution of a call that a task has made.
+            Remedy::Await => self.session.is_kept_batch(producer.task.batch),
+            Remedy::None(_) => false,
+        };
+        let chosen = producer.spec.as_ref().and_then(|spec| spec.options.replicas);
+        chosen.unwrap_or(if has_lineage { 1 } else { REPLICAS_WITHOUT_LINEAGE })
     }
 }

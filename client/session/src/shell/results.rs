@@ -13,7 +13,6 @@ use allhands_common::segment::{Segment, SegmentError};
 use allhands_protocol::Event;
 use bytes::Bytes;
 
-use super::lineage::Requester;
 use super::{ActiveBatch, Shell};
 use crate::deliveries::Delivery;
 use crate::fetching::{FetchOrder, FetchedResult, LoadError};
@@ -23,7 +22,7 @@ use crate::outputs::Arrival;
 impl Shell {
     /// Handles the next outcomes of a batch.
     pub(super) fn on_outcomes(&mut self, batch: BatchId, range: TaskRange, segment: Bytes) {
-        if !self.reruns.is_empty() && self.on_rerun_outcome(batch, &segment) {
+        if self.on_rerun_outcome(batch, &segment) {
             return;
         }
         let called = self.batches.contains_key(&batch);
@@ -44,6 +43,9 @@ impl Shell {
             Err(error) => return self.fail_unreadable(batch, &error.to_string()),
         };
         self.session.has_any_task_ended.store(true, Ordering::Relaxed);
+        if !called && self.client.has_cluster_lineage() {
+            self.retain_arguments(batch, range, &segment);
+        }
         // Pin the arrays before any acknowledgement, because unpinned arrays are released with the
         // batch.
         let (segment, arrays) = match self.pin_arrays(batch, range, segment) {
@@ -102,13 +104,12 @@ impl Shell {
         fetched: Vec<(BlobId, Result<Arc<ReceivedBlob>, LoadError>)>,
     ) {
         for (blob, result) in fetched {
-            // Rerun the task only once: if the rerun's result cannot be fetched either, another
-            // rerun would not help.
-            let was_recomputed = self.release_rerun(&blob);
+            if self.recovery.adopting.remove(&blob) {
+                self.adopt(blob);
+            }
+            let earlier_reruns = self.release_rerun(&blob);
             match result {
-                Err(LoadError::Lost(why)) if !was_recomputed && self.is_awaited(&blob) => {
-                    self.recompute(blob, Requester::QueuedOutcomes(why));
-                }
+                Err(LoadError::Lost(why)) => self.on_result_lost(blob, earlier_reruns, why),
                 result => self.complete_fetch(blob, &result.map_err(LoadError::into_text)),
             }
         }
@@ -224,8 +225,12 @@ impl Shell {
         self.batches_with_blobs.remove(batch);
         self.output_writer.close_batch(*batch);
         let unneeded = self.deliveries.remove_batch(batch);
-        let unneeded: Vec<BlobId> =
-            unneeded.into_iter().filter(|blob| !self.session.has_waiting_promise(blob)).collect();
+        let unneeded: Vec<BlobId> = unneeded
+            .into_iter()
+            .filter(|blob| {
+                !self.session.has_waiting_promise(blob) && !self.recovery.adopting.contains(blob)
+            })
+            .collect();
         for blob in &unneeded {
             self.release_rerun(blob);
             // If the fetcher has ended, there is nothing to cancel.

@@ -130,12 +130,8 @@ fn idle_client_uses_little_cpu() {
 fn periodic_flush_never_sends_a_task_before_its_dependency() {
     let session = Arc::new(Session::default());
     let (mut shell, _) = Shell::new(Arc::clone(&session), beginning(1).0);
-    let rules = OutcomeRules {
-        holds_all_outcomes: true,
-        failure_limit: None,
-        err_is_failure: false,
-        replicas: None,
-    };
+    let rules =
+        OutcomeRules { holds_all_outcomes: true, failure_limit: None, err_is_failure: false };
     let outbox = Arc::new(Outbox::new(
         spec(),
         Bytes::new(),

@@ -281,11 +281,15 @@ impl KeptBatch {
     pub(super) fn arguments_of(&self, task: u32) -> Option<TaskArguments> {
         let arguments = self.arguments.segment_of(task)?;
         let row = task - arguments.range.start;
-        Some(TaskArguments {
-            arguments,
-            row,
-            keep_alives: self.keep_alives.get(&task).cloned().unwrap_or_default(),
-        })
+        Some(TaskArguments { arguments, row, keep_alives: self.keep_alives_of(task) })
+    }
+
+    pub(super) fn keep_alives_of(&self, task: u32) -> Vec<KeepAlive> {
+        self.keep_alives.get(&task).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn has_promise(&self, task: u32) -> bool {
+        self.live_promises_by_task.get(task as usize).is_some_and(|count| *count > 0)
     }
 
     /// Records the outcomes of the tasks `range`.

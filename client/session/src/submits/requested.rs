@@ -76,6 +76,12 @@ impl Session {
         }
     }
 
+    /// Whether a promise waits for this outcome for the first time, as opposed to after a loss.
+    pub(crate) fn is_first_request(&self, awaited: Awaited) -> bool {
+        let promises = self.submits.table().requested_outcomes.0.get(&awaited).cloned();
+        promises.iter().flatten().filter_map(Weak::upgrade).any(|promise| !promise.is_renewal())
+    }
+
     /// Settles the promises of requested outcomes.
     pub(crate) fn settle_requested(&self, given: Vec<(OutcomeReply, Vec<Arc<Mapping>>)>) {
         for (OutcomeReply { awaited, outcome, .. }, arrays) in given {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use allhands_calls::promise::{FetchedValue, Promise, Settled};
 use allhands_common::id::TaskId;
+use allhands_common::lineage::DataId;
 use allhands_common::resident::{ResidentRef, ValueId};
 use allhands_protocol::Event;
 use bytes::Bytes;
@@ -97,6 +98,7 @@ impl Session {
         drop(table);
         for promise in missing.iter().flat_map(|it| &it.promises).filter_map(Weak::upgrade) {
             promise.set_large_result(value.clone().map(FetchedValue::Bytes));
+            self.value_usage.note_fetched(DataId::Resident(id), &promise);
         }
         self.submits.calls_ended.notify_all();
     }
