@@ -22,6 +22,7 @@ mod future;
 pub(crate) mod handle;
 mod many;
 mod outcome;
+pub(crate) mod reading;
 mod send;
 pub(crate) mod stale;
 mod submit;
@@ -147,7 +148,7 @@ impl UntypedExecution {
     }
 
     fn error(&self) -> Option<TaskError> {
-        match self.wait_outcome(None)? {
+        match self.wait_outcome_for(reading::Reading::Tentative, None)? {
             Ok((FAILED, codec, value)) => {
                 let mut error = self.task_error(outcome::function_error(codec, value.bytes()));
                 if let Some(Settled::Outcome(promise::Outcome { error_text: Some(text), .. })) =
@@ -269,7 +270,11 @@ impl<R: DeserializeOwned> Execution<R> {
     /// [`done`](Self::done).
     pub fn poll(&self) -> Option<Result<R, TaskError>> {
         delivery::poll_cluster(self.untyped.promise());
-        let resident = || self.untyped.wait_resident_value().map(|read| self.decode_outcome(read));
+        let resident = || {
+            self.untyped
+                .wait_resident_value(reading::Reading::Final)
+                .map(|read| self.decode_outcome(read))
+        };
         self.poll_result(std::task::Waker::noop()).or_else(resident)
     }
 }

@@ -23,6 +23,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use crate::env_settings::EnvSettings;
+pub use crate::execution::reading::{TentativeRead, read_tentatively};
 pub use crate::execution::watch::Watch;
 pub use crate::function::call::{CallOptions, CallResources};
 pub use crate::function::entry::TextFn;

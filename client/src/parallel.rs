@@ -93,7 +93,6 @@ use crate::parallel::batch::Batch;
 /// The calls become children of the task, and run on the same cluster. The task frees its slot
 /// while it waits for them. Options work as in the program, with two exceptions:
 ///
-/// * [`replicas`](Self::replicas) is an error.
 /// * Arguments are limited to 4 MiB, whatever [`max_nbytes`](Self::max_nbytes) says.
 ///
 /// The calls are sent in groups of at least sixteen, or fewer with

@@ -57,8 +57,13 @@ class Execution:
 
         If the caller is itself a task, it keeps its slot meanwhile, whereas `wait` frees the slot.
         """
-    def wait(self, timeout: float | None) -> tuple[bool, _Parcel] | None:
-        """Wait, and return (succeeded, pickled value or exception), or None on a timeout."""
+    def wait(self, timeout: float | None) -> tuple[bool, _Parcel, TentativeRead] | None:
+        """Wait, and return (succeeded, pickled value or exception, read), or None on a timeout."""
+
+@final
+class TentativeRead:
+    def confirm(self) -> bool:
+        """Commit to the value. False means that it was lost meanwhile, and must be read again."""
 
 @final
 class Watch:
@@ -84,6 +89,7 @@ class Options:
         priority: int = 0,
         idempotent: bool = True,
         speculate: bool = False,
+        replicas: int | None = None,
         group: str | None = None,
         record: bool = True,
         defer: str | None = None,

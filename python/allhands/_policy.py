@@ -55,6 +55,7 @@ class SharedPolicy(TypedDict, total=False):
     priority: int
     idempotent: bool
     speculate: bool
+    replicas: int | None
     group: str | None
     env: Mapping[str, str]
     record: bool
@@ -78,6 +79,8 @@ def read(owner: str, options: Mapping[str, Any], schema: type = Policy) -> dict[
             settings[name] = seconds(name, options[name])
     if not -(2**15) <= settings.get("priority", 0) < 2**15:
         raise ValueError(f"priority must be from -32768 to 32767, not {settings['priority']}")
+    if settings.get("replicas") not in (None, *range(1, 9)):
+        raise ValueError(f"replicas must be from 1 to 8, not {settings['replicas']}")
     if settings.get("speculate") and not settings.get("idempotent", True):
         raise ValueError(
             "speculate=True starts a slow call a second time, which idempotent=False forbids: "
@@ -114,7 +117,7 @@ def read_known(owner: str, options: Mapping[str, Any]) -> dict[str, Any]:
     )
 
 
-_PASS_THROUGH_OPTIONS = ("priority", "idempotent", "speculate", "group", "env", "record")
+_PASS_THROUGH_OPTIONS = ("priority", "idempotent", "speculate", "replicas", "group", "env", "record")
 
 _OPTION_TYPES: dict[str, tuple[Any, str]] = {
     "resources": (Mapping | None, "a dict"),
@@ -122,6 +125,7 @@ _OPTION_TYPES: dict[str, tuple[Any, str]] = {
     "priority": (Integral, "an integer"),
     "idempotent": (bool, "True or False"),
     "speculate": (bool, "True or False"),
+    "replicas": (Integral | None, "an integer"),
     "group": (str | None, "a string"),
     "env": (Mapping, "a dict"),
     "record": (bool, "True or False"),

@@ -144,17 +144,32 @@ impl Execution {
         &self,
         py: Python<'py>,
         timeout: Option<f64>,
-    ) -> PyResult<Option<(bool, ParcelToPython<'py>)>> {
+    ) -> PyResult<Option<(bool, ParcelToPython<'py>, TentativeRead)>> {
         let handle = self.0.get()?;
-        let outcome = wait_interruptibly(py, timeout, |time| match handle.result_timeout(time) {
-            Ok(outcome) => Ok(Some(outcome)),
-            Err(error) if matches!(error.kind(), TaskErrorKind::Overdue { .. }) => Ok(None),
-            Err(error) => Err(from_task_error(&error)),
-        })?;
-        Ok(outcome.map(|outcome| match outcome {
-            Ok(parcel) => (true, parcel.into_python(py)),
-            Err(raised) => (false, raised.parcel.into_python(py)),
+        let outcome =
+            wait_interruptibly(py, timeout, |time| {
+                match interpreter::read_tentatively(handle, time) {
+                    Ok(outcome) => Ok(Some(outcome)),
+                    Err(error) if matches!(error.kind(), TaskErrorKind::Overdue { .. }) => Ok(None),
+                    Err(error) => Err(from_task_error(&error)),
+                }
+            })?;
+        Ok(outcome.map(|(outcome, read)| match outcome {
+            Ok(parcel) => (true, parcel.into_python(py), TentativeRead(ProcessLocal::new(read))),
+            Err(raised) => {
+                (false, raised.parcel.into_python(py), TentativeRead(ProcessLocal::new(read)))
+            }
         }))
+    }
+}
+
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct TentativeRead(ProcessLocal<interpreter::TentativeRead>);
+
+#[pymethods]
+impl TentativeRead {
+    fn confirm(&self) -> PyResult<bool> {
+        Ok(self.0.get()?.confirm())
     }
 }
 

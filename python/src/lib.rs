@@ -42,7 +42,7 @@ mod _native {
         take_warnings,
     };
     #[pymodule_export]
-    use crate::execution::{Execution, Watch};
+    use crate::execution::{Execution, TentativeRead, Watch};
     #[pymodule_export]
     use crate::executor::{
         enter, note_failed_call, note_output, retire, shared_parcels, stack_requests, stay_ready,

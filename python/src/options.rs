@@ -34,7 +34,7 @@ impl Options {
     #[new]
     #[pyo3(signature = (
         env, *, retries=None, delay=0.0, timeout=0.0, deadline=0.0, queue_timeout=0.0, resources=None,
-        priority=0, idempotent=true, speculate=false, group=None, record=true, defer=None, n_jobs=-1, cap=None,
+        priority=0, idempotent=true, speculate=false, replicas=None, group=None, record=true, defer=None, n_jobs=-1, cap=None,
         threads=false, batch_size=None
     ))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords")]
@@ -49,6 +49,7 @@ impl Options {
         priority: i16,
         idempotent: bool,
         speculate: bool,
+        replicas: Option<u8>,
         group: Option<String>,
         record: bool,
         defer: Option<String>,
@@ -67,6 +68,7 @@ impl Options {
             priority: Some(priority),
             idempotent: Some(idempotent),
             speculate: Some(speculate),
+            replicas,
             group: group.map(Into::into),
             record: Some(record),
             n_jobs: Some(n_jobs),

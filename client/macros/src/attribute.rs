@@ -36,6 +36,7 @@ pub(crate) struct TaskAttribute {
     pub(crate) resources: Option<Resources>,
     pub(crate) idempotent: Option<bool>,
     pub(crate) speculate: Option<bool>,
+    pub(crate) replicas: Option<u8>,
     pub(crate) codec: Option<String>,
     pub(crate) wait: Option<WaitFor>,
     pub(crate) cache: Option<CacheOptions>,
@@ -119,6 +120,7 @@ impl TaskAttribute {
             "resources" => self.resources = Some(parse_resources(meta)?),
             "idempotent" => self.idempotent = Some(parse_flag(meta)?),
             "speculate" => self.speculate = Some(parse_flag(meta)?),
+            "replicas" => self.replicas = Some(meta.value()?.parse::<LitInt>()?.base10_parse()?),
             "codec" => self.codec = Some(parse_codec(meta)?),
             "wait" => self.wait = Some(parse_wait(meta)?),
             "cache" => self.cache = Some(CacheOptions::parse(meta)?),
@@ -128,7 +130,7 @@ impl TaskAttribute {
                 return Err(meta.error(
                     "#[task] takes `name`, `retries`, `when`, `backoff`, `delay`, `recurrent`, `memo`, `defer`, \
                      `group`, `timeout`, `queue_timeout`, `deadline`, `priority`, `resources`, `idempotent`, \
-                     `speculate`, `codec`, `wait`, `cache`, `depends_on` and `crate`",
+                     `speculate`, `replicas`, `codec`, `wait`, `cache`, `depends_on` and `crate`",
                 ));
             }
         }
@@ -336,6 +338,7 @@ impl TaskAttribute {
         }));
         let idempotent = quote_option(self.idempotent.map(|flag| quote!(#flag)));
         let speculate = quote_option(self.speculate.map(|flag| quote!(#flag)));
+        let replicas = quote_option(self.replicas.map(|n| quote!(#n)));
         quote!(#private::CallOptions {
             retries: #retries,
             backoff: #backoff,
@@ -350,6 +353,7 @@ impl TaskAttribute {
             resources: #resources,
             idempotent: #idempotent,
             speculate: #speculate,
+            replicas: #replicas,
             ..#private::CallOptions::UNSET
         })
     }

@@ -56,6 +56,7 @@ use quote::quote;
 /// | `resources(cpus = 2, memory = "2GiB", gpu = 1)` | what a run needs | one cpu |
 /// | `idempotent = false` | never runs twice, even after a lost worker | `true` |
 /// | `speculate` | starts an unusually slow call again on an idle worker | `false` |
+/// | `replicas = 2` | keeps each large result on this many workers | 1, or 2 if not idempotent |
 /// | `codec = "bincode"`, `"cbor"` | accepted, and without effect: one encoding carries every type | |
 /// | `wait`, `wait(x, y)` | starts when the executions in its parameters have ended | at once |
 /// | `cache` | caches the results: see below | each call runs |

@@ -48,6 +48,15 @@ impl OutcomeSource for SessionlessSource {
     fn fetch_large_result(&self, promise: &Arc<Promise>, reference: ResultReference) {
         allhands_session::caller::fetch_large_result(promise, reference);
     }
+
+    fn is_outdated(&self, promise: &Promise) -> bool {
+        Cluster::by_id(promise.cluster())
+            .is_some_and(|cluster| cluster.session().is_outdated(promise))
+    }
+
+    fn mark_read(&self, promise: &Arc<Promise>) -> bool {
+        Cluster::by_id(promise.cluster()).is_none_or(|cluster| cluster.session().mark_read(promise))
+    }
 }
 
 /// The source of outcomes for executions without a session.

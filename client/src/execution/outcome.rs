@@ -5,6 +5,7 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
+use allhands_calls::arrays::task::catch_lost_blob;
 use allhands_calls::language;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{
@@ -25,6 +26,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::delivery;
+use super::reading::{Reading, poll_latest_outcome};
 use super::{Execution, UntypedExecution, handle, type_probe};
 use crate::error::{TaskError, TaskErrorKind, batch_end_error};
 use crate::function::entry::{self, Entry};
@@ -63,10 +65,10 @@ fn undecodable_error(message: impl std::fmt::Display) -> TaskErrorKind {
     TaskErrorKind::Undecodable { message: message.to_string() }
 }
 
-/// Returns the outcome once all its bytes are in this process, and registers `waker` otherwise. A
-/// large value is first fetched from a worker, and is then returned with the tag [`DONE`].
+/// Returns the outcome once all its bytes are in this process, and registers `waker` otherwise.
 fn poll_raw_outcome(
     promise: &Arc<Promise>,
+    reading: Reading,
     waker: &Waker,
 ) -> Option<Result<RawOutcome, TaskErrorKind>> {
     // For a flattened handle, check the outer execution first. If it returned `Err`, no inner
@@ -76,6 +78,15 @@ fn poll_raw_outcome(
     {
         return Some(Err(function_error(*codec, bytes)));
     }
+    poll_latest_outcome(promise, reading, waker)
+}
+
+/// Returns the outcome of this very promise. A large value is first fetched from a worker, and is
+/// then returned with the tag [`DONE`].
+pub(super) fn poll_fetched_outcome(
+    promise: &Arc<Promise>,
+    waker: &Waker,
+) -> Option<Result<RawOutcome, TaskErrorKind>> {
     let outcome = match promise.poll(waker)? {
         Settled::Outcome(outcome) => outcome,
         Settled::Ended(end) => return Some(Err(batch_end_error_kind(end))),
@@ -243,7 +254,7 @@ impl ExpectedType {
 impl<R: DeserializeOwned> Execution<R> {
     /// The result, if it has arrived. Otherwise registers `waker`.
     pub(super) fn poll_result(&self, waker: &Waker) -> Option<Result<R, TaskError>> {
-        self.untyped.poll_outcome(waker).map(|read| self.decode_outcome(read))
+        self.untyped.poll_outcome(Reading::Final, waker).map(|read| self.decode_outcome(read))
     }
 
     /// Decodes a raw outcome into the function's result, or into the task's error.
@@ -260,13 +271,17 @@ impl<R: DeserializeOwned> Execution<R> {
 
 impl UntypedExecution {
     /// Returns the outcome with all its bytes, or registers `waker`.
-    fn poll_outcome(&self, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
+    fn poll_outcome(
+        &self,
+        reading: Reading,
+        waker: &Waker,
+    ) -> Option<Result<RawOutcome, TaskErrorKind>> {
         let promise = self.promise();
-        match poll_raw_outcome(promise, waker)? {
+        match poll_raw_outcome(promise, reading, waker)? {
             Ok(read)
                 if Arc::ptr_eq(promise, &self.original_promise) && self.repeat_if_stale(&read) =>
             {
-                poll_raw_outcome(self.promise(), waker)
+                poll_raw_outcome(self.promise(), reading, waker)
             }
             read => Some(read),
         }
@@ -283,24 +298,36 @@ impl UntypedExecution {
         &self,
         deadline: Option<Instant>,
     ) -> Option<Result<RawOutcome, TaskErrorKind>> {
-        self.wait_outcome_until(deadline).or_else(|| self.wait_resident_value())
+        self.wait_outcome_for(Reading::Final, deadline)
+    }
+
+    pub(super) fn wait_outcome_for(
+        &self,
+        reading: Reading,
+        deadline: Option<Instant>,
+    ) -> Option<Result<RawOutcome, TaskErrorKind>> {
+        self.wait_outcome_until(reading, deadline).or_else(|| self.wait_resident_value(reading))
     }
 
     /// If the execution has ended but its value is still in the memory of workers (resident), waits
     /// briefly for the fetch. Programs expect such a medium-sized result to be readable as soon as
     /// the execution is done.
-    pub(super) fn wait_resident_value(&self) -> Option<Result<RawOutcome, TaskErrorKind>> {
-        self.promise()
-            .resident_location()
-            .and_then(|_| self.wait_outcome_until(Some(Instant::now() + RESIDENT_FETCH_TIMEOUT)))
+    pub(super) fn wait_resident_value(
+        &self,
+        reading: Reading,
+    ) -> Option<Result<RawOutcome, TaskErrorKind>> {
+        self.promise().latest().resident_location().and_then(|_| {
+            self.wait_outcome_until(reading, Some(Instant::now() + RESIDENT_FETCH_TIMEOUT))
+        })
     }
 
     fn wait_outcome_until(
         &self,
+        reading: Reading,
         deadline: Option<Instant>,
     ) -> Option<Result<RawOutcome, TaskErrorKind>> {
         let open = || pending_outcome(self.promise()).into_iter().collect();
-        let read = block_until(open, deadline, |waker| self.poll_outcome(waker));
+        let read = block_until(open, deadline, |waker| self.poll_outcome(reading, waker));
         read.unwrap_or_else(|error| Some(Err(wait_error_kind(error))))
     }
 
@@ -348,10 +375,21 @@ impl UntypedExecution {
         }
         let read = match (bytes, Codec::from_byte(codec)) {
             (Some(bytes), Some(codec)) => {
-                let arrays = self.promise().arrays();
-                let decode = || mapping::with_preferred(arrays, || decode(codec, bytes));
-                handle::with_outer_execution(self.promise(), &self.keep_alive, decode)
-                    .map_err(|error| self.decode_error_message(expected.name, &error))
+                let promise = self.promise().latest();
+                let decode_value =
+                    || mapping::with_preferred(promise.arrays(), || decode(codec, bytes));
+                let (decoded, has_lost_array) = catch_lost_blob(|| {
+                    handle::with_outer_execution(self.promise(), &self.keep_alive, decode_value)
+                });
+                // A task maps a value's arrays while it decodes the value.
+                if has_lost_array
+                    && allhands_executor::is_executor()
+                    && promise.renew().is_some()
+                    && let Some(read) = self.wait_outcome(None)
+                {
+                    return self.decode_outcome(read, expected, decode);
+                }
+                decoded.map_err(|error| self.decode_error_message(expected.name, &error))
             }
             _ => Err("it is damaged, or comes from another release of allhands".into()),
         };

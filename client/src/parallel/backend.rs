@@ -16,7 +16,7 @@ use allhands_session::blobs::SessionBlobs;
 use super::Options;
 use super::run::Run;
 use crate::cluster::Cluster;
-use crate::error::{PartialOutcomes, RunError};
+use crate::error::RunError;
 use crate::prepare::caller_of;
 
 /// The cluster size to assume inside a task, where the real number of slots is unknown. It
@@ -39,9 +39,6 @@ impl Backend {
     /// The backend for a call with `options`. Its outcomes go to `inbox`.
     pub(super) fn open(options: &Options, inbox: &Arc<Inbox>) -> Result<Self, RunError> {
         if executor::is_executor() {
-            options
-                .validate_in_task()
-                .map_err(|wrong| RunError::new(wrong, PartialOutcomes::default()))?;
             return Ok(Self { transport: caller_of(None).open(inbox), cluster: None });
         }
         let cluster = match &options.cluster {

@@ -70,7 +70,7 @@ pub(crate) struct Options {
     pub(crate) retention_ms: u64,
     pub(crate) pre_dispatch: Option<usize>,
     pub(crate) max_nbytes: Option<usize>,
-    pub(crate) replicas: Option<u8>,
+
     pub(crate) verbose: u32,
     pub(crate) progress: Option<Callback>,
     pub(crate) cluster: Option<Cluster>,
@@ -160,7 +160,7 @@ impl Options {
             retention_ms: DEFAULT_RETENTION_MS,
             pre_dispatch: None,
             max_nbytes: Some(DEFAULT_MAX_NBYTES),
-            replicas: None,
+
             verbose: 0,
             progress: None,
             cluster: None,
@@ -182,7 +182,7 @@ impl Options {
             && self.env.is_empty()
             && self.files.is_empty()
             && self.initializer.is_none()
-            && self.replicas.is_none()
+            && self.call_options.replicas.is_none()
             && self.run_name().is_none()
             && !self.cluster.as_ref().is_some_and(is_remote)
     }
@@ -278,17 +278,6 @@ impl Options {
             });
         }
     }
-
-    /// Rejects options that are not allowed inside a task.
-    pub(super) fn validate_in_task(&self) -> Result<(), RunFailure> {
-        match self.replicas {
-            Some(_) => Err(RunFailure::InvalidOption(
-                "`replicas` cannot be set inside a task: only the main program can choose how \
-                 many copies of results are kept",
-            )),
-            None => Ok(()),
-        }
-    }
 }
 
 impl fmt::Debug for Options {
@@ -381,7 +370,7 @@ impl<M: OnError> Parallel<M> {
     /// Copies are made after this program has received the handle. A lost copy is replaced as long
     /// as another is left. This option has no effect on an embedded cluster.
     pub fn replicas(mut self, workers: u8) -> Self {
-        self.options.replicas = Some(workers.max(1));
+        self.options.call_options.replicas = Some(workers.max(1));
         self
     }
 

@@ -170,8 +170,8 @@ impl Run {
         call_options.fail_after = failure_limit.filter(|_| resume_keys.is_none());
         call_options.errors_count = Some(err_is_failure);
         let failure_limit = failure_limit.map(u64::from);
-        let replicas = options.replicas;
-        let rules = OutcomeRules { holds_all_outcomes, failure_limit, err_is_failure, replicas };
+
+        let rules = OutcomeRules { holds_all_outcomes, failure_limit, err_is_failure };
         let inbox = Arc::new(Inbox::new(rules, options.call_number.clone().unwrap_or_default()));
         let backend = Backend::open(options, &inbox)?;
         let (groups, max_nbytes) = match backend.is_inside_task() {

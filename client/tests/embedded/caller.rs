@@ -126,12 +126,8 @@ fn outcome(promise: &Arc<Promise>) -> Outcome {
 
 /// What a function returns for each of these arguments.
 fn run(caller: &Arc<dyn Caller>, spec: BatchSpec, arguments: &[&[u8]]) -> Vec<Vec<u8>> {
-    let rules = OutcomeRules {
-        holds_all_outcomes: true,
-        failure_limit: None,
-        err_is_failure: false,
-        replicas: None,
-    };
+    let rules =
+        OutcomeRules { holds_all_outcomes: true, failure_limit: None, err_is_failure: false };
     let inbox = &Arc::new(Inbox::new(rules, Default::default()));
     let carrier = Arc::clone(caller).open(inbox);
     let outbox = Arc::new(Outbox::new(spec, Bytes::new(), Arc::clone(inbox), 0));

@@ -369,15 +369,7 @@ class SubmittedCall:
         try:
             while True:
                 try:
-                    ended = self.execution.wait(timeout)
-                    if ended is None:
-                        return None
-                    outcome = _read(*ended)
-                    if outcome.error is None:
-                        (outcome.seconds,) = DURATION_FORMAT.unpack_from(
-                            ended[1][0], -DURATION_FORMAT.size
-                        )
-                    return outcome
+                    return self._read_outcome(timeout)
                 except ResultLostError:
                     self._losses += 1
                     if self._resubmit is None or self._losses > LOSSES_MAX:
@@ -391,6 +383,23 @@ class SubmittedCall:
                         return None
         except ClusterError as error:
             return Outcome(error=error)
+
+    def _read_outcome(self, timeout: float | None) -> Outcome | None:
+        while (ended := self.execution.wait(timeout)) is not None:
+            succeeded, parcel, read = ended
+            # Unpickling fetches the arrays. If they are lost, the task may return another value.
+            try:
+                outcome = _read(succeeded, parcel)
+            except ClusterError:
+                if read.confirm():
+                    raise
+                continue
+            if read.confirm():
+                if outcome.error is None:
+                    offset = -DURATION_FORMAT.size
+                    (outcome.seconds,) = DURATION_FORMAT.unpack_from(parcel[0], offset)
+                return outcome
+        return None
 
     def result(self) -> Any:
         """Wait for the call's value. Ctrl-C cancels the call."""

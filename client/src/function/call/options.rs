@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use allhands_common::caching::Caching;
 use allhands_common::function::FunctionName;
+use allhands_common::limit::REPLICAS_MAX;
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::{Backoff, EqualCalls, GROUP_NAME_BYTES_MAX, Policy, Prefer};
 use allhands_common::resources::Resources;
@@ -37,6 +38,7 @@ pub struct CallOptions {
     pub resources: Option<CallResources>,
     pub idempotent: Option<bool>,
     pub speculate: Option<bool>,
+    pub replicas: Option<u8>,
     pub prefer: Option<Prefer>,
     pub n_jobs: Option<i32>,
     pub batch_size: Option<u32>,
@@ -64,6 +66,7 @@ impl CallOptions {
         resources: None,
         idempotent: None,
         speculate: None,
+        replicas: None,
         prefer: None,
         n_jobs: None,
         batch_size: None,
@@ -91,6 +94,7 @@ impl CallOptions {
             resources: other.resources.clone().or(self.resources),
             idempotent: other.idempotent.or(self.idempotent),
             speculate: other.speculate.or(self.speculate),
+            replicas: other.replicas.or(self.replicas),
             prefer: other.prefer.or(self.prefer),
             n_jobs: other.n_jobs.or(self.n_jobs),
             batch_size: other.batch_size.or(self.batch_size),
@@ -124,6 +128,7 @@ impl CallOptions {
             resources,
             idempotent,
             speculate,
+            replicas,
             prefer,
             n_jobs,
             batch_size,
@@ -157,6 +162,7 @@ impl CallOptions {
             caching,
         };
         batch.speculates = speculate.unwrap_or(batch.speculates);
+        batch.replicas = replicas.map(|count| count.clamp(1, REPLICAS_MAX)).or(batch.replicas);
         (policy, batch)
     }
 

@@ -206,6 +206,14 @@ impl<R> Delayed<R> {
         self.with_overrides(|patch| patch.options.speculate = Some(speculate))
     }
 
+    /// Sets how many workers keep the call's large result and the arrays in it, from one to eight.
+    ///
+    /// A lost result is normally computed again. Copies protect one that cannot be: because the
+    /// call is not idempotent, or because it is random and its result has been used.
+    pub fn replicas(self, workers: u8) -> Self {
+        self.with_overrides(|patch| patch.options.replicas = Some(workers))
+    }
+
     /// Sets the priority. Calls with a higher priority start first. The default is 0.
     pub fn priority(self, priority: i16) -> Self {
         self.with_overrides(|patch| patch.options.priority = Some(priority))

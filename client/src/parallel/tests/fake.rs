@@ -136,7 +136,7 @@ impl Fake {
 
     async fn respond(&mut self, message: FromClient) {
         match message {
-            FromClient::Reader(_) | FromClient::Dropped { .. } => {
+            FromClient::Reader(_) | FromClient::Dropped { .. } | FromClient::Recovery(_) => {
                 panic!("no value is resident here")
             }
             FromClient::Attach { .. } => {

@@ -8,9 +8,10 @@ use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::arrays::transport::BlobPinner;
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
-use allhands_common::id::{BatchId, WorkerId};
+use allhands_common::id::{BatchId, TaskId, WorkerId};
+use allhands_common::lineage::Unrecoverable;
 use allhands_common::wire::client::KeepRequest;
-use allhands_session::remote::{Producer, RemoteArray};
+use allhands_session::remote::{Producer, Remedy, RemoteArray};
 use allhands_store::blobs::{BlobInfo, PutError};
 use allhands_test_support::eventually;
 
@@ -34,9 +35,10 @@ fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
         known_holder: None,
         is_recomputable: false
     }));
-    let maker = Producer { worker: Some(WorkerId(7)), batch: BatchId([1; 16]), task_index: 3 };
-    let mapping =
-        Mapping::remote(Box::new(RemoteArray::new(blob, maker, None, Arc::clone(data_plane))));
+    let task = TaskId { batch: BatchId([1; 16]), index: 3 };
+    let remedy = Remedy::None(Unrecoverable::NoLineage);
+    let maker = Producer { task, spec: None, worker: Some(WorkerId(7)), remedy };
+    let mapping = Mapping::remote(Box::new(RemoteArray::new(blob, maker, Arc::clone(data_plane))));
     Shared::new(mapping, 0, &[blob.bytes]).unwrap()
 }
 
