@@ -53,6 +53,7 @@ impl State {
             }
         }
         self.check_summaries()?;
+        self.check_lineage()?;
         self.check_pins()
     }
 

@@ -13,6 +13,7 @@
 //! | bounding long chains by copies | [`checkpoints`] |
 
 mod checkpoints;
+mod invariants;
 mod record;
 mod reruns;
 mod uses;

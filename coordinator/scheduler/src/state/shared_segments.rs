@@ -21,6 +21,15 @@ impl SharedSegments {
         *self.0.entry(segment).or_default() += 1;
     }
 
+    /// Whether the counts are right for `owned`, which has each segment once for each owner.
+    pub(super) fn matches(&self, owned: impl Iterator<Item = SegmentId>) -> bool {
+        let mut owned: Vec<SegmentId> = owned.collect();
+        owned.sort_unstable();
+        let shared = owned.chunk_by(PartialEq::eq).filter(|same| same.len() > 1);
+        let counted = self.0.iter().map(|(segment, others)| (*segment, *others as usize));
+        shared.map(|same| (same[0], same.len() - 1)).eq(counted)
+    }
+
     /// Removes the deletions from `effects[from..]` whose segments have further owners.
     pub(super) fn withhold_deletions(&mut self, effects: &mut Vec<Effect>, from: usize) {
         if self.0.is_empty() {

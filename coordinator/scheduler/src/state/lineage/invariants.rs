@@ -1,0 +1,78 @@
+//! The lineage's part of [`State::check`].
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+
+use allhands_common::id::TaskId;
+use allhands_common::violation::Violation;
+
+use super::{Entry, Lineage};
+use crate::state::{Batch, State};
+
+impl State {
+    pub(in crate::state) fn check_lineage(&self) -> Result<(), Violation> {
+        for (task, entry) in &self.lineage.entries {
+            if let Some(rule) = self.rule_broken_by(*task, entry) {
+                return Err(Violation { rule, what: format!("{task}: {entry:?}") });
+            }
+        }
+        let Lineage { jobs, entries, origins, producers, reruns, handles, weight, to_check } =
+            &self.lineage;
+        let batches: BTreeSet<_> = entries.keys().map(|task| task.batch).collect();
+        let indexed = self
+            .tracked_values()
+            .flat_map(|(task, value)| value.indexed_data.iter().map(move |data| (*data, task)));
+        let rules = [
+            ("a command checks the entries that it releases", to_check.is_empty()),
+            ("lineage ends with its job", jobs.iter().all(|job| self.jobs.contains_key(job))),
+            ("an origin's job has lineage", origins.values().all(|it| jobs.contains(&it.job))),
+            ("the origins are those of the entries", origins.keys().eq(&batches)),
+            ("the producers are those of the entries", *producers == indexed.collect()),
+            (
+                "a rerun belongs to a value",
+                reruns.iter().all(|(id, task)| self.latest_run(*task).batch == *id),
+            ),
+            (
+                "handles go with their outcome",
+                handles.keys().all(|it| self.job_id_by_batch(&it.batch).is_some()),
+            ),
+            (
+                "the weight is that of the entries",
+                *weight == entries.values().map(|it| it.weight).sum(),
+            ),
+            ("a segment's owners are counted", self.shared_segments.matches(self.segments())),
+        ];
+        first_broken(rules)
+            .map_or(Ok(()), |rule| Err(Violation { rule, what: format!("{:?}", self.lineage) }))
+    }
+
+    fn rule_broken_by(&self, task: TaskId, entry: &Entry) -> Option<&'static str> {
+        let inputs_of = |task| {
+            self.tracked_value(task).into_iter().flat_map(|it| &it.recipe).flat_map(|it| &it.inputs)
+        };
+        let knows_task =
+            |input| self.lineage.entries.get(input).is_some_and(|it| it.dependants.contains(&task));
+        let is_rerun_of_task = |id| {
+            self.original_of(id) == Some(task) && self.batches.get(&id).is_some_and(Batch::is_rerun)
+        };
+        let is_wanted = self.is_wanted(task) || self.reference_count(task) > 0;
+        let value = entry.tracked();
+        first_broken([
+            ("an unneeded entry is gone", is_wanted || !entry.dependants.is_empty()),
+            ("an input knows its dependants", inputs_of(task).all(knows_task)),
+            (
+                "a dependant names its input",
+                entry.dependants.iter().all(|it| inputs_of(*it).any(|input| *input == task)),
+            ),
+            ("a value's rerun exists", value.and_then(|it| it.rerun).is_none_or(is_rerun_of_task)),
+            (
+                "an unwanted value pins nothing",
+                is_wanted || value.is_none_or(|it| it.pinned_batches(task).next().is_none()),
+            ),
+        ])
+    }
+}
+
+fn first_broken(rules: impl IntoIterator<Item = (&'static str, bool)>) -> Option<&'static str> {
+    rules.into_iter().find(|(_, holds)| !holds).map(|(rule, _)| rule)
+}
