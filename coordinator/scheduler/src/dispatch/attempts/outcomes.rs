@@ -188,8 +188,7 @@ impl AttemptHandler<'_> {
         }
         let repeated = self.state.original_of(origin.batch);
         if let Some(original) = repeated.filter(|it| self.state.is_forbidden_change(*it, &segment))
-            && let Some(wait) =
-                self.state.tracked_value(original).and_then(|it| self.time_left_to_return(it))
+            && let Some(wait) = self.delay_for_forbidden_change(original)
         {
             excused.insert(range.start, wait.as_millis() as u64);
         }

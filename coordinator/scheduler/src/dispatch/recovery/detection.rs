@@ -26,6 +26,9 @@ use crate::{Action, Requester, State};
 /// blob shortly after the outcome that refers to it.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The time that a program is given to say which lost values it has read, before a rerun repeats.
+const USAGE_QUERY_WAIT: Duration = Duration::from_millis(500);
+
 impl AttemptHandler<'_> {
     /// The parts of a value that no connected node has.
     pub(super) fn missing_data(
@@ -67,16 +70,33 @@ impl AttemptHandler<'_> {
     }
 
     /// How much longer a worker that had the value is waited for. `None` if none is expected back.
-    pub(in crate::dispatch) fn time_left_to_return(
-        &self,
-        value: &TrackedValue,
-    ) -> Option<Duration> {
+    pub(super) fn time_left_to_return(&self, value: &TrackedValue) -> Option<Duration> {
         let time_left = |worker| match self.workers.lost().get(&worker) {
             Some(lost) => REPLICA_RETURN_TIMEOUT.checked_sub(self.now.since(lost.lost_at)),
             None => (self.state.workers.contains_key(&worker) && !self.workers.is_present(worker))
                 .then_some(self.config.worker_timeout),
         };
         value.data.workers.iter().filter_map(|replica| time_left(replica.worker)).max()
+    }
+
+    /// When to repeat a rerun that has changed the value of `task` but must not. `None` if waiting
+    /// cannot help.
+    pub(in crate::dispatch) fn delay_for_forbidden_change(
+        &mut self,
+        task: TaskId,
+    ) -> Option<Duration> {
+        let state = self.state;
+        let affected = state.values_made_from(task);
+        // Dependants that are lost too stop counting once the program has been asked about them.
+        if affected.iter().filter_map(|it| state.tracked_value(*it)).all(|it| !it.is_used) {
+            for dependant in &affected {
+                self.recover_if_missing(*dependant);
+            }
+            if affected.iter().any(|it| self.graph.is_lost(state, *it)) {
+                return Some(USAGE_QUERY_WAIT);
+            }
+        }
+        self.time_left_to_return(state.tracked_value(task)?)
     }
 
     pub(super) fn usage_query(&self, task: TaskId, value: &TrackedValue) -> UsageQuery {

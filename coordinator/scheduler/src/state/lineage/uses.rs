@@ -113,23 +113,30 @@ impl State {
         !crate::planted("stale_reader_accepted")
     }
 
+    /// `task` and the tracked values that were made from it, directly or not.
+    pub(crate) fn values_made_from(&self, task: TaskId) -> BTreeSet<TaskId> {
+        let mut found = BTreeSet::new();
+        let mut open = alloc::vec![task];
+        while let Some(next) = open.pop() {
+            if let Some(entry) = self.lineage.entries.get(&next)
+                && entry.tracked().is_some_and(|value| !value.is_void)
+                && found.insert(next)
+            {
+                open.extend(&entry.dependants);
+            }
+        }
+        found
+    }
+
     /// The values that stop counting if that of `task` changes, this one included. Returns `None`
     /// if one of them must not change.
     pub(super) fn values_voided_by(&self, task: TaskId) -> Option<BTreeSet<TaskId>> {
-        let mut voided = BTreeSet::new();
-        let mut open = alloc::vec![task];
-        while let Some(next) = open.pop() {
-            let entry = self.lineage.entries.get(&next)?;
-            let value = entry.tracked()?;
-            if value.is_void || !voided.insert(next) {
-                continue;
-            }
-            // Without a rerun, the program has not promised to leave the value unread.
-            if (value.is_used || value.rerun.is_none()) && !crate::planted("used_value_changes") {
-                return None;
-            }
-            open.extend(&entry.dependants);
-        }
-        Some(voided)
+        let voided = self.values_made_from(task);
+        // Without a rerun, the program has not promised to leave the value unread.
+        let may_change = voided
+            .iter()
+            .filter_map(|task| self.tracked_value(*task))
+            .all(|value| !value.is_used && value.rerun.is_some());
+        (may_change || crate::planted("used_value_changes")).then_some(voided)
     }
 }
