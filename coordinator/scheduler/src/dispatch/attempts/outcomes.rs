@@ -183,7 +183,7 @@ impl AttemptHandler<'_> {
         segment: Segment,
     ) -> (Segment, BTreeMap<u32, u64>) {
         let mut excused = BTreeMap::new();
-        if !self.state.has_lineage() || !batch.spec.policy.idempotent {
+        if !self.state.has_lineage() {
             return (segment, excused);
         }
         let repeated = self.state.original_of(origin.batch);
@@ -196,6 +196,9 @@ impl AttemptHandler<'_> {
         let failures = segment.tag_ranges().filter(|(tag, _)| matches!(*tag, ERROR | FAILED));
         for row in failures.flat_map(|(_, rows)| rows.start..rows.end) {
             let index = range.start + row;
+            if !batch.spec.policy.idempotent && !has_failed_before_start(&segment, row) {
+                continue;
+            }
             let recovery = lost_blob(&segment, row)
                 .map(|blob| (blob, self.recover_blob(blob, origin.attempt, repeated)));
             match recovery {
@@ -282,14 +285,19 @@ impl AttemptHandler<'_> {
     }
 }
 
+fn cause_of_error(outcomes: &Segment, row: u32) -> Option<Cause> {
+    let (_, text) = outcomes.tag_and_value(row).filter(|(tag, _)| *tag == ERROR)?;
+    Some(codec::decode::<Failed>(text).ok()?.cause)
+}
+
 /// The blob whose loss has ended the task in `row`.
 fn lost_blob(outcomes: &Segment, row: u32) -> Option<BlobId> {
-    let (_, text) = outcomes.tag_and_value(row).filter(|(tag, _)| *tag == ERROR)?;
-    if let Cause::BlobLost { blob, .. } = codec::decode::<Failed>(text).ok()?.cause {
-        blob
-    } else {
-        None
-    }
+    if let Cause::BlobLost { blob, .. } = cause_of_error(outcomes, row)? { blob } else { None }
+}
+
+/// Whether an executor has failed the task in `row` for an argument, without calling its function.
+fn has_failed_before_start(outcomes: &Segment, row: u32) -> bool {
+    matches!(cause_of_error(outcomes, row), Some(Cause::DependencyFailed { .. }))
 }
 
 /// The subranges of `range` whose outcomes in `segment` are values, not errors.
