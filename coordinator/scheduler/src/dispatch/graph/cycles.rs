@@ -129,6 +129,9 @@ impl WaitSearch<'_> {
                 let end = self.graph.watched_task(self.state, Awaited { task, follow: true });
                 (alloc::vec![end], 1)
             }
+            TaskStatus::Value if self.state.latest_run(task) != task => {
+                (alloc::vec![self.state.latest_run(task)], 1)
+            }
             TaskStatus::Unfinished if task.segment_number().is_some() => {
                 self.tasks_awaited_by_batch(task.batch, has_no_room(task.batch))
             }
