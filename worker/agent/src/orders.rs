@@ -10,7 +10,9 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::sorted::SortedSet;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{ALL_TASKS, Order, RangeEnd, RangeReport, Run, ToWorker};
+use allhands_common::wire::worker::{
+    ALL_TASKS, FromWorker, Order, RangeEnd, RangeReport, Run, ToWorker,
+};
 
 use super::calls::UncommittedCalls;
 use super::executors::{Executor, LoadedPiece};
@@ -37,6 +39,10 @@ impl Agent {
         match message {
             ToWorker::Registered { term } if term == self.registration.term() => {
                 self.registration.accept();
+                // The drain may have begun after the registration was sent.
+                if self.draining.is_active() {
+                    out.push(AgentAction::SendToLeader(FromWorker::Draining));
+                }
                 self.heartbeats.restart(now);
                 self.reports.restart(out);
                 self.requeue_calls(true);
