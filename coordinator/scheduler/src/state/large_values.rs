@@ -310,7 +310,10 @@ impl State {
             .filter(|it| !it.kind.takes_value() && accepted.contains(it.dependent_index));
         let is_of_program =
             |task: &TaskId| self.batches.get(&task.batch).is_some_and(|it| it.depth() == 0);
-        values.returned_handles.extend(returned.map(|it| it.target).filter(is_of_program));
+        for task in returned.map(|it| it.target).filter(is_of_program) {
+            values.returned_handles.insert(task);
+            self.lineage.add_handle(task);
+        }
         let Some(batch) = self.batches.get(&first.batch).filter(|batch| batch.keeps_outcomes)
         else {
             return;

@@ -247,6 +247,13 @@ impl Lineage {
         self.to_check.pop()
     }
 
+    /// Notes that an outcome has a handle on `task`, even if the program has dropped its own.
+    pub(super) fn add_handle(&mut self, task: TaskId) {
+        if let Some(value) = self.tracked_mut(task) {
+            value.is_held = true;
+        }
+    }
+
     /// Notes that no handle is left on these tasks, except on those for which `is_held` is true.
     pub(super) fn drop_handles(
         &mut self,
