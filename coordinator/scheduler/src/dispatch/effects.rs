@@ -38,6 +38,7 @@ impl Dispatcher {
             Effect::RerunOpened { task } => self.on_rerun_opened(now, state, task),
             Effect::SessionResumed { session } => {
                 self.clients.on_session_resumed(&mut self.timers, now, state, session, out);
+                self.task_handler(state).wake_waiters_of_session(session);
             }
             Effect::BatchResumed { batch, session, tasks, arrays } => {
                 self.blob_handler()

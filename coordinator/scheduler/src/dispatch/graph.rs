@@ -582,6 +582,16 @@ impl TaskHandler<'_> {
         }
     }
 
+    /// Checks the waits for the tasks of a session again, which were unknown while it was parked.
+    pub(super) fn wake_waiters_of_session(&mut self, session: SessionId) {
+        let watched = self.graph.watchers.keys().map(|task| task.batch);
+        let is_resumed =
+            |id: &BatchId| self.state.job_by_batch(id).is_some_and(|job| job.session == session);
+        for batch in watched.filter(is_resumed).collect::<SortedSet<_>>() {
+            self.wake_waiters(batch, TaskRange::new(0, u32::MAX));
+        }
+    }
+
     /// Checks a dependant again after one of its dependencies has ended.
     fn recheck_dependant(&mut self, task: TaskId, dependency: TaskId, need: DependencyKind) {
         let waits = self.backlog.has_unmet_dependencies(task);
