@@ -332,6 +332,6 @@ fn unfinished_dependencies(state: &State, task: TaskId) -> Vec<TaskId> {
     let links = state.batches.get(&task.batch).and_then(Batch::links);
     let named = links.and_then(|links| links.dependencies.get(&task.index)).into_iter().flatten();
     let ends =
-        named.filter(|(_, need)| need.delays_start()).map(|(on, _)| state.follow_forwards(*on));
-    ends.filter(|(_, status)| !status.is_final()).map(|(end, _)| end).collect()
+        named.filter(|(_, need)| need.delays_start()).map(|(on, _)| state.follow_forwards(*on).0);
+    ends.filter(|end| !state.task_status(state.latest_run(*end)).is_final()).collect()
 }
