@@ -62,6 +62,7 @@ impl State {
             }
         }
         if let Some(original) = self.original_of(first.batch) {
+            self.record_uses(first.batch, accepted);
             return self.finish_rerun(original, outcomes, out);
         }
         // The order matters, because a task may take the value of the previous one.

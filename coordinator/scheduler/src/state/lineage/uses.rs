@@ -81,8 +81,9 @@ impl State {
     /// Marks the values that these tasks can read as used, unless a task's recipe records the use.
     pub(in crate::state) fn record_uses(&mut self, batch: BatchId, range: TaskRange) {
         for (index, input) in self.possible_reads(batch, range) {
+            let reader = self.original_of(batch).unwrap_or(TaskId { batch, index });
             let entry = self.lineage.entries.get(&input);
-            if entry.is_some_and(|entry| !entry.dependants.contains(&TaskId { batch, index })) {
+            if entry.is_some_and(|entry| !entry.dependants.contains(&reader)) {
                 self.lineage.mark_used(input);
             }
         }
