@@ -4,6 +4,7 @@ mod calls;
 mod changed_files;
 mod claims;
 mod jobs;
+mod lineage;
 mod lost;
 mod random;
 mod relaying;

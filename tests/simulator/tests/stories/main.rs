@@ -29,6 +29,7 @@ mod locality;
 mod logs;
 mod memory;
 mod memory_agent;
+mod parking;
 mod pools;
 mod records;
 mod replicas;
