@@ -7,8 +7,9 @@ mod attachment;
 mod detached;
 mod faults;
 mod kept_batches;
+mod reading;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -37,6 +38,7 @@ use super::world::{Happening, World};
 use attachment::Attachment;
 use detached::Opens;
 use kept_batches::{forwards, make_graphs};
+use reading::Reading;
 
 /// How long a client waits for a leader: longer than any simulation.
 const TIMEOUT: Duration = Duration::from_secs(3600);
@@ -56,8 +58,7 @@ pub(crate) struct Client {
     batches: Vec<Batch>,
     /// Outcomes that it awaits outside its batches, and whether each task is sure to exist.
     awaiting: BTreeMap<Awaited, bool>,
-    /// The resident values that it is fetching.
-    fetching: BTreeSet<ValueId>,
+    reading: Reading,
     /// Whether its tasks may name any task, also later ones and those of other clients.
     pub(crate) wild: bool,
     /// Set if it opens a detached job.
@@ -172,7 +173,7 @@ impl Client {
             .map(|sequence| Batch::of(rng, climate, biggest, (session, sequence)))
             .collect();
         let wild = rng.chance(200) && opens.is_none();
-        if rng.chance(600) {
+        if rng.chance(600) || climate.is_spot {
             make_graphs(rng, (climate, biggest), &mut batches, others, wild);
         }
         // Some batches belong to one call, and share its `n_jobs`.
@@ -210,7 +211,7 @@ impl Client {
             job: None,
             batches: Vec::new(),
             awaiting: BTreeMap::new(),
-            fetching: BTreeSet::new(),
+            reading: Reading::default(),
             wild: false,
             opens: None,
             attachment: None,
@@ -306,7 +307,8 @@ impl World {
             Action::Dial { job, worker } => self.dial(number, job, &worker),
             Action::SendToWorker { link, message } => self.respond_to_worker(link, message),
             Action::AwaitedOutcomes(given) => self.client_is_given(number, given)?,
-            Action::ValueFetched(id, value) => self.client_has_value(number, id, &value)?,
+            Action::ValueFetched(id, value) => self.client_has_value(number, id, value.ok())?,
+            Action::Recovery(message) => self.clients[number].reading.on_message(message, events),
             Action::SessionReplaced(session) => self.expired(number, session)?,
             Action::JobOpen(job) if attaches => self.begin_attachment(number, job),
             Action::JobOpen(_) => events.push(self.persist()),
@@ -326,7 +328,6 @@ impl World {
             | Action::CacheHits { .. }
             | Action::CacheResponse { .. }
             | Action::BlobLost(_)
-            | Action::Recovery(_)
             | Action::RetainArguments { .. }
             | Action::ProgramStored(_)
             | Action::PlacementsChanged(_)
@@ -389,6 +390,7 @@ impl World {
         for at in 0..self.clients[number].batches.len() {
             self.work_on_batch(number, at, &mut events);
         }
+        self.read_on(number, &mut events)?;
         self.drop_kept(number, &mut events);
         self.drive(number, events)?;
         self.leave_if_done(number)
@@ -648,13 +650,8 @@ impl World {
             return Err(broken("a caller gets the outcomes that were committed", what));
         }
         self.stats.add("tasks delivered", range.len().into());
-        for value in ResidentRef::all_in_segment(&bytes) {
-            batch.residents.push(value.id);
-            if self.rng.chance(600) {
-                client.fetching.insert(value.id);
-                events.push(Event::FetchValue { value, is_urgent: self.rng.chance(300) });
-            }
-        }
+        let values = ResidentRef::all_in_segment(&bytes);
+        batch.residents.extend(values.iter().map(|value| value.id));
         if let Ok(segment) = Segment::parse(bytes) {
             let leads: Vec<_> = forwards(&batch.plan.nodes, range, &segment).collect();
             if !leads.is_empty() {
@@ -662,6 +659,12 @@ impl World {
                 client.awaiting.extend(leads);
             }
         }
+        for value in values {
+            if self.rng.chance(500) {
+                self.plan_read(number, value.id.task, value);
+            }
+        }
+        self.read_on(number, events)?;
         Ok(())
     }
 

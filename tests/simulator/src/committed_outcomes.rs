@@ -9,7 +9,7 @@ use allhands_common::execution::{
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::TaskRange;
-use allhands_common::segment::{DONE, ERROR, FAILED, FORWARDED, Segment};
+use allhands_common::segment::{DONE, ERROR, FAILED, FORWARDED, MERGED, Segment};
 use bytes::Bytes;
 
 use super::Violation;
@@ -64,6 +64,10 @@ pub(crate) fn read(tag: u16, bytes: &[u8]) -> Option<Truth> {
             let to = TaskId::from_bytes(*bytes.first_chunk::<TASK_ID_BYTES>()?);
             made(Seen::Forwarded(to), TASK_ID_BYTES)
         }
+        MERGED => {
+            let to = TaskId::from_bytes(*bytes.first_chunk::<TASK_ID_BYTES>()?);
+            Some(Truth { seen: Seen::Forwarded(to), cause: None, execution: None })
+        }
         ERROR => {
             let cause = codec::decode::<Failed>(bytes).ok()?.cause;
             let execution = match &cause {
@@ -84,6 +88,18 @@ pub(crate) fn outcome(segment: &Bytes) -> Option<Truth> {
     read(tag, bytes)
 }
 
+/// Whether a worker has put an error in place of a value that it could not fetch.
+pub(crate) fn has_failed_fetch(outcomes: &Bytes) -> bool {
+    let Ok(segment) = Segment::parse(outcomes.clone()) else { return false };
+    (0..segment.task_count()).filter_map(|row| segment.tag_and_value(row)).any(|(tag, bytes)| {
+        tag == ERROR
+            && matches!(
+                codec::decode(bytes),
+                Ok(Failed { cause: Cause::ResultLost { .. }, tries: 1.., .. })
+            )
+    })
+}
+
 impl Oracle {
     /// Records committed outcomes. The first outcome of each task counts.
     pub(crate) fn note(
@@ -92,6 +108,7 @@ impl Oracle {
         batch: BatchId,
         range: TaskRange,
         bytes: &Bytes,
+        attempt: Option<AttemptId>,
         calm: bool,
     ) -> Result<(), Violation> {
         let Some(segment) = Segment::parse(bytes.clone()).ok().filter(|_| self.is_graph(batch))
@@ -105,9 +122,13 @@ impl Oracle {
         for index in range.start..range.end {
             let row = segment.tag_and_value(index - range.start);
             let task = TaskId { batch, index };
-            if let Some(truth) = row.and_then(|(tag, bytes)| read(tag, bytes))
+            if let Some(mut truth) = row.and_then(|(tag, bytes)| read(tag, bytes))
                 && !self.truths.has(task)
             {
+                if self.is_rerun(batch) {
+                    truth.execution = attempt.and_then(|it| self.execution_of_rerun(batch, it));
+                }
+                self.check_agreement(task, &truth)?;
                 self.check_calls(task, &truth)?;
                 self.check_made_of(task, &truth)?;
                 self.truths.of.insert(task, truth);
@@ -152,7 +173,7 @@ impl Oracle {
     }
 
     /// Follows the forwards of `task` to their end. Returns `None` for a cycle.
-    fn end_of(&self, task: TaskId) -> Option<TaskId> {
+    pub(crate) fn end_of(&self, task: TaskId) -> Option<TaskId> {
         let mut end = task;
         for _ in 0..FOLLOWED_MAX {
             match self.truths.of.get(&end).map(|truth| truth.seen) {
@@ -164,9 +185,17 @@ impl Oracle {
         None
     }
 
+    /// The equal call that `task` was merged into, or `task` itself.
+    pub(crate) fn merge_target(&self, task: TaskId) -> TaskId {
+        match self.truth(task) {
+            Some(Truth { seen: Seen::Forwarded(to), execution: None, .. }) => *to,
+            _ => task,
+        }
+    }
+
     /// The outcome that an awaiting task or client should see. `None` while the task has not ended.
     pub(crate) fn resolve(&self, of: Awaited) -> Option<Seen> {
-        let end = if of.follow { self.end_of(of.task) } else { Some(of.task) };
+        let end = if of.follow { self.end_of(of.task) } else { Some(self.merge_target(of.task)) };
         let Some(end) = end else { return Some(Seen::Failed) };
         match self.truths.of.get(&end) {
             Some(truth) => Some(truth.seen),
@@ -209,6 +238,10 @@ impl Oracle {
             {
                 true
             }
+            Some(Cause::ResultLost { .. }) if self.may_be_lost(of.task) => true,
+            None if matches!(there, Some(Seen::Value(_))) => self
+                .end_of(of.task)
+                .is_some_and(|end| self.versions(end).any(|it| it.seen == given.seen)),
             _ => there == Some(given.seen),
         };
         if !possible {
@@ -241,7 +274,11 @@ impl Oracle {
         for row in 0..rows.task_count() {
             let task = TaskId { batch: awaited.task.batch, index: first_task_index + row };
             let decoded = rows.tag_and_value(row).and_then(|(tag, bytes)| read(tag, bytes));
-            if decoded.as_ref() != self.truth(task) {
+            let is_possible = |given: &Truth| {
+                self.versions(task).any(|it| it == given)
+                    || given.cause.is_some() && self.may_be_lost(task)
+            };
+            if !decoded.as_ref().is_some_and(is_possible) {
                 return Err(wrong(format!(
                     "{task} to {by}: {decoded:?}, not {:?}",
                     self.truth(task)
@@ -313,6 +350,7 @@ impl Oracle {
         for (task, truth) in &self.truths.of {
             let Some(node) = self.node(*task) else { continue };
             if let Seen::Forwarded(to) = truth.seen
+                && self.merge_target(*task) == *task
                 && node.forward.map(|whom| node.task_of(*task, whom)) != Some(to)
             {
                 let what = format!("{task} to {to}");
@@ -323,10 +361,13 @@ impl Oracle {
             // committed outcome.
             let mut gone = self.truths.wild || node.names.iter().any(|named| !named.sure);
             let expected = node.value(*task, &mut |of| {
-                gone |= !self.surely(of.task);
+                gone |= !self.surely(of.task) || self.may_be_lost(of.task);
+                // `check_agreement` covers the readers of values that have changed.
+                gone |= self.end_of(of.task).is_some_and(|end| self.versions(end).count() > 1);
                 self.resolve(of)
             });
-            if !gone && expected != Some(value) {
+            let noise = truth.execution.map_or(0, |execution| node.noise(execution));
+            if !gone && expected != Some(value ^ noise) {
                 let what = format!("{task}: {value:016x}, not {expected:016x?}");
                 return Err(broken("every value is that of a serial evaluation", what));
             }
@@ -349,6 +390,12 @@ impl Oracle {
                 cause: Some(Cause::Cancelled { .. } | Cause::DeadlinePassed { .. }),
                 ..
             }) => Ok(()),
+            // The attempt that lacked its input has called nothing.
+            Some(Truth { cause: Some(Cause::DependencyFailed { root, .. }), .. })
+                if self.may_be_lost(*root) =>
+            {
+                Ok(())
+            }
             Some(truth) => {
                 let by = truth.execution.and_then(|execution| self.attempt_of(execution));
                 let claimed = |by: AttemptId| self.claims.contains(&(by, child));

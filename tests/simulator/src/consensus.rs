@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use allhands_common::caching::CacheKey;
-use allhands_common::frame::PROTOCOL_VERSION;
+use allhands_common::frame::{LINEAGE_VERSION, PROTOCOL_VERSION};
 use allhands_common::id::{CoordinatorId, LogIndex, SegmentId, Term};
 use allhands_common::limit::ENTRY_BYTES_MAX;
 use allhands_common::time::Instant;
@@ -127,9 +127,21 @@ impl World {
                 what: format!("{} at index {}", violation.what, at + 1),
             })?;
             self.oracle.learn(self.now, &effects, &replica.state, self.climate.is_calm())?;
-            let shrunk =
-                effects.iter().filter(|effect| matches!(effect, Effect::CallShrunk { .. }));
-            self.stats.add("ended calls of which only the value stayed", shrunk.count() as u64);
+            for effect in &effects {
+                self.trace.say(self.now, format_args!("entry {}: {effect:?}", at + 1));
+                match effect {
+                    Effect::CallShrunk { .. } => {
+                        self.stats.count("ended calls of which only the value stayed")
+                    }
+                    Effect::RerunOpened { .. } => self.stats.count("reruns"),
+                    Effect::SessionResumed { .. } => self.stats.count("parked sessions resumed"),
+                    // Workers keep nothing for a parked session.
+                    Effect::BatchResumed { arrays, .. } => {
+                        self.lost_arrays.extend(arrays.iter().map(|blob| blob.id))
+                    }
+                    _ => {}
+                }
+            }
         }
         if (at as u64 + 1).is_multiple_of(DIGEST_EVERY) {
             self.check_digest(number)?;
@@ -195,10 +207,11 @@ impl World {
         let replica = self.rng.pick(&thawed);
         let term = Term(self.leaders.len() as u64 + 1);
         let at = self.log.last().map(|entry| entry.at).unwrap_or_default();
-        // Replica 0 proposes neither of these, like the first release.
-        let commands =
-            [Command::Clock { clock_ms: 0 }, Command::RaiseProtocol { protocol: PROTOCOL_VERSION }];
-        let commands = commands.into_iter().filter(|_| replica > 0).collect();
+        let is_upgraded = self.now >= self.climate.upgrade_at;
+        let protocol = if is_upgraded { PROTOCOL_VERSION } else { LINEAGE_VERSION - 1 };
+        // Before the upgrade, replica 0 proposes neither of these, like the first release.
+        let commands = [Command::Clock { clock_ms: 0 }, Command::RaiseProtocol { protocol }];
+        let commands = commands.into_iter().filter(|_| is_upgraded || replica > 0).collect();
         self.log.push(Entry { at, commands });
         self.catch_up(replica)?;
         self.last_commit = self.now;

@@ -80,6 +80,10 @@ pub(crate) struct Running {
     /// Whether the task has waited for others, and so no longer belongs to a load.
     pub(crate) late: bool,
     pub(crate) made: Made,
+    /// The task that it repeats, or else its own.
+    pub(crate) original: TaskId,
+    /// The number in its outcome: see [`Oracle::stamp`](crate::oracle::Oracle::stamp).
+    pub(crate) stamp: ExecutionId,
 }
 
 /// What a task returns besides the number of its execution.
@@ -335,8 +339,10 @@ impl World {
             loaded.next += 1;
             let batch = loaded.load.batch_data.batch;
             let attempt = loaded.load.attempt;
+            let original = self.oracle.original(TaskId { batch, index });
+            let equal = self.oracle.plan_of(batch).map_or(index, |plan| plan.first_equal(index));
             if let Some(strings) = loaded.strings(index)
-                && strings.get(..8) != Some(&argument(batch, index).to_le_bytes()[..])
+                && strings.get(..8) != Some(&argument(original.batch, equal).to_le_bytes()[..])
             {
                 let what = format!("task {batch}:{index} got {strings:?}");
                 return Err(Violation { rule: "a task gets its own argument", what });
@@ -361,7 +367,18 @@ impl World {
             }
             let late = false;
             let made = Made::Nothing;
-            let running = Running { execution, batch, attempt, index, status, run_us, late, made };
+            let running = Running {
+                execution,
+                batch,
+                attempt,
+                index,
+                status,
+                run_us,
+                late,
+                made,
+                original,
+                stamp: execution,
+            };
             let given = loaded.load.inputs.clone();
             let start = worker.start;
             executor.lanes[lane] = Some(running);

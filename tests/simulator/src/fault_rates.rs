@@ -11,6 +11,10 @@ pub(crate) const SECOND: u64 = 1_000_000;
 pub(crate) struct Climate {
     /// When faults end and the liveness phase begins.
     pub(crate) faults_end: u64,
+    /// Leaders that are elected before this time have the last release's protocol, without lineage.
+    pub(crate) upgrade_at: u64,
+    /// Whether graphs run on machines that keep being killed, so that many values are lost.
+    pub(crate) is_spot: bool,
     /// Longest delay of a message.
     pub(crate) delay_max: u64,
     /// Longest time from proposal to commit.
@@ -42,7 +46,7 @@ pub(crate) enum Sickness {
 /// What can go wrong besides messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// A worker's process is killed and comes back later with a new boot id.
+    /// A worker's process is killed and comes back later with a new boot id. Often others die too.
     WorkerCrash,
     /// A worker's process is paused for a while; its executors go on.
     WorkerPause,
@@ -83,13 +87,29 @@ impl Climate {
                 *every = rng.skewed(300 * MS..8 * SECOND);
             }
         }
-        let faults_end = rng.within(3 * SECOND..12 * SECOND);
+        let is_spot = !calm && rng.chance(400);
+        for (fault, every) in FAULTS.iter().zip(&mut every).filter(|_| is_spot) {
+            // Work must make progress between the crashes, or there is nothing to lose.
+            *every = match fault {
+                Fault::WorkerCrash => rng.within(2 * SECOND..6 * SECOND),
+                Fault::ClientLeave if *every > 0 => 6 * SECOND,
+                _ => *every * 3,
+            };
+        }
+        let faults_end = rng.within(3 * SECOND..12 * SECOND) + u64::from(is_spot) * 8 * SECOND;
         // Separate random numbers, so that the rest of the seed is not affected.
         let mut own = Rng::new(faults_end);
         let kinds = [Sickness::Panics, Sickness::Crashes, Sickness::Stalls];
         Self {
-            sickness: (!calm && own.chance(400)).then(|| own.pick(&kinds)),
+            sickness: (!calm && own.chance(if is_spot { 100 } else { 500 }))
+                .then(|| own.pick(&kinds)),
             faults_end,
+            is_spot,
+            upgrade_at: match own.within(0..10) {
+                0 => u64::MAX,
+                1 => own.within(1..faults_end / 2),
+                _ => 0,
+            },
             delay_max: rng.pick(&[MS, 5 * MS, 50 * MS, 200 * MS]),
             commit_max: rng.pick(&[MS, 5 * MS, 30 * MS, 150 * MS]),
             lose: if noisy { rng.within(0..100) as u32 } else { 0 },

@@ -9,6 +9,7 @@ use allhands_common::execution::{Awaited, Dependency, DependencyKind};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::TaskRange;
 
+use super::oracle::ExecutionId;
 use super::rng::{Rng, mix};
 
 /// How deep calls nest, except in a chain of calls.
@@ -107,9 +108,9 @@ impl Node {
         Self { names, steps, forward, seed: rng.next(), depth, chain }
     }
 
-    /// A task that takes the value of the one before it in its batch, and does nothing else.
-    fn link(&self, batch: BatchId, index: u32) -> Rc<Self> {
-        let before = index.checked_sub(1).map(|index| TaskId { batch, index });
+    /// A task that takes the value of the task `input` of its batch, and does nothing else.
+    fn link(&self, batch: BatchId, input: Option<u32>) -> Rc<Self> {
+        let before = input.map(|index| TaskId { batch, index });
         let names = before.map(|on| Named { on, need: DependencyKind::Value, sure: true });
         let steps = Vec::new();
         let forward = None;
@@ -213,6 +214,16 @@ impl Node {
         Some(value)
     }
 
+    /// What an execution adds to the task's value. It is zero unless the task is random.
+    pub(crate) const fn noise(&self, execution: ExecutionId) -> u64 {
+        if self.seed % 7 < 2 { mix(execution.0) } else { 0 }
+    }
+
+    /// Whether the value contains a handle on the task's first call.
+    pub(crate) fn returns_handle(&self) -> bool {
+        self.steps.contains(&Step::Call(0)) && self.steps.len().is_multiple_of(2)
+    }
+
     pub(crate) const fn seed(&self) -> u64 {
         self.seed
     }
@@ -284,8 +295,15 @@ pub(crate) fn nodes(rng: &mut Rng, batch: BatchId, tasks: u32, from: &Nameable) 
 /// batches are not affected.
 pub(crate) fn chain(batch: BatchId, nodes: &[Rc<Node>]) -> Option<Vec<Rc<Node>>> {
     let mut apart = Rng::new(batch.0.iter().fold(0, |seed, byte| mix(seed ^ u64::from(*byte))));
-    let links = (0..).zip(nodes).map(|(index, node)| node.link(batch, index));
+    let links = (0u32..).zip(nodes).map(|(index, node)| node.link(batch, index.checked_sub(1)));
     apart.chance(300).then(|| links.collect())
+}
+
+/// Draws `tasks` tasks, of which all but the first take the first one's value.
+pub(crate) fn fan_out(rng: &mut Rng, batch: BatchId, tasks: u32) -> Vec<Rc<Node>> {
+    (0..tasks)
+        .map(|index| Node::of(rng, Vec::new()).link(batch, (index > 0).then_some(0)))
+        .collect()
 }
 
 /// The dependencies of the tasks of a range.

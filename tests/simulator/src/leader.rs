@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use allhands_common::codec;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{SegmentId, SessionId, Term, WorkerId};
 use allhands_common::range::TaskRange;
-use allhands_common::segment::{ERROR, Segment, SegmentBuilder};
+use allhands_common::segment::Segment;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, ToClient};
+use allhands_common::wire::recovery::RecoveryToClient;
 use allhands_common::wire::resident::{FromReader, ToReader, Value};
 use allhands_common::wire::worker::{FromWorker, Order, ToWorker};
 use allhands_scheduler::Requester;
@@ -106,10 +106,11 @@ impl World {
         match action {
             Action::Propose(command) => {
                 self.trace.say(self.now, format_args!("term {term} proposes {command:?}"));
-                if let Command::Fail { failed, .. } = &command
-                    && matches!(failed.cause, Cause::ResourceDeadlock { .. })
-                {
-                    self.stats.count("calls that needed what their callers had");
+                if let Command::Fail { batch, failed, .. } = &command {
+                    self.oracle.leader_fails(*batch, &failed.cause);
+                    if matches!(failed.cause, Cause::ResourceDeadlock { .. }) {
+                        self.stats.count("calls that needed what their callers had");
+                    }
                 }
                 self.leader(term).proposals.push(command);
             }
@@ -308,6 +309,10 @@ impl World {
             FromClient::Attach { .. } => {
                 self.send_client(term, session, ToClient::AllowDirect);
                 self.tell_reader(term, Requester::Session(session), ToReader::Allow);
+                let replica = self.leader(term).replica;
+                if self.replicas[replica].state.supports_lineage() {
+                    self.send_client(term, session, ToClient::Recovery(RecoveryToClient::Allow));
+                }
             }
             FromClient::Reader(FromReader::WantAddress(of)) => {
                 self.tell_address(term, Requester::Session(session), of);
@@ -386,16 +391,17 @@ fn respond(replica: &Replica, awaited: Awaited) -> Result<OutcomeReply, Violatio
         OutcomeLocation::Row { segment, row } => {
             Ok(given(awaited.task.index, read(segment, TaskRange::new(row, row + 1))?))
         }
-        OutcomeLocation::Rows { segment, rows, first } => Ok(given(first, read(segment, rows)?)),
-        OutcomeLocation::Failed(failed) => {
-            let mut text = Vec::new();
-            let encoded = codec::encode(&failed, &mut text);
-            encoded.map_err(|error| Violation {
-                rule: "a failure encodes",
-                what: error.to_string(),
-            })?;
-            Ok(given(awaited.task.index, SegmentBuilder::repeated(0, ERROR, &[&text], 1)))
+        OutcomeLocation::Rows { segment, rows, first } => {
+            let mut newer = BTreeMap::new();
+            for task in replica.state.outdated_rows(awaited.task) {
+                let reply = respond(replica, Awaited { task, follow: false })?;
+                newer.insert(task.index - first, reply.outcome.bytes);
+            }
+            let updated = Segment::parse(read(segment, rows)?)
+                .and_then(|old| old.replace_rows(|row| Segment::parse(newer.remove(&row)?).ok()));
+            Ok(given(first, updated.map(|it| it.bytes().clone()).unwrap_or_default()))
         }
+        OutcomeLocation::Failed(failed) => Ok(given(awaited.task.index, failed.to_outcome())),
     }
 }
 

@@ -6,6 +6,7 @@
 mod capacity;
 mod detached;
 mod graphs;
+mod losses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -19,7 +20,7 @@ use allhands_common::limit::{EXECUTOR_DEATHS_MAX, WORKER_LOSSES_MAX};
 use allhands_common::policy::Prefer;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
-use allhands_common::segment::{DONE, ERROR, FAILED, FORWARDED, Segment};
+use allhands_common::segment::{DONE, ERROR, FAILED, FORWARDED, MERGED, Segment};
 use allhands_common::wire::worker::{Run, WorkerBatch};
 use allhands_scheduler::{Effect, State};
 
@@ -97,6 +98,7 @@ struct BatchModel {
     ended: RangeSet,
     /// Whether its client has cancelled it.
     cancel_asked: bool,
+    was_parked: bool,
 }
 
 /// The record of what really happened.
@@ -118,6 +120,9 @@ pub(crate) struct Oracle {
     /// Which attempt has called which batch.
     pub(crate) claims: BTreeSet<(AttemptId, BatchId)>,
     jobs: detached::Jobs,
+    pub(crate) losses: losses::Losses,
+    /// The sessions that are parked now.
+    pub(crate) parked: BTreeSet<SessionId>,
     /// When faults end.
     pub(crate) faults_end: u64,
     /// The tasks that are computing each key now, by the last byte of the owner's name.
@@ -159,6 +164,7 @@ impl Oracle {
             over: false,
             ended: RangeSet::new(),
             cancel_asked: false,
+            was_parked: false,
         });
     }
 
@@ -204,20 +210,40 @@ impl Oracle {
         calm: bool,
     ) -> Result<(), Violation> {
         let mut kept = None;
-        for effect in effects {
+        for (at, effect) in effects.iter().enumerate() {
             let outcomes = kept.take();
             self.learn_of_jobs(now, effect, state)?;
             match effect {
                 Effect::StoreSegment { bytes, .. } => kept = Some(bytes),
-                Effect::ResidentValueAdded(_)
-                | Effect::ValueRemoved { .. }
+                Effect::ResidentValueAdded(value) => {
+                    self.learn_of_value(*value, state);
+                    kept = outcomes;
+                }
+                Effect::ValueRemoved { .. }
+                | Effect::LineageChanged { .. }
                 | Effect::DeleteSegment { .. } => kept = outcomes,
+                Effect::SessionClosed { session } if state.parked_job(*session).is_some() => {
+                    self.parked.insert(*session);
+                }
+                Effect::SessionResumed { session } => _ = self.parked.remove(session),
+                Effect::BatchResumed { batch, .. } => self.learn_of_resumption(now, *batch),
                 Effect::TasksEnded { batch, range } => {
                     if let Some(model) = self.batches.get_mut(batch) {
                         model.ended.insert(*range);
                     }
                     if let Some(outcomes) = outcomes {
-                        self.note(now, *batch, *range, &self.copied.complete(outcomes), calm)?;
+                        let attempt = effects[at..].iter().find_map(|effect| match effect {
+                            Effect::ReportCommitted { attempt, .. } => Some(*attempt),
+                            _ => None,
+                        });
+                        self.note(
+                            now,
+                            *batch,
+                            *range,
+                            &self.copied.complete(outcomes),
+                            attempt,
+                            calm,
+                        )?;
                     }
                 }
                 Effect::ChildCallCommitted { batch, is_new: true, .. } => {
@@ -232,10 +258,12 @@ impl Oracle {
                     model.sealed = true;
                 }
                 Effect::BatchEnded { batch } => {
+                    let is_rerun = self.is_rerun(*batch);
                     let Some(model) = self.batches.get_mut(batch) else { continue };
                     model.over = true;
+                    let first = if is_rerun { model.committed - 1 } else { 0 };
                     let mut tasks =
-                        (0..model.committed).map(|index| TaskId { batch: *batch, index });
+                        (first..model.committed).map(|index| TaskId { batch: *batch, index });
                     let has_rest = !tasks.all(|task| self.truths.has(task));
                     match model.parent {
                         Some(parent) if has_rest => {
@@ -289,6 +317,10 @@ impl Oracle {
                 _ => {}
             }
         }
+        for task in state.tasks_with_reruns().filter(|it| state.final_loss_error(*it).is_none()) {
+            self.learn_of_rerun(now, state.latest_run(task), task)?;
+        }
+        self.check_given_up(state)?;
         self.settle_jobs(now, state)
     }
 
@@ -313,6 +345,7 @@ impl Oracle {
         let whole = TaskRange::new(block * size, ((block + 1) * size).min(tasks));
         // Cache hits leave gaps.
         let exact = calm
+            && !model.was_parked
             && policy.caching.is_none()
             && model.plan.nodes.is_empty()
             && model.plan.behaves()
@@ -336,6 +369,7 @@ impl Oracle {
         sickness: Option<Sickness>,
     ) -> Result<(ExecutionId, Status, u64), Violation> {
         let batch = shared.batch;
+        let is_rerun = self.is_rerun(batch);
         let unknown = || broken("only what was submitted runs", format!("{batch}:{index}"));
         let model = self.batches.get_mut(&batch).ok_or_else(unknown)?;
         if *shared.spec != model.plan.spec || shared.context.bytes != model.plan.context {
@@ -381,7 +415,10 @@ impl Oracle {
             let what = format!("{batch}:{index}, now as {attempt}: {task:?}");
             return Err(broken("a task runs no more than its attempts say", what));
         }
-        let (status, run_us) = match (sickness, model.plan.status(index, task.starts)) {
+        let (status, run_us) = model.plan.status(index, task.starts);
+        // A task that has returned a value does so again, unless its worker is bad.
+        let status = if is_rerun { Status::Value } else { status };
+        let (status, run_us) = match (sickness, (status, run_us)) {
             (None, own) => own,
             (Some(Sickness::Panics), _) => (Status::Panic, 50),
             (Some(Sickness::Crashes), _) => (Status::Death, 50),
@@ -512,6 +549,7 @@ impl Oracle {
             let cause = match tag {
                 DONE if is(number(), &[Status::Value, Status::Hang]) => continue,
                 FORWARDED if node.is_some() && is(number(), &[Status::Value]) => continue,
+                MERGED if self.merge_target(id).index == model.plan.first_equal(index) => continue,
                 FAILED if is(number(), &[Status::Err]) && tried => continue,
                 ERROR => codec::decode::<Failed>(bytes).map_err(|_| wrong("no error"))?.cause,
                 _ => return Err(wrong(&format!("tag {tag}, execution {}", number()))),
@@ -563,6 +601,7 @@ impl Oracle {
                 | Cause::Unlent { .. }
                 | Cause::ResultLost { .. }
                 | Cause::Program { .. } => false,
+                Cause::DependencyFailed { root, .. } if self.may_be_lost(root) => node.is_some(),
                 Cause::DependencyFailed { root, .. } => {
                     (task.starts == 0 || self.truths.was_handed(TaskId { batch, index }))
                         && node.is_some_and(|node| self.depends_on_failed(node, root))

@@ -10,7 +10,7 @@ use allhands_common::wire::client::ToClient;
 use allhands_common::wire::resident::{FromReplica, ToReader, ToReplica};
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::Requester;
-use allhands_scheduler::{TaskStatus, ValueLocation};
+use allhands_scheduler::ValueLocation;
 use bytes::Bytes;
 
 use crate::Violation;
@@ -29,6 +29,8 @@ pub(crate) fn padding(TaskId { batch: BatchId(batch), index }: TaskId) -> &'stat
     match (u32::from(batch[14]) + index / 2) % 8 {
         0 => &ZEROS,
         1..=3 => &ZEROS[..9_000],
+        // In these batches all values are large, so that whole chains can be lost.
+        _ if batch[13].is_multiple_of(2) => &ZEROS[..9_000],
         _ => &[],
     }
 }
@@ -68,7 +70,7 @@ fn number_of(worker: WorkerId) -> usize {
 }
 
 impl World {
-    fn process(&self, number: usize) -> Replica {
+    pub(crate) fn process(&self, number: usize) -> Replica {
         let worker = &self.workers[number];
         Replica { worker: worker.id, boot: boot(worker.id, worker.start) }
     }
@@ -185,28 +187,30 @@ impl World {
         if self.is_alive(to) { self.work(number_of(to.worker), event) } else { Ok(()) }
     }
 
-    /// Whether a value may be lost with this worker, because its other replica is gone or leaves.
-    /// No promise covers that.
-    pub(crate) fn has_last_copy(&self, number: usize) -> bool {
-        let own = self.process(number);
+    /// The workers that keep a random value, preferably one that a task still needs.
+    pub(crate) fn keepers_of_any_value(&mut self) -> Vec<usize> {
         let state = &self.newest().state;
-        let goes = |it: &Replica| {
-            !self.is_alive(*it) || *it != own && self.workers[number_of(it.worker)].arrays.leaves
-        };
-        self.oracle.copied.0.iter().any(|(id, (_, replicas))| {
-            let is_resident = matches!(
-                state.large_value(id.task).map(|it| it.location),
-                Some(ValueLocation::Resident(_))
-            );
-            replicas.contains(&own)
-                && replicas.iter().any(goes)
-                && (is_resident || state.task_status(id.task) == TaskStatus::Unfinished)
-        })
+        let residents = state.value_locations().filter_map(|place| match place {
+            ValueLocation::Resident(value) => Some(*value),
+            ValueLocation::Stored(..) | ValueLocation::Blobs(_) => None,
+        });
+        let (needed, others): (Vec<_>, Vec<_>) = residents
+            .filter(|it| self.is_alive(it.replicas[0]))
+            .partition(|it| state.has_unfinished_dependants(it.id.task));
+        let values = if needed.is_empty() { others } else { needed };
+        if values.is_empty() {
+            return Vec::new();
+        }
+        self.rng.pick(&values).replicas.map(|it| number_of(it.worker)).into()
     }
 
     /// Checks that no value is left with a single replica.
     pub(crate) fn check_replicas(&mut self) -> Result<(), Violation> {
-        let is_single = |place: &&ValueLocation| matches!(place, ValueLocation::Resident(it) if !it.replicas.iter().all(|it| self.is_alive(*it)));
+        let is_single = |place: &&ValueLocation| {
+            let ValueLocation::Resident(value) = place else { return false };
+            value.replicas.iter().filter(|it| self.is_alive(**it)).count() == 1
+                && !self.oracle.was_parked(value.id.task.batch)
+        };
         let single = self.newest().state.value_locations().find(is_single).copied();
         let since = self.single_since.unwrap_or(self.now).max(self.climate.faults_end);
         self.single_since = single.map(|_| since);

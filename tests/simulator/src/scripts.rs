@@ -8,6 +8,7 @@ use allhands_agent::ExecutorEvent;
 use allhands_common::bulk::Bulk;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::{ExecutorId, TaskId};
+use allhands_common::lineage::LOSSES_PER_READ_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::wire::worker::ChildCall;
 
@@ -34,6 +35,9 @@ pub(crate) struct Act {
     seen: BTreeMap<Awaited, Seen>,
     /// The outcomes that it waits for.
     waiting: Vec<Awaited>,
+    /// How often each outcome has arrived without its value, by the number of leaders so far. Each
+    /// new leader has to find the loss anew.
+    losses: BTreeMap<(Awaited, usize), u8>,
 }
 
 impl World {
@@ -61,17 +65,45 @@ impl World {
                 let what = format!("{task} has nothing of {}", named.on);
                 return Err(Violation { rule: "a task gets what its arguments are made of", what });
             };
+            if committed_outcomes::outcome(&given.outcome.bytes)
+                .is_some_and(|it| it.cause.is_some())
+            {
+                self.fail_for_input(number, id, running.execution, named.on);
+                return Ok(());
+            }
             seen.insert(of, self.see(task, &node, given)?);
         }
         let pace = running.run_us / (node.steps.len() as u64 + 1);
         let first = self.oracle.is_first(task);
         let waiting = Vec::new();
-        let act = Act { node, task, first, step: 0, pace, seen, waiting };
+        let act = Act { node, task, first, step: 0, pace, seen, waiting, losses: BTreeMap::new() };
         if let Some(executor) = self.workers[number].executors.get_mut(&id) {
             executor.acts.insert(running.execution, act);
         }
         self.plan_step(number, id, running.execution, pace);
         Ok(())
+    }
+
+    /// Ends an execution that was given an error in place of an argument.
+    fn fail_for_input(
+        &mut self,
+        number: usize,
+        id: ExecutorId,
+        execution: ExecutionId,
+        input: TaskId,
+    ) {
+        self.stats.count("tasks that lacked an input");
+        self.oracle.lacks_input(execution);
+        let start = self.workers[number].start;
+        let Some(executor) = self.workers[number].executors.get_mut(&id) else { return };
+        let mut lanes = executor.lanes.iter_mut().enumerate();
+        if let Some((lane, Some(running))) =
+            lanes.find(|(_, it)| it.is_some_and(|it| it.execution == execution))
+        {
+            running.status = Status::LacksInput(input);
+            let moment = Moment::TaskEnds { lane, execution };
+            self.plan(self.now + 1, Happening::Executor(number, start, id, moment));
+        }
     }
 
     /// Checks an outcome that a task is given against the committed one, unless the task no longer
@@ -227,10 +259,19 @@ impl World {
             let executor = self.workers[number].executors.get(&id);
             let act = executor.and_then(|executor| executor.acts.get(&one.execution));
             let Some((node, task)) = act.map(|act| (act.node.clone(), act.task)) else { continue };
-            let seen = self.see(task, &node, given)?;
+            let seen = self.see(task, &node, given);
             let Some(executor) = self.workers[number].executors.get_mut(&id) else { continue };
             let Some(act) = executor.acts.get_mut(&one.execution) else { continue };
-            act.seen.insert(given.awaited, seen);
+            let losses = act.losses.entry((given.awaited, self.leaders.len())).or_default();
+            if committed_outcomes::has_failed_fetch(&given.outcome.bytes)
+                && *losses < LOSSES_PER_READ_MAX
+            {
+                // The task resumes, and waits for the outcome again.
+                *losses += 1;
+                self.stats.count("lost values that tasks asked for again");
+            } else {
+                act.seen.insert(given.awaited, seen?);
+            }
             act.waiting.retain(|of| *of != given.awaited);
             let all = matches!(node.steps.get(act.step), Some(Step::Wait { all: true, .. }));
             if !all || act.waiting.is_empty() {
@@ -264,9 +305,16 @@ impl World {
         let Some(act) = executor.acts.remove(&execution) else { return Ok(()) };
         let value = act.node.value(act.task, &mut |of| act.seen.get(&of).copied());
         let forward = act.node.forward.map(|whom| act.node.task_of(act.task, whom));
-        let holds = act.node.steps.contains(&Step::Call(0)) && act.step.is_multiple_of(2);
+        let holds = act.node.returns_handle();
+        let value = value.map(|value| value ^ act.node.noise(execution));
+        for (of, seen) in &act.seen {
+            self.oracle.task_reads(execution, of.task, *seen);
+        }
         if let Some(running) = &mut executor.lanes[lane] {
             let forward = forward.filter(|_| running.status == Status::Value);
+            if let Some(value) = value {
+                running.stamp = self.oracle.stamp(act.task, execution, value);
+            }
             running.made = match (forward, value) {
                 (Some(to), _) => Made::Forward(to),
                 (None, Some(value)) => Made::Value(value, holds.then(|| child_of(act.task, 0))),

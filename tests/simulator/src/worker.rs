@@ -283,6 +283,8 @@ impl World {
 
     /// Ends a worker's process and its executors, and schedules a restart.
     fn end_process(&mut self, number: usize, away_max: u64) {
+        self.trace.say(self.now, format_args!("worker {} ends", number + 1));
+        self.oracle.losses.dead_workers.insert(self.process(number));
         self.lose_arrays(number);
         self.break_links_of(number);
         self.break_links_to_replica(number);
@@ -308,15 +310,29 @@ impl World {
         if up.is_empty() { None } else { Some(self.rng.pick(&up)) }
     }
 
-    pub(crate) fn crash_worker(&mut self) {
-        let Some(number) = self.any_up().filter(|it| !self.has_last_copy(*it)) else { return };
+    /// Lets a fault hit one worker, all of them, or the two that keep some value.
+    pub(crate) fn hit_workers(&mut self, fault: fn(&mut Self, usize)) {
+        let mut victims = match self.rng.within(0..if self.climate.is_spot { 5 } else { 20 }) {
+            0 => (0..self.workers.len()).collect(),
+            1..4 => self.keepers_of_any_value(),
+            _ => Vec::new(),
+        };
+        victims.retain(|number| self.workers[*number].is_up());
+        if victims.is_empty() {
+            victims.extend(self.any_up());
+        }
+        for number in victims {
+            fault(self, number);
+        }
+    }
+
+    pub(crate) fn crash_worker(&mut self, number: usize) {
         self.stats.count("fault: worker crashes");
         self.oracle.worker_faults += 1;
         self.end_process(number, 6 * SECOND);
     }
 
-    pub(crate) fn pause_worker(&mut self) {
-        let Some(number) = self.any_up() else { return };
+    pub(crate) fn pause_worker(&mut self, number: usize) {
         self.stats.count("fault: worker pauses");
         self.oracle.worker_faults += 1;
         self.workers[number].status = Some(VecDeque::new());
@@ -330,8 +346,7 @@ impl World {
         }
     }
 
-    pub(crate) fn cut_worker(&mut self) {
-        let Some(number) = self.any_up() else { return };
+    pub(crate) fn cut_worker(&mut self, number: usize) {
         if let Some(id) = self.workers[number].connection {
             self.stats.count("fault: worker connections cut");
             self.oracle.worker_faults += 1;

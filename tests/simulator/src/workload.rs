@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use allhands_common::caching::Caching;
 use allhands_common::function::FunctionName;
-use allhands_common::id::{BatchId, BlobId};
-use allhands_common::policy::{Backoff, BatchSpec, Function, Policy, Prefer};
+use allhands_common::id::{BatchId, BlobId, TaskId};
+use allhands_common::policy::{Backoff, BatchSpec, EqualCalls, Function, Policy, Prefer};
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
@@ -37,6 +37,7 @@ pub(crate) struct Plan {
     pub(crate) at: u64,
     /// The scripts of its tasks. Empty unless the batch is a graph.
     pub(crate) nodes: Vec<Rc<Node>>,
+    is_memoised: bool,
     behaviour: Behaviour,
 }
 
@@ -51,6 +52,10 @@ struct Behaviour {
     deadly: u32,
     hangs: u32,
     slow: u32,
+    /// How much longer a slow task takes.
+    slow_by: u64,
+    /// The first task that may be slow.
+    slow_from: u32,
     /// Per mille of tasks that have rounds before their result.
     rounds: u32,
 }
@@ -73,6 +78,8 @@ pub(crate) enum Status {
     Hang,
     /// It has no result yet.
     Again,
+    /// Its worker could not fetch this input, so its function does not start.
+    LacksInput(TaskId),
 }
 
 impl Plan {
@@ -113,6 +120,8 @@ impl Plan {
                 deadly,
                 hangs,
                 slow,
+                slow_by: 300 * MS,
+                slow_from: 0,
                 rounds,
             },
             context: match rng.chance(200) {
@@ -136,6 +145,7 @@ impl Plan {
             at: rng.skewed(0..climate.faults_end),
             appends,
             nodes: Vec::new(),
+            is_memoised: false,
         };
         // Separate random numbers, so that the rest of the plan is not affected.
         let is_cached = Rng::new(mix(plan.behaviour.seed ^ CACHED)).chance(250);
@@ -192,13 +202,52 @@ impl Plan {
             policy.batch_size = None;
             policy.delay_ms = None;
         }
+        if climate.is_spot {
+            // Later graphs then need the values that earlier ones have lost.
+            plan.at = rng.within(0..climate.faults_end / 2).max(plan.at);
+            plan.unwanted = plan.unwanted.filter(|_| rng.chance(300));
+            plan.behaviour.slow = rng.pick(&[0, 30, 80]);
+            // Such a task may outlast the recomputation of its input.
+            plan.behaviour.slow_by = 3000 * MS;
+            if rng.chance(200) {
+                // Some readers of one value die with it, while others still run.
+                plan.appends = vec![6];
+                plan.nodes = graph::fan_out(rng, batch, plan.tasks());
+                plan.behaviour.slow = 1000;
+                plan.behaviour.slow_from = 1;
+                plan.spec.policy.batch_size = Some(1);
+            }
+        }
         let tasks = plan.tasks();
         plan.unwanted = plan.unwanted.map(|_| {
             let start = rng.within(0..tasks.into()) as u32;
             TaskRange::new(start, start + 1)
         });
         plan.unwanted_after = rng.within(0..u64::from(tasks) + 1) as u32;
+        if rng.chance(120) {
+            plan.memoise();
+        }
         plan
+    }
+
+    /// Makes some tasks equal to others, so that they are merged.
+    fn memoise(&mut self) {
+        let policy = &mut self.spec.policy;
+        policy.equal_calls = Some(EqualCalls::Memo);
+        // The oracle does not model the cancellation of a call that has several callers.
+        policy.deadline_ms = None;
+        policy.task_deadline_ms = None;
+        self.unwanted = None;
+        self.cancel_after = None;
+        self.is_memoised = true;
+        self.nodes = (0..self.tasks())
+            .map(|index| self.nodes[self.first_equal(index) as usize].clone())
+            .collect();
+    }
+
+    /// The first task with the same arguments as the one at `index`.
+    pub(crate) fn first_equal(&self, index: u32) -> u32 {
+        index - u32::from(self.is_memoised && index % 3 == 1)
     }
 
     /// The plan of a batch that a task of this batch calls: `node` and its company.
@@ -208,11 +257,17 @@ impl Plan {
         plan.cancel_after = None;
         plan.unwanted = None;
         plan.spec.policy.deadline_ms = None;
+        plan.spec.policy.equal_calls = None;
+        plan.is_memoised = false;
         plan.context = Bytes::new();
         let others = node.company();
         plan.appends = vec![1 + others.len() as u32];
         plan.nodes = std::iter::once(node).chain(others).map(Rc::new).collect();
         plan
+    }
+
+    pub(crate) fn for_rerun(&self) -> Self {
+        Self { spec: self.spec.for_rerun(), ..self.clone() }
     }
 
     pub(crate) const fn n_jobs(&self) -> i32 {
@@ -264,8 +319,8 @@ impl Plan {
         } else {
             Status::Value
         };
-        if is(behaviour.slow) {
-            run += 300 * MS;
+        if is(behaviour.slow) && index >= behaviour.slow_from {
+            run += behaviour.slow_by;
         }
         (status, run)
     }
@@ -365,7 +420,7 @@ pub(crate) fn needs(batch: BatchId, first: u32, tasks: u32) -> Option<SegmentNee
 /// are cached.
 pub(crate) fn arguments(batch: BatchId, plan: &Plan, first: u32, tasks: u32) -> Bytes {
     let mut builder = SegmentBuilder::new(1);
-    for index in first..first + tasks {
+    for index in (first..first + tasks).map(|index| plan.first_equal(index)) {
         let bytes = argument(batch, index).to_le_bytes();
         // Every seventh argument is longer, so that both columns of lengths and columns of ends
         // occur.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use allhands_agent::AgentEvent;
 use allhands_common::id::{BlobId, ExecutorId, TaskId, Term};
 use allhands_common::resources::Resources;
-use allhands_scheduler::{Entry, Event};
+use allhands_scheduler::{Command, Entry, Event};
 
 use super::cache::Says;
 use super::client::Client;
@@ -154,7 +154,7 @@ impl World {
         };
         world.trace.say(0, format_args!("seed {seed}: {:?}", world.climate));
         world.plan(0, Happening::Elect);
-        let count = world.rng.within(1..5) as usize;
+        let count = world.rng.within(if world.climate.is_spot { 2..6 } else { 1..5 }) as usize;
         // Worker 0 can run every task, except those that need a TPU.
         let biggest = Resources::cpus(world.rng.within(1..5) as u32).with("gpu", 1).memory(64);
         for number in 0..count {
@@ -359,9 +359,9 @@ impl World {
         self.trace.say(self.now, format_args!("FAULT {fault:?}"));
         self.plan_fault(fault);
         match fault {
-            Fault::WorkerCrash => self.crash_worker(),
-            Fault::WorkerPause => self.pause_worker(),
-            Fault::WorkerCut => self.cut_worker(),
+            Fault::WorkerCrash => self.hit_workers(Self::crash_worker),
+            Fault::WorkerPause => self.hit_workers(Self::pause_worker),
+            Fault::WorkerCut => self.hit_workers(Self::cut_worker),
             Fault::WorkerDrain => return self.drain_worker(),
             Fault::LeaderChange => self.depose(),
             Fault::ClientCut => self.cut_client(),
@@ -374,6 +374,9 @@ impl World {
     /// The final checks: replicas agree, values are right, and nothing is left in the state, the
     /// leader or the workers.
     fn check_end(&mut self) -> Result<(), Violation> {
+        // The sessions of killed programs stay parked until newer ones need the room.
+        let commands = self.oracle.parked.iter().map(|&session| Command::CloseSession { session });
+        self.log.push(Entry { at: self.newest().state.applied_at, commands: commands.collect() });
         for replica in 0..REPLICAS {
             self.replicas[replica].frozen = false;
             self.catch_up(replica)?;
@@ -381,6 +384,9 @@ impl World {
         }
         let values = self.oracle.check_values()?;
         self.stats.add("values compared", values);
+        let (changed, given_up) = self.oracle.loss_counts();
+        self.stats.add("lost values that changed", changed as u64);
+        self.stats.add("lost values that were given up", given_up as u64);
         let state = &self.newest().state;
         if !state.sessions.is_empty() || !state.jobs.is_empty() || !state.batches.is_empty() {
             let open = state.batches.iter().filter(|(_, batch)| !batch.is_over()).map(|(id, _)| id);

@@ -20,6 +20,12 @@ impl World {
             let what = format!("after {} ms", client.longest_silence / MS);
             return Err(broken("a session expires after its lease, not before", what));
         }
+        if self.oracle.parked.contains(&client.session) {
+            return Err(broken(
+                "a paused program keeps its executions",
+                client.session.to_string(),
+            ));
+        }
         client.left = client.attachment.is_none();
         client.session = next;
         client.last_heard = None;

@@ -6,11 +6,9 @@ use std::rc::Rc;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::TaskRange;
-use allhands_common::resident::ValueId;
 use allhands_common::resources::Resources;
 use allhands_common::segment::Segment;
 use allhands_protocol::Event;
-use bytes::Bytes;
 
 use super::{Batch, Client};
 use crate::Violation;
@@ -76,7 +74,7 @@ impl World {
         let client = &self.clients[number];
         if client.unfinished().next().is_none()
             && client.awaiting.is_empty()
-            && client.fetching.is_empty()
+            && client.reading.pending.is_empty()
         {
             let until = self.now.max(self.climate.faults_end) + STAYS;
             // Outcomes that name one another stay until their job ends. So may those of cycles.
@@ -87,6 +85,17 @@ impl World {
                 return Ok(());
             }
             if polls {
+                // Calls that nobody reads may still wait for a lost worker to return.
+                let job = self.clients[number].job;
+                if self
+                    .newest()
+                    .state
+                    .batches
+                    .values()
+                    .any(|it| Some(it.job) == job && !it.is_over())
+                {
+                    return Ok(());
+                }
                 self.check_nothing_left(number)?;
             }
             self.drive(number, vec![Event::Detach])?;
@@ -99,9 +108,11 @@ impl World {
     /// it.
     pub(super) fn drop_kept(&mut self, number: usize, events: &mut Vec<Event>) {
         let client = &self.clients[number];
-        if !client.awaiting.is_empty() || !client.fetching.is_empty() {
+        if !client.awaiting.is_empty() {
             return;
         }
+        // A handle keeps its batch, and so the executions that it forwards to.
+        let is_reading = !client.reading.pending.is_empty();
         let all_over = client.unfinished().next().is_none();
         let named_no_more = |at: usize| {
             let mut later = client.batches[at + 1..].iter().filter(|batch| batch.is_kept());
@@ -109,7 +120,11 @@ impl World {
         };
         let drop = |(at, batch): &(usize, &Batch)| {
             let early = batch.drops_early && named_no_more(*at);
-            batch.is_finished() && batch.is_kept() && !batch.dropped && (all_over || early)
+            !is_reading
+                && batch.is_finished()
+                && batch.is_kept()
+                && !batch.dropped
+                && (all_over || early)
         };
         let gone: Vec<usize> =
             client.batches.iter().enumerate().filter(drop).map(|(at, _)| at).collect();
@@ -121,7 +136,10 @@ impl World {
                 && named_no_more(*at)
         };
         for at in (0..client.batches.len()).filter(is_unnamed).collect::<Vec<_>>() {
-            for id in self.clients[number].batches[at].residents.drain(..) {
+            let Client { batches, reading, .. } = &mut self.clients[number];
+            for id in
+                batches[at].residents.extract_if(.., |id| !reading.pending.contains_key(&id.task))
+            {
                 self.stats.count("values dropped before their batch");
                 events.push(Event::DropValue { task: id.task, bytes: 1 << 20 });
             }
@@ -142,33 +160,17 @@ impl World {
             .iter()
             .filter(|(_, batch)| state.job_of(batch).is_some_and(|job| job.session == session));
         let left: Vec<_> = mine.take(3).collect();
-        if left.is_empty() {
+        let is_mine = |task: &TaskId| {
+            state.job_by_batch(&task.batch).is_some_and(|job| job.session == session)
+        };
+        let lineage = state.tracked_values().find(|(task, _)| is_mine(task));
+        if left.is_empty() && lineage.is_none() {
             return Ok(());
         }
         Err(Violation {
             rule: "what nobody reads and nothing names goes",
-            what: format!("{left:?}"),
+            what: format!("{left:?}, {lineage:?}"),
         })
-    }
-
-    /// Checks a resident value that a client has fetched.
-    pub(super) fn client_has_value(
-        &mut self,
-        number: usize,
-        id: ValueId,
-        value: &Result<Bytes, String>,
-    ) -> Result<(), Violation> {
-        self.clients[number].fetching.remove(&id);
-        self.stats.count("values fetched by clients");
-        // The values of a session go when its lease expires.
-        let has_expired =
-            value.is_err() && self.newest().state.job_by_batch(&id.task.batch).is_none();
-        match value.as_ref().ok() == self.oracle.copied.get(&id) || has_expired {
-            true => Ok(()),
-            false => {
-                Err(Violation { rule: "every reader gets the same value", what: format!("{id:?}") })
-            }
-        }
     }
 
     /// Checks outcomes that a client has awaited.
@@ -187,6 +189,9 @@ impl World {
                 &by,
             )?;
             self.stats.count("outcomes awaited by clients");
+            if sure && self.oracle.surely(awaited.task) {
+                self.read_outcome(number, awaited.task, &outcome.bytes)?;
+            }
         }
         Ok(())
     }

@@ -45,16 +45,20 @@ impl Running {
     /// Writes the task's outcome. Every kind of outcome contains the execution's number. A task of
     /// a graph adds its value.
     pub(super) fn write(&self, builder: &mut SegmentBuilder, worker: WorkerId) {
-        let number = self.execution.0.to_le_bytes();
+        let number = self.stamp.0.to_le_bytes();
         let value = match self.made {
             Made::Nothing => padding(self.batch).to_vec(),
             Made::Value(value, _) => {
-                let task = TaskId { batch: self.batch, index: self.index };
-                [&value.to_le_bytes(), crate::resident::padding(task)].concat()
+                [&value.to_le_bytes(), crate::resident::padding(self.original)].concat()
             }
             Made::Forward(_) => vec![0; 8],
         };
         let whole = [&number[..], &value].concat();
+        let fail = |builder: &mut SegmentBuilder, cause| {
+            let failed =
+                Failed { cause, worker: Some(worker), attempt: Some(self.attempt), tries: 1 };
+            builder.push_with(ERROR, |bytes| _ = codec::encode(&failed, bytes));
+        };
         match (self.status, self.made) {
             (Status::Value, Made::Forward(to)) => {
                 let bytes = [&to.to_bytes()[..], &number].concat();
@@ -66,19 +70,14 @@ impl Running {
             (Status::Again, _) => builder.push(RUN_AGAIN, [&number[..]].into_iter()),
             (Status::Err, _) => builder.push(FAILED, [&whole[..]].into_iter()),
             (Status::Panic, _) => {
-                let failed = Failed {
-                    cause: Cause::Panicked {
-                        message: self.execution.0.to_string(),
-                        location: String::new(),
-                        backtrace: String::new(),
-                    },
-                    worker: Some(worker),
-                    attempt: Some(self.attempt),
-                    tries: 1,
-                };
-                builder.push_with(ERROR, |bytes| {
-                    let _ = codec::encode(&failed, bytes);
-                });
+                let message = self.execution.0.to_string();
+                fail(
+                    builder,
+                    Cause::Panicked { message, location: String::new(), backtrace: String::new() },
+                );
+            }
+            (Status::LacksInput(root), _) => {
+                fail(builder, Cause::DependencyFailed { root, message: "it is lost".into() });
             }
         }
     }
