@@ -318,7 +318,7 @@ impl Oracle {
             }
         }
         for task in state.tasks_with_reruns().filter(|it| state.final_loss_error(*it).is_none()) {
-            self.learn_of_rerun(now, state.latest_run(task), task)?;
+            self.learn_of_rerun(now, state.latest_run(task), task, calm)?;
         }
         self.check_given_up(state)?;
         self.settle_jobs(now, state)

@@ -95,6 +95,7 @@ impl Oracle {
         now: u64,
         rerun: TaskId,
         original: TaskId,
+        calm: bool,
     ) -> Result<(), Violation> {
         let Some(model) = self.batches.get(&original.batch).filter(|_| !self.is_rerun(rerun.batch))
         else {
@@ -102,6 +103,9 @@ impl Oracle {
         };
         if !model.plan.spec.policy.idempotent {
             return Err(broken("what is not idempotent has no rerun", original.to_string()));
+        }
+        if calm && !self.truths.wild && !self.batches.values().any(|it| it.was_parked) {
+            return Err(broken("without a fault no value is lost", original.to_string()));
         }
         self.submit(now, rerun.batch, &Rc::new(model.plan.for_rerun()), model.call, model.owner);
         self.losses.originals.insert(rerun.batch, original);
