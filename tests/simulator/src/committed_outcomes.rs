@@ -392,7 +392,7 @@ impl Oracle {
             }) => Ok(()),
             // The attempt that lacked its input has called nothing.
             Some(Truth { cause: Some(Cause::DependencyFailed { root, .. }), .. })
-                if self.may_be_lost(*root) =>
+                if self.may_be_lacking(*root) =>
             {
                 Ok(())
             }

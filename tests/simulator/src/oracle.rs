@@ -601,7 +601,7 @@ impl Oracle {
                 | Cause::Unlent { .. }
                 | Cause::ResultLost { .. }
                 | Cause::Program { .. } => false,
-                Cause::DependencyFailed { root, .. } if self.may_be_lost(root) => node.is_some(),
+                Cause::DependencyFailed { root, .. } if self.may_be_lacking(root) => node.is_some(),
                 Cause::DependencyFailed { root, .. } => {
                     (task.starts == 0 || self.truths.was_handed(TaskId { batch, index }))
                         && node.is_some_and(|node| self.depends_on_failed(node, root))

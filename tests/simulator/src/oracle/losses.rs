@@ -82,6 +82,14 @@ impl Oracle {
             })
     }
 
+    /// Whether a task may get an error for its argument `input`. A wild task may name an execution
+    /// that goes with another program.
+    pub(crate) fn may_be_lacking(&self, input: TaskId) -> bool {
+        let was_gone = |it: TaskId| self.forgotten.contains(&it.batch) || self.was_parked(it.batch);
+        self.may_be_lost(input)
+            || self.truths.wild && (was_gone(input) || self.end_of(input).is_some_and(was_gone))
+    }
+
     pub(super) fn learn_of_value(&mut self, value: ResidentRef, state: &State) {
         let task = value.id.task;
         let job = state.job_id_by_batch(&task.batch);
