@@ -113,6 +113,7 @@ class Parallel:
         priority : calls with a higher number start first. The default is 0.
         idempotent : `False` fails a call whose process or worker is lost, instead of rerunning it.
         speculate : `True` starts a call again on an idle worker if it takes far longer than others.
+        replicas : how many workers keep each large result, from 1 to 8.
         group : a label for `allhands.cancel_group`.
         env : a dict of environment variables for the calls.
         record : `False` keeps the calls out of the cluster's timeline.
