@@ -117,7 +117,15 @@ def read_known(owner: str, options: Mapping[str, Any]) -> dict[str, Any]:
     )
 
 
-_PASS_THROUGH_OPTIONS = ("priority", "idempotent", "speculate", "replicas", "group", "env", "record")
+_PASS_THROUGH_OPTIONS = (
+    "priority",
+    "idempotent",
+    "speculate",
+    "replicas",
+    "group",
+    "env",
+    "record",
+)
 
 _OPTION_TYPES: dict[str, tuple[Any, str]] = {
     "resources": (Mapping | None, "a dict"),

@@ -20,7 +20,7 @@ from typing import Any, TypeAlias
 from allhands import _native
 from allhands._errors import InitializerError
 from allhands._formatting import error_text
-from allhands._serialize import _installer, _script
+from allhands._serialize import _installer, _run_report, _script
 from allhands._serialize._arrays import Arrays, AttachedArrays, contiguous_layout
 from allhands._serialize._globals import CallSerializer, Lifetime
 from allhands._serialize._pickling import (
@@ -33,7 +33,7 @@ from allhands._serialize._pickling import (
 )
 from allhands._shipping import _settings, _workspace
 from allhands._submit import _coroutines, _session
-from allhands._submit._calls import DURATION_FORMAT, name_of, unpack_call
+from allhands._submit._calls import name_of, unpack_call
 from allhands._submit._context import ContextApplier
 from allhands._worker import _exceptions, _lookup_hooks, _nesting, _output, _shutdown, _template
 from allhands._worker._prelude import LoadedBatch
@@ -310,21 +310,24 @@ def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
 
 def _pack_single_result(value: object, captured: _output.Said, seconds: float) -> Parcel:
     if type(value) in SCALAR_TYPES and captured.is_empty():
-        return pickle.dumps((value, None)) + DURATION_FORMAT.pack(seconds), [], []
-    data, arrays, executions = _pack_result(value, captured, Arrays(writable=True))
-    return data + DURATION_FORMAT.pack(seconds), arrays, executions
+        return _run_report.pack(seconds, None) + pickle.dumps((value, None), 5), [], []
+    report = _run_report.pack(seconds, captured.take())
+    data, arrays, executions = _pack_result(value, None, Arrays(writable=True))
+    return report + data, arrays, executions
 
 
 def _pack_batch_result(value: Any, captured: _output.Said) -> PackedBatchOutcome:
     if captured.is_empty() and (layout := contiguous_layout(value)):
         return (_array_result(*layout), [], []), [pickle.PickleBuffer(value).raw()], None
     arrays = AttachedArrays()
-    return _pack_result(value, captured, arrays, math.inf), arrays.buffers, None
+    return _pack_result(value, captured.take(), arrays, math.inf), arrays.buffers, None
 
 
-def _pack_result(value: object, captured: _output.Said, arrays: Arrays, *limit: float) -> Parcel:
+def _pack_result(
+    value: object, captured: _output.Said | None, arrays: Arrays, *limit: float
+) -> Parcel:
     try:
-        return pack((value, captured.take()), arrays, *limit)
+        return pack((value, captured), arrays, *limit)
     except Exception as error:
         raise pickling_error("the result of the task", error)  # noqa: B904
 

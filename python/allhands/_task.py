@@ -2,6 +2,7 @@
 
 import functools
 import inspect
+import re
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -413,3 +414,11 @@ def task(function: Any = None, /, **options: Unpack[_Options]) -> Any:
     14
     """
     return functools.partial(Task, **options) if function is None else Task(function, **options)
+
+
+# Cache keys can cover the docstring in the source, so later options are added here.
+task.__doc__ = re.sub(
+    r"( *)speculate : bool",
+    r"\1replicas : int, optional\n\1    How many workers keep a large result, from 1 to 8.\n\g<0>",
+    task.__doc__ or "",
+)

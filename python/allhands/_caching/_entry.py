@@ -14,10 +14,10 @@ from typing import Any, Literal
 from allhands import _native
 from allhands._caching._cache import results_of
 from allhands._errors import ClusterError, TaskCancelledError, TaskError
+from allhands._serialize import _run_report
 from allhands._serialize._arrays import Arrays
 from allhands._serialize._pickling import Parcel, pack, unpack
 from allhands._submit import _session
-from allhands._submit._calls import DURATION_FORMAT
 from allhands._worker import _nesting
 
 #: How long a task keeps its slot while it waits for the cache. Freeing the slot at once would be
@@ -108,7 +108,7 @@ class Entry:
             data, arrays, executions = pack((value, None), Arrays(writable=True))
             if executions:
                 return False
-            parcel = data + DURATION_FORMAT.pack(seconds), arrays, executions
+            parcel = _run_report.pack(seconds, None) + data, arrays, executions
             stored = self._results.store(_options(), self._key, parcel, seconds)
             self._reservation = None
             self._uploads.pop((self._results, self._key), None)

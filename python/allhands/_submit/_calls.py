@@ -6,7 +6,6 @@ import marshal
 import math
 import os
 import pickle
-import struct
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,7 +18,7 @@ import cloudpickle
 from allhands import _native
 from allhands._errors import ClusterError, LeaseExpiredError, ResultLostError, UnreadableResultError
 from allhands._formatting import arguments_text
-from allhands._serialize import _script
+from allhands._serialize import _run_report, _script
 from allhands._serialize._arrays import INLINE_BYTES_MAX, ArrayDirectory, Arrays
 from allhands._serialize._globals import CallSerializer, Lifetime
 from allhands._serialize._pickling import SCALAR_TYPES, Parcel, pack, pickling_error, unpack
@@ -29,10 +28,6 @@ from allhands._submit._context import RELOAD_COUNT_VARIABLE, REPEATED_BYTES_MAX,
 from allhands._worker import _exceptions, _nesting
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
-
-#: The format of a call's duration. It is appended after the pickle rather than put inside it, so
-#: that equal large results are stored as identical arrays.
-DURATION_FORMAT = struct.Struct("<d")
 
 #: How often a call is resubmitted after its result was lost. It matches the cluster's limit on lost
 #: workers per task.
@@ -395,9 +390,6 @@ class SubmittedCall:
                     raise
                 continue
             if read.confirm():
-                if outcome.error is None:
-                    offset = -DURATION_FORMAT.size
-                    (outcome.seconds,) = DURATION_FORMAT.unpack_from(parcel[0], offset)
                 return outcome
         return None
 
@@ -424,6 +416,8 @@ def decode_outcome(piece: Any) -> list[Any] | BaseException:
 def _read(has_returned: bool, parcel: Parcel, buffers: list[Any] | None = None) -> Outcome:
     try:
         value, captured = unpack(parcel, buffers)
+        seconds, reported = _run_report.unpack(parcel[0])
+        captured = captured or reported
     except ClusterError as error:
         raise ResultLostError(f"cannot fetch the result of a task: {error}") from None
     except (Exception, SystemExit) as error:
@@ -439,4 +433,4 @@ def _read(has_returned: bool, parcel: Parcel, buffers: list[Any] | None = None) 
             return Outcome(error=error)
     if not has_returned:
         return Outcome(error=_exceptions.load(*value))
-    return Outcome(value)
+    return Outcome(value, seconds=seconds)

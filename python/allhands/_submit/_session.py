@@ -169,8 +169,8 @@ def init(
         Files and folders that tasks write. What a task writes there is in this program's
         directory before its result is, also if its worker does not see that directory.
     lease : float or timedelta, optional
-        How many seconds this program may be paused or disconnected before the cluster cancels its
-        calls, from 2 seconds to 49 days. By default 15. If the program is killed, its tasks also
+        How many seconds this program may be paused or disconnected before the cluster stops its
+        tasks, from 2 seconds to 49 days. By default 15. If the program is killed, its tasks also
         keep running for this long. It has no effect without a cluster.
 
     Raises

@@ -4,6 +4,7 @@ A value repeats one number, its stamp. The name of each task that makes a value 
 `produce`, which the oracle looks for in errors.
 """
 
+import logging
 import os
 import zlib
 from pathlib import Path
@@ -59,6 +60,8 @@ def produce(part):
     stamp = zlib.crc32(str(part).encode() if part.case.is_deterministic else os.urandom(8))
     value = new_value(part, "source", stamp)
     part.record(stamp)
+    # A record travels with the result, and has another time in each run.
+    logging.getLogger(__name__).warning("made %s", part)
     return value
 
 
