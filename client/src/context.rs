@@ -66,9 +66,9 @@ impl Context {
         }
     }
 
-    /// The task's id, which is the same in every try.
+    /// The task's id, which is the same in every try, and when a lost result is computed again.
     pub fn task(&self) -> Option<TaskId> {
-        self.token.as_ref().map(|token| token.task)
+        self.token.as_ref().map(|token| token.first_run)
     }
 
     /// The current attempt. Later attempts have greater ids.

@@ -176,8 +176,8 @@ impl<T: Pod> Shared<[T]> {
     /// # Errors
     /// [`Error::cause`](crate::Error::cause) is one of:
     ///
-    /// * [`Cause::BlobLost`](crate::Cause::BlobLost): the data was lost with its worker. Call the
-    ///   task again.
+    /// * [`Cause::BlobLost`](crate::Cause::BlobLost): the data was lost with its worker, and
+    ///   cannot be computed again.
     /// * [`Cause::Unlent`](crate::Cause::Unlent): the data is unavailable for now, for example
     ///   because there is no leader or no room.
     pub fn load(&self) -> Result<&[T]> {

@@ -10,7 +10,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::caching::Caching;
-use crate::id::BlobId;
+use crate::id::{BlobId, TaskId};
 use crate::options::BatchOptions;
 use crate::policy::{BatchSpec, Policy};
 use crate::resident::ValueId;
@@ -40,8 +40,25 @@ pub fn rows_with_remote_data(outcomes: &Segment) -> impl Iterator<Item = u32> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValueDigest(pub [u8; 16]);
 
+/// Begins a *run report*: bytes at the start of a value that describe the run, such as its duration
+/// and log records. Their length follows as a little-endian `u32`. Python's `_run_report.py` writes
+/// them.
+const RUN_REPORT_MARKER: &[u8] = b"\x93allhands\xf1\x07\xc4B";
+
+/// Only the codec's framing comes before the marker.
+const RUN_REPORT_OFFSET_MAX: usize = 32;
+
+fn after_run_report(value: &[u8]) -> Option<&[u8]> {
+    let report = (0..=RUN_REPORT_OFFSET_MAX)
+        .find_map(|offset| value.get(offset..)?.strip_prefix(RUN_REPORT_MARKER))?;
+    let (length, report) = report.split_first_chunk()?;
+    report.get(u32::from_le_bytes(*length) as usize..)
+}
+
 impl ValueDigest {
+    /// Hashes `value` without its run report, which differs in every run.
     pub fn of(value: &[u8]) -> Self {
+        let value = after_run_report(value).unwrap_or(value);
         let mut digest = [0; 16];
         digest.copy_from_slice(&blake3::hash(value).as_bytes()[..16]);
         Self(digest)
@@ -83,10 +100,16 @@ impl Unrecoverable {
     }
 }
 
+/// The id that `task` had when it first ran, given its batch's [`BatchOptions::first_run`].
+pub fn first_run_of(task: TaskId, start: Option<TaskId>) -> TaskId {
+    start.map_or(task, |start| TaskId { index: start.index.saturating_add(task.index), ..start })
+}
+
 impl BatchSpec {
-    /// The specification of a rerun of one of this batch's tasks.
+    /// The specification of a rerun of one of this batch's tasks. The rerun's index 0 stands for
+    /// the task `start`.
     #[must_use]
-    pub fn for_rerun(&self) -> Self {
+    pub fn for_rerun(&self, start: TaskId) -> Self {
         let policy = Policy {
             // Other work waits for the value.
             priority: self.policy.priority.saturating_add(1),
@@ -103,7 +126,8 @@ impl BatchSpec {
             caching: self.policy.caching.clone().map(|it| Caching { refresh: true, ..it }),
             ..self.policy.clone()
         };
-        let options = BatchOptions { is_rerun: true, ..self.options.clone() };
+        let first_run = Some(first_run_of(start, self.options.first_run));
+        let options = BatchOptions { is_rerun: true, first_run, ..self.options.clone() };
         Self { name: self.name.clone(), functions: self.functions.clone(), policy, options }
     }
 }

@@ -11,6 +11,7 @@ use alloc::string::String;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
+use crate::id::TaskId;
 use crate::limit::{EXECUTOR_RANGES_MAX, WIDE_EXECUTOR_RANGES_MAX};
 use variables::Variables;
 
@@ -43,6 +44,8 @@ pub struct BatchOptions {
     pub replicas: Option<u8>,
     /// Whether the batch [repeats a finished call](crate::lineage), or was called by one that does.
     pub is_rerun: bool,
+    /// In a rerun, the id that the task at index 0 had in its first run. Later tasks follow it.
+    pub first_run: Option<TaskId>,
 }
 
 impl BatchOptions {
@@ -55,6 +58,7 @@ impl BatchOptions {
             speculates: false,
             replicas: None,
             is_rerun: false,
+            first_run: None,
             ..self.clone()
         }
     }

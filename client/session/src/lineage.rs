@@ -14,6 +14,7 @@ use allhands_calls::keep_alive::KeepAlive;
 use allhands_calls::outbox::TaskArguments;
 
 use allhands_common::execution::{Dependency, DependencyKind, StandIn};
+use allhands_common::id::TaskId;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment, split_argument_tag};
@@ -70,8 +71,8 @@ impl Lineage {
 
     /// The specification, context and arguments of a batch that reruns the task with a higher
     /// priority.
-    pub(super) fn rerun_inputs(&self) -> (Arc<BatchSpec>, Bytes, Bytes) {
-        (Arc::new(self.spec.for_rerun()), self.context.clone(), self.arguments.clone())
+    pub(super) fn rerun_inputs(&self, task: TaskId) -> (Arc<BatchSpec>, Bytes, Bytes) {
+        (Arc::new(self.spec.for_rerun(task)), self.context.clone(), self.arguments.clone())
     }
 
     /// The other tasks whose results are among this task's arguments.

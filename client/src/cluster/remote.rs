@@ -25,8 +25,8 @@ pub struct RemoteBuilder {
 }
 
 impl RemoteBuilder {
-    /// Sets how long this program may be disconnected before the cluster cancels its calls. The
-    /// default is 15 s.
+    /// Sets how long this program may be disconnected before the cluster stops its tasks. They
+    /// run again when it returns. The default is 15 s.
     ///
     /// Tasks keep running meanwhile, and their results arrive after the reconnection. If the
     /// program dies, its tasks also keep running for this long.

@@ -190,8 +190,7 @@ fn nested_calls_respect_n_jobs() {
 
 #[allhands::task]
 fn options(long: usize) -> Result<u64, Failure> {
-    let error = Parallel::new().replicas(2).run([delayed(square)(1)]).unwrap_err().to_string();
-    assert!(error.contains("`replicas` cannot be set inside a task"), "{error}");
+    assert_eq!(Parallel::new().replicas(2).run([delayed(square)(3)])?, [9]);
     let too_long = delayed(|text: String| text.len())("x".repeat(5 << 20));
     let error = Parallel::new().run([too_long]).unwrap_err().to_string();
     assert!(error.contains("the arguments of") && error.contains("limit"), "{error}");

@@ -20,6 +20,7 @@ pub const PYTHON_TREE: &str = "ALLHANDS_PYTHON_TREE";
 pub const FILES_TREE: &str = "ALLHANDS_FILES_TREE";
 pub const LIBRARIES_TREE: &str = "ALLHANDS_LIBRARIES_TREE";
 pub const OUTPUT_PATHS: &str = "ALLHANDS_OUTPUT_PATHS";
+pub const FIRST_RUN: &str = "ALLHANDS_FIRST_RUN";
 const PYTHON_TREE_LISTING: &str = "ALLHANDS_PYTHON_TREE_LISTING";
 const FILES_TREE_LISTING: &str = "ALLHANDS_FILES_TREE_LISTING";
 const LIBRARIES_TREE_LISTING: &str = "ALLHANDS_LIBRARIES_TREE_LISTING";
@@ -81,6 +82,7 @@ impl BatchOptions {
             self.speculates,
             self.replicas.is_some(),
             self.is_rerun,
+            self.first_run.is_some(),
             python.listing_blob.is_some(),
             files.listing_blob.is_some(),
             libraries.listing_blob.is_some(),
@@ -119,6 +121,7 @@ impl BatchOptions {
             SPECULATE => set_flag(&mut self.speculates, value),
             REPLICAS => set(&mut self.replicas, value.parse().ok()),
             RERUN => set_flag(&mut self.is_rerun, value),
+            FIRST_RUN => set(&mut self.first_run, value.parse().ok()),
             _ => false,
         }
     }
@@ -155,6 +158,7 @@ impl From<BatchOptions> for Variables {
             output_paths_hex,
             replicas,
             is_rerun,
+            first_run,
         } = options;
         let Trees { python, files, libraries } = trees;
         let listing = |BlobRef { id, bytes }| format!("{id} {bytes}");
@@ -173,6 +177,7 @@ impl From<BatchOptions> for Variables {
             (OUTPUT_PATHS, output_paths_hex),
             (REPLICAS, replicas.map(|count| format!("{count}"))),
             (RERUN, is_rerun.then(|| "1".into())),
+            (FIRST_RUN, first_run.map(|task| format!("{task}"))),
         ];
         env.extend(
             all.into_iter()
@@ -275,6 +280,7 @@ mod tests {
             output_paths_hex: Some("2f61".into()),
             replicas: Some(3),
             is_rerun: true,
+            first_run: None,
         };
         assert_eq!(encoded(&options), released);
         assert_eq!(codec::decode::<BatchOptions>(&released).unwrap(), options);

@@ -266,8 +266,8 @@ impl Plan {
         plan
     }
 
-    pub(crate) fn for_rerun(&self) -> Self {
-        Self { spec: self.spec.for_rerun(), ..self.clone() }
+    pub(crate) fn for_rerun(&self, batch: BatchId) -> Self {
+        Self { spec: self.spec.for_rerun(TaskId { batch, index: 0 }), ..self.clone() }
     }
 
     pub(crate) const fn n_jobs(&self) -> i32 {

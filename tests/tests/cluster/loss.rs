@@ -7,6 +7,7 @@ mod case;
 mod chain;
 mod fault;
 mod gates;
+mod identity;
 mod oracle;
 mod program;
 mod slots;
@@ -17,8 +18,10 @@ mod workers;
 
 pub(crate) use chain::{long_chain_survives_all_workers, long_chain_survives_one_worker};
 use fault::{Event, Fault};
+pub(crate) use identity::recomputed_task_and_its_calls_keep_their_idempotency_keys;
 pub(crate) use slots::{
-    killed_program_with_executions_frees_its_slots, task_survives_any_number_of_drains,
+    killed_program_with_executions_frees_its_slots,
+    non_idempotent_task_waits_for_its_lost_argument, task_survives_any_number_of_drains,
     task_that_waits_for_a_recomputation_holds_no_slot,
 };
 pub(crate) use table::seeded_sample;

@@ -202,6 +202,8 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         loss::long_chain_survives_one_worker,
         loss::long_chain_survives_all_workers,
         loss::task_that_waits_for_a_recomputation_holds_no_slot,
+        loss::recomputed_task_and_its_calls_keep_their_idempotency_keys,
+        loss::non_idempotent_task_waits_for_its_lost_argument,
         loss::task_survives_any_number_of_drains,
         loss::killed_program_with_executions_frees_its_slots,
         lifetimes::argument_arrays_are_freed_when_their_calls_end,

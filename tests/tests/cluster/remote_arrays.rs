@@ -202,9 +202,7 @@ pub(crate) fn unrecoverable_array_is_an_error() {
     let error = array.slice(WORDS / 2..WORDS).load().unwrap_err();
     assert!(matches!(error.cause(), Some(Cause::BlobLost { .. })), "{error}");
     let text = error.to_string();
-    for part in
-        ["cannot download the array", ":0 stored", "on worker worker-", "returned different bytes"]
-    {
+    for part in ["stamped", "lost with worker worker-", "`replicas`", "returned different bytes"] {
         assert!(text.contains(part), "{text}");
     }
     assert_eq!(array.slice(3..4)[0], stamp, "what was read is still here");

@@ -131,7 +131,7 @@ pub(crate) fn value_that_has_lost_both_replicas_is_an_error_and_never_another_va
             match seen {
                 Ok(seen) => assert_eq!(seen, *number),
                 Err(error) => {
-                    assert!(error.to_string().contains("were lost together"), "{error}");
+                    assert!(error.to_string().contains("`replicas`"), "{error}");
                     lost += 1;
                 }
             }

@@ -140,6 +140,8 @@ impl ExecutorHandle {
         let is_only_for_program =
             !batch_data.keeps_outcomes && batch_data.spec.policy.caching.is_none();
         if self.known_batches.borrow_mut().insert(batch, is_only_for_program).is_none() {
+            let mut options = batch_data.spec.options.for_executors();
+            options.first_run = batch_data.spec.options.first_run;
             self.send(&mut ToExecutor::Batch(executor::BatchData {
                 batch,
                 job: batch_data.job,
@@ -150,7 +152,7 @@ impl ExecutorHandle {
                 idempotent: batch_data.spec.policy.idempotent,
                 context: batch_data.context.clone(),
                 keeps_outcomes: batch_data.keeps_outcomes,
-                env: batch_data.spec.options.for_executors().into(),
+                env: options.into(),
                 is_recorded: self.has_history && batch_data.spec.policy.records_attempts,
             }));
         }

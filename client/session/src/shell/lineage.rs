@@ -27,7 +27,7 @@ use allhands_common::id::{BatchId, BlobId, TaskId, WorkerId};
 use allhands_common::lineage::{DataId, LOSSES_PER_READ_MAX, Unrecoverable};
 use allhands_common::range::TaskRange;
 use allhands_common::result_refs::ResultRefs;
-use allhands_common::segment::{ERROR, FAILED, Segment};
+use allhands_common::segment::{ERROR, FAILED, Segment, SegmentError};
 use allhands_protocol::Event;
 use bytes::Bytes;
 
@@ -144,7 +144,7 @@ impl Shell {
                     &producer.loss_message(&self.session, why),
                 );
             }
-            Remedy::Rerun(lineage) => self.submit_rerun(blob, lineage),
+            Remedy::Rerun(lineage) => self.submit_rerun(blob, producer.task, lineage),
             Remedy::Await => {
                 let awaited = Awaited { task: producer.task, follow: true };
                 self.reruns.by_awaited.entry(awaited).or_default().push(blob);
@@ -154,11 +154,11 @@ impl Shell {
         self.reruns.by_blob.insert(blob, Rerun { producer, requesters: vec![requester] });
     }
 
-    fn submit_rerun(&mut self, blob: BlobId, lineage: &Lineage) {
+    fn submit_rerun(&mut self, blob: BlobId, task: TaskId, lineage: &Lineage) {
         // Cannot fail: `init_batch_ids` runs before the loop.
         let Some((batch, sequence)) = self.session.submits.next_batch_id() else { return };
         tracing::info!(%blob, %batch, "a task's result is lost; running the task again");
-        let (spec, context, segment) = lineage.rerun_inputs();
+        let (spec, context, segment) = lineage.rerun_inputs(task);
         let dependencies = lineage.dependencies();
         self.events.extend([
             Event::OpenBatch {
@@ -178,10 +178,10 @@ impl Shell {
     /// Submits the unfinished reruns to the session that has replaced an expired one.
     pub(super) fn resubmit_reruns(&mut self) {
         for blob in std::mem::take(&mut self.reruns.by_batch).into_values() {
-            if let Some(Remedy::Rerun(lineage)) =
-                self.reruns.by_blob.get(&blob).map(|it| it.producer.remedy.clone())
+            if let Some(Producer { task, remedy: Remedy::Rerun(lineage), .. }) =
+                self.reruns.by_blob.get(&blob).map(|it| it.producer.clone())
             {
-                self.submit_rerun(blob, &lineage);
+                self.submit_rerun(blob, task, &lineage);
             }
         }
     }
@@ -320,6 +320,31 @@ impl Shell {
                 requester => requester.notify(Err(why.to_owned())),
             }
         }
+    }
+
+    /// Rewrites the errors of tasks that have lacked a blob. Only this program knows which call of
+    /// a `Parallel` has made the blob, and why it stays lost.
+    pub(super) fn explain_lost_blobs(&self, outcomes: Segment) -> Result<Segment, SegmentError> {
+        let explain = |row| {
+            let failed: Failed = codec::decode(outcomes.tag_and_value(row)?.1).ok()?;
+            let Cause::BlobLost { blob: Some(blob), .. } = failed.cause else { return None };
+            let message = match remote::producer_of(self.blobs.cluster(), &blob)? {
+                Err(message) => message,
+                Ok(producer) => match &producer.remedy {
+                    Remedy::None(why) => producer.loss_message(&self.session, why),
+                    Remedy::Rerun(_) | Remedy::Await => return None,
+                },
+            };
+            let cause = Cause::BlobLost { message, blob: Some(blob) };
+            Some((row, Segment::parse(Failed { cause, ..failed }.to_outcome()).ok()?))
+        };
+        let errors = outcomes.tag_ranges().filter(|(tag, _)| *tag == ERROR);
+        let mut explained: BTreeMap<_, _> =
+            errors.flat_map(|(_, rows)| rows.start..rows.end).filter_map(explain).collect();
+        if explained.is_empty() {
+            return Ok(outcomes);
+        }
+        outcomes.replace_rows(|row| explained.remove(&row))
     }
 
     /// Handles a large result whose fetch has found no holder.

@@ -34,6 +34,7 @@ impl Shell {
         range: TaskRange,
         segment: Segment,
     ) -> Result<(Segment, Vec<Arc<Mapping>>), SegmentError> {
+        let segment = self.explain_lost_blobs(segment)?;
         let mut arrays = Vec::new();
         let mut pins = Vec::new();
         let mut lost = BTreeMap::new();

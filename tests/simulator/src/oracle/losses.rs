@@ -115,7 +115,13 @@ impl Oracle {
         if calm && !self.truths.wild && !self.batches.values().any(|it| it.was_parked) {
             return Err(broken("without a fault no value is lost", original.to_string()));
         }
-        self.submit(now, rerun.batch, &Rc::new(model.plan.for_rerun()), model.call, model.owner);
+        self.submit(
+            now,
+            rerun.batch,
+            &Rc::new(model.plan.for_rerun(original.batch)),
+            model.call,
+            model.owner,
+        );
         self.losses.originals.insert(rerun.batch, original);
         if let Some(model) = self.batches.get_mut(&rerun.batch) {
             model.committed = rerun.index + 1;

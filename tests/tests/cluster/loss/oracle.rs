@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use super::case::{Kind, Part};
+use super::case::{Case, Kind, Part, Size};
 use super::fault::Event;
 
 /// The stamp or the error that one reader got.
@@ -28,7 +28,7 @@ pub(super) fn judge(part: &Part, event: Event, readings: &[Reading]) -> Result<(
         return Err(format!("readers got {seen:?}, but the task made {made:?}"));
     }
     for error in readings.iter().filter_map(|reading| reading.as_ref().err()) {
-        judge_error(part.case.kind, event, error)?;
+        judge_error(&part.case, event, error)?;
     }
     if part.case.kind == Kind::NotIdempotent && made.len() > 1 {
         return Err(format!("a task that is not idempotent ran {} times", made.len()));
@@ -41,8 +41,20 @@ pub(super) fn judge(part: &Part, event: Event, readings: &[Reading]) -> Result<(
     Ok(())
 }
 
-fn judge_error(kind: Kind, event: Event, error: &str) -> Result<(), String> {
-    if event == Event::Drained || !matches!(kind, Kind::RandomUsed | Kind::NotIdempotent) {
+/// Whether the case is one of the rule's two exceptions.
+fn may_fail(case: &Case) -> bool {
+    match case.kind {
+        Kind::RandomUsed | Kind::NotIdempotent => true,
+        // Here the program has used the first result: it has the array's handle, or the file.
+        Kind::Random => {
+            case.way == "returned_array" || case.way == "awaited" && case.size == Size::File
+        }
+        Kind::Deterministic | Kind::DeterministicUsed => false,
+    }
+}
+
+fn judge_error(case: &Case, event: Event, error: &str) -> Result<(), String> {
+    if event == Event::Drained || !may_fail(case) {
         return Err(format!("failed: {error}"));
     }
     let lost = event.killed_workers();

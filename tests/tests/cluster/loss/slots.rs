@@ -50,6 +50,34 @@ pub(crate) fn task_that_waits_for_a_recomputation_holds_no_slot() {
     }
 }
 
+#[allhands::task(idempotent = false)]
+fn read_once(value: Value) -> u64 {
+    tasks::read(value)
+}
+
+pub(crate) fn non_idempotent_task_waits_for_its_lost_argument() {
+    let dev = with_workers("2");
+    let gates = Gates::new(dev.dir());
+    let cluster = connect(&dev);
+    let [part, array_part] = parts(&gates, "once", Size::Large);
+    let value = cluster.submit(producer(part.clone())).unwrap();
+    allhands::wait(std::slice::from_ref(&value), Until::All);
+    let parallel = Parallel::new().on(&cluster);
+    let arrays = parallel.run([delayed(tasks::produce_array)(array_part.clone())]).unwrap();
+
+    kill_together(&dev, &WORKERS[..2]);
+    let _successor = replace(&dev, WORKERS[0]);
+    // A task that is assigned to a dead worker might have started there.
+    _ = cluster.submit(delayed(std::process::id)()).unwrap().result().unwrap();
+    eventually("one worker is left", || dev.workers_ready() == 1);
+
+    let reader = cluster.submit(read_once::delayed(&value)).unwrap();
+    assert_eq!(reader.result_timeout(BOUND).unwrap(), part.stamps()[0]);
+    let reader = delayed(tasks::read_array)(arrays[0].clone(), Size::Large);
+    let stamp = parallel.idempotent(false).run([reader]).unwrap().remove(0);
+    assert_eq!(stamp.unwrap(), array_part.stamps()[0]);
+}
+
 fn count_start_and_wait(part: Part) {
     part.record("start");
     part.gates.wait(Gate::AfterFault);

@@ -66,7 +66,9 @@ impl Way {
     pub(super) fn applies(&self, size: Size, event: Event) -> bool {
         match self.name {
             "returned_array" => size != Size::File,
-            // A detached job has copies instead of a lineage, and they are made in the background.
+            // Only workers and programs store blobs, and a detached job has no program.
+            "detached" if event == Event::Drained => matches!(size, Size::Small | Size::Medium),
+            // Its copies are made in the background.
             "detached" => event.killed_workers().is_empty(),
             _ => true,
         }

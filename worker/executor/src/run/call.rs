@@ -163,6 +163,7 @@ pub(super) fn run(
     // Arrays that an earlier task serialized are not part of this result.
     drop(handles::take());
     let mut strings = [&[][..]; ARITY_MAX];
+    let mut has_started = false;
     let (result, named) = referenced::collect_executions(|| {
         let damaged = |message: &str| Cause::Program { message: message.to_owned() };
         let (tag, arity) = segment.row(row, &mut strings).ok_or_else(|| {
@@ -173,17 +174,34 @@ pub(super) fn run(
         })?;
         let (function, stand_ins) = split_argument_tag(tag);
         let call = functions.get(function)?;
+        let mut invoke = |arguments: &[&[u8]]| {
+            let result = panics::catch(|| call(codec, arguments, out));
+            has_started = !is_bad_argument(&result);
+            result
+        };
         let status = match stand_ins {
-            0 => task::run(
-                Vec::new(),
-                || panics::catch(|| call(codec, &strings[..arity], out)),
-                is_bad_argument,
-            )??,
-            _ => run_with_stand_ins(call, codec, stand_ins, &strings[..arity], inputs, out)?,
+            0 => task::run(Vec::new(), || invoke(&strings[..arity]), is_bad_argument)??,
+            _ => run_with_stand_ins(invoke, codec, stand_ins, &strings[..arity], inputs)?,
         };
         functions.apply_recurrence(codec, status, out)
     });
-    build_outcome(functions, segment.codec(), identity, result, named, out, array_refs)
+    let completion =
+        build_outcome(functions, segment.codec(), identity, result, named, out, array_refs);
+    if !has_started {
+        mark_unstarted(out);
+    }
+    completion
+}
+
+/// If `failure` is about a lost blob, records in it that the function was not called. The task may
+/// then wait for the blob to be recomputed, even if it is not idempotent.
+#[cold]
+pub(super) fn mark_unstarted(failure: &mut Vec<u8>) {
+    if let Ok(failed @ Failed { cause: Cause::BlobLost { .. }, .. }) = codec::decode(failure) {
+        failure.clear();
+        // Encoding strings and numbers cannot fail.
+        _ = codec::encode(&Failed { tries: 0, ..failed }, failure);
+    }
 }
 
 /// Ends a task that cannot be called.
@@ -235,17 +253,15 @@ pub(super) fn blame_full_disk(
 /// outcomes. It is not inlined, to keep the common path short.
 #[inline(never)]
 fn run_with_stand_ins(
-    call: CallFn,
+    invoke: impl FnOnce(&[&[u8]]) -> Result<CallStatus, Cause>,
     codec: Codec,
     stand_ins: u8,
     strings: &[&[u8]],
     inputs: &InputOutcomes,
-    out: &mut Vec<u8>,
 ) -> Result<CallStatus, Cause> {
     let filled = ResolvedArguments::resolve(strings, stand_ins, codec, inputs)?;
     let whole = filled.encoded_args(strings);
-    let run = || panics::catch(|| call(codec, &whole[..strings.len()], out));
-    task::run(filled.blobs(), run, is_bad_argument)?
+    task::run(filled.blobs(), || invoke(&whole[..strings.len()]), is_bad_argument)?
 }
 
 /// Returns the `row`-th call of `segment` if it is a future that may move between threads.

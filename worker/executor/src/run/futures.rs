@@ -37,6 +37,7 @@ pub(super) struct FutureTask {
     active_load: Arc<ActiveLoad>,
     codec: Codec,
     arrays: MovableTaskArrays,
+    has_bad_argument: bool,
     task: TaskHandle,
     /// The wait for which the task was suspended.
     wait_id: WaitId,
@@ -71,7 +72,11 @@ pub(super) fn begin(
     drop(handles::take());
     match FutureTask::new(current, call, executor) {
         Ok(future) => Box::new(future).drive(current, out, array_refs),
-        Err(cause) => Some(build_outcome(current, codec, Err(cause), Vec::new(), out, array_refs)),
+        Err(cause) => {
+            let completion = build_outcome(current, codec, Err(cause), Vec::new(), out, array_refs);
+            call::mark_unstarted(out);
+            Some(completion)
+        }
     }
 }
 
@@ -127,6 +132,7 @@ impl FutureTask {
             arrays,
             task: current.handle(),
             wait_id: 0,
+            has_bad_argument: false,
         })
     }
 
@@ -167,7 +173,11 @@ impl FutureTask {
         let mut saw_cancel = false;
         loop {
             if let Some((result, executions)) = self.poll(current, out) {
-                return Some(build_outcome(current, codec, result, executions, out, array_refs));
+                let completion = build_outcome(current, codec, result, executions, out, array_refs);
+                if self.has_bad_argument {
+                    call::mark_unstarted(out);
+                }
+                return Some(completion);
             }
             let on = current.awaited_outcomes(&self.waker.executor);
             if on.is_empty() {
@@ -199,7 +209,7 @@ impl FutureTask {
     ) -> Option<(Result<CallStatus, Cause>, Vec<ReferencedExecution>)> {
         let waker = Waker::from(Arc::clone(&self.waker));
         let mut context = Context::from_waker(&waker);
-        let Self { future, arrays, codec, .. } = self;
+        let Self { future, arrays, codec, has_bad_argument, .. } = self;
         let functions = current.active_load().load.functions();
         let (result, executions) = referenced::collect_executions(|| {
             let poll = || {
@@ -214,6 +224,7 @@ impl FutureTask {
                 }
                 Err(cause) => Err(cause),
             };
+            *has_bad_argument = call::is_bad_argument(&ended);
             let ended = arrays.finish_and_check(ended, call::is_bad_argument);
             Some(ended.flatten().and_then(|status| functions.apply_recurrence(*codec, status, out)))
         });

@@ -12,6 +12,8 @@ use allhands_common::caching::{CacheKey, key_of};
 use allhands_common::execution::EarlierTries;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
+use allhands_common::lineage::first_run_of;
+use allhands_common::options::variables::FIRST_RUN;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RUN_AGAIN, Segment,
@@ -179,6 +181,12 @@ impl Load {
     /// The id of the task at index `place` within the load.
     pub(super) fn task(&self, place: u32) -> TaskId {
         TaskId { batch: self.batch.id, index: self.range.start + place }
+    }
+
+    /// The id that the task at `place` had when it first ran. It differs only in a rerun.
+    pub(super) fn first_run(&self, place: u32) -> TaskId {
+        let start = self.env().iter().rfind(|(name, _)| name == FIRST_RUN);
+        first_run_of(self.task(place), start.and_then(|(_, task)| task.parse().ok()))
     }
 
     /// Information about earlier tries of the task at `place`; usually `None`.

@@ -462,6 +462,7 @@ pub fn current_token() -> Option<TaskToken> {
             position: handle.index_in_load,
         },
         task: load.task(handle.index_in_load),
+        first_run: load.first_run(handle.index_in_load),
         attempt: load.attempt(),
         job: load.job(),
         deadline: handle.deadline(),
@@ -492,6 +493,8 @@ pub(super) fn has_made_calls() -> bool {
 pub struct TaskToken {
     pub started_task: StartedTaskRef,
     pub task: TaskId,
+    /// The id that the task had when it first ran. It differs from `task` only in a rerun.
+    pub first_run: TaskId,
     pub attempt: AttemptId,
     pub job: JobId,
     /// When the task will be ended if it still runs, as known when the token was made.

@@ -191,8 +191,8 @@ fn lost_array_is_named_in_the_error() {
     let error = array.load().unwrap_err();
     assert!(matches!(error.cause(), Some(Cause::BlobLost { .. })), "{error}");
     let text = error.to_string();
-    let array_of = "(3145728 bytes) that execution 0101";
-    for part in [array_of, ":3 stored on worker 7", "call the task again"] {
+    let array_of = "(execution 0101";
+    for part in [array_of, ":3) was lost with worker 7", "`replicas`"] {
         assert!(text.contains(part), "{text}");
     }
     // What was fetched is still here; the rest is not, and reading it says so.

@@ -285,19 +285,21 @@ impl AttemptHandler<'_> {
     }
 }
 
-fn cause_of_error(outcomes: &Segment, row: u32) -> Option<Cause> {
+fn error_in(outcomes: &Segment, row: u32) -> Option<Failed> {
     let (_, text) = outcomes.tag_and_value(row).filter(|(tag, _)| *tag == ERROR)?;
-    Some(codec::decode::<Failed>(text).ok()?.cause)
+    codec::decode(text).ok()
 }
 
 /// The blob whose loss has ended the task in `row`.
 fn lost_blob(outcomes: &Segment, row: u32) -> Option<BlobId> {
-    if let Cause::BlobLost { blob, .. } = cause_of_error(outcomes, row)? { blob } else { None }
+    if let Cause::BlobLost { blob, .. } = error_in(outcomes, row)?.cause { blob } else { None }
 }
 
 /// Whether an executor has failed the task in `row` for an argument, without calling its function.
 fn has_failed_before_start(outcomes: &Segment, row: u32) -> bool {
-    matches!(cause_of_error(outcomes, row), Some(Cause::DependencyFailed { .. }))
+    error_in(outcomes, row).is_some_and(|Failed { cause, tries, .. }| {
+        matches!((cause, tries), (Cause::DependencyFailed { .. }, _) | (Cause::BlobLost { .. }, 0))
+    })
 }
 
 /// The subranges of `range` whose outcomes in `segment` are values, not errors.
@@ -383,14 +385,20 @@ fn tasks_to_retry(
         _ => (0, RetryReason::Failed),
     };
     for (tag, rows) in segment.tag_ranges().filter(|(tag, _)| !is_value(*tag)) {
-        let is_tried =
-            policy.idempotent && (tag != FAILED || policy.retries > 0 || excluded_tries.is_some());
+        let is_tried = tag == ERROR
+            || policy.idempotent
+                && (tag != FAILED || policy.retries > 0 || excluded_tries.is_some());
         if (tag != RUN_AGAIN || crate::planted("round_taken_for_result")) && !is_tried {
             continue;
         }
         // Many tasks may have the same error, which is decoded only once.
         let mut last = (&[][..], (0, RetryReason::Failed));
         for row in rows.start..rows.end {
+            let lacks_argument =
+                || lost_blob(segment, row).is_some() && has_failed_before_start(segment, row);
+            if tag == ERROR && !policy.idempotent && !lacks_argument() {
+                continue;
+            }
             let index = range.start + row;
             let (retries, reason) = match (tag, segment.tag_and_value(row)) {
                 (RUN_AGAIN, _) => (u32::MAX, RetryReason::NextRound),

@@ -79,6 +79,7 @@ fn may_chain(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         speculates,
         replicas: _,
         is_rerun: _,
+        first_run: _,
         env: _,
         isolation: _,
         affinity: _,

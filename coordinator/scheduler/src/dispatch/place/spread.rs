@@ -70,6 +70,7 @@ fn may_spread(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         speculates,
         replicas: _,
         is_rerun: _,
+        first_run: _,
         affinity,
         env: _,
         isolation: _,

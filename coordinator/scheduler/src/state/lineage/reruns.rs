@@ -119,7 +119,7 @@ impl State {
             sequence,
             call_number,
             task_count: task.index + 1,
-            spec: job_state.intern_spec(Arc::new(spec.for_rerun())),
+            spec: job_state.intern_spec(Arc::new(spec.for_rerun(TaskId { index: 0, ..task }))),
             opened_at: self.applied_at,
             arguments: SmallVec::new(),
             sealed: true,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use allhands_calls::writer::CallSegment;
 use allhands_common::blob::BlobRef;
-use allhands_common::id::BatchId;
+use allhands_common::id::{BatchId, TaskId};
 use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
 use allhands_common::options::variables::Variables;
 use allhands_common::policy::BatchSpec;
@@ -152,6 +152,9 @@ fn submit_for(
     let theirs =
         load.env().iter().filter(|(name, _)| !is_set(name) && initializer::is_inherited(name));
     spec.options.extend(theirs.cloned());
+    let first_run = load.first_run(parent.position);
+    spec.options.first_run = (first_run != task)
+        .then(|| TaskId { batch: BatchId::of_task(first_run, &hash, number), index: 0 });
     spec.isolate_tasks_if_outputs();
     if let Some(workspace) = workspace::current() {
         workspace.record_calls(batch, is_single && spec.cache_step().is_none());
@@ -196,8 +199,6 @@ fn call_number(batch: BatchId) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use allhands_common::id::TaskId;
-
     use super::*;
 
     #[test]
