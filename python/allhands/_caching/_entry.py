@@ -151,7 +151,9 @@ def _options() -> _native.Options:
 def _wait(step: _native.Execution, timeout: float | None) -> tuple[bool, Parcel] | None:
     if _session.in_task():
         step.linger(LINGER_SECONDS)
-    return step.wait(timeout)
+    # A cache step is never computed again, so the read needs no confirmation.
+    ended = step.wait(timeout)
+    return None if ended is None else ended[:2]
 
 
 def _warn(text: str) -> None:
