@@ -33,7 +33,7 @@ def violations(part, event, readings):
         yield f"readers got {seen}, but the task made {made}"
     for one in readings:
         if isinstance(one, str):
-            yield from _violations_of_error(part.case.kind, event, one)
+            yield from _violations_of_error(part.case, event, one)
     if not part.case.is_idempotent and len(made) > 1:
         yield f"a task that is not idempotent ran {len(made)} times"
     steps = part.steps()
@@ -41,8 +41,15 @@ def violations(part, event, readings):
         yield f"a task ran again after a drain: {steps}"
 
 
-def _violations_of_error(kind, event, error):
-    if event == "drained" or kind not in ("random_used", "not_idempotent"):
+def _may_fail(case):
+    """Whether the case is one of the rule's two exceptions."""
+    # The program has the first run's file, and the awaiting task would get another.
+    has_used_file = (case.way, case.size, case.kind) == ("awaited", "file", "random")
+    return has_used_file or case.kind in ("random_used", "not_idempotent")
+
+
+def _violations_of_error(case, event, error):
+    if event == "drained" or not _may_fail(case):
         yield f"failed: {error}"
     lost = EVENTS[event]
     names_worker = not lost or any(name in error for name in lost)

@@ -32,6 +32,12 @@ class Way(NamedTuple):
     held_slots: int = 0
     sizes: Collection = SIZES
     events: Collection = EVENTS
+    #: Only workers and programs store blobs, so those without a program go with the last worker.
+    has_program: bool = True
+
+    def applies(self, size, event):
+        loses_blob = event == "drained" and size in ("2mb", "file") and not self.has_program
+        return event in self.events and not loses_blob
 
 
 WAYS = {}
@@ -245,7 +251,7 @@ def cached(caller):
     return readings
 
 
-@way(UNUSED_IDEMPOTENT, sizes=WITHOUT_FILE)
+@way(UNUSED_IDEMPOTENT, sizes=WITHOUT_FILE, has_program=False)
 def memory(caller):
     """Tasks fill a `Memory` before the fault, and others look their calls up after it."""
     function = allhands.Memory(namespace=str(caller.case), verbose=0).cache(tasks.produce)
@@ -255,7 +261,7 @@ def memory(caller):
 
 
 # A detached job has copies instead of a lineage, and they are made in the background.
-@way(UNUSED_IDEMPOTENT, events=["drained", "paused"])
+@way(UNUSED_IDEMPOTENT, events=["drained", "paused"], has_program=False)
 def detached(caller):
     with allhands.detached(str(caller.case), keep=3600) as opened:
         ids = [opened.submit(tasks.produce, part).id for part in caller.parts]
