@@ -25,6 +25,7 @@ pub mod hash_map;
 pub mod id;
 pub mod limit;
 pub mod lineage;
+pub mod value_digest;
 #[cfg(feature = "net")]
 pub mod net;
 pub mod options;

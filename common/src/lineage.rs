@@ -36,35 +36,6 @@ pub fn rows_with_remote_data(outcomes: &Segment) -> impl Iterator<Item = u32> {
     residents.chain(outcomes.ranges_with_result_refs()).flat_map(|rows| rows.start..rows.end)
 }
 
-/// A hash of an encoded value, which tells whether a rerun has returned the same.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ValueDigest(pub [u8; 16]);
-
-/// Begins a *run report*: bytes at the start of a value that describe the run, such as its duration
-/// and log records. Their length follows as a little-endian `u32`. Python's `_run_report.py` writes
-/// them.
-const RUN_REPORT_MARKER: &[u8] = b"\x93allhands\xf1\x07\xc4B";
-
-/// Only the codec's framing comes before the marker.
-const RUN_REPORT_OFFSET_MAX: usize = 32;
-
-fn after_run_report(value: &[u8]) -> Option<&[u8]> {
-    let report = (0..=RUN_REPORT_OFFSET_MAX)
-        .find_map(|offset| value.get(offset..)?.strip_prefix(RUN_REPORT_MARKER))?;
-    let (length, report) = report.split_first_chunk()?;
-    report.get(u32::from_le_bytes(*length) as usize..)
-}
-
-impl ValueDigest {
-    /// Hashes `value` without its run report, which differs in every run.
-    pub fn of(value: &[u8]) -> Self {
-        let value = after_run_report(value).unwrap_or(value);
-        let mut digest = [0; 16];
-        digest.copy_from_slice(&blake3::hash(value).as_bytes()[..16]);
-        Self(digest)
-    }
-}
-
 /// Why a lost value stays lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Unrecoverable {

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::failure::{Cause, Failed};
 use crate::id::{AttemptId, BootId, TaskId, WorkerId};
-use crate::lineage::ValueDigest;
+use crate::value_digest::ValueDigest;
 use crate::segment::{ARITY_MAX, DONE, ERROR, RESIDENT, Segment, SegmentBuilder};
 
 /// Identifies a resident value. The attempt is included, because another attempt of the same task

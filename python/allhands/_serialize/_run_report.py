@@ -10,7 +10,7 @@ from typing import Any
 
 from allhands._serialize._pickling import dumps
 
-#: It ends with `RUN_REPORT_MARKER` of common/src/lineage.rs.
+#: It ends with `RUN_REPORT_MARKER` of common/src/value_digest.rs.
 _PREFIX = pickle.SHORT_BINBYTES + b"\x0c\x93allhands\xf1\x07\xc4" + pickle.BINBYTES
 _SUFFIX = pickle.POP * 2
 
