@@ -25,7 +25,6 @@ pub mod hash_map;
 pub mod id;
 pub mod limit;
 pub mod lineage;
-pub mod value_digest;
 #[cfg(feature = "net")]
 pub mod net;
 pub mod options;
@@ -43,5 +42,6 @@ pub mod segment;
 pub mod sorted;
 pub mod time;
 pub mod trust;
+pub mod value_digest;
 pub mod violation;
 pub mod wire;

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::failure::{Cause, Failed};
 use crate::id::{AttemptId, BootId, TaskId, WorkerId};
-use crate::value_digest::ValueDigest;
 use crate::segment::{ARITY_MAX, DONE, ERROR, RESIDENT, Segment, SegmentBuilder};
+use crate::value_digest::ValueDigest;
 
 /// Identifies a resident value. The attempt is included, because another attempt of the same task
 /// may have produced different bytes.

@@ -139,7 +139,8 @@ fn write_output_files(
     receiver.receive(first, outcomes, find).map_err(|error| error.to_string())
 }
 
-/// Fetches the archives of `outcomes`. Where one was lost, the outcome of its rerun takes its place.
+/// Fetches the archives of `outcomes`. Where one was lost, the outcome of its rerun takes its
+/// place.
 fn fetch_archives(
     mut outcomes: Segment,
     arrays: &mut Vec<Arc<Mapping>>,

@@ -1,7 +1,8 @@
 //! The program's part of the lineage of executions: arguments that bypassed the log, and the arrays
 //! and blobs that arguments refer to. They stay until the coordinators have dropped the rest.
 //!
-//! Beyond the limits, the oldest arguments are dropped, and the cluster copies their values instead.
+//! Beyond the limits, the oldest arguments are dropped, and the cluster copies their values
+//! instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -101,8 +101,8 @@ impl ValueUsage {
         }
     }
 
-    /// Keeps existing promises from reading `data` for the first time. Returns whether any of it has
-    /// been read.
+    /// Keeps existing promises from reading `data` for the first time. Returns whether any of it
+    /// has been read.
     pub(crate) fn revoke(&self, data: &[DataId]) -> bool {
         let mut is_read = false;
         if let Some(records) = &mut *self.records() {

@@ -361,8 +361,8 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Sets how many workers keep each [`Shared`](crate::Shared) array that a task returns, and each
-    /// large result that stays on workers. The maximum is eight, or the number of workers.
+    /// Sets how many workers keep each [`Shared`](crate::Shared) array that a task returns, and
+    /// each large result that stays on workers. The maximum is eight, or the number of workers.
     ///
     /// The default is one, because the task can run again if that worker is lost. With
     /// [`idempotent(false)`](Self::idempotent) the default is two.

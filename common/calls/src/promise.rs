@@ -56,7 +56,8 @@ pub trait OutcomeSource: fmt::Debug + Send + Sync {
     /// Whether the settled `promise` refers to data that is lost, and needs a [renewal].
     fn is_outdated(&self, promise: &Promise) -> bool;
 
-    /// Records that the value of `promise` is read, unless it is outdated. Returns whether it may be.
+    /// Records that the value of `promise` is read, unless it is outdated. Returns whether it may
+    /// be.
     fn mark_read(&self, promise: &Arc<Promise>) -> bool {
         !self.is_outdated(promise)
     }

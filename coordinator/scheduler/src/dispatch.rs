@@ -189,7 +189,8 @@ impl Dispatcher {
         dispatcher
     }
 
-    /// Starts tracking a batch that has begun under another leader, or before its session was parked.
+    /// Starts tracking a batch that has begun under another leader, or before its session was
+    /// parked.
     fn inherit_batch(&mut self, state: &State, id: BatchId, tasks: TaskRange) {
         self.task_handler(state).track_batch(id, tasks);
         // Retries may wait until their function has succeeded somewhere, so track the health of

@@ -262,7 +262,8 @@ impl Blobs {
         results.forgotten_batches.push_front(batch);
     }
 
-    /// Undoes [`Self::forget`] for later results. A batch returns when its parked session is resumed.
+    /// Undoes [`Self::forget`] for later results. A batch returns when its parked session is
+    /// resumed.
     pub(crate) fn expect_results(&self, batch: BatchId) {
         self.results().forgotten_batches.retain(|forgotten| *forgotten != batch);
     }

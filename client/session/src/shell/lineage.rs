@@ -1,8 +1,8 @@
 //! Gets a lost blob back that this program needs.
 //!
-//! For an execution, the coordinators rerun the task, and the program only awaits its outcome again.
-//! For a `Parallel`, the program submits the rerun itself, as a batch of one task. Either outcome
-//! must have the same blob, unless nobody has seen the first: then it replaces the first.
+//! For an execution, the coordinators rerun the task, and the program only awaits its outcome
+//! again. For a `Parallel`, the program submits the rerun itself, as a batch of one task. Either
+//! outcome must have the same blob, unless nobody has seen the first: then it replaces the first.
 //!
 //! ```text
 //! a caller reads it ──────────► recompute ─── rerun or request ────► leader

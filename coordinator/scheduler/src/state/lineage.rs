@@ -28,11 +28,11 @@ use allhands_common::blob::BlobRef;
 use allhands_common::execution::DependencyKind;
 use allhands_common::frame::LINEAGE_VERSION;
 use allhands_common::id::{AttemptId, BatchId, JobId, SegmentId, TaskId};
-use allhands_common::value_digest::ValueDigest;
 use allhands_common::lineage::{DataId, Unrecoverable};
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::resident::{Replica, ResidentRef};
+use allhands_common::value_digest::ValueDigest;
 use serde::{Deserialize, Serialize};
 
 use self::checkpoints::Checkpoint;

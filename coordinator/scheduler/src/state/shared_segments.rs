@@ -1,8 +1,8 @@
 //! Segments with several owners. A segment normally belongs to one batch, but lineage and parked
 //! sessions keep segments after their batch is gone.
 //!
-//! Each owner gives up a segment by emitting [`Effect::DeleteSegment`]. Only the last owner's effect
-//! leaves the state.
+//! Each owner gives up a segment by emitting [`Effect::DeleteSegment`]. Only the last owner's
+//! effect leaves the state.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

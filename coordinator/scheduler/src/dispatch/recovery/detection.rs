@@ -196,8 +196,9 @@ impl AttemptHandler<'_> {
             .any(|input| self.was_lost_for(input, attempt))
     }
 
-    /// Starts the recovery of the values that contain `blob`. Returns whether a task that has missed
-    /// the blob in `attempt` should try again. `repeated` is the value that this task recomputes.
+    /// Starts the recovery of the values that contain `blob`. Returns whether a task that has
+    /// missed the blob in `attempt` should try again. `repeated` is the value that this task
+    /// recomputes.
     ///
     /// # Errors
     /// The reason why the blob stays lost.

@@ -10,13 +10,13 @@ use allhands_common::blob::{BlobRef, Content};
 use allhands_common::caching::RUN_PREFIX;
 use allhands_common::execution::Dependency;
 use allhands_common::id::{AttemptId, TaskId};
-use allhands_common::value_digest::ValueDigest;
 use allhands_common::lineage::{Unrecoverable, rows_with_remote_data};
 use allhands_common::outputs::Outputs;
 use allhands_common::range::TaskRange;
 use allhands_common::resident::{Replica, ResidentRef};
 use allhands_common::result_refs::{ResultRefs, referenced_contents};
 use allhands_common::segment::{DONE, RESIDENT, STORED, Segment};
+use allhands_common::value_digest::ValueDigest;
 
 use super::checkpoints::Checkpoint;
 use super::{
