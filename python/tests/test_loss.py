@@ -73,8 +73,8 @@ def selected_cases(event, gates):
     cases = [
         Case(name, size, kind, gates)
         for name, way in WAYS.items()
+        if event in way.events
         for size in way.sizes
-        if way.applies(size, event)
         for kind in way.kinds
     ]
     if patterns := os.environ.get("LOSS_CASES"):

@@ -32,12 +32,6 @@ class Way(NamedTuple):
     held_slots: int = 0
     sizes: Collection = SIZES
     events: Collection = EVENTS
-    #: Only workers and programs store blobs, so those without a program go with the last worker.
-    has_program: bool = True
-
-    def applies(self, size, event):
-        loses_blob = event == "drained" and size in ("2mb", "file") and not self.has_program
-        return event in self.events and not loses_blob
 
 
 WAYS = {}
@@ -251,7 +245,7 @@ def cached(caller):
     return readings
 
 
-@way(UNUSED_IDEMPOTENT, sizes=WITHOUT_FILE, has_program=False)
+@way(UNUSED_IDEMPOTENT, sizes=WITHOUT_FILE)
 def memory(caller):
     """Tasks fill a `Memory` before the fault, and others look their calls up after it."""
     function = allhands.Memory(namespace=str(caller.case), verbose=0).cache(tasks.produce)
@@ -260,8 +254,8 @@ def memory(caller):
     return [[tasks.receive(value)] for value in caller.start(function)]
 
 
-# A detached job has copies instead of a lineage, and they are made in the background.
-@way(UNUSED_IDEMPOTENT, events=["drained", "paused"], has_program=False)
+# A detached job's copies are made in the background.
+@way(UNUSED_IDEMPOTENT, events=["drained", "paused"])
 def detached(caller):
     with allhands.detached(str(caller.case), keep=3600) as opened:
         ids = [opened.submit(tasks.produce, part).id for part in caller.parts]

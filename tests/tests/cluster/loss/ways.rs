@@ -66,9 +66,7 @@ impl Way {
     pub(super) fn applies(&self, size: Size, event: Event) -> bool {
         match self.name {
             "returned_array" => size != Size::File,
-            // Only workers and programs store blobs, and a detached job has no program.
-            "detached" if event == Event::Drained => matches!(size, Size::Small | Size::Medium),
-            // Its copies are made in the background.
+            // A detached job's copies are made in the background.
             "detached" => event.killed_workers().is_empty(),
             _ => true,
         }
