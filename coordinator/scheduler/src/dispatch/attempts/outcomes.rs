@@ -323,7 +323,10 @@ fn with_corrected_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> O
         let (tag, arity) = segment.row(row, &mut strings)?;
         let failed = (tag == ERROR).then(|| codec::decode::<Failed>(strings[0]).ok()).flatten();
         let mut text = Vec::new();
-        if let Some(failed) = failed {
+        // Zero tries say that the task has not started, however often it has lacked a blob.
+        if let Some(failed) = failed
+            && !matches!(failed, Failed { cause: Cause::BlobLost { .. }, tries: 0, .. })
+        {
             let failed = Failed { tries: batch.next_try_number(range.start + row), ..failed };
             codec::encode(&failed, &mut text).ok()?;
             strings[0] = &text;

@@ -1,7 +1,7 @@
 //! Tasks that need a blob which was lost with its worker, and which its session computes again.
 
 use allhands_common::blob::BlobRef;
-use allhands_common::failure::Cause;
+use allhands_common::failure::{Cause, Failed};
 use allhands_common::policy::Policy;
 use allhands_common::wire::client::KeepRequest;
 
@@ -67,4 +67,18 @@ fn task_whose_input_blob_is_lost_fails_if_the_client_cannot_have_it_recomputed()
     keep(&mut leader, false);
     leader.live(&[1], 1_100);
     assert_eq!(delivered(&lose_it(&mut leader, 1)).len(), 1);
+}
+
+#[test]
+fn non_idempotent_task_waits_for_a_blob_until_it_has_started() {
+    let mut leader = with_a_task(Policy { idempotent: false, ..Policy::default() });
+    keep(&mut leader, true);
+    let cause = Cause::BlobLost { message: "nobody has it".into(), blob: Some(BLOB) };
+    let unstarted = Failed { cause, worker: None, attempt: None, tries: 0 };
+    for number in 0..3 {
+        let how = ran(unstarted.to_outcome(), range(0, 1));
+        assert_eq!(delivered(&leader.end(1, attempt(number), 0, range(0, 1), how)), []);
+        assert_eq!(runs(&leader.live(&[1], 1100)), [(1, attempt(number + 1), range(0, 1))]);
+    }
+    assert_eq!(delivered(&lose_it(&mut leader, 3)).len(), 1);
 }
