@@ -124,6 +124,29 @@ impl Assembly {
         manifest: &[u8],
         bytes_max: u64,
     ) -> Result<Self, AssemblyError> {
+        Self::begin_with_sources(directory, program, manifest, bytes_max, list_programs(directory)?)
+    }
+
+    /// As [`Self::begin`], for data that has no chunks in common with the other files.
+    ///
+    /// # Errors
+    /// As [`Self::begin`].
+    pub fn begin_unrelated(
+        directory: &Path,
+        program: ProgramId,
+        manifest: &[u8],
+        bytes_max: u64,
+    ) -> Result<Self, AssemblyError> {
+        Self::begin_with_sources(directory, program, manifest, bytes_max, Vec::new())
+    }
+
+    fn begin_with_sources(
+        directory: &Path,
+        program: ProgramId,
+        manifest: &[u8],
+        bytes_max: u64,
+        sources: Vec<(ProgramId, u64)>,
+    ) -> Result<Self, AssemblyError> {
         let decoded: Manifest =
             codec::decode(manifest).map_err(|_| AssemblyError::WrongManifest)?;
         let whole = Manifest::new(decoded.bytes(), decoded.chunks().to_vec());
@@ -142,9 +165,9 @@ impl Assembly {
         }
         // First reuse the chunks that an attempt before a crash has already written to this file.
         copy_matching_chunks(&file, &file, &mut wanted)?;
-        let newest = list_programs(directory)?.into_iter();
         // Skip a program that cannot be opened: it may just have been removed.
-        let earlier = newest.filter_map(|(id, _)| File::open(path(directory, id)).ok());
+        let earlier =
+            sources.into_iter().filter_map(|(id, _)| File::open(path(directory, id)).ok());
         for earlier in earlier.take(SEARCHED_PROGRAMS_MAX) {
             if !wanted.is_empty() {
                 copy_matching_chunks(&earlier, &file, &mut wanted)?;

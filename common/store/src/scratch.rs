@@ -139,7 +139,10 @@ impl Directory {
 const RESERVED_BYTES: u64 = 512 << 20;
 
 /// The free space of the file system at `path`, or at its nearest existing ancestor.
-fn free_bytes(path: &Path) -> io::Result<u64> {
+///
+/// # Errors
+/// The file system cannot be queried.
+pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let there = path.ancestors().find(|place| place.exists()).unwrap_or(path);
     let disk = statvfs(there)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
