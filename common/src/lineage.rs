@@ -46,6 +46,8 @@ pub enum Unrecoverable {
     NoLineage,
     /// The rerun has ended with this error.
     RerunFailed(String),
+    /// The rerun has not made the array that the first run passed to a call.
+    ArrayDiffers,
 }
 
 impl fmt::Display for Unrecoverable {
@@ -55,6 +57,7 @@ impl fmt::Display for Unrecoverable {
             Self::Differs => f.write_str(
                 "the task ran again and returned different bytes, but the first result has been used",
             ),
+            Self::ArrayDiffers => f.write_str("the task ran again, but did not make the same array"),
             Self::NoLineage => f.write_str("the task cannot run again: its arguments were not kept"),
             Self::RerunFailed(error) => write!(f, "running the task again failed: {error}"),
         }
@@ -62,12 +65,15 @@ impl fmt::Display for Unrecoverable {
 }
 
 impl Unrecoverable {
-    /// The error message for the result of `call`, which was on the named `workers`. The reason
-    /// comes last, because dependent tasks get only the beginning of a long message.
+    /// The error message for the result of `call`, which was on the named `workers`.
     pub fn message(&self, call: &str, workers: &str) -> String {
-        format!(
-            "the result of {call} was lost with {workers} (set `replicas` to keep more copies), and {self}"
-        )
+        self.message_about(&format!("the result of {call}"), workers)
+    }
+
+    /// The error message for any `lost` data. The reason comes last, because dependent tasks get
+    /// only the beginning of a long message.
+    pub fn message_about(&self, lost: &str, workers: &str) -> String {
+        format!("{lost} was lost with {workers} (set `replicas` to keep more copies), and {self}")
     }
 }
 

@@ -164,16 +164,21 @@ impl DirectLinks {
         outcomes: &Bytes,
         out: &mut Vec<Action>,
     ) {
-        let Some(segments) = self.batches.get(&batch) else { return };
+        if !self.batches.contains_key(&batch) {
+            return;
+        }
         let Ok(outcomes) = Segment::parse(outcomes.clone()) else { return };
         for index in rows_with_remote_data(&outcomes).map(|row| range.start + row) {
-            let stored = segments.arguments.range(..=index).next_back();
-            if let Some(arguments) =
-                stored.and_then(|(_, it)| it.slice(TaskRange::new(index, index + 1)))
-            {
-                out.push(Action::RetainArguments { task: TaskId { batch, index }, arguments });
-            }
+            self.pass_on_row(TaskId { batch, index }, out);
         }
+    }
+
+    /// Gives the session the arguments of a task, if the log has only a stub.
+    pub(crate) fn pass_on_row(&self, task: TaskId, out: &mut Vec<Action>) {
+        let Some(segments) = self.batches.get(&task.batch) else { return };
+        let stored = segments.arguments.range(..=task.index).next_back();
+        let row = stored.and_then(|(_, it)| it.slice(TaskRange::new(task.index, task.index + 1)));
+        out.extend(row.map(|arguments| Action::RetainArguments { task, arguments }));
     }
 
     pub(crate) fn serve_arguments(&self, request: WantArguments) -> Arguments {

@@ -34,9 +34,14 @@ impl Client {
                 self.clear_leader();
                 self.send_attach(peer, out);
             }
+            RecoveryToClient::RetainArguments(task) => {
+                self.direct_links.pass_on_row(task, out);
+                out.push(Action::Recovery(message));
+            }
             RecoveryToClient::Lost(_)
             | RecoveryToClient::QueryUsage { .. }
             | RecoveryToClient::Adopt(_)
+            | RecoveryToClient::FoundLost(_)
             | RecoveryToClient::Unneeded(_) => {
                 out.push(Action::Recovery(message));
             }

@@ -177,7 +177,7 @@ pub(super) fn start(
     let why = ExitCause::default();
     let coordinators = Rc::clone(&why);
     let coordinator = spawn_local(async move {
-        if let Err(error) = core.await {
+        if let Err(error) = Box::pin(core).await {
             _ = coordinators.set(chain(&error));
         }
     });

@@ -10,11 +10,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use allhands_calls::arrays::mapping::{Mapping, Origin};
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_calls::outbox::TaskArguments;
 
 use allhands_common::execution::{Dependency, DependencyKind, StandIn};
-use allhands_common::id::TaskId;
+use allhands_common::id::{BlobId, TaskId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment, split_argument_tag};
@@ -32,7 +33,7 @@ pub struct Lineage {
     /// The task's encoded arguments, as a segment with one row.
     arguments: Bytes,
     /// Values that the arguments refer to.
-    _keep_alives: Vec<KeepAlive>,
+    keep_alives: Vec<KeepAlive>,
     _reservation: Reservation,
 }
 
@@ -60,19 +61,23 @@ impl Lineage {
         let segment = Segment::parse(arguments.arguments.clone()).ok()?;
         let one = segment.slice(TaskRange::new(row, row + 1)).ok()?;
         let reservation = budget.reserve(one.len() + arguments.offloaded_bytes_per_task())?;
-        Some(Self {
-            spec,
-            context,
-            arguments: one,
-            _keep_alives: keep_alives,
-            _reservation: reservation,
-        })
+        Some(Self { spec, context, arguments: one, keep_alives, _reservation: reservation })
     }
 
     /// The specification, context and arguments of a batch that reruns the task with a higher
     /// priority.
     pub(super) fn rerun_inputs(&self, task: TaskId) -> (Arc<BatchSpec>, Bytes, Bytes) {
         (Arc::new(self.spec.for_rerun(task)), self.context.clone(), self.arguments.clone())
+    }
+
+    /// The arrays among this task's arguments that are on workers.
+    pub(super) fn remote_inputs(&self) -> impl Iterator<Item = BlobId> {
+        self.keep_alives.iter().filter_map(|value| {
+            match value.downcast_ref::<Mapping>()?.origin() {
+                Origin::Remote(remote) => Some(remote.blob_ref().id),
+                _ => None,
+            }
+        })
     }
 
     /// The other tasks whose results are among this task's arguments.

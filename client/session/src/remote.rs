@@ -7,6 +7,7 @@
 use std::any::Any;
 use std::cell::OnceCell;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use allhands_calls::arrays::mapping::{self, Mapping, Origin};
@@ -34,8 +35,10 @@ pub struct RemoteArray {
     /// Whether this array counts as a handle on its execution, so that the coordinators keep the
     /// execution's lineage.
     holds_execution: bool,
-    /// Set for an archive of output files that is not being unpacked yet. It receives the outcome
-    /// that replaces the archive's own after a loss.
+    /// Whether this is a result that a reduction has left on its worker.
+    is_deferred_result: AtomicBool,
+    /// Set for a deferred result, and for an archive of output files that is not being unpacked
+    /// yet. It receives the outcome that replaces the array's own after a loss.
     replacement: Mutex<Option<OnceCell<PinnedOutcome>>>,
     /// Why a rerun failed to restore the array.
     rerun_error: OnceLock<String>,
@@ -45,7 +48,7 @@ pub struct RemoteArray {
 }
 
 /// A segment of one outcome, and the arrays that it refers to.
-pub(crate) type PinnedOutcome = (Segment, Vec<Arc<Mapping>>);
+pub type PinnedOutcome = (Segment, Vec<Arc<Mapping>>);
 
 /// The task that produced an array.
 #[derive(Debug, Clone)]
@@ -95,6 +98,7 @@ impl RemoteArray {
             reference,
             producer,
             holds_execution,
+            is_deferred_result: AtomicBool::new(false),
             replacement: Mutex::default(),
             rerun_error: OnceLock::new(),
             data_plane,
@@ -214,13 +218,45 @@ pub(super) fn producer_of(cluster: ClusterId, id: &BlobId) -> Option<Result<Prod
     })
 }
 
-/// Notes that `id` is an archive of output files, whose outcome no caller has seen yet.
-pub(super) fn mark_as_archive(cluster: ClusterId, id: &BlobId) {
-    with_remote_array(cluster, id, |remote| _ = remote.replacement().get_or_insert_default());
+/// Notes that `id` is an archive of output files, whose outcome no caller has seen yet. Returns
+/// `false` if it is not on a remote worker.
+pub(super) fn mark_as_archive(cluster: ClusterId, id: &BlobId) -> bool {
+    with_remote_array(cluster, id, |remote| _ = remote.replacement().get_or_insert_default())
+        .is_some()
 }
 
-/// Gives the lost archive `id` the outcome of its rerun. Does nothing for any other array.
-pub(super) fn replace_archive(
+/// Notes that `id` is the result of `task` in a reduction. Returns `false` if it is not on a remote
+/// worker.
+pub(super) fn mark_as_deferred_result(cluster: ClusterId, id: &BlobId, task: TaskId) -> bool {
+    let mark = |remote: &RemoteArray| {
+        // If two tasks have returned the same bytes, the rerun of one cannot speak for both.
+        let is_first = !remote.is_deferred_result.swap(true, Ordering::Relaxed);
+        *remote.replacement() = (is_first && remote.producer.task == task).then(OnceCell::new);
+    };
+    with_remote_array(cluster, id, mark).is_some()
+}
+
+pub(super) fn is_deferred_result(cluster: ClusterId, id: &BlobId) -> bool {
+    with_remote_array(cluster, id, |it| it.is_deferred_result.load(Ordering::Relaxed)) == Some(true)
+}
+
+/// Whether the task that has made `array` would run again if it were lost.
+pub fn has_lineage(array: &Mapping) -> bool {
+    as_remote_array(array).is_some_and(|it| matches!(it.producer.remedy, Remedy::Rerun(_)))
+}
+
+/// Whether `array` is lost, and a rerun has not brought the same bytes back.
+pub fn is_lost(array: &Mapping) -> bool {
+    as_remote_array(array).is_some_and(|remote| remote.rerun_error.get().is_some())
+}
+
+/// The outcome of the rerun of a deferred result that [is lost](is_lost).
+pub fn take_replacement(result: &Mapping) -> Option<PinnedOutcome> {
+    as_remote_array(result)?.replacement().as_mut()?.take()
+}
+
+/// Gives a lost archive or deferred result the outcome of its rerun. Does nothing for other arrays.
+pub(super) fn set_replacement(
     cluster: ClusterId,
     id: &BlobId,
     outcome: Segment,

@@ -63,7 +63,8 @@ impl RetainedArguments {
 
     pub(crate) fn add_row(&mut self, task: TaskId, row: Bytes) {
         self.row_bytes += row.len();
-        self.entry(task).row = row;
+        let replaced = std::mem::replace(&mut self.entry(task).row, row);
+        self.row_bytes -= replaced.len();
     }
 
     pub(crate) fn add_blobs(&mut self, task: TaskId, blobs: Vec<KeepAlive>) {

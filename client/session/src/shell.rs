@@ -279,6 +279,9 @@ impl Shell {
             self.events.push(Event::Pin { blobs: pins });
         }
         if !unpins.is_empty() {
+            for blob in &unpins {
+                self.reruns.unread.remove(blob);
+            }
             self.events.push(Event::Unpin { blobs: unpins });
         }
         self.on_fetches_finished(fetched);

@@ -24,6 +24,8 @@ pub enum RecoveryToClient {
     /// [`RecoveryFromClient::Usage`].
     QueryUsage {
         query: UsageQuery,
+        /// The task that would run again.
+        producer: TaskId,
         data: Vec<DataId>,
         /// Whether something waits for the value. If so, a program that has the bytes supplies
         /// them.
@@ -35,6 +37,11 @@ pub enum RecoveryToClient {
     Unneeded(Vec<Retained>),
     /// The session was parked, and the program must attach again.
     Reattach,
+    /// This task has passed an array to a call, and runs again if that is lost. The program keeps
+    /// the task's arguments.
+    RetainArguments(TaskId),
+    /// The response to [`RecoveryFromClient::FindLost`]: the blobs that no node has.
+    FoundLost(Vec<BlobId>),
 }
 
 /// A program's message to the leader.
@@ -47,6 +54,8 @@ pub enum RecoveryFromClient {
     CheckRetained(Vec<Retained>),
     /// The program has no room for the arguments of these tasks, so their values need copies.
     DropLineage(Vec<TaskId>),
+    /// Asks which of these blobs are lost, so that the program can recompute them together.
+    FindLost(Vec<BlobId>),
 }
 
 /// Identifies a [`RecoveryToClient::QueryUsage`].
@@ -93,6 +102,7 @@ impl HasBulk for RecoveryFromClient {
             Self::Usage(_, Usage::Present(None))
             | Self::KeepLineage(_)
             | Self::CheckRetained(_)
+            | Self::FindLost(_)
             | Self::DropLineage(_) => {}
         }
     }

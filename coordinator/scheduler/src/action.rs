@@ -64,6 +64,11 @@ pub enum Action {
         /// the connection itself.
         clients: Vec<(SessionId, Holder)>,
     },
+    /// Store a blob of draining workers on this coordinator, and respond with
+    /// `Event::RescueCopyEnded`.
+    Rescue { blob: BlobRef, from: Vec<(WorkerId, Holder, bool)> },
+    /// Name the relay as the holder of a rescued blob, once this coordinator has it.
+    ServeRescued { to: Requester, blob: BlobRef },
     /// Send a message to a client.
     SendToClient { session: SessionId, message: ToClient },
     /// Send a client the outcomes that it awaits. The shell finds them (`State::locate_outcome`)

@@ -4,6 +4,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use allhands_common::blob::BlobRef;
 use allhands_common::bulk::{Bulk, HasBulk};
 use allhands_common::caching::{CacheLimits, CacheSelection};
 use allhands_common::execution::Dependency;
@@ -233,6 +234,8 @@ pub enum Command {
     ParkSession { session: SessionId },
     /// The client of a parked session has returned.
     ResumeSession { session: SessionId },
+    /// The coordinators store a blob that no worker can keep, or stop doing so.
+    Rescue { blob: BlobRef, is_kept: bool },
 }
 
 /// A change of the [lineage](allhands_common::lineage) of executions.
@@ -302,6 +305,7 @@ impl HasBulk for Command {
             | Self::Lineage(_)
             | Self::ParkSession { .. }
             | Self::ResumeSession { .. }
+            | Self::Rescue { .. }
             | Self::CloseSession { .. }
             | Self::OpenJob { .. }
             | Self::Seal { .. }

@@ -99,6 +99,8 @@ pub struct Config {
     /// Approximate limit on the ranges that run at once. If the cluster has n times as many slots,
     /// each range is spread over n slots of a worker.
     pub ranges_max: u32,
+    /// The most bytes of blobs that the coordinators store while no worker can keep them.
+    pub rescued_bytes_max: u64,
 }
 
 impl Config {
@@ -115,6 +117,7 @@ impl Config {
             unplaceable_grace: Duration::from_secs(5),
             unread_bytes_max: limit::UNREAD_BYTES_MAX,
             ranges_max: 500,
+            rescued_bytes_max: 8 << 30,
         }
     }
 }
@@ -154,7 +157,7 @@ impl Dispatcher {
             attempts: Attempts::new(&config),
             backlog: Backlog::new(&config),
             clients: Clients::resume(&config, now, state, &mut timers),
-            blobs: Blobs::default(),
+            blobs: Blobs::resume(now, state),
             values: LargeValues::resume(state),
             recovery: Recovery::default(),
             graph: Graph::default(),
@@ -212,6 +215,9 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         self.records.now = self.timers.cluster_time_us(now);
+        if state.supports_lineage() {
+            self.blobs.allow_rescues(self.config.rescued_bytes_max);
+        }
         let before = out.len();
         for event in events {
             self.handle_event(now, state, event, out);
@@ -275,6 +281,9 @@ impl Dispatcher {
             Event::CacheBlobsChanged { blobs, released } => {
                 self.blob_handler().update_cache_claims(blobs, &released);
             }
+            Event::RescueCopyEnded { blob, is_stored } => {
+                self.blob_handler().on_rescue_copy_ended(now, blob, is_stored, out);
+            }
             Event::OutcomeSharingFailed { tasks, is_task_specific } => {
                 self.task_handler(state).on_sharing_failed(&tasks, is_task_specific);
             }
@@ -332,7 +341,7 @@ impl Dispatcher {
         self.backlog.get(batch).is_some_and(|active| active.is_backed_up())
     }
 
-    /// Whether each blob is complete on some present worker.
+    /// Whether each blob is complete on some present worker, or on the coordinators.
     pub fn has_all_blobs(&self, blobs: &[BlobId]) -> bool {
         self.blobs.are_all_available(&self.workers, blobs)
     }

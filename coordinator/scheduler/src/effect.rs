@@ -186,6 +186,11 @@ pub enum Effect {
     LineageChanged { task: TaskId },
     /// `task` is a new rerun, which computes a lost value again.
     RerunOpened { task: TaskId },
+    /// The lineage has begun to count on the arguments of a task that has passed an array to a
+    /// call.
+    CallerTracked { caller: TaskId },
+    /// Every coordinator must store this blob from now on, or may delete it.
+    RescueChanged { blob: BlobRef, is_kept: bool },
     /// A parked session is back in the state. A `BatchResumed` follows for each of its batches.
     SessionResumed { session: SessionId },
     /// A batch of `tasks` tasks is back in the state, with the arrays that its caller has passed.

@@ -47,6 +47,8 @@ pub enum Event {
         /// Blobs that are no longer needed.
         released: Vec<BlobId>,
     },
+    /// The leader has tried to get a blob for an `Action::Rescue` or an `Action::ServeRescued`.
+    RescueCopyEnded { blob: BlobRef, is_stored: bool },
     /// These tasks cannot take the outcome that an `Action::ShareOutcome` offered them.
     OutcomeSharingFailed {
         tasks: Vec<TaskId>,

@@ -32,8 +32,8 @@ pub use dispatch::{Config, Dispatcher, Explanation, TaskEnd};
 pub use effect::Effect;
 pub use event::Event;
 pub use state::{
-    ArgumentSegment, Batch, Batches, CallKey, Collection, Detached, Fault, FaultKind, Job, JobBlob,
-    JobBlobs, LargeValue, LazyBox, Links, OutcomeLocation, OutcomeSegment, Parent, Progress,
-    Session, SnapshotError, StartedRange, State, StopReason, TaskStatus, TrackedValue, Trust,
-    TryCounts, ValueData, ValueLocation, WorkerRecord,
+    ArgumentSegment, Batch, Batches, CallArray, CallKey, Collection, Detached, Fault, FaultKind,
+    Job, JobBlob, JobBlobs, LargeValue, LazyBox, Links, OutcomeLocation, OutcomeSegment, Parent,
+    Progress, Session, SnapshotError, StartedRange, State, StopReason, TaskStatus, TrackedValue,
+    Trust, TryCounts, ValueData, ValueLocation, WorkerRecord,
 };

@@ -28,11 +28,12 @@ mod snapshot;
 mod summaries;
 mod trust;
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use allhands_common::blob::BlobRef;
 use allhands_common::caching::CacheLimits;
 use allhands_common::failure::Failed;
 use allhands_common::frame::RESIDENT_VALUES_VERSION;
@@ -56,7 +57,7 @@ pub use job_blobs::{JobBlob, JobBlobs};
 pub(crate) use large_values::large_values;
 pub use large_values::{LargeValue, ValueLocation};
 pub use lazy_box::{Collection, LazyBox};
-pub use lineage::{TrackedValue, ValueData};
+pub use lineage::{CallArray, TrackedValue, ValueData};
 pub use links::{Fault, FaultKind, Links, Parent, TaskStatus};
 pub use locate::OutcomeLocation;
 pub(crate) use locate::unknown_execution_message;
@@ -110,7 +111,7 @@ pub struct State {
     /// protocol is too old for them. A snapshot stores this table after the other fields.
     #[serde(skip)]
     value_table: Option<ValueTable>,
-    /// A snapshot stores this field and the next two after `value_table`, once the cluster's
+    /// A snapshot stores this field and the next three after `value_table`, once the cluster's
     /// protocol [supports](Self::supports_lineage) them.
     #[serde(skip)]
     lineage: Lineage,
@@ -119,6 +120,9 @@ pub struct State {
     /// Oldest first.
     #[serde(skip)]
     parked: Vec<ParkedSession>,
+    /// The blobs that the coordinators store because all their workers have drained.
+    #[serde(skip)]
+    pub rescued_blobs: BTreeSet<BlobRef>,
     /// Batches that may have become removable. Checked at the end of each command.
     #[serde(skip)]
     removal_candidates: Vec<BatchId>,
@@ -264,6 +268,13 @@ impl State {
             }
             Command::ParkSession { session } => self.park_session(session, out),
             Command::ResumeSession { session } => self.resume_session(session, out),
+            Command::Rescue { blob, is_kept } => {
+                match is_kept {
+                    true => self.rescued_blobs.insert(blob),
+                    false => self.rescued_blobs.remove(&blob),
+                };
+                out.push(Effect::RescueChanged { blob, is_kept });
+            }
             Command::Lineage(change) => self.change_lineage(change, out),
             Command::OpenJob {
                 session,
@@ -359,6 +370,7 @@ impl State {
                     }
                     let by = SurvivingChildren::FromAttempt(attempt);
                     self.accept_outcomes(batch, range, segment.bytes, &dependencies, by, out);
+                    self.note_run_time(batch, range, task_us, out);
                 }
                 self.confirm_report(batch, attempt, worker, range, out);
             }

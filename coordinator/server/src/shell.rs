@@ -213,6 +213,7 @@ impl Shell {
         let now = self.now();
         let mut config = CoreConfig::new(self.id, Term(1));
         config.unread_bytes_max = config.unread_bytes_max.min(unread_bytes_max);
+        config.rescued_bytes_max = 0;
         let dispatcher = self.dispatcher.insert(Dispatcher::resume(config, now, &self.state));
         if self.recording.recorder.is_some() {
             dispatcher.enable_history();
@@ -628,6 +629,7 @@ impl Shell {
                     self.retry_program_requests();
                     self.recording.reports.forget_session(*session);
                 }
+                Effect::RescueChanged { blob, is_kept } => self.on_rescue_changed(*blob, *is_kept),
                 Effect::BatchEnded { batch } => self.cache.end_spool(*batch),
                 Effect::BatchForgotten { batch, .. } => self.cache.forget_batch(batch),
                 Effect::TrustChangeDecided { change, refused } => {

@@ -124,11 +124,16 @@ impl World {
         }
     }
 
+    /// Whether a worker or the coordinators have an array.
+    pub(crate) fn has_array(&self, blob: BlobRef) -> bool {
+        self.workers.iter().any(|worker| worker.arrays.here.contains_key(&blob.id))
+            || self.newest().state.rescued_blobs.contains(&blob)
+    }
+
     /// Checks, when a task starts, that each of its arrays is on some worker, or was lost with one.
     pub(crate) fn check_arrays(&mut self, batch: BatchId) -> Result<(), Violation> {
         for blob in self.arrays_of(batch) {
-            let has_it = |arrays: &Arrays| arrays.here.contains_key(&blob.id);
-            if self.workers.iter().any(|worker| has_it(&worker.arrays)) {
+            if self.has_array(blob) {
                 self.stats.count("arrays found by calls");
             } else if !self.lost_arrays.contains(&blob.id) {
                 let what = format!("{} of {batch}", blob.id);
@@ -179,9 +184,7 @@ impl World {
     }
 
     fn observe_order(&mut self, number: usize, order: &Order, come: &mut Vec<(BlobRef, bool)>) {
-        let has_it = |blob: &BlobRef| {
-            self.workers.iter().any(|worker| worker.arrays.here.contains_key(&blob.id))
-        };
+        let has_it = |blob: &BlobRef| self.has_array(*blob);
         let (kept, lost): (Vec<BlobRef>, Vec<BlobRef>) = match order {
             Order::Keep { blobs, .. } => blobs.iter().copied().partition(has_it),
             _ => Default::default(),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use allhands_common::blob::BlobRef;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{SegmentId, SessionId, Term, WorkerId};
@@ -42,6 +43,8 @@ pub(crate) struct Leader {
     workers: BTreeMap<WorkerId, ConnectionId>,
     clients: BTreeMap<SessionId, ConnectionId>,
     ticks: BTreeSet<u64>,
+    /// The arrays that the dispatcher has asked to rescue in this step.
+    rescues: Vec<BlobRef>,
 }
 
 impl Leader {
@@ -65,6 +68,7 @@ impl Leader {
             workers: BTreeMap::new(),
             clients: BTreeMap::new(),
             ticks: BTreeSet::new(),
+            rescues: Vec::new(),
         }
     }
 
@@ -99,6 +103,11 @@ impl World {
         }
         self.flush_proposals(term);
         self.schedule_leader(term);
+        while let Some(blob) = self.leader(term).rescues.pop() {
+            let is_stored = self.has_array(blob);
+            self.stats.add("arrays rescued", is_stored.into());
+            self.lead(term, Event::RescueCopyEnded { blob, is_stored })?;
+        }
         Ok(())
     }
 
@@ -136,7 +145,11 @@ impl World {
             Action::SendHolders { worker, blob, holders } => {
                 self.send_worker(term, worker, ToWorker::Holders { blob, holders });
             }
-            Action::Relay { .. } | Action::BlobLost { .. } | Action::SourceChanged { .. } => {
+            Action::Rescue { blob, .. } => self.leader(term).rescues.push(blob),
+            Action::ServeRescued { .. }
+            | Action::Relay { .. }
+            | Action::BlobLost { .. }
+            | Action::SourceChanged { .. } => {
                 unreachable!("nobody in here wants a blob")
             }
             Action::SendAwaited { session, awaited } => {

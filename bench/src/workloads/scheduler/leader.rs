@@ -151,6 +151,8 @@ impl<W: World> Leader<W> {
                 | Action::SourceChanged { .. }
                 | Action::BlobLost { .. }
                 | Action::Relay { .. }
+                | Action::Rescue { .. }
+                | Action::ServeRescued { .. }
                 | Action::LookUpInCache { .. }
                 | Action::ShareOutcome { .. }
                 | Action::FinishWithArgument { .. } => {}

@@ -10,12 +10,13 @@
 //! a task lacks it ─────────────► │  └─── finish_rerun ◄───────────────┘
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::error::error_of_end;
+use allhands_calls::outbox::TaskArguments;
 use allhands_calls::outcomes::large_result_of;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::Content;
@@ -24,10 +25,11 @@ use allhands_common::codec;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, BlobId, TaskId, WorkerId};
+use allhands_common::limit::BLOB_UPDATES_MAX;
 use allhands_common::lineage::{DataId, LOSSES_PER_READ_MAX, Unrecoverable};
-use allhands_common::range::TaskRange;
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{ERROR, FAILED, Segment, SegmentError};
+use allhands_common::wire::recovery::RecoveryFromClient;
 use allhands_protocol::Event;
 use bytes::Bytes;
 
@@ -48,8 +50,9 @@ pub(super) struct Reruns {
     /// The batches of finished reruns whose large result is still being fetched, each with the
     /// number of reruns that the task has had.
     unfetched: BTreeMap<BlobId, (BatchId, u8)>,
-    /// The archives of output files that wait for the writer thread, each with its worker.
-    pub(super) unwritten_archives: BTreeMap<BlobId, Option<WorkerId>>,
+    /// The blobs that will certainly be read: archives that wait for the writer thread, and results
+    /// that a reduction has yet to combine.
+    pub(super) unread: BTreeSet<BlobId>,
 }
 
 #[derive(Debug)]
@@ -93,8 +96,9 @@ impl Shell {
         Producer { task, spec, worker: refs.worker, remedy }
     }
 
-    fn task_lineage(&self, task: TaskId) -> Option<Lineage> {
-        let called = match self.batches.get(&task.batch) {
+    /// The arguments of a task whose outcome this process has not delivered yet.
+    pub(super) fn arguments_of(&self, task: TaskId) -> Option<TaskArguments> {
+        match self.batches.get(&task.batch) {
             Some(ActiveBatch::Parallel(call)) => {
                 call.outbox.arguments_of(call.first_task + task.index)
             }
@@ -102,9 +106,12 @@ impl Shell {
                 singles.outbox_of(task.index)?.arguments_of(0)
             }
             None => self.session.submitted_arguments(task),
-        };
+        }
+    }
+
+    fn task_lineage(&self, task: TaskId) -> Option<Lineage> {
         let (spec, context) = self.client.spec_and_context(&task.batch)?;
-        Lineage::new(&self.session.lineage_budget, spec, context, called?)
+        Lineage::new(&self.session.lineage_budget, spec, context, self.arguments_of(task)?)
     }
 
     /// The task that has produced `blob`, or the reason why it is not rerun.
@@ -119,11 +126,24 @@ impl Shell {
     /// Has the lost `blob` computed again, unless that is under way.
     pub(super) fn recompute(&mut self, blob: BlobId, requester: Requester) {
         self.start_rerun(blob, requester);
-        // The writer thread would find that worker's other archives lost one after the other.
-        if let Some(worker) = self.reruns.unwritten_archives.remove(&blob) {
-            let others = self.reruns.unwritten_archives.extract_if(.., |_, other| *other == worker);
-            for (archive, _) in others.collect::<Vec<_>>() {
-                self.start_rerun(archive, Requester::Task);
+        // Their readers would find the others lost one after the other.
+        if self.reruns.unread.remove(&blob) {
+            self.find_lost(&Vec::from_iter(self.reruns.unread.iter().copied()));
+        }
+    }
+
+    fn find_lost(&mut self, blobs: &[BlobId]) {
+        let queries =
+            blobs.chunks(BLOB_UPDATES_MAX).map(|some| RecoveryFromClient::FindLost(some.to_vec()));
+        self.events.extend(queries.map(Event::Recovery));
+    }
+
+    /// Has lost blobs computed again that nothing waits for yet.
+    pub(super) fn recompute_unread(&mut self, blobs: Vec<BlobId>) {
+        for blob in blobs {
+            self.reruns.unread.remove(&blob);
+            if let Ok(Producer { remedy: Remedy::Rerun(_), .. }) = self.blob_producer(&blob) {
+                self.start_rerun(blob, Requester::Task);
             }
         }
     }
@@ -173,6 +193,7 @@ impl Shell {
             Event::Seal { batch },
         ]);
         self.reruns.by_batch.insert(batch, blob);
+        self.find_lost(&Vec::from_iter(lineage.remote_inputs()));
     }
 
     /// Submits the unfinished reruns to the session that has replaced an expired one.
@@ -233,26 +254,33 @@ impl Shell {
             if let Some((result, _)) = to_fetch {
                 self.start_fetch(result);
             }
-        } else if !self.replace_unseen_outcome(blob, producer.task, &outcome) {
+        } else if !self.replace_unseen_outcome(blob, &producer, &outcome) {
             self.fail_recompute(blob, requesters, &self.rerun_error(&producer, &outcome));
             return None;
         }
         to_fetch.map(|(result, earlier)| (result.id, earlier + 1))
     }
 
-    /// Lets `outcome` replace the one of `task` that has the lost `blob`, unless a caller has got
+    /// Lets `outcome` replace the one that has the lost `blob`, unless a caller has got
     /// that one. Returns whether the blob's requesters need no response.
-    fn replace_unseen_outcome(&mut self, blob: BlobId, task: TaskId, outcome: &Segment) -> bool {
+    fn replace_unseen_outcome(
+        &mut self,
+        blob: BlobId,
+        producer: &Producer,
+        outcome: &Segment,
+    ) -> bool {
+        let task = producer.task;
         let cluster = self.blobs.cluster();
         let is_queued = remote::producer_of(cluster, &blob).is_none()
             && self.deliveries.has_one_producer(&blob);
-        let one = TaskRange::new(task.index, task.index + 1);
-        let Ok((segment, arrays)) = self.pin_arrays(task.batch, one, outcome.clone()) else {
+        let is_deferred = remote::is_deferred_result(cluster, &blob);
+        let Ok((segment, arrays)) = self.pin_rerun_arrays(producer, is_deferred, outcome.clone())
+        else {
             return false;
         };
         match is_queued {
             true => self.route_arrival(Arrival::Replacement { lost: blob, task, segment, arrays }),
-            false => remote::replace_archive(cluster, &blob, segment, arrays),
+            false => remote::set_replacement(cluster, &blob, segment, arrays),
         }
         is_queued
     }

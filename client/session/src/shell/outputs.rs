@@ -16,7 +16,7 @@ use allhands_protocol::{Event, JobKind};
 
 use super::Shell;
 use crate::outputs::{self, Arrival, WriterCommand};
-use crate::remote;
+
 use crate::warnings::Warnings;
 
 /// The loop's handle on the thread that writes outputs.
@@ -168,10 +168,6 @@ impl Shell {
             // A task may overwrite only output files that arrived before its batch was opened. Seal
             // the open batches, so that later calls may overwrite these files.
             self.session.seal_open_batches();
-            let cluster = self.blobs.cluster();
-            self.reruns
-                .unwritten_archives
-                .retain(|id, _| remote::producer_of(cluster, id).is_some());
         }
         for arrival in written {
             if let Arrival::Outcomes { batch, .. } | Arrival::End(batch, _) = &arrival

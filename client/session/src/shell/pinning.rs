@@ -8,7 +8,7 @@ use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::outcomes::{large_result_of, mark_lost};
 use allhands_common::blob::{BlobRef, Content};
 use allhands_common::execution::OutcomeReply;
-use allhands_common::id::{BatchId, TaskId};
+use allhands_common::id::{BatchId, BlobId, TaskId};
 use allhands_common::lineage::REPLICAS_WITHOUT_LINEAGE;
 use allhands_common::outputs::Outputs;
 use allhands_common::range::TaskRange;
@@ -20,7 +20,7 @@ use allhands_protocol::Event;
 use super::{ActiveBatch, Shell};
 
 use crate::outputs::Arrival;
-use crate::remote::{self, Producer, Remedy, RemoteArray};
+use crate::remote::{self, PinnedOutcome, Producer, Remedy, RemoteArray};
 
 impl Shell {
     /// Pins the arrays that the outcomes of `range` refer to, and returns them with the segment. A
@@ -34,6 +34,29 @@ impl Shell {
         range: TaskRange,
         segment: Segment,
     ) -> Result<(Segment, Vec<Arc<Mapping>>), SegmentError> {
+        let first = TaskId { batch, index: range.start };
+        self.pin_rows(first, None, self.leaves_results_on_workers(batch), segment)
+    }
+
+    /// Like [`Self::pin_arrays`], for the outcome of a rerun. The first run's batch may be gone.
+    pub(super) fn pin_rerun_arrays(
+        &mut self,
+        first_run: &Producer,
+        is_deferred: bool,
+        outcome: Segment,
+    ) -> Result<PinnedOutcome, SegmentError> {
+        self.pin_rows(first_run.task, Some(first_run), is_deferred, outcome)
+    }
+
+    fn pin_rows(
+        &mut self,
+        first: TaskId,
+        first_run: Option<&Producer>,
+        defers_results: bool,
+        segment: Segment,
+    ) -> Result<PinnedOutcome, SegmentError> {
+        let batch = first.batch;
+        let cluster = self.blobs.cluster();
         let segment = self.explain_lost_blobs(segment)?;
         let mut arrays = Vec::new();
         let mut pins = Vec::new();
@@ -44,20 +67,25 @@ impl Shell {
             // If the list of arrays is unreadable, the task's result fails later, when its handles
             // are decoded.
             let Some(Ok(names)) = names else { continue };
-            let task = TaskId { batch, index: range.start + row };
+            let task = TaskId { batch, index: first.index + row };
 
             // An execution's large result can be passed to other tasks, so it is pinned like an
             // array.
             let is_kept = || self.blobs.data_plane().is_some() && self.session.is_kept_batch(batch);
             // A result that contains arrays must be fetched: a task that gets only the result's
             // blob could not find them.
-            let stays_on_worker =
-                || self.leaves_results_on_workers(batch) && names.referenced_data.is_empty();
-            let large = large_result_of(&segment, row).filter(|_| is_kept() || stays_on_worker());
+            let stays_on_worker = defers_results && names.referenced_data.is_empty();
+            // Nothing fetches the result that replaces a deferred one, so it is always pinned.
+            let is_replacement = defers_results && first_run.is_some();
+            let large = large_result_of(&segment, row)
+                .filter(|_| stays_on_worker || is_replacement || is_kept());
             if large.is_none() && names.referenced_data.is_empty() {
                 continue;
             }
-            let producer = self.producer(task, &names);
+            let producer = match first_run {
+                Some(producer) => Producer { worker: names.worker, ..producer.clone() },
+                None => self.producer(task, &names),
+            };
             for (content, made) in names.referenced_data {
                 match self.pin_array(content, made, &producer, &mut pins) {
                     Ok(mapping) => arrays.extend(mapping),
@@ -66,14 +94,20 @@ impl Shell {
             }
             // A failure to pin is ignored: even at the limit on pins, the worker keeps the result
             // as long as the execution exists.
-            let large = large.map(|large| large.content());
-            let kept = large.map(|large| self.pin_array(large, true, &producer, &mut pins));
+            let kept =
+                large.map(|large| self.pin_array(large.content(), true, &producer, &mut pins));
             arrays.extend(kept.and_then(Result::ok).flatten());
-            if let Some(Outputs::Stored(archive)) = Outputs::of_row(&segment, row) {
-                remote::mark_as_archive(self.blobs.cluster(), &archive.id);
-                if let Remedy::Rerun(_) = producer.remedy {
-                    self.reruns.unwritten_archives.insert(archive.id, producer.worker);
+            match (Outputs::of_row(&segment, row), large) {
+                (Some(Outputs::Stored(archive)), _) => {
+                    if remote::mark_as_archive(cluster, &archive.id) {
+                        self.reruns.unread.insert(archive.id);
+                    }
                 }
+                (None, Some(result)) if stays_on_worker => {
+                    self.note_deferred_result(result.id, &producer)
+                }
+                // Small output files arrive with the outcome, so the result must not change.
+                (Some(Outputs::Inline(_)) | None, _) => {}
             }
         }
         if !pins.is_empty() {
@@ -83,6 +117,17 @@ impl Shell {
             return Ok((segment, arrays));
         }
         Ok((mark_lost(&segment, |row, _, _| lost.get(&row).cloned())?, arrays))
+    }
+
+    fn note_deferred_result(&mut self, result: BlobId, producer: &Producer) {
+        let is_remote =
+            remote::mark_as_deferred_result(self.blobs.cluster(), &result, producer.task);
+        if is_remote && let Remedy::Rerun(lineage) = &producer.remedy {
+            for input in lineage.remote_inputs() {
+                self.reruns.unread.remove(&input);
+            }
+            self.reruns.unread.insert(result);
+        }
     }
 
     /// Delivers outcomes that were requested individually, and pins the arrays that they refer to.

@@ -51,10 +51,10 @@ impl Shell {
                 data.retain(|id| !self.has_bytes(*id));
                 self.revoke(&data);
             }
-            RecoveryToClient::QueryUsage { query, data, is_needed } => {
+            RecoveryToClient::QueryUsage { query, producer, data, is_needed } => {
                 let usage = self.supply(&data, is_needed).unwrap_or_else(|| Usage::Missing {
                     is_read: self.revoke(&data),
-                    arguments: self.recovery.arguments.row(query.task).into(),
+                    arguments: self.recovery.arguments.row(producer).into(),
                 });
                 // New offers must reach the leader before the response.
                 let offers = std::mem::take(&mut self.session.state().offer_changes);
@@ -62,6 +62,8 @@ impl Shell {
                 self.events.push(Event::Recovery(RecoveryFromClient::Usage(query, usage)));
             }
             RecoveryToClient::Adopt(blobs) => self.start_adoptions(blobs),
+            RecoveryToClient::RetainArguments(task) => self.retain_caller(task),
+            RecoveryToClient::FoundLost(blobs) => self.recompute_unread(blobs),
             RecoveryToClient::Unneeded(items) => {
                 for item in items {
                     self.release_retained(item);
@@ -145,6 +147,15 @@ impl Shell {
             let task = TaskId { batch, index: range.start + row };
             self.recovery.arguments.add_blobs(task, self.session.keep_alives_of(task));
         }
+    }
+
+    /// Keeps the arrays and large arguments of a running task, whatever its outcome will be.
+    fn retain_caller(&mut self, task: TaskId) {
+        let blobs = match self.arguments_of(task) {
+            Some(arguments) => arguments.keep_alives,
+            None => self.session.keep_alives_of(task),
+        };
+        self.recovery.arguments.add_blobs(task, blobs);
     }
 
     /// Asks the leader from time to time which of the retained items it still needs.

@@ -10,7 +10,7 @@
 //! chunks. Waiting nodes are notified when a holder appears.
 
 mod call_claims;
-mod claims;
+pub(super) mod claims;
 mod invariants;
 mod job_claims;
 mod locations;
@@ -18,6 +18,7 @@ pub(super) mod needs;
 mod offers;
 mod relay;
 mod replication;
+mod rescue;
 mod sessions;
 pub(super) mod unfetched;
 mod value_claims;
@@ -48,6 +49,7 @@ use crate::{Action, Requester};
 use locations::ChunkLocations;
 use needs::ChunkNeeds;
 use replication::ClaimedBlob;
+use rescue::Rescues;
 
 /// Maximum number of workers with the complete blob that one response lists.
 const COMPLETE_HOLDERS_MAX: usize = HOLDERS_LISTED_MAX / 2;
@@ -106,6 +108,7 @@ pub(super) struct Blobs {
     value_claims: BTreeMap<TaskId, (Owner, Vec<BlobRef>)>,
     /// The sessions whose programs can take over the blobs of draining workers.
     adopting_sessions: SortedSet<SessionId>,
+    rescues: Rescues,
 }
 
 /// The blobs that one client can send to workers.

@@ -36,6 +36,10 @@ impl Dispatcher {
             }
             Effect::LineageChanged { task } => self.on_lineage_changed(state, task),
             Effect::RerunOpened { task } => self.on_rerun_opened(now, state, task),
+            Effect::CallerTracked { caller } => self.request_arguments(state, caller, out),
+            Effect::RescueChanged { blob, is_kept } => {
+                self.blob_handler().on_rescue_changed(blob, is_kept);
+            }
             Effect::SessionResumed { session } => {
                 self.clients.on_session_resumed(&mut self.timers, now, state, session, out);
                 self.task_handler(state).wake_waiters_of_session(session);

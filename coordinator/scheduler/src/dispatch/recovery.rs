@@ -12,7 +12,7 @@
 //! | job | where |
 //! |---|---|
 //! | whether a value is lost, and which tasks that affects | [`detection`] |
-//! | copies for checkpoints, draining workers and silent programs | [`copies`] |
+//! | spare copies, and those for checkpoints, draining workers and silent programs | [`copies`] |
 
 mod copies;
 mod detection;
@@ -57,6 +57,8 @@ pub(super) struct Recovery {
     copying: BTreeSet<TaskId>,
     /// Whether programs have been told of the values that the last lost worker had.
     are_losses_announced: bool,
+    /// Until when values get spare copies. It is set when a worker is lost.
+    spare_copies_until: Option<Instant>,
     has_timer: bool,
 }
 
@@ -104,7 +106,8 @@ impl Dispatcher {
     ) {
         let is_busy = state.has_lineage()
             || !self.recovery.unheld_blobs.is_empty()
-            || self.blobs.has_claims();
+            || self.blobs.has_claims()
+            || self.blobs.has_rescue_work();
         if is_busy
             && state.supports_lineage()
             && !core::mem::replace(&mut self.recovery.has_timer, true)
@@ -147,8 +150,12 @@ impl Dispatcher {
             let is_read = value.is_held && parent.is_none_or(|parent| parent.is_released);
             self.recompute(now, state, query, is_read, Bulk::default(), out);
         } else {
-            let message =
-                RecoveryToClient::QueryUsage { query, data: value.data.ids().collect(), is_needed };
+            let message = RecoveryToClient::QueryUsage {
+                query,
+                producer: state.task_to_repeat(task),
+                data: value.data.ids().collect(),
+                is_needed,
+            };
             self.clients.send(job.session, ToClient::Recovery(message), out);
         }
     }
@@ -194,6 +201,10 @@ impl Dispatcher {
                     propose(LineageChange::Keep(job), out);
                 }
                 // The program has just attached, and may have missed messages.
+                let arrays = state.tracked_values().filter_map(|(_, value)| value.call_array);
+                for caller in arrays.map(|it| it.caller).filter(is_own).collect::<BTreeSet<_>>() {
+                    self.request_arguments(state, caller, out);
+                }
                 self.recovery.are_losses_announced = false;
                 if let Some(JobLosses { queued, in_flight }) = self.recovery.by_job.get_mut(&job) {
                     queued.extend(core::mem::take(in_flight).into_keys());
@@ -211,10 +222,36 @@ impl Dispatcher {
                     out,
                 );
             }
+            RecoveryFromClient::FindLost(mut blobs) => {
+                blobs.retain(|it| {
+                    !self.workers.is_resuming() && !self.blobs.has_source(&self.workers, *it)
+                });
+                self.clients.send(
+                    session,
+                    ToClient::Recovery(RecoveryToClient::FoundLost(blobs)),
+                    out,
+                );
+            }
             RecoveryFromClient::DropLineage(mut tasks) => {
-                tasks.retain(is_own);
+                tasks.retain(|it| is_own(it) || state.arrays_passed_by(*it).any(|it| is_own(&it)));
                 propose(LineageChange::DropRecipes(tasks), out);
             }
+        }
+    }
+
+    /// Tells the program to keep the arguments of `caller`, if that is one of its own calls.
+    pub(super) fn request_arguments(
+        &mut self,
+        state: &State,
+        caller: TaskId,
+        out: &mut Vec<Action>,
+    ) {
+        let batch = state.batches.get(&caller.batch).filter(|batch| batch.depth() == 0);
+        if let Some(job) = batch.and_then(|batch| state.job_of(batch))
+            && self.blobs.can_adopt(job.session)
+        {
+            let message = RecoveryToClient::RetainArguments(caller);
+            self.clients.send(job.session, ToClient::Recovery(message), out);
         }
     }
 
@@ -248,7 +285,8 @@ impl Dispatcher {
     fn needs_retained(&self, state: &State, item: Retained) -> bool {
         match item {
             Retained::Arguments(task) => {
-                state.tracked_value(task).is_some_and(|it| it.has_recipe())
+                let entries = state.arrays_passed_by(task).chain([task]);
+                entries.filter_map(|it| state.tracked_value(it)).any(|it| it.has_recipe())
             }
             Retained::Usage(data) => state.producers_of(data).next().is_some(),
             Retained::Blob(blob) => {
@@ -334,7 +372,8 @@ impl Dispatcher {
         }
         let jobs: BTreeSet<JobId> = callers.iter().map(|(job, _)| *job).collect();
         let mut handler = self.attempt_handler(now, state);
-        for (task, value) in state.tracked_values().filter(|(_, value)| value.has_recipe()) {
+        let results = state.tracked_values().filter(|(_, value)| value.call_array.is_none());
+        for (task, value) in results.filter(|(_, value)| value.has_recipe()) {
             let Some(job) = state.job_id_by_batch(&task.batch).filter(|job| jobs.contains(job))
             else {
                 continue;
@@ -351,7 +390,11 @@ impl Dispatcher {
     /// Ends the recovery of values whose worker has returned, or will not return.
     fn check_returned_workers(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         let handler = self.attempt_handler(now, state);
-        for task in state.tasks_with_reruns() {
+        // A caller that has made one array again goes on, since its others are lost too.
+        let may_cancel = |task: &TaskId| {
+            state.call_array(*task).is_none() || state.final_loss_error(*task).is_some()
+        };
+        for task in state.tasks_with_reruns().filter(may_cancel) {
             if let Some(value) = state.tracked_value(task).filter(|value| handler.is_found(value)) {
                 propose(LineageChange::Found(handler.usage_query(task, value)), out);
             }

@@ -42,6 +42,7 @@ impl State {
         }
         let holder =
             self.batches.get(&batch).and_then(|batch_state| self.array_holder(batch_state.job));
+        self.track_call_arrays(batch, is_new, worker, &arrays, out);
         out.push(Effect::CalledWithArrays { holder, worker, arrays, is_new });
     }
 
@@ -55,6 +56,7 @@ impl State {
         let arrays = arrays.iter().map(|blob| blob.id).collect();
         let holder =
             self.batches.get(&batch).and_then(|batch_state| self.array_holder(batch_state.job));
+        self.lineage.release_call(batch);
         out.push(Effect::CallArraysReleased { holder, arrays });
     }
 

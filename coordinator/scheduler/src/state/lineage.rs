@@ -11,7 +11,9 @@
 //! | who has used a value, and so whether it may change | [`uses`] |
 //! | starting a rerun, and judging its outcome | [`reruns`] |
 //! | bounding long chains by copies | [`checkpoints`] |
+//! | arrays that tasks pass to their calls | [`call_arrays`] |
 
+mod call_arrays;
 mod checkpoints;
 mod invariants;
 mod record;
@@ -35,6 +37,7 @@ use allhands_common::resident::{Replica, ResidentRef};
 use allhands_common::value_digest::ValueDigest;
 use serde::{Deserialize, Serialize};
 
+pub use self::call_arrays::CallArray;
 use self::checkpoints::Checkpoint;
 use super::large_values::{ALL_TASKS, task_id_range};
 use super::{ArgumentSegment, FaultKind, OutcomeSegment, State, TaskStatus};
@@ -46,6 +49,9 @@ const INPUT_BYTES: u64 = 96;
 
 /// Segments are on disk, so only this fraction of their size counts as memory.
 const DISK_BYTES_DIVISOR: u64 = 16;
+
+/// No task id sorts before this one.
+const FIRST_TASK: TaskId = TaskId { batch: BatchId([0; _]), index: 0 };
 
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct Lineage {
@@ -60,6 +66,10 @@ pub(super) struct Lineage {
     reruns: BTreeMap<BatchId, TaskId>,
     /// The executions that each outcome has handles on. Its readers may read those too.
     handles: BTreeMap<TaskId, Vec<TaskId>>,
+    /// For each unfinished call of a task, the entries whose values contain its arrays.
+    array_sources: BTreeMap<BatchId, Vec<TaskId>>,
+    /// Each [`CallArray`]'s caller and entry.
+    arrays_by_caller: BTreeSet<(TaskId, TaskId)>,
     /// The sum of [`Entry::weight`].
     weight: u64,
     /// Tasks whose entries may have become unneeded. Checked at the end of each command.
@@ -78,7 +88,8 @@ struct Origin {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Entry {
     /// The outcome that counts: the task's own, or that of its last successful rerun.
-    outcome: OutcomeSegment,
+    /// A [`CallArray`] has none.
+    outcome: Option<OutcomeSegment>,
     /// The tasks whose recipes name this one.
     dependants: BTreeSet<TaskId>,
     /// What the entry counts towards the limit on the lineage's memory, in bytes.
@@ -124,6 +135,11 @@ pub struct TrackedValue {
     checkpoint: Checkpoint,
     /// Whether the bytes are kept for the sake of the dependants' recipes.
     is_retained: bool,
+    /// How many unfinished calls of tasks have one of the value's arrays as an argument.
+    pub open_calls: u32,
+    pub call_array: Option<CallArray>,
+    /// Whether its task has run for much longer than a copy of its blobs takes.
+    pub is_worth_copying: bool,
 }
 
 /// The bytes that one run of a task has left on workers.
@@ -168,6 +184,11 @@ impl TrackedValue {
         self.recipe.is_ok()
     }
 
+    /// Whether the value has used its inputs. For an array, it is the caller's outcome that has.
+    const fn counts_as_reader(&self) -> bool {
+        !self.is_void && self.call_array.is_none()
+    }
+
     /// The batches that this value of `task` pins.
     fn pinned_batches(&self, task: TaskId) -> impl Iterator<Item = BatchId> {
         [self.finished_rerun, self.rerun, self.is_retained.then_some(task.batch)]
@@ -203,7 +224,7 @@ impl Lineage {
     }
 
     pub(super) fn outcome_of(&self, task: TaskId) -> Option<OutcomeSegment> {
-        self.entries.get(&task).map(|entry| entry.outcome)
+        self.entries.get(&task)?.outcome
     }
 
     /// The status of a task whose batch is gone.
@@ -224,7 +245,7 @@ impl Lineage {
     /// The segments of all entries, once for each reference.
     pub(super) fn segments(&self) -> impl Iterator<Item = SegmentId> {
         let recipes = self.tracked_values().flat_map(|(_, value)| &value.recipe);
-        let outcomes = self.entries.values().map(|entry| entry.outcome.segment);
+        let outcomes = self.entries.values().filter_map(|entry| Some(entry.outcome?.segment));
         outcomes.chain(recipes.flat_map(Recipe::segments))
     }
 
@@ -313,15 +334,15 @@ impl State {
 
     /// The tracked values that refer to `data`, or did so before a rerun.
     pub fn producers_of(&self, data: DataId) -> impl Iterator<Item = TaskId> {
-        let first = TaskId { batch: BatchId([0; _]), index: 0 };
-        let rest = self.lineage.producers.range((data, first)..);
+        let rest = self.lineage.producers.range((data, FIRST_TASK)..);
         rest.take_while(move |(other, _)| *other == data).map(|(_, task)| *task)
     }
 
     /// Whether anything may still read a tracked value.
     pub fn is_wanted(&self, task: TaskId) -> bool {
-        self.tracked_value(task)
-            .is_some_and(|value| value.is_held || self.reference_count(task) > 0)
+        self.tracked_value(task).is_some_and(|value| {
+            value.is_held || value.open_calls > 0 || self.reference_count(task) > 0
+        })
     }
 
     /// Whether an unfinished task refers to a tracked value.
@@ -371,7 +392,10 @@ impl State {
         let lineage = &mut self.lineage;
         let Some(entry) = lineage.entries.remove(&task) else { return };
         lineage.weight -= entry.weight;
-        out.push(Effect::DeleteSegment { segment: entry.outcome.segment });
+        out.extend(entry.outcome.map(|it| Effect::DeleteSegment { segment: it.segment }));
+        if let Some(array) = entry.tracked().and_then(|value| value.call_array) {
+            lineage.arrays_by_caller.remove(&(array.caller, task));
+        }
         for data in entry.tracked().into_iter().flat_map(|value| &value.indexed_data) {
             lineage.producers.remove(&(*data, task));
         }
@@ -389,7 +413,7 @@ impl State {
         else {
             return;
         };
-        let counts = !value.is_void;
+        let counts = value.counts_as_reader();
         out.extend(recipe.segments().map(|segment| Effect::DeleteSegment { segment }));
         for input in recipe.inputs {
             if let Some(entry) = self.lineage.entries.get_mut(&input) {
@@ -420,13 +444,15 @@ impl State {
             taken.weight += entry.weight;
             let Some(value) = entry.tracked() else { continue };
             taken.reruns.extend(value.rerun.and_then(|batch| all.reruns.remove_entry(&batch)));
+            let by_caller = value.call_array.map(|array| (array.caller, *task));
+            taken.arrays_by_caller.extend(by_caller.and_then(|it| all.arrays_by_caller.take(&it)));
             let indexed = value.indexed_data.iter();
             taken.producers.extend(indexed.filter_map(|data| all.producers.take(&(*data, *task))));
         }
         all.weight -= taken.weight;
-        let is_of_job =
-            |task: &TaskId| self.batches.get(&task.batch).is_some_and(|it| it.job == job);
-        taken.handles.extend(all.handles.extract_if(.., |task, _| is_of_job(task)));
+        let is_of_job = |id: &BatchId| self.batches.get(id).is_some_and(|it| it.job == job);
+        taken.handles.extend(all.handles.extract_if(.., |task, _| is_of_job(&task.batch)));
+        taken.array_sources.extend(all.array_sources.extract_if(.., |call, _| is_of_job(call)));
         for (task, value) in taken.tracked_values() {
             for batch in value.pinned_batches(task) {
                 self.unpin(batch);
@@ -456,8 +482,18 @@ impl State {
             }
             out.push(Effect::LineageChanged { task });
         }
-        let Lineage { jobs, entries, origins, producers, reruns, handles, weight, to_check: _ } =
-            taken;
+        let Lineage {
+            jobs,
+            entries,
+            origins,
+            producers,
+            reruns,
+            handles,
+            array_sources,
+            arrays_by_caller,
+            weight,
+            to_check: _,
+        } = taken;
         let all = &mut self.lineage;
         // Tasks of other jobs may have ended meanwhile, and released their inputs.
         all.to_check.extend(entries.keys());
@@ -467,6 +503,8 @@ impl State {
         all.producers.extend(producers);
         all.reruns.extend(reruns);
         all.handles.extend(handles);
+        all.array_sources.extend(array_sources);
+        all.arrays_by_caller.extend(arrays_by_caller);
         all.weight += weight;
     }
 }

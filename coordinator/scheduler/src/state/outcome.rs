@@ -28,8 +28,8 @@ impl State {
         survivors: SurvivingChildren,
         out: &mut Vec<Effect>,
     ) {
-        if let Some(error) = self.rerun_error(batch, &bytes) {
-            return self.stop_batch(batch, error, out);
+        if self.discard_rerun_outcome(batch, &bytes, out) {
+            return;
         }
         let segment = self.next_segment;
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };

@@ -57,7 +57,7 @@ impl State {
         }
         if self.supports_lineage() {
             bytes[0] = VERSION;
-            let added = (&self.lineage, &self.shared_segments, &self.parked);
+            let added = (&self.lineage, &self.shared_segments, &self.parked, &self.rescued_blobs);
             codec::encode(&added, &mut bytes).expect("the state is plain data");
         }
         let digest = blake3::hash(&bytes[1 + DIGEST_BYTES..]);
@@ -87,11 +87,12 @@ impl State {
             VERSION_WITHOUT_LINEAGE => codec::decode_snapshot(body)
                 .map(|(state, values)| Self { value_table: Some(values), ..state }),
             _ => codec::decode_snapshot(body).map(
-                |(state, values, lineage, shared_segments, parked)| Self {
+                |(state, values, lineage, shared_segments, parked, rescued_blobs)| Self {
                     value_table: Some(values),
                     lineage,
                     shared_segments,
                     parked,
+                    rescued_blobs,
                     ..state
                 },
             ),

@@ -73,6 +73,8 @@ impl Shell {
                 self.links.send_to_worker(worker, ToWorker::SourceChanged { blob, path });
             }
             Action::Relay { to, blob, from, clients } => self.relay_blob(to, blob, from, clients),
+            Action::Rescue { blob, from } => self.rescue_blob(blob, from),
+            Action::ServeRescued { to, blob } => self.serve_rescued(to, blob),
             Action::SendAwaited { session, awaited } => {
                 let owner = self
                     .state

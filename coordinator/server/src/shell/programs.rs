@@ -13,13 +13,13 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use allhands_common::blob::Manifest;
+use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::chain::chain;
 use allhands_common::id::{CoordinatorId, WorkerId};
 use allhands_common::program::{Piece, Program, ProgramId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::worker::ToWorker;
-use allhands_scheduler::Job;
+use allhands_scheduler::{Job, Requester};
 use allhands_store::program::{Assembly, AssemblyError};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -31,6 +31,7 @@ use crate::shell::links::LinkId;
 
 mod fetch;
 mod hand_out;
+mod rescue;
 mod store;
 mod tree;
 
@@ -65,6 +66,8 @@ pub(crate) struct Programs {
     chunk_permits: Arc<Semaphore>,
     /// Clients that have offered a program, and are notified when it is stored.
     subscribers: BTreeMap<ProgramId, BTreeMap<LinkId, Program>>,
+    /// The [rescued](rescue) blobs that are being copied here, and the nodes that wait for each.
+    rescue_copies: BTreeMap<BlobRef, BTreeSet<Requester>>,
     /// The other coordinators; `None` in an embedded cluster.
     pub(super) other_coordinators: Option<Arc<OtherCoordinators>>,
 }
@@ -117,6 +120,8 @@ pub(crate) enum WorkDone {
     Fetched { id: ProgramId, result: io::Result<Option<Arc<Manifest>>> },
     /// A stored file was hashed. The result is its manifest, if the hash matches the program's id.
     Checked { id: ProgramId, result: io::Result<Option<Arc<Manifest>>> },
+    /// A rescued blob was copied here.
+    Rescued { blob: BlobRef, result: io::Result<Arc<Manifest>> },
 }
 
 impl Programs {
@@ -134,6 +139,7 @@ impl Programs {
             distribution_trees: BTreeMap::new(),
             chunk_permits: Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX)),
             subscribers: BTreeMap::new(),
+            rescue_copies: BTreeMap::new(),
             other_coordinators: others.map(Arc::new),
         })
     }
@@ -433,7 +439,9 @@ impl Shell {
         let dir = store.dir().to_owned();
         self.programs.busy_programs.insert(id);
         self.programs.background_tasks.spawn(async move {
-            let result = others.fetch(id, dir, from).await;
+            let begin =
+                move |manifest: &[u8]| Assembly::begin(&dir, id, manifest, PROGRAM_BYTES_MAX);
+            let result = others.fetch(id, Arc::new(begin), from).await;
             WorkDone::Fetched { id, result }
         });
     }
@@ -455,6 +463,7 @@ impl Shell {
     pub(crate) fn handle_program_work_done(&mut self, done: WorkDone) {
         let Some(store) = &mut self.programs.store else { return };
         let id = match done {
+            WorkDone::Rescued { blob, result } => return self.on_rescue_copy_ended(blob, result),
             WorkDone::ManifestCompared { id, result } => {
                 self.programs.busy_programs.remove(&id);
                 return self.handle_manifest_compared(id, result);
@@ -516,7 +525,9 @@ impl Shell {
 
     /// Evicts unused programs after a new one was stored.
     fn evict_programs(&mut self, id: ProgramId) {
-        let live = self.state.jobs.values().map(|job| job.program.id).chain([id]).collect();
+        let rescued = self.state.rescued_blobs.iter().map(|blob| ProgramId(blob.id.0));
+        let live =
+            self.state.jobs.values().map(|job| job.program.id).chain([id]).chain(rescued).collect();
         if let Some(store) = &mut self.programs.store {
             store.evict(&live);
         }

@@ -226,6 +226,7 @@ fn size_without_payload(command: &Command) -> usize {
         | Command::CloseSession { .. }
         | Command::ParkSession { .. }
         | Command::ResumeSession { .. }
+        | Command::Rescue { .. }
         | Command::AttachJob { .. }
         | Command::Forward { .. }
         | Command::CacheHit { .. }

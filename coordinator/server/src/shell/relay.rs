@@ -1,5 +1,5 @@
 //! The relay: forwards chunks between nodes that can reach this coordinator, but not each other. It
-//! also serves the coordinator's programs.
+//! also serves the coordinator's programs and rescued blobs.
 //!
 //! ```text
 //! holder ◄── request ── relay: a few chunks in memory ◄── request ── node that needs the blob
@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_common::blob::BlobRef;
+use allhands_common::blob::{BlobId, BlobRef, Manifest};
 use allhands_common::chain::chain;
 use allhands_common::id::{SessionId, WorkerId};
 use allhands_common::net::endpoint::{BindError, Endpoint};
@@ -27,7 +27,7 @@ use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::Requester;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{self, Options, Transfer};
-use allhands_transfer::store::ProgramOverlay;
+use allhands_transfer::store::{ChunkStore, ProgramOverlay};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
@@ -51,6 +51,7 @@ pub(crate) struct Relay {
 #[derive(Debug)]
 struct RunningRelay {
     sources: Arc<Sources>,
+    store: Arc<PassThroughStore>,
     /// The relay's name and address. Nodes that need a blob dial the relay, and so do holders of
     /// blobs that accept no connections.
     address: Holder,
@@ -110,10 +111,15 @@ impl Relay {
         let endpoint = bind(self.identity.clone(), self.listen_address)?;
         let bound = endpoint.local_address()?;
         let sources = Arc::new(Sources::default());
-        handle.spawn(serve(endpoint, bound, Arc::clone(&sources), self.programs_dir.clone()));
+        let store = serve(endpoint, bound, Arc::clone(&sources), self.programs_dir.clone());
         let address = SocketAddr::new(*self.advertised_ip.borrow(), bound.port());
         tracing::info!(%address, "relay listening");
-        Ok(RunningRelay { sources, address: Holder { node, addresses: vec![address] }, _threads })
+        Ok(RunningRelay {
+            sources,
+            store,
+            address: Holder { node, addresses: vec![address] },
+            _threads,
+        })
     }
 }
 
@@ -129,8 +135,13 @@ fn bind(identity: Identity, listen: SocketAddr) -> Result<Endpoint, BindError> {
     })
 }
 
-/// Forwards requested chunks until the relay is stopped.
-async fn serve(endpoint: Endpoint, address: SocketAddr, sources: Arc<Sources>, programs: PathBuf) {
+/// Starts to forward requested chunks, on the current runtime.
+fn serve(
+    endpoint: Endpoint,
+    address: SocketAddr,
+    sources: Arc<Sources>,
+    programs: PathBuf,
+) -> Arc<PassThroughStore> {
     let cache = Arc::new(Cache::default());
     let pass_through =
         Arc::new(PassThroughStore::new(Arc::clone(&cache), sources, Handle::current()));
@@ -142,7 +153,7 @@ async fn serve(endpoint: Endpoint, address: SocketAddr, sources: Arc<Sources>, p
     let (node, _) = Transfer::start_serving_from(endpoint, cache, served, options);
     tokio::spawn(direct::serve(node.clone()));
     pass_through.set_node(node);
-    std::future::pending::<()>().await;
+    pass_through
 }
 
 impl Shell {
@@ -165,42 +176,53 @@ impl Shell {
         from: Vec<(WorkerId, Holder, bool)>,
         clients: Vec<(SessionId, Holder)>,
     ) {
-        let running = self.relay.as_mut().map(Relay::ensure_running);
-        let holders = match running {
-            Some(Ok(running)) => {
-                // Ask the holders to dial the relay, whether or not it can dial them.
-                let by = || running.address.clone();
-                let mut sources = Vec::new();
-                for (worker, holder, whole) in from {
-                    self.links.send_to_worker(worker, ToWorker::BlobWanted { requester: by() });
-                    sources.push((holder, whole));
-                }
-                for (session, client) in clients {
-                    self.links.send_to_session(
-                        session,
-                        ToClient::BlobWanted { blob: blob.id, requester: by() },
-                    );
-                    sources.push((client, true));
-                }
-                running.sources.insert(blob, sources);
-                vec![(running.address.clone(), true)]
-            }
-            Some(Err(error)) => {
-                tracing::error!(
-                    error = chain(&error),
-                    "cannot relay data between programs and workers"
-                );
-                Vec::new()
-            }
-            // An embedded cluster has no relay, and needs none.
-            None => Vec::new(),
-        };
+        let relay = self.open_relay(blob, from, clients).map(|(address, _)| address);
+        self.name_relay(to, blob.id, relay);
+    }
+
+    /// Lets a node fetch a file of the programs' directory as a blob.
+    pub(crate) fn relay_file(&mut self, to: Requester, manifest: &Arc<Manifest>) {
+        let blob = manifest.id();
+        let address = self.relay_address();
+        if let Some(running) = self.relay.as_ref().and_then(|relay| relay.running.as_ref()) {
+            running.store.add_file(manifest);
+        }
+        self.name_relay(to, blob, address);
+    }
+
+    /// Connects the relay to the holders of a blob. Returns its address, and the store through
+    /// which it reads the blob. An embedded cluster has no relay, and needs none.
+    pub(crate) fn open_relay(
+        &mut self,
+        blob: BlobRef,
+        from: Vec<(WorkerId, Holder, bool)>,
+        clients: Vec<(SessionId, Holder)>,
+    ) -> Option<(Holder, Arc<dyn ChunkStore>)> {
+        let address = self.relay_address()?;
+        let running = self.relay.as_ref()?.running.as_ref()?;
+        // Ask the holders to dial the relay, whether or not it can dial them.
+        let mut sources = Vec::new();
+        for (worker, holder, whole) in from {
+            self.links.send_to_worker(worker, ToWorker::BlobWanted { requester: address.clone() });
+            sources.push((holder, whole));
+        }
+        for (session, client) in clients {
+            let message = ToClient::BlobWanted { blob: blob.id, requester: address.clone() };
+            self.links.send_to_session(session, message);
+            sources.push((client, true));
+        }
+        running.sources.insert(blob, sources);
+        Some((address, Arc::clone(&running.store) as _))
+    }
+
+    fn name_relay(&self, to: Requester, blob: BlobId, relay: Option<Holder>) {
+        let holders = Vec::from_iter(relay.map(|address| (address, true)));
         match to {
             Requester::Worker(worker) => {
-                self.links.send_to_worker(worker, ToWorker::Holders { blob: blob.id, holders });
+                self.links.send_to_worker(worker, ToWorker::Holders { blob, holders });
             }
             Requester::Session(session) => {
-                self.links.send_to_session(session, ToClient::Holders { blob: blob.id, holders });
+                self.links.send_to_session(session, ToClient::Holders { blob, holders });
             }
         }
     }

@@ -71,7 +71,7 @@ impl Reading {
                     }
                 }
             }
-            RecoveryToClient::QueryUsage { query, data, is_needed } => {
+            RecoveryToClient::QueryUsage { query, data, is_needed, .. } => {
                 let id = residents(data).next();
                 let usage = match id.and_then(|id| self.kept.get_key_value(&id)) {
                     Some((id, bytes)) => {
@@ -90,6 +90,8 @@ impl Reading {
             RecoveryToClient::Allow
             | RecoveryToClient::Reattach
             | RecoveryToClient::Adopt(_)
+            | RecoveryToClient::RetainArguments(_)
+            | RecoveryToClient::FoundLost(_)
             | RecoveryToClient::Unneeded(_) => {}
         }
     }

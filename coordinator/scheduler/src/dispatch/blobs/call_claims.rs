@@ -168,7 +168,7 @@ impl BlobHandler<'_> {
         }
     }
 
-    fn replan_blob(&mut self, blob: BlobId) {
+    pub(super) fn replan_blob(&mut self, blob: BlobId) {
         let mut orders = KeepOrders::default();
         self.plan_replicas(blob, &mut orders);
         self.send_keep_orders(orders);

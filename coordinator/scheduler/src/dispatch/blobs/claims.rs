@@ -14,12 +14,12 @@ use super::Blobs;
 use super::replication::{ClaimedBlob, KeepOrders};
 use crate::dispatch::handlers::BlobHandler;
 
-/// Number of workers that are asked to keep a blob of a cached result.
-const CACHED_REPLICAS: usize = 2;
+/// Number of workers that are asked to keep a blob that they may evict.
+const EVICTABLE_REPLICAS: usize = 2;
 
 /// Who needs a blob to be kept. The variants are listed from highest to lowest priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Owner {
+pub(in crate::dispatch) enum Owner {
     /// A detached job.
     Job(JobId),
     /// A program that has handles on the blob.
@@ -31,12 +31,14 @@ pub(super) enum Owner {
     Calls(Option<SessionId>),
     /// The result cache. Its blobs may be evicted to make room for those of other owners.
     Cache,
+    /// An execution whose value would be slow to recompute. Its blobs may be evicted too.
+    Spare(TaskId),
 }
 
 /// One owner's claim on a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Claim {
-    /// Number of workers that should keep the blob. Unused for the cache and for calls.
+    /// Number of workers that should keep the blob. Unused for calls and evictable blobs.
     pub(super) replica_count: u8,
     /// Whether the owner can have the blob recomputed.
     pub(super) is_recomputable: bool,
@@ -56,7 +58,7 @@ impl ClaimedBlob {
         match self.claims.keys().next() {
             Some(Owner::Job(job)) => NeededBy::Job(*job),
             Some(Owner::Session(_) | Owner::Value(..) | Owner::Calls(_)) => NeededBy::Session,
-            Some(Owner::Cache) | None => NeededBy::Cache,
+            Some(Owner::Cache | Owner::Spare(_)) | None => NeededBy::Cache,
         }
     }
 
@@ -64,7 +66,9 @@ impl ClaimedBlob {
     pub(super) fn sessions(&self) -> impl Iterator<Item = &SessionId> {
         self.claims.keys().filter_map(|owner| match owner {
             Owner::Session(session) => Some(session),
-            Owner::Job(_) | Owner::Value(..) | Owner::Calls(_) | Owner::Cache => None,
+            Owner::Job(_) | Owner::Value(..) | Owner::Calls(_) | Owner::Cache | Owner::Spare(_) => {
+                None
+            }
         })
     }
 
@@ -84,7 +88,9 @@ impl Blobs {
             }
             Owner::Calls(Some(program)) if self.is_offered_by(*program, blob) => 0,
             Owner::Calls(_) => usize::from(!crate::planted("arrays_of_calls_not_kept")),
-            Owner::Cache => CACHED_REPLICAS.saturating_sub(claimed.refused_by.len()),
+            Owner::Cache | Owner::Spare(_) => {
+                EVICTABLE_REPLICAS.saturating_sub(claimed.refused_by.len())
+            }
         });
         wanted.max().unwrap_or(0)
     }

@@ -191,7 +191,11 @@ impl Blobs {
         let lent = self.claimed.iter().flat_map(|(blob, kept)| {
             kept.claims.iter().filter_map(|(owner, claim)| match owner {
                 Owner::Calls(holder) => Some(((*blob, *holder), claim.call_count)),
-                Owner::Job(_) | Owner::Session(_) | Owner::Value(..) | Owner::Cache => None,
+                Owner::Job(_)
+                | Owner::Session(_)
+                | Owner::Value(..)
+                | Owner::Cache
+                | Owner::Spare(_) => None,
             })
         });
         let lent: SortedMap<_, u32> = lent.collect();

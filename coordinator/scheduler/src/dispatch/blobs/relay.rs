@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::blob::BlobRef;
-use allhands_common::id::SessionId;
+use allhands_common::id::{BlobId, SessionId, WorkerId};
 use allhands_common::role::Role;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{Holder, Node};
@@ -32,8 +32,22 @@ impl Blobs {
 }
 
 impl BlobHandler<'_> {
-    /// Relays a blob to a node that cannot reach the holders, or recently could not. Returns
-    /// `false` if no relay is needed, or no source is available.
+    /// The workers other than `except` from which the relay can fetch a blob, each with whether it
+    /// has all of it.
+    pub(super) fn relay_sources(
+        &mut self,
+        except: Option<WorkerId>,
+        blob: BlobId,
+    ) -> Vec<(WorkerId, Holder, bool)> {
+        let named = self.choose_holders(except, blob).unwrap_or_default();
+        let from = named.workers.iter().filter_map(|(worker, whole)| {
+            Some((*worker, self.blobs.stores.get(worker)?.holder.clone(), *whole))
+        });
+        from.collect()
+    }
+
+    /// Relays a blob that is rescued, or whose holders the node cannot reach, or recently could
+    /// not. Returns `false` if no relay is needed, or no source is available.
     pub(in crate::dispatch) fn try_relay(
         &mut self,
         now: Instant,
@@ -42,6 +56,10 @@ impl BlobHandler<'_> {
         is_requested: bool,
         out: &mut Vec<Action>,
     ) -> bool {
+        if self.blobs.is_rescued(&blob.id) {
+            out.push(Action::ServeRescued { to, blob });
+            return true;
+        }
         if !is_requested && self.blobs.relayed_until.get(&to).is_none_or(|until| *until <= now) {
             return false;
         }
@@ -49,11 +67,7 @@ impl BlobHandler<'_> {
             Requester::Worker(worker) => Some(worker),
             Requester::Session(_) => None,
         };
-        let named = self.choose_holders(worker, blob.id).unwrap_or_default();
-        let from = named.workers.iter().filter_map(|(worker, whole)| {
-            Some((*worker, self.blobs.stores.get(worker)?.holder.clone(), *whole))
-        });
-        let from: Vec<_> = from.collect();
+        let from = self.relay_sources(worker, blob.id);
         let offered = self.blobs.entries.get(&blob.id).map(|entry| &entry.offered_by);
         let attached = |session: &&SessionId| self.clients.is_attached(session);
         let holder = |session: &SessionId| {

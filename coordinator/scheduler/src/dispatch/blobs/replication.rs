@@ -170,7 +170,7 @@ impl Blobs {
         }
     }
 
-    /// Whether each blob is complete on some present worker.
+    /// Whether each blob is complete on some present worker, or rescued.
     pub(in crate::dispatch) fn are_all_available(
         &self,
         workers: &Workers,
@@ -181,7 +181,7 @@ impl Blobs {
             let holders =
                 self.entries.get(blob).into_iter().flat_map(|entry| &entry.complete_holders);
             let claimed = self.claimed.get(blob).into_iter().flat_map(ClaimedBlob::holders);
-            holders.copied().chain(claimed).any(|id| present(&id))
+            holders.copied().chain(claimed).any(|id| present(&id)) || self.is_rescued(blob)
         })
     }
 
@@ -408,6 +408,15 @@ impl BlobHandler<'_> {
             orders.add(worker, BlobRef { id: blob, bytes });
             keeping += 1;
         }
+        // A draining worker may have made the blob just now, or kept it for an earlier leader.
+        if keeping == 0
+            && wanted > 0
+            && self.awaits_rescue(&blob)
+            && let Some(worker) = self.draining_holder(&blob)
+        {
+            self.blobs.add_replica(worker, blob, ReplicaState::Complete);
+            orders.add(worker, BlobRef { id: blob, bytes });
+        }
         match keeping < wanted {
             true => self.blobs.under_replicated.insert(blob),
             false => self.blobs.under_replicated.remove(&blob),
@@ -418,7 +427,7 @@ impl BlobHandler<'_> {
         }
         let have: Vec<WorkerId> =
             claimed.holders().filter(|id| self.workers.is_staying(*id)).collect();
-        // An array that a task has passed to a child call cannot be recomputed. Keep every copy,
+        // An array that a task has passed to a child call is costly to make again. Keep every copy,
         // because any replica may have died unnoticed.
         let staying = if wanted > 0 && claimed.is_claimed_by_calls() { have.len() } else { wanted };
         let mut spare: Vec<WorkerId> = have.iter().skip(staying).copied().collect();
@@ -426,6 +435,7 @@ impl BlobHandler<'_> {
         let is_hopeless = || {
             !claimed.replicas.keys().any(|id| self.workers.is_usable(*id))
                 && self.blobs.possible_adopter(&blob).is_none()
+                && !self.awaits_rescue(&blob)
         };
         if have.len() >= wanted || is_hopeless() && !self.workers.is_resuming() {
             spare.extend(claimed.replicas.keys().filter(|id| self.workers.is_draining(**id)));
@@ -441,6 +451,16 @@ impl BlobHandler<'_> {
             self.blobs.remove_replica(worker, blob);
             orders.release.entry(worker).or_default().push(blob);
         }
+    }
+
+    /// A draining worker that has a blob, unless a present worker is a replica already.
+    fn draining_holder(&self, blob: &BlobId) -> Option<WorkerId> {
+        let claimed = self.blobs.claimed.get(blob)?;
+        if claimed.holders().any(|id| self.workers.is_present(id)) {
+            return None;
+        }
+        let mut holders = self.blobs.entries.get(blob)?.complete_holders.iter().copied();
+        holders.find(|id| self.workers.is_draining(*id) && !claimed.refused_by.contains(id))
     }
 
     /// Whether a worker could become another replica of a blob.
@@ -473,7 +493,8 @@ impl BlobHandler<'_> {
         let has_source = !self.workers.is_resuming()
             && (claimed.holders().any(|id| present(&id))
                 || whole.any(present)
-                || offered.any(attached));
+                || offered.any(attached)
+                || self.blobs.is_rescued(&blob));
         let stores = &self.blobs.stores;
         let can_be_reached =
             |id: &WorkerId| stores.get(id).is_some_and(|store| !store.holder.addresses.is_empty());

@@ -25,8 +25,9 @@ impl Blobs {
         !self.session_claims.is_empty() || self.claimed.len() > self.cache_claim_count
     }
 
+    /// Whether a value is claimed for more than a spare copy.
     pub(in crate::dispatch) fn has_value_claim(&self, task: TaskId) -> bool {
-        self.value_claims.contains_key(&task)
+        matches!(self.value_claims.get(&task), Some((Owner::Value(..), _)))
     }
 
     /// Notes that a session's program knows the messages about recovery.
@@ -42,11 +43,11 @@ impl Blobs {
         self.stores.get(&worker).into_iter().flat_map(|store| store.blobs.iter().copied())
     }
 
-    fn is_offered(&self, blob: &BlobId) -> bool {
+    pub(in crate::dispatch) fn is_offered(&self, blob: &BlobId) -> bool {
         self.entries.get(blob).is_some_and(|entry| !entry.offered_by.is_empty())
     }
 
-    /// Whether a present worker or a program has all of a blob.
+    /// Whether a present worker, a program or the coordinators have all of a blob.
     pub(in crate::dispatch) fn has_source(&self, workers: &Workers, blob: BlobId) -> bool {
         self.are_all_available(workers, &[blob]) || self.is_offered(&blob)
     }
@@ -59,7 +60,7 @@ impl Blobs {
 
     /// Whether a blob outlasts all draining workers.
     pub(in crate::dispatch) fn is_kept_elsewhere(&self, workers: &Workers, blob: &BlobId) -> bool {
-        self.staying_replicas(workers, blob) > 0 || self.is_offered(blob)
+        self.staying_replicas(workers, blob) > 0 || self.is_offered(blob) || self.is_rescued(blob)
     }
 
     /// The sessions on whose behalf a blob is claimed.
@@ -68,7 +69,7 @@ impl Blobs {
         owners.filter_map(|owner| match owner {
             Owner::Session(session) | Owner::Value(session, _) => Some(*session),
             Owner::Calls(session) => *session,
-            Owner::Job(_) | Owner::Cache => None,
+            Owner::Job(_) | Owner::Cache | Owner::Spare(_) => None,
         })
     }
 
@@ -76,10 +77,11 @@ impl Blobs {
         self.interested_sessions(blob).next().is_some()
     }
 
-    /// A program that could take over a blob. `None` if one has it already.
+    /// A program that could take over a blob. `None` if the blob is safe already.
     pub(super) fn possible_adopter(&self, blob: &BlobId) -> Option<SessionId> {
-        self.interested_sessions(blob)
-            .find(|session| self.can_adopt(*session) && !self.is_offered(blob))
+        self.interested_sessions(blob).find(|session| {
+            self.can_adopt(*session) && !self.is_offered(blob) && !self.is_rescued(blob)
+        })
     }
 }
 
@@ -87,22 +89,23 @@ impl BlobHandler<'_> {
     /// Makes `replicas` workers keep `blobs` for the value of `task`, and no other blobs.
     pub(in crate::dispatch) fn set_value_claim(
         &mut self,
-        session: SessionId,
+        owner: Owner,
         task: TaskId,
         blobs: Vec<BlobRef>,
         replicas: u8,
     ) {
-        let claim = (Owner::Value(session, task), blobs);
-        if self.blobs.value_claims.get(&task) != Some(&claim) {
-            self.release_value_claim(task);
-        }
-        let (owner, blobs) = &claim;
         let mut orders = KeepOrders::default();
-        for blob in blobs {
-            self.blobs.claimed_entry(*blob).claims.insert(*owner, Claim::with_replicas(replicas));
+        for blob in &blobs {
+            self.blobs.claimed_entry(*blob).claims.insert(owner, Claim::with_replicas(replicas));
             self.plan_replicas(blob.id, &mut orders);
         }
-        self.blobs.value_claims.insert(task, claim);
+        // The old claim ends last, so that no worker drops a blob in between.
+        if let Some((old_owner, old_blobs)) = self.blobs.value_claims.remove(&task) {
+            for blob in old_blobs.iter().filter(|it| old_owner != owner || !blobs.contains(it)) {
+                self.release_claim(blob.id, old_owner, &mut orders);
+            }
+        }
+        self.blobs.value_claims.insert(task, (owner, blobs));
         self.send_keep_orders(orders);
     }
 
@@ -125,6 +128,7 @@ impl BlobHandler<'_> {
         for id in self.blobs.stored_by(worker) {
             if let Some(claimed) = self.blobs.claimed.get(&id)
                 && !claimed.replicas.keys().any(|replica| self.workers.is_usable(*replica))
+                && !self.awaits_rescue(&id)
                 && let Some(session) = self.blobs.possible_adopter(&id)
             {
                 by_session

@@ -1,8 +1,12 @@
 //! Has values copied before they are lost: checkpoints, the values on a draining worker, and the
 //! resident values of a program whose lease is running out.
+//!
+//! A cluster that has lost a worker will probably lose more. So the blobs of slow tasks then get a
+//! *spare copy*, which a worker keeps only while it has room.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use allhands_common::id::{JobId, TaskId, WorkerId};
 use allhands_common::lineage::DataId;
@@ -12,12 +16,16 @@ use allhands_common::wire::worker::Order;
 
 use super::propose;
 use crate::dispatch::Dispatcher;
+use crate::dispatch::blobs::claims::Owner;
 use crate::state::{TrackedValue, ValueLocation};
 use crate::{Action, LineageChange, State};
 
 /// The most bytes of resident values that the log stores for a silent program. The rest is
 /// recomputed if the program returns.
 const SILENT_PROGRAM_BYTES_MAX: u64 = 256 << 20;
+
+/// How long after the loss of a worker new values get spare copies.
+const SPARE_COPIES_PERIOD: Duration = Duration::from_secs(3600);
 
 impl Dispatcher {
     /// Brings the copies of a value in line with the replicated state.
@@ -30,8 +38,24 @@ impl Dispatcher {
             self.recovery.copying.insert(task);
             self.values.store_in_log(state, state.value_producer(task));
         }
+        let is_with_program = || value.data.all_blobs().all(|blob| self.blobs.is_offered(&blob.id));
+        if value.call_array.is_some() && is_with_program() {
+            return;
+        }
         if state.required_replicas(task).is_some() || self.blobs.has_value_claim(task) {
             self.claim_value(state, task, value);
+        } else if value.is_worth_copying && self.recovery.spare_copies_until.is_some() {
+            let blobs = value.data.blobs.clone();
+            self.blob_handler().set_value_claim(Owner::Spare(task), task, blobs, 0);
+        }
+    }
+
+    /// Handles the loss of a worker that had no notice.
+    pub(in crate::dispatch) fn start_spare_copies(&mut self, now: Instant, state: &State) {
+        if self.recovery.spare_copies_until.replace(now + SPARE_COPIES_PERIOD).is_none() {
+            for (task, _) in state.tracked_values().filter(|(_, value)| value.is_worth_copying) {
+                self.update_copies(state, task);
+            }
         }
     }
 
@@ -39,10 +63,11 @@ impl Dispatcher {
         let Some(job) = state.job_by_batch(&task.batch) else { return };
         let replicas = state.required_replicas(task).unwrap_or(1);
         let blobs = value.data.all_blobs().copied().collect();
-        self.blob_handler().set_value_claim(job.session, task, blobs, replicas);
+        self.blob_handler().set_value_claim(Owner::Value(job.session, task), task, blobs, replicas);
     }
 
     pub(super) fn check_copies(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
+        self.recovery.spare_copies_until.take_if(|until| *until <= now);
         for task in core::mem::take(&mut self.recovery.copying) {
             let Some(value) = state.tracked_value(task).filter(|it| it.awaits_copies()) else {
                 continue;
@@ -58,6 +83,7 @@ impl Dispatcher {
             self.hand_over_values(state, worker);
             self.blob_handler().request_adoptions(worker, out);
         }
+        self.blob_handler().review_rescues(now, out);
         self.store_values_of_silent_programs(now, state);
     }
 
@@ -79,7 +105,10 @@ impl Dispatcher {
         let producers =
             self.blobs.stored_by(worker).flat_map(|blob| state.producers_of(DataId::Blob(blob)));
         for task in producers.filter(|task| state.is_wanted(*task)).collect::<BTreeSet<_>>() {
-            let Some(value) = state.tracked_value(task) else { continue };
+            // The calls that take an array have their own claim on it.
+            let Some(value) = state.tracked_value(task).filter(|it| it.call_array.is_none()) else {
+                continue;
+            };
             if !self.blobs.has_value_claim(task) {
                 self.claim_value(state, task, value);
             }

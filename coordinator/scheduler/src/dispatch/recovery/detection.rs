@@ -19,7 +19,7 @@ use super::{Loss, UnheldBlob};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::values::REPLICA_RETURN_TIMEOUT;
-use crate::state::{Batch, TrackedValue};
+use crate::state::{Batch, CallArray, TaskStatus, TrackedValue};
 use crate::{Action, Requester, State};
 
 /// How long a blob may lack a holder although its worker is connected. A worker announces a new
@@ -52,7 +52,8 @@ impl AttemptHandler<'_> {
     /// Whether the worker that has made a value is connected, and was not told to drop it.
     fn is_with_producer(&self, task: TaskId, value: &TrackedValue) -> bool {
         value.data.workers.iter().any(|worker| self.workers.is_replica_present(*worker))
-            && self.state.large_value(self.state.value_producer(task)).is_some()
+            && (value.open_calls > 0 && value.call_array.is_some()
+                || self.state.large_value(self.state.value_producer(task)).is_some())
     }
 
     pub(super) fn is_missing(&self, task: TaskId, value: &TrackedValue) -> bool {
@@ -196,6 +197,26 @@ impl AttemptHandler<'_> {
             .any(|input| self.was_lost_for(input, attempt))
     }
 
+    /// Has the caller of a lost array run again, unless it does already. Returns whether the array
+    /// may come back.
+    fn recover_call_array(&mut self, entry: TaskId, array: CallArray) -> bool {
+        let state = self.state;
+        if state.task_status(array.caller) == TaskStatus::Unfinished {
+            // A caller that has survived will not make the array again, and may wait for the call.
+            let attempt = self.attempts.get(&array.passed_in);
+            return !attempt.is_some_and(|it| self.workers.is_present(it.worker));
+        }
+        let is_under_way = |sibling| {
+            state.tracked_value(sibling).is_some_and(TrackedValue::has_recipe)
+                && (self.graph.is_lost(state, sibling)
+                    || state.task_status(state.latest_run(sibling)) == TaskStatus::Unfinished)
+        };
+        if !state.arrays_passed_by(array.caller).any(is_under_way) {
+            self.recover(entry);
+        }
+        true
+    }
+
     /// Starts the recovery of the values that contain `blob`. Returns whether a task that has
     /// missed the blob in `attempt` should try again. `repeated` is the value that this task
     /// recomputes.
@@ -219,8 +240,12 @@ impl AttemptHandler<'_> {
                 error = Some(failed);
             } else if value.data.all_blobs().any(|it| it.id == blob) {
                 let is_missing = !self.blobs.has_source(self.workers, blob);
-                if is_missing {
-                    self.recover(task);
+                match value.call_array {
+                    _ if !is_missing => {}
+                    None => self.recover(task),
+                    Some(_) if self.blobs.recomputing_session(&blob).is_some() => continue,
+                    Some(array) if !self.recover_call_array(task, array) => continue,
+                    Some(_) => {}
                 }
                 is_coming |= is_missing
                     || self

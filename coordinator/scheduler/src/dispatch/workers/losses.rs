@@ -72,6 +72,7 @@ impl Dispatcher {
     ) {
         self.blobs.note_peer_lost(now);
         self.recovery.note_worker_gone();
+        self.workers.expect_replacement(now, id);
         let connected = self.workers.is_present(id);
         // A draining worker was told to leave, so it is not shown as lost.
         if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
@@ -99,6 +100,9 @@ impl Dispatcher {
         self.graph.clear_worker_waits(id);
         self.workers.forget_starting(id);
         self.blob_handler().replan_worker_blobs(id);
+        if self.workers.lost.contains_key(&id) {
+            self.start_spare_copies(now, state);
+        }
         if !connected {
             self.forget_worker(id);
         }

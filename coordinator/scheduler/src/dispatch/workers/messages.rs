@@ -156,6 +156,7 @@ impl Dispatcher {
             }
             FromWorker::Draining => {
                 self.workers.update(id, |worker| worker.draining = true);
+                self.workers.expect_replacement(now, id);
                 // Idle workers that wanted to leave may now be needed to take over the draining
                 // worker's blobs. Their next heartbeats decide again which can leave.
                 self.workers.leaving.clear();

@@ -1,8 +1,11 @@
 //! Pools: the kinds of workers that `allhands scale` can start. A task that only a pool's workers
-//! can run waits for such a worker instead of failing.
+//! can run waits for such a worker instead of failing. A worker that is lost or drains counts as a
+//! pool for a while, because a cloud will probably replace it.
 
+use alloc::string::String;
 use core::time::Duration;
 
+use allhands_common::id::WorkerId;
 use allhands_common::program::Platform;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
@@ -13,6 +16,9 @@ use super::Workers;
 /// restart or to reconnect.
 const POOL_TTL: Duration = Duration::from_secs(30);
 
+/// How long a cloud may take to replace a machine.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(600);
+
 impl Workers {
     pub(in crate::dispatch) fn note_pool(
         &mut self,
@@ -20,8 +26,25 @@ impl Workers {
         offer: &Resources,
         arch: Option<&str>,
     ) {
+        self.expect_workers(now, (offer.clone(), arch.map(Into::into)), POOL_TTL);
+    }
+
+    pub(super) fn expect_replacement(&mut self, now: Instant, id: WorkerId) {
+        if let Some(worker) = self.get(&id) {
+            let kind = (worker.capacity.clone(), Some(worker.platform.arch.clone()));
+            self.expect_workers(now, kind, REPLACEMENT_TIMEOUT);
+        }
+    }
+
+    /// Like [`Self::expect_replacement`], for a worker that was lost together with the last leader.
+    pub(super) fn expect_replacement_with(&mut self, now: Instant, capacity: Resources) {
+        self.expect_workers(now, (capacity, None), REPLACEMENT_TIMEOUT);
+    }
+
+    fn expect_workers(&mut self, now: Instant, kind: (Resources, Option<String>), wait: Duration) {
         self.pools.retain(|_, until| now < *until);
-        self.pools.insert((offer.clone(), arch.map(Into::into)), now + POOL_TTL);
+        let until = self.pools.entry(kind).or_insert(now);
+        *until = (*until).max(now + wait);
     }
 
     /// Whether a pool can start a worker with the resources or the processor architecture that all

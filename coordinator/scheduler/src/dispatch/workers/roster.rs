@@ -90,6 +90,7 @@ impl Dispatcher {
                 let Some(record) = state.workers.get(&id) else { return };
                 let name = record.name.clone();
                 let resources = record.resources.clone();
+                self.workers.expect_replacement_with(now, resources.clone());
                 self.workers.note_loss(
                     id,
                     LostWorker { name, resources, lost_at: now, was_connected: false },

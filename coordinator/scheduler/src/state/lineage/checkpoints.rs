@@ -8,12 +8,14 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use allhands_common::id::TaskId;
-use allhands_common::lineage::REPLICAS_WITHOUT_LINEAGE;
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::lineage::{REPLICAS_WITHOUT_LINEAGE, Unrecoverable};
+use allhands_common::range::TaskRange;
 use serde::{Deserialize, Serialize};
 
-use super::{TrackedValue, ValueData};
+use super::{EntryKind, TrackedValue, ValueData};
 use crate::Effect;
+use crate::state::large_values::task_id_range;
 use crate::state::{Batch, State};
 
 /// A chain has a checkpoint after this many steps.
@@ -21,6 +23,9 @@ const CHAIN_STEPS_MAX: u32 = 256;
 
 /// The memory for the lineage of all jobs. Beyond it, copies replace the recipes of new values.
 const LINEAGE_BYTES_MAX: u64 = 256 << 20;
+
+/// Spare copies cost each slot at most this much traffic: 4 MB a second.
+const SPARE_BYTES_PER_US: u64 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Checkpoint {
@@ -46,13 +51,16 @@ impl TrackedValue {
 impl State {
     /// Whether a new value of `batch`, at the end of a chain of `depth` steps, is a checkpoint.
     pub(super) fn needs_checkpoint(&self, batch: &Batch, data: &ValueData, depth: u32) -> bool {
-        // Nobody keeps the arrays that a finished caller has passed to this call.
-        let loses_arguments = batch.links().is_some_and(|links| {
+        // A rerun would repeat the finished caller too, which must then make the same arrays.
+        let needs_its_caller = batch.links().is_some_and(|links| {
             !links.arrays.is_empty() && links.parent.is_some_and(|parent| parent.is_released)
         });
         let needs_more_replicas = data.resident.is_some() && batch.spec.options.replicas > Some(2);
-        let depth_max = if self.is_lineage_full() { 2 } else { CHAIN_STEPS_MAX };
-        depth >= depth_max || loses_arguments || needs_more_replicas
+        depth >= self.chain_steps_max() || needs_its_caller || needs_more_replicas
+    }
+
+    pub(super) const fn chain_steps_max(&self) -> u32 {
+        if self.is_lineage_full() { 2 } else { CHAIN_STEPS_MAX }
     }
 
     const fn is_lineage_full(&self) -> bool {
@@ -62,7 +70,30 @@ impl State {
     /// How many workers must keep the blobs of a tracked value. `None` if its recipe is enough.
     pub fn required_replicas(&self, task: TaskId) -> Option<u8> {
         let chosen = self.lineage.origins.get(&task.batch)?.spec.as_ref()?.options.replicas;
-        chosen.or(self.tracked_value(task)?.is_checkpoint().then_some(REPLICAS_WITHOUT_LINEAGE))
+        let value = self.tracked_value(task)?;
+        // A caller that must not run twice is usually lost together with its arrays.
+        let is_futile =
+            value.call_array.is_some() && value.recipe == Err(Unrecoverable::NotIdempotent);
+        chosen.or_else(|| (value.is_checkpoint() && !is_futile).then_some(REPLICAS_WITHOUT_LINEAGE))
+    }
+
+    /// Marks the values of `tasks` that are worth a spare copy, given that each took `task_us`.
+    pub(in crate::state) fn note_run_time(
+        &mut self,
+        batch: BatchId,
+        tasks: TaskRange,
+        task_us: u32,
+        out: &mut Vec<Effect>,
+    ) {
+        let bytes_max = u64::from(task_us) * SPARE_BYTES_PER_US;
+        for (task, entry) in self.lineage.entries.range_mut(task_id_range(batch, tasks)) {
+            if let EntryKind::Tracked(value) = &mut entry.kind
+                && (1..=bytes_max).contains(&value.data.blobs.iter().map(|blob| blob.bytes).sum())
+            {
+                value.is_worth_copying = true;
+                out.push(Effect::LineageChanged { task: *task });
+            }
+        }
     }
 
     fn should_retain(&self, task: TaskId) -> bool {
@@ -126,6 +157,8 @@ impl State {
         mut open: Vec<TaskId>,
         out: &mut Vec<Effect>,
     ) {
+        let arrays: Vec<_> = open.iter().flat_map(|it| self.arrays_passed_by(*it)).collect();
+        open.extend(arrays);
         let mut seen = BTreeSet::new();
         while let Some(task) = open.pop() {
             let Some(entry) = self.lineage.entries.get(&task).filter(|_| seen.insert(task)) else {

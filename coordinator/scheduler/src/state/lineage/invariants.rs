@@ -16,13 +16,33 @@ impl State {
                 return Err(Violation { rule, what: format!("{task}: {entry:?}") });
             }
         }
-        let Lineage { jobs, entries, origins, producers, reruns, handles, weight, to_check } =
-            &self.lineage;
+        let Lineage {
+            jobs,
+            entries,
+            origins,
+            producers,
+            reruns,
+            handles,
+            array_sources,
+            arrays_by_caller,
+            weight,
+            to_check,
+        } = &self.lineage;
         let batches: BTreeSet<_> = entries.keys().map(|task| task.batch).collect();
         let indexed = self
             .tracked_values()
             .flat_map(|(task, value)| value.indexed_data.iter().map(move |data| (*data, task)));
+        let arrays =
+            self.tracked_values().filter_map(|(task, it)| Some((it.call_array?.caller, task)));
+        let open_calls = self.tracked_values().map(|(_, it)| it.open_calls as usize).sum::<usize>();
+        let is_open = |call| self.batches.get(call).is_some_and(|batch| !batch.is_over());
         let rules = [
+            ("arrays are indexed by their callers", *arrays_by_caller == arrays.collect()),
+            ("only unfinished calls need arrays", array_sources.keys().all(is_open)),
+            (
+                "an array's calls are counted",
+                open_calls == array_sources.values().flatten().count(),
+            ),
             ("a command checks the entries that it releases", to_check.is_empty()),
             ("lineage ends with its job", jobs.iter().all(|job| self.jobs.contains_key(job))),
             ("an origin's job has lineage", origins.values().all(|it| jobs.contains(&it.job))),

@@ -117,7 +117,7 @@ impl State {
         Some(ValueData { digest, resident, blobs, archive, workers, worker_names })
     }
 
-    fn describe_workers(&self, workers: &[Replica]) -> String {
+    pub(super) fn describe_workers(&self, workers: &[Replica]) -> String {
         let name = |Replica { worker, .. }: &Replica| {
             self.workers.get(worker).map_or_else(|| format!("{worker}"), |it| it.short_name())
         };
@@ -132,20 +132,34 @@ impl State {
         if self.lineage.entries.contains_key(&task) {
             return;
         }
-        let recipe = self.keep_recipe(task);
+        let recipe = self.keep_recipe(task, task);
+        let mut value = self.new_value(data, recipe);
+        let Some(batch) = self.batches.get(&task.batch) else { return };
+        // A caller that cannot run again may read the value at any moment.
+        let caller = batch.parent().and_then(|parent| self.batches.get(&parent.batch));
+        value.is_used = is_used || caller.is_some_and(|caller| !caller.spec.policy.idempotent);
+        value.is_held = true;
+        if value.has_recipe() && self.needs_checkpoint(batch, &value.data, value.depth) {
+            value.checkpoint = Checkpoint::Copying;
+        }
+        if value.is_checkpoint() || batch.spec.options.replicas.is_some() {
+            out.push(Effect::LineageChanged { task });
+        }
+        self.lineage.producers.extend(value.data.ids().map(|data| (data, task)));
+        self.add_entry(task, task, EntryKind::Tracked(Box::new(value)));
+    }
+
+    /// A value that nothing wants yet.
+    pub(super) fn new_value(
+        &self,
+        data: ValueData,
+        recipe: Result<Recipe, Unrecoverable>,
+    ) -> TrackedValue {
         let inputs = recipe.iter().flat_map(|recipe| &recipe.inputs);
         let chained =
             inputs.filter_map(|input| self.tracked_value(*input)).filter(|it| !it.is_checkpoint());
         let depth = 1 + chained.map(|input| input.depth).max().unwrap_or(0);
-        let Some(batch) = self.batches.get(&task.batch) else { return };
-        // A caller that cannot run again may read the value at any moment.
-        let caller = batch.parent().and_then(|parent| self.batches.get(&parent.batch));
-        let is_used = is_used || caller.is_some_and(|caller| !caller.spec.policy.idempotent);
-        let needs_checkpoint = recipe.is_ok() && self.needs_checkpoint(batch, &data, depth);
-        if needs_checkpoint || recipe.is_err() || batch.spec.options.replicas.is_some() {
-            out.push(Effect::LineageChanged { task });
-        }
-        let value = TrackedValue {
+        TrackedValue {
             indexed_data: data.ids().collect(),
             data,
             recipe,
@@ -154,19 +168,25 @@ impl State {
             loss_count: 0,
             lost_before: AttemptId::default(),
             changed_before: AttemptId::default(),
-            is_held: true,
-            is_used,
+            is_held: false,
+            is_used: false,
             is_void: false,
             depth,
-            checkpoint: if needs_checkpoint { Checkpoint::Copying } else { Checkpoint::None },
+            checkpoint: Checkpoint::None,
             is_retained: false,
-        };
-        self.lineage.producers.extend(value.data.ids().map(|data| (data, task)));
-        self.add_entry(task, EntryKind::Tracked(Box::new(value)));
+            open_calls: 0,
+            call_array: None,
+            is_worth_copying: false,
+        }
     }
 
-    /// Keeps the arguments and the inputs of a task that has just ended.
-    fn keep_recipe(&mut self, task: TaskId) -> Result<Recipe, Unrecoverable> {
+    /// Keeps, for the entry `id`, the arguments and the inputs of a task that runs or has just
+    /// ended.
+    pub(super) fn keep_recipe(
+        &mut self,
+        id: TaskId,
+        task: TaskId,
+    ) -> Result<Recipe, Unrecoverable> {
         let batch = self.batches.get(&task.batch).ok_or(Unrecoverable::NoLineage)?;
         if !batch.spec.policy.idempotent {
             return Err(Unrecoverable::NotIdempotent);
@@ -177,13 +197,15 @@ impl State {
         let dependencies = batch.dependencies_of(task.index).to_vec();
         let job = batch.job;
         let mut inputs = Vec::new();
-        for input in self.reachable_from(dependencies.iter().map(|(input, _)| *input).collect()) {
+        let mut named = self.reachable_from(dependencies.iter().map(|(input, _)| *input).collect());
+        named.extend(self.lineage.array_sources.get(&task.batch).into_iter().flatten());
+        for input in named {
             if input == task || self.job_id_by_batch(&input.batch) != Some(job) {
                 continue;
             }
             self.keep_plain_input(input);
             if let Some(entry) = self.lineage.entries.get_mut(&input) {
-                entry.dependants.insert(task);
+                entry.dependants.insert(id);
                 inputs.push(input);
                 self.retain_if_checkpoint(input);
             }
@@ -205,21 +227,21 @@ impl State {
             TaskStatus::Forwarded(to) if self.merge_target(task) != task => EntryKind::Merged(to),
             TaskStatus::Forwarded(to) => EntryKind::Forwarded(to),
         };
-        self.add_entry(task, kind);
+        if self.outcome_of(task).is_some() {
+            self.add_entry(task, task, kind);
+        }
     }
 
-    fn add_entry(&mut self, task: TaskId, kind: EntryKind) {
-        let Some((outcome, job)) = self.outcome_of(task).zip(self.job_id_by_batch(&task.batch))
-        else {
-            return;
-        };
+    /// Adds the entry `id` for something that `task` has made.
+    pub(super) fn add_entry(&mut self, id: TaskId, task: TaskId, kind: EntryKind) {
+        let Some(job) = self.job_id_by_batch(&task.batch) else { return };
+        let outcome = self.outcome_of(id);
         let share = |bytes: u32, tasks: TaskRange| {
             u64::from(bytes / tasks.len().max(1)) / DISK_BYTES_DIVISOR
         };
-        let mut weight = ENTRY_BYTES + share(outcome.size_bytes, outcome.tasks);
+        let mut weight = ENTRY_BYTES + outcome.map_or(0, |it| share(it.size_bytes, it.tasks));
         let origins = &mut self.lineage.origins;
-        let origin =
-            origins.entry(task.batch).or_insert(Origin { job, call_number: 0, spec: None });
+        let origin = origins.entry(id.batch).or_insert(Origin { job, call_number: 0, spec: None });
         if let (EntryKind::Tracked(value), Some(batch)) = (&kind, self.batches.get(&task.batch)) {
             origin.call_number = batch.call_number;
             origin.spec = Some(batch.spec.clone());
@@ -228,10 +250,12 @@ impl State {
                     + inputs.len() as u64 * INPUT_BYTES;
             }
         }
-        self.shared_segments.add_owner(outcome.segment);
+        if let Some(outcome) = outcome {
+            self.shared_segments.add_owner(outcome.segment);
+        }
         self.lineage.weight += weight;
         self.lineage
             .entries
-            .insert(task, Entry { outcome, dependants: BTreeSet::new(), weight, kind });
+            .insert(id, Entry { outcome, dependants: BTreeSet::new(), weight, kind });
     }
 }

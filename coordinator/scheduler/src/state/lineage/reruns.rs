@@ -29,6 +29,14 @@ const fn failure(cause: Cause) -> Failed {
     Failed { cause, worker: None, attempt: None, tries: 0 }
 }
 
+/// How the rerun of `task` has failed. `None` if its `outcome` is a value.
+fn failure_of(task: TaskId, outcome: &Segment) -> Option<Unrecoverable> {
+    let (tag, bytes) = outcome.tag_and_value(0).filter(|(tag, _)| !is_value(*tag))?;
+    let failed = codec::decode::<Failed>(bytes).ok().filter(|_| tag == ERROR);
+    let text = || describe_error(task, "", outcome, 0).cause;
+    Some(Unrecoverable::RerunFailed(failed.map_or_else(text, |failed| failed.cause.to_string())))
+}
+
 impl State {
     /// The task whose outcome the readers of `task` get: its unfinished or failed rerun, or else
     /// `task` itself.
@@ -101,6 +109,7 @@ impl State {
             return;
         };
         let is_wanted = self.is_wanted(task);
+        let first_run = TaskId { index: 0, ..self.task_to_repeat(task) };
         let sequence = self.new_segment_id().0 as u32;
         // No call of the task has a hash of zeros.
         let id = BatchId::of_task(task, &[0; _], sequence);
@@ -119,7 +128,7 @@ impl State {
             sequence,
             call_number,
             task_count: task.index + 1,
-            spec: job_state.intern_spec(Arc::new(spec.for_rerun(TaskId { index: 0, ..task }))),
+            spec: job_state.intern_spec(Arc::new(spec.for_rerun(first_run))),
             opened_at: self.applied_at,
             arguments: SmallVec::new(),
             sealed: true,
@@ -192,7 +201,9 @@ impl State {
 
     /// Whether `outcome`, from the rerun of `original`, has a new value that must not count.
     pub fn is_forbidden_change(&self, original: TaskId, outcome: &Segment) -> bool {
-        self.is_changed_value(original, outcome) && self.values_voided_by(original).is_none()
+        self.call_array(original).is_none()
+            && self.is_changed_value(original, outcome)
+            && self.values_voided_by(original).is_none()
     }
 
     fn is_changed_value(&self, original: TaskId, outcome: &Segment) -> bool {
@@ -200,24 +211,38 @@ impl State {
         self.value_data(outcome, 0).is_some_and(|new| old.is_none() || new.digest != old)
     }
 
-    /// The error with which a rerun must end instead of `outcome`. Returns `None` if the outcome
-    /// stands, or if `batch` is no rerun.
-    pub(in crate::state) fn rerun_error(&self, batch: BatchId, outcome: &Bytes) -> Option<Failed> {
-        let original = self.original_of(batch)?;
-        let outcome = Segment::parse(outcome.clone()).ok()?;
-        let (tag, bytes) = outcome.tag_and_value(0)?;
-        let why = if self.is_forbidden_change(original, &outcome) {
+    /// Ends a rerun whose `outcome` must not be accepted. Returns `false` if the outcome stands, or
+    /// if `batch` is no rerun.
+    pub(in crate::state) fn discard_rerun_outcome(
+        &mut self,
+        batch: BatchId,
+        outcome: &Bytes,
+        out: &mut Vec<Effect>,
+    ) -> bool {
+        let Some(original) = self.original_of(batch) else { return false };
+        let Ok(outcome) = Segment::parse(outcome.clone()) else { return false };
+        if self.call_array(original).is_some() {
+            self.finish_array_rerun(original, failure_of(original, &outcome), out);
+            return true;
+        }
+        let Some(error) = self.rerun_error(batch, original, &outcome) else { return false };
+        self.stop_batch(batch, error, out);
+        true
+    }
+
+    /// The error with which a rerun must end instead of `outcome`.
+    fn rerun_error(&self, batch: BatchId, original: TaskId, outcome: &Segment) -> Option<Failed> {
+        let (tag, _) = outcome.tag_and_value(0)?;
+        let why = if self.is_forbidden_change(original, outcome) {
             Unrecoverable::Differs
-        } else if self.value_data(&outcome, 0).is_some() {
+        } else if self.value_data(outcome, 0).is_some() {
             return None;
         } else if is_value(tag) {
             Unrecoverable::RerunFailed("this time it returned an execution".into())
         } else if let Some(error) = self.error_of_lost_input(TaskId { batch, ..original }) {
             return Some(error);
         } else {
-            let failed = codec::decode::<Failed>(bytes).ok().filter(|_| tag == ERROR);
-            let text = || describe_error(original, "", &outcome, 0).cause;
-            Unrecoverable::RerunFailed(failed.map_or_else(text, |failed| failed.cause.to_string()))
+            failure_of(original, outcome)?
         };
         Some(self.loss_error(original, &why))
     }
@@ -235,11 +260,18 @@ impl State {
         rerun.stop_reason().map(|stop| &stop.failure)
     }
 
-    fn loss_error(&self, task: TaskId, why: &Unrecoverable) -> Failed {
+    pub(super) fn loss_error(&self, task: TaskId, why: &Unrecoverable) -> Failed {
         let spec = self.lineage.origins.get(&task.batch).and_then(|origin| origin.spec.as_ref());
-        let call = format!("{} (execution {task})", spec.map_or("a task", |spec| spec.label()));
+        let function = spec.map_or("a task", |spec| spec.label());
+        let call = format!("{function} (execution {})", self.task_to_repeat(task));
         let workers = self.tracked_value(task).map_or("", |value| &value.data.worker_names);
-        failure(Cause::ResultLost { message: why.message(&call, workers) })
+        let message = match self.call_array(task) {
+            Some(_) => {
+                why.message_about(&format!("an array that {call} passed to a call"), workers)
+            }
+            None => why.message(&call, workers),
+        };
+        failure(Cause::ResultLost { message })
     }
 
     /// Makes the accepted `outcome` of a rerun the value of `task`.
@@ -260,8 +292,9 @@ impl State {
         let new_data: Vec<_> =
             data.ids().filter(|id| self.lineage.producers.insert((*id, task))).collect();
         self.shared_segments.add_owner(location.segment);
-        if let Some(entry) = self.lineage.entries.get_mut(&task) {
-            let replaced = core::mem::replace(&mut entry.outcome, location);
+        if let Some(entry) = self.lineage.entries.get_mut(&task)
+            && let Some(replaced) = entry.outcome.replace(location)
+        {
             out.push(Effect::DeleteSegment { segment: replaced.segment });
         }
         let Some(value) = self.lineage.tracked_mut(task) else { return };

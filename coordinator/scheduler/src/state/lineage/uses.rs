@@ -12,7 +12,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::TaskRange;
 
-use super::Lineage;
+use super::{Lineage, TrackedValue};
 use crate::Effect;
 use crate::state::large_values::{ALL_TASKS, task_id_range};
 use crate::state::{Batch, State, TaskStatus};
@@ -120,7 +120,7 @@ impl State {
         let mut open = alloc::vec![task];
         while let Some(next) = open.pop() {
             if let Some(entry) = self.lineage.entries.get(&next)
-                && entry.tracked().is_some_and(|value| !value.is_void)
+                && entry.tracked().is_some_and(TrackedValue::counts_as_reader)
                 && found.insert(next)
             {
                 open.extend(&entry.dependants);

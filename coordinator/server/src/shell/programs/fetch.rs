@@ -1,7 +1,6 @@
 //! Getting a program from another coordinator.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use allhands_common::blob::Manifest;
@@ -12,11 +11,13 @@ use allhands_store::program::{Assembly, AssemblyError};
 use bytes::Bytes;
 use tokio::task::spawn_blocking;
 
-use super::PROGRAM_BYTES_MAX;
 use crate::peers::OtherCoordinators;
 
+/// Starts the assembly of a file from its encoded manifest.
+type Begin = Arc<dyn Fn(&[u8]) -> Result<Assembly, AssemblyError> + Send + Sync>;
+
 impl OtherCoordinators {
-    /// Fetches a program into `dir` from the coordinator `from`, or from the first that has it if
+    /// Fetches a program from the coordinator `from`, or from the first that has it if
     /// `from` is `None`. Returns its manifest, or `None` if no coordinator delivers it.
     ///
     /// # Errors
@@ -24,11 +25,11 @@ impl OtherCoordinators {
     pub(super) async fn fetch(
         &self,
         id: ProgramId,
-        dir: PathBuf,
+        begin: Begin,
         from: Option<CoordinatorId>,
     ) -> io::Result<Option<Arc<Manifest>>> {
         for other in from.as_ref().map_or(&self.ids[..], std::slice::from_ref) {
-            match self.fetch_from(*other, id, dir.clone()).await {
+            match self.fetch_from(*other, id, Arc::clone(&begin)).await {
                 Ok(Some(manifest)) => return Ok(Some(manifest)),
                 Ok(None) => {}
                 Err(AssemblyError::Io(error)) => return Err(error),
@@ -45,13 +46,12 @@ impl OtherCoordinators {
         &self,
         other: CoordinatorId,
         id: ProgramId,
-        dir: PathBuf,
+        begin: Begin,
     ) -> Result<Option<Arc<Manifest>>, AssemblyError> {
         let Some(manifest) = self.fetch_piece(other, id, Piece::Manifest).await else {
             return Ok(None);
         };
-        let begin = move || Assembly::begin(&dir, id, &manifest, PROGRAM_BYTES_MAX);
-        let assembly = Arc::new(run_blocking(begin).await?);
+        let assembly = Arc::new(run_blocking(move || begin(&manifest)).await?);
         for chunk in assembly.missing_chunks() {
             let bytes = self.fetch_piece(other, id, Piece::Chunk(chunk)).await;
             let Some(bytes) = bytes else { return Ok(None) };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
@@ -48,17 +48,29 @@ pub(super) struct PassThroughStore {
     sources: Arc<Sources>,
     /// The transfer node that serves this store, and also fetches for it.
     node: OnceLock<Transfer>,
+    /// The manifests of the blobs that are files of this coordinator, while those exist.
+    files: Mutex<BTreeMap<BlobId, Weak<Manifest>>>,
     runtime: Handle,
 }
 
 impl PassThroughStore {
     pub(super) const fn new(cache: Arc<Cache>, sources: Arc<Sources>, runtime: Handle) -> Self {
-        Self { cache, sources, node: OnceLock::new(), runtime }
+        Self { cache, sources, node: OnceLock::new(), files: Mutex::new(BTreeMap::new()), runtime }
     }
 
     /// Sets the node that fetches requested chunks.
     pub(super) fn set_node(&self, node: Transfer) {
         self.node.get_or_init(|| node);
+    }
+
+    pub(super) fn add_file(&self, manifest: &Arc<Manifest>) {
+        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        files.retain(|_, manifest| manifest.strong_count() > 0);
+        files.insert(manifest.id(), Arc::downgrade(manifest));
+    }
+
+    fn file_manifest(&self, blob: BlobId) -> Option<Arc<Manifest>> {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner).get(&blob)?.upgrade()
     }
 
     /// Fetches a byte range of a blob into the cache, and returns the manifest. Blocks.
@@ -79,7 +91,8 @@ impl PassThroughStore {
 
 impl ChunkStore for PassThroughStore {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
-        Ok(self.cache.manifest(blob)?.or_else(|| self.fetch_range(blob, 0..0)))
+        let known = self.cache.manifest(blob)?.or_else(|| self.file_manifest(blob));
+        Ok(known.or_else(|| self.fetch_range(blob, 0..0)))
     }
 
     fn present_chunks(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
