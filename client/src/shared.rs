@@ -259,7 +259,6 @@ impl<T: Pod> Shared<[T]> {
         self.subarray(start * row..end * row, shape)
     }
 
-    #[cfg(test)]
     pub(crate) const fn mapping(&self) -> &Arc<Mapping> {
         &self.mapping
     }

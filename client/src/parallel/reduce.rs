@@ -6,8 +6,10 @@
 //! the rounds. A large result stays on its worker, and only its handle is sent to the program.
 //!
 //! `tree` schedules the rounds, `level_run` runs the calls of one level, and a `piece` is a result
-//! or its handle. `merged` handles the calls that must be submitted one by one.
+//! or its handle. A `group` replaces its lost pieces. `merged` handles the calls that must be
+//! submitted one by one.
 
+mod group;
 mod level_run;
 mod merged;
 mod piece;
@@ -110,7 +112,7 @@ impl<M: OnError> Parallel<M> {
         let fold = wrapper_entry::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<Piece<R>>)| {
             run.1.into_iter().map(Piece::unwrap_in_task).fold(run.0, f)
         });
-        let call = |pieces: Vec<Piece<R>>| {
+        let call = |pieces: &[Piece<R>]| {
             let run = (&identity, pieces);
             Delayed::new(fold, |writer| writer.put(&run))
         };

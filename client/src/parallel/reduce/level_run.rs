@@ -1,6 +1,5 @@
 //! Runs the calls of one level of a reduction, and reads each result as a value or a handle.
 
-use std::sync::Arc;
 use std::task::Poll;
 
 use allhands_calls::inbox::ArrivedSegment;
@@ -17,9 +16,9 @@ use crate::parallel::intake::CallReader;
 use crate::parallel::iter::ClusterEngine;
 use crate::parallel::run::{MapContext, Run, RunConfig};
 use crate::parallel::{Options, run_error};
-use crate::payload::{Codec, DecodeFn, Decoder};
+use crate::payload::{DecodeFn, Decoder};
 use crate::progress::ProgressDisplay;
-use crate::shared::{Shared, put};
+use crate::shared::put;
 
 /// When a reduction runs inside a task, a result above this size is stored as a blob. Otherwise a
 /// group of results could exceed the size limit on arguments.
@@ -90,7 +89,7 @@ impl LevelRun {
             let mut large = None;
             let mut weight = 0;
             let read = &mut |run: &Run, arrived: &ArrivedSegment, row, index| {
-                large = large_result_handle(arrived, row).map(Ok);
+                large = Long::of_row(&arrived.outcomes, row).map(Ok);
                 if large.is_some() {
                     return Ok(());
                 }
@@ -179,13 +178,6 @@ impl LevelRun {
             (true, false) => _ = std::thread::Builder::new().spawn(drain),
         }
     }
-}
-
-/// Returns a handle on the result in `row`, if the result is large and was left on its worker.
-fn large_result_handle(arrived: &ArrivedSegment, row: u32) -> Option<Long> {
-    let mapping = arrived.outcomes.result_on_worker(row)?;
-    let bytes = Shared::new(Arc::clone(mapping), 0, &[mapping.content().bytes()]).ok()?;
-    Some(Long { codec: Codec::from_byte(arrived.outcomes.codec())?.byte(), bytes })
 }
 
 /// Whether the result in `row` contains handles on arrays. Such a result cannot be passed on as raw

@@ -1,6 +1,12 @@
 //! An intermediate result of a reduction: the value itself or, for a large value, a handle on its
 //! stored bytes.
 
+use std::sync::Arc;
+
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::outcomes::Outcomes;
+use allhands_common::segment::{DONE, FAILED};
+use allhands_session::remote;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result, TaskError, TaskErrorKind};
@@ -24,23 +30,52 @@ pub(super) struct Long {
 }
 
 impl Long {
-    fn load_and_decode<R: Arg>(&self) -> Result<Result<R, DecodeError>> {
+    /// A handle on the result in `row`, if the result is large and was left on its worker.
+    pub(super) fn of_row(outcomes: &Outcomes, row: u32) -> Option<Self> {
+        let mapping = outcomes.result_on_worker(row)?;
+        let bytes = Shared::new(Arc::clone(mapping), 0, &[mapping.content().bytes()]).ok()?;
+        Some(Self { codec: Codec::from_byte(outcomes.codec())?.byte(), bytes })
+    }
+
+    pub(super) fn read<R: Arg>(&self) -> Result<R> {
         let codec = Codec::from_byte(self.codec).expect("it was a codec when the result came");
-        Ok(decode_checked(codec, self.bytes.load()?))
+        decode_checked(codec, self.bytes.load()?).map_err(undecodable_error)
     }
 }
 
 impl<R: Arg> Piece<R> {
     /// Panics if the result cannot be read, which fails the task.
     pub(super) fn unwrap_in_task(self) -> R {
-        self.into_value().unwrap_or_else(|error| panic!("{error}"))
+        match self {
+            Self::Value(value) => value,
+            Self::Long(long) => long.read().unwrap_or_else(|error| panic!("{error}")),
+        }
     }
 
-    pub(super) fn into_value(self) -> Result<R> {
+    /// The stored bytes of a large result.
+    pub(super) fn stored(&self) -> Option<&Mapping> {
         match self {
-            Self::Value(value) => Ok(value),
-            Self::Long(stored) => stored.load_and_decode()?.map_err(undecodable_error),
+            Self::Value(_) => None,
+            Self::Long(long) => Some(long.bytes.mapping()),
         }
+    }
+
+    /// The other value that the rerun of a lost result has returned, if any.
+    pub(super) fn take_replacement(&self) -> Option<Result<Self>> {
+        let (segment, arrays) = remote::take_replacement(self.stored()?)?;
+        let holds_arrays = arrays.len() > 1;
+        let outcome = Outcomes::from_segment(segment.clone()).with_arrays(arrays);
+        outcome.with_arrays_in_scope(|| match Long::of_row(&outcome, 0) {
+            // The next call keeps an array alive only if it has encoded the handle itself.
+            Some(long) if holds_arrays => Some(long.read().map(Self::Value)),
+            Some(long) => Some(Ok(Self::Long(Box::new(long)))),
+            None => {
+                let (_, bytes) =
+                    segment.tag_and_value(0).filter(|(tag, _)| matches!(*tag, DONE | FAILED))?;
+                let value = decode_checked(Codec::from_byte(segment.codec())?, bytes);
+                Some(value.map(Self::Value).map_err(undecodable_error))
+            }
+        })
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use allhands_calls::writer::CALL_BYTES_MAX;
 
+use super::group::{Group, Recombine};
 use super::level_run::LevelRun;
 use super::merged::{ForwardFn, submit_and_forward};
 use super::piece::Piece;
@@ -30,13 +31,13 @@ const RESULTS_PER_ROUND: usize = 16 << 10;
 const BYTES_PER_ROUND: usize = 32 << 20;
 
 /// The results on one level of the tree that have not been combined yet.
-struct Level<R> {
+struct Level<'a, R> {
     /// The groups that are still filling, starting with number `first_open_group`. `None` marks a
     /// group that has moved to `complete_groups`.
-    open_groups: VecDeque<Option<ResultGroup<R>>>,
+    open_groups: VecDeque<Option<OpenGroup<'a, R>>>,
     first_open_group: usize,
     /// Complete groups, each with its number.
-    complete_groups: Vec<(usize, ResultGroup<R>)>,
+    complete_groups: Vec<(usize, Group<'a, R>)>,
     /// The total size of the complete groups. A result that stays on a worker counts only with a
     /// fraction of its size.
     complete_bytes: usize,
@@ -44,12 +45,27 @@ struct Level<R> {
     result_count: usize,
 }
 
-struct ResultGroup<R> {
+struct OpenGroup<'a, R> {
     pieces: Vec<Option<Piece<R>>>,
+    recombiners: Vec<(usize, Recombine<'a, R>)>,
     total_bytes: usize,
 }
 
-impl<R> Level<R> {
+impl<'a, R> OpenGroup<'a, R> {
+    fn close(self) -> Group<'a, R> {
+        Group { pieces: self.pieces.into_iter().flatten().collect(), recombiners: self.recombiners }
+    }
+}
+
+/// A task's result, on its way into a level.
+struct Arrival<'a, R> {
+    index: usize,
+    piece: Piece<R>,
+    bytes: usize,
+    recombine: Option<Recombine<'a, R>>,
+}
+
+impl<'a, R> Level<'a, R> {
     const fn new() -> Self {
         Self {
             open_groups: VecDeque::new(),
@@ -62,21 +78,26 @@ impl<R> Level<R> {
 
     /// Adds result number `index`. Returns whether enough groups are complete to start a round of
     /// combining tasks.
-    fn add(&mut self, index: usize, piece: Piece<R>, bytes: usize) -> bool {
+    fn add(&mut self, Arrival { index, piece, bytes, recombine }: Arrival<'a, R>) -> bool {
         let number = index / FAN_IN;
         let place = index % FAN_IN;
         while self.first_open_group + self.open_groups.len() <= number {
-            self.open_groups.push_back(Some(ResultGroup { pieces: Vec::new(), total_bytes: 0 }));
+            self.open_groups.push_back(Some(OpenGroup {
+                pieces: Vec::new(),
+                recombiners: Vec::new(),
+                total_bytes: 0,
+            }));
         }
         let open = &mut self.open_groups[number - self.first_open_group];
         let group = open.as_mut().expect("each result comes once");
         group.pieces.resize_with(FAN_IN, || None);
         group.pieces[place] = Some(piece);
+        group.recombiners.extend(recombine.map(|recombine| (place, recombine)));
         group.total_bytes += bytes;
         self.result_count += 1;
         if let Some(group) = open.take_if(|group| group.pieces.iter().rev().all(Option::is_some)) {
             self.complete_bytes += group.total_bytes;
-            self.complete_groups.push((number, group));
+            self.complete_groups.push((number, group.close()));
             while self.open_groups.pop_front_if(|group| group.is_none()).is_some() {
                 self.first_open_group += 1;
             }
@@ -88,7 +109,10 @@ impl<R> Level<R> {
     /// Marks the last group as complete, once all results have arrived.
     fn close_last_group(&mut self) {
         self.complete_groups.extend(
-            self.open_groups.pop_front().flatten().map(|group| (self.first_open_group, group)),
+            self.open_groups
+                .pop_front()
+                .flatten()
+                .map(|group| (self.first_open_group, group.close())),
         );
     }
 }
@@ -104,7 +128,7 @@ pub(crate) struct ReductionTree {
 }
 
 /// Builds the call that combines a group.
-type CombineCallBuilder<'a, R, A> = &'a dyn Fn(Vec<Piece<R>>) -> Delayed<A>;
+type CombineCallBuilder<'a, R, A> = &'a dyn Fn(&[Piece<R>]) -> Delayed<A>;
 
 impl ReductionTree {
     pub(in crate::parallel) fn new<M: OnError>(
@@ -145,87 +169,137 @@ impl ReductionTree {
         join: &'static Entry,
     ) -> Result<Option<A>> {
         let source = &mut TypedCallSource::new(calls);
-        let mut leaves = Level::new();
-        let mut levels = Vec::new();
         let decoder = source.decoder();
         if source.size_hint().1 == Some(0) {
             return Ok(None);
         }
         let mut run = self.open_leaf_run(source, submit_and_forward::<R>)?;
+        let join = &join_call_builder(join);
         let mut all = || {
+            let mut leaves = Level::new();
+            let mut levels = Vec::new();
             while let Some((index, piece, bytes)) = run.next(source, decoder)? {
-                if leaves.add(index, piece, bytes) {
+                if leaves.add(Arrival { index, piece, bytes, recombine: None }) {
                     self.combine_upwards(&mut leaves, lowest, &mut levels, 0, join)?;
                 }
             }
             leaves.close_last_group();
             self.combine_upwards(&mut leaves, lowest, &mut levels, 0, join)?;
-            self.finish(std::mem::take(&mut levels), join)
+            self.finish(levels, join)
         };
         all().inspect_err(|_| run.fail(source, self.keeps_running_on_failure))
     }
 
     /// Combines the complete groups of `level`, and adds the results to `levels[to]`. Repeats this
     /// upwards for each level that fills up in turn.
-    fn combine_upwards<R: Arg, A: Arg>(
-        &self,
-        level: &mut Level<R>,
-        combine: CombineCallBuilder<'_, R, A>,
-        levels: &mut Vec<Level<A>>,
+    fn combine_upwards<'a, R: Arg, A: Arg>(
+        &'a self,
+        level: &mut Level<'a, R>,
+        combine: CombineCallBuilder<'a, R, A>,
+        levels: &mut Vec<Level<'a, A>>,
         mut to: usize,
-        join: &'static Entry,
+        join: CombineCallBuilder<'a, A, A>,
     ) -> Result<()> {
         let mut results = self.run_round(level, combine)?;
         loop {
             if levels.len() == to {
                 levels.push(Level::new());
             }
-            let add = |_, (index, piece, bytes)| levels[to].add(index, piece, bytes);
+            let add = |_, arrival| levels[to].add(arrival);
             if !results.into_iter().fold(false, add) {
                 return Ok(());
             }
-            results = self.run_round(&mut levels[to], &join_call_builder(join))?;
+            results = self.run_round(&mut levels[to], join)?;
             to += 1;
         }
     }
 
     /// Combines what is left, from the lowest of `levels` up.
-    fn finish<A: Arg>(&self, mut levels: Vec<Level<A>>, join: &'static Entry) -> Result<Option<A>> {
+    fn finish<'a, A: Arg>(
+        &'a self,
+        mut levels: Vec<Level<'a, A>>,
+        join: CombineCallBuilder<'a, A, A>,
+    ) -> Result<Option<A>> {
         while !levels.is_empty() {
             let mut level = levels.remove(0);
             level.close_last_group();
             if level.result_count <= 1 {
-                let root =
-                    level.complete_groups.pop().and_then(|(_, mut it)| it.pieces.swap_remove(0));
-                return root.map(Piece::into_value).transpose();
+                return level.complete_groups.pop().map_or(Ok(None), |(_, root)| root.into_root());
             }
-            self.combine_upwards(&mut level, &join_call_builder(join), &mut levels, 0, join)?;
+            self.combine_upwards(&mut level, join, &mut levels, 0, join)?;
         }
         Ok(None)
     }
 
-    /// Combines the complete groups of `level`. Returns the group number, the result and the
-    /// result's size for each group.
-    fn run_round<R, A: Arg>(
-        &self,
-        level: &mut Level<R>,
-        combine: CombineCallBuilder<'_, R, A>,
-    ) -> Result<Vec<(usize, Piece<A>, usize)>> {
-        let mut results = Vec::new();
-        if level.complete_groups.is_empty() {
-            return Ok(results);
-        }
+    /// Combines the complete groups of `level`.
+    fn run_round<'a, R: Arg, A: Arg>(
+        &'a self,
+        level: &mut Level<'a, R>,
+        combine: CombineCallBuilder<'a, R, A>,
+    ) -> Result<Vec<Arrival<'a, A>>> {
         level.complete_bytes = 0;
-        let numbers: Vec<usize> = level.complete_groups.iter().map(|(number, _)| *number).collect();
-        let call =
-            |(_, it): (_, ResultGroup<R>)| combine(it.pieces.into_iter().flatten().collect());
-        let source = &mut TypedCallSource::new(level.complete_groups.drain(..).map(call));
+        let (numbers, mut groups): (Vec<_>, Vec<_>) = level.complete_groups.drain(..).unzip();
+        let results = self.combine_groups(&mut groups, combine)?;
+        let mut arrivals = Vec::new();
+        for ((index, mut group), (piece, bytes)) in numbers.into_iter().zip(groups).zip(results) {
+            let is_needed = group.is_needed_for(&piece);
+            let recombine = move || self.recombine(&mut group, combine);
+            let recombine = is_needed.then(|| Box::new(recombine) as Recombine<'a, A>);
+            arrivals.push(Arrival { index, piece, bytes, recombine });
+        }
+        Ok(arrivals)
+    }
+
+    fn recombine<R: Arg, A: Arg>(
+        &self,
+        group: &mut Group<'_, R>,
+        combine: CombineCallBuilder<'_, R, A>,
+    ) -> Result<Option<Piece<A>>> {
+        if !group.replace_lost()? {
+            return Ok(None);
+        }
+        Ok(self.combine_groups(std::slice::from_mut(group), combine)?.pop().map(|(piece, _)| piece))
+    }
+
+    /// Runs a task for each group, and returns each result with its size. After a failure, tries
+    /// again if pieces were lost and have changed.
+    fn combine_groups<R: Arg, A: Arg>(
+        &self,
+        groups: &mut [Group<'_, R>],
+        combine: CombineCallBuilder<'_, R, A>,
+    ) -> Result<Vec<(Piece<A>, usize)>> {
+        let mut results: Vec<_> = groups.iter().map(|_| None).collect();
+        while let Err(error) = self.fill_results(groups, combine, &mut results) {
+            let mut has_changed = false;
+            for (group, _) in groups.iter_mut().zip(&results).filter(|(_, it)| it.is_none()) {
+                has_changed |= group.replace_lost()?;
+            }
+            if !has_changed {
+                return Err(error);
+            }
+        }
+        Ok(results.into_iter().map(|it| it.expect("each call has a result")).collect())
+    }
+
+    /// Combines the groups that have no result yet, until a task fails.
+    fn fill_results<R, A: Arg>(
+        &self,
+        groups: &[Group<'_, R>],
+        combine: CombineCallBuilder<'_, R, A>,
+        results: &mut [Option<(Piece<A>, usize)>],
+    ) -> Result<()> {
+        let places: Vec<usize> = (0..groups.len()).filter(|at| results[*at].is_none()).collect();
+        if places.is_empty() {
+            return Ok(());
+        }
+        let source =
+            &mut TypedCallSource::new(places.iter().map(|at| combine(&groups[*at].pieces)));
         let decoder = source.decoder();
         let mut run = self.open_round(source, submit_and_forward::<A>)?;
         while let Some((index, piece, bytes)) = run.next(source, decoder)? {
-            results.push((numbers[index], piece, bytes));
+            results[places[index]] = Some((piece, bytes));
         }
-        Ok(results)
+        Ok(())
     }
 
     /// Opens the run of the user's calls, and then adjusts the options for the combining rounds.
@@ -265,6 +339,6 @@ impl ReductionTree {
     }
 }
 
-fn join_call_builder<A: Arg>(join: &'static Entry) -> impl Fn(Vec<Piece<A>>) -> Delayed<A> {
+fn join_call_builder<A: Arg>(join: &'static Entry) -> impl Fn(&[Piece<A>]) -> Delayed<A> {
     move |pieces| Delayed::new(join, |writer| writer.put(&pieces))
 }
