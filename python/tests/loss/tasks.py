@@ -111,6 +111,19 @@ def produce_execution(part):
 
 
 @allhands.task
+def produce_for_call(part, argument, gate):
+    stamp_of(argument, part.case.size)
+    return produce_from_array.submit(part, produce_shared(part), gate)
+
+
+@allhands.task
+def produce_from_array(part, source, gate):
+    if gate:
+        part.case.gates.hold(part, gate)
+    return new_value(part, "call", read(source))
+
+
+@allhands.task
 def produce_by_child(part):
     part.record("parent")
     return submit_producer(part).result()

@@ -235,6 +235,25 @@ def returned_numpy(caller):
     return caller.read_across_fault(caller.submit_producers(function=tasks.produce_numpy))
 
 
+def calls_with_arrays(caller, gate):
+    """The calls take arrays of tasks that have ended, whose arguments the program has dropped."""
+    argument = tasks.filled(zlib.crc32(f"argument of {caller.case}".encode()), caller.case.size)
+    return [tasks.produce_for_call(part, argument, gate) for part in caller.parts]
+
+
+@way(["deterministic", "random_used"], held_slots=PARTS, sizes=WITHOUT_FILE)
+def array_of_running_call(caller):
+    calls = calls_with_arrays(caller, AFTER_FAULT)
+    poll(caller.case.is_held)
+    caller.wait_for_fault()
+    return [[reading(receive, one)] for one in calls]
+
+
+@way(["deterministic", "random_used"], sizes=WITHOUT_FILE)
+def array_of_ended_call(caller):
+    return caller.read_across_fault(calls_with_arrays(caller, None))
+
+
 @way(IDEMPOTENT)
 def cached(caller):
     readings = caller.read_across_fault(caller.submit_producers(cache=True))
@@ -254,8 +273,8 @@ def memory(caller):
     return [[tasks.receive(value)] for value in caller.start(function)]
 
 
-# A detached job's copies are made in the background.
-@way(UNUSED_IDEMPOTENT, events=["drained", "paused"])
+# A detached job's code and environment are on two workers.
+@way(UNUSED_IDEMPOTENT, events=["one_killed", "drained", "paused"])
 def detached(caller):
     with allhands.detached(str(caller.case), keep=3600) as opened:
         ids = [opened.submit(tasks.produce, part).id for part in caller.parts]

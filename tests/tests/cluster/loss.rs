@@ -10,6 +10,7 @@ mod gates;
 mod identity;
 mod oracle;
 mod program;
+mod reduction;
 mod slots;
 mod table;
 mod tasks;
@@ -19,6 +20,7 @@ mod workers;
 pub(crate) use chain::{long_chain_survives_all_workers, long_chain_survives_one_worker};
 use fault::{Event, Fault};
 pub(crate) use identity::recomputed_task_and_its_calls_keep_their_idempotency_keys;
+pub(crate) use reduction::random_reduction_survives_all_workers;
 pub(crate) use slots::{
     killed_program_with_executions_frees_its_slots,
     non_idempotent_task_waits_for_its_lost_argument, task_survives_any_number_of_drains,

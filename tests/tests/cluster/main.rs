@@ -201,6 +201,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         loss::table_paused_with_leader,
         loss::long_chain_survives_one_worker,
         loss::long_chain_survives_all_workers,
+        loss::random_reduction_survives_all_workers,
         loss::task_that_waits_for_a_recomputation_holds_no_slot,
         loss::recomputed_task_and_its_calls_keep_their_idempotency_keys,
         loss::non_idempotent_task_waits_for_its_lost_argument,

@@ -1,5 +1,6 @@
 //! Tests which holders of a blob the leader names, and to whom.
 
+mod call_arrays;
 mod calls;
 mod changed_files;
 mod claims;
@@ -8,6 +9,7 @@ mod lineage;
 mod lost;
 mod random;
 mod relaying;
+mod rescue;
 mod sessions;
 
 use std::collections::BTreeMap;

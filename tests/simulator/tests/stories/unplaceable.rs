@@ -83,3 +83,15 @@ fn tasks_that_only_wait_for_a_busy_gpu_do_not_fail() {
     leader.submit(0, 9, needs_a_gpu());
     assert_eq!(delivered(&leader.live(&[1, 2], 9000)), [], "the others wait for the one gpu");
 }
+
+#[test]
+fn task_waits_ten_minutes_for_the_replacement_of_its_only_suitable_worker() {
+    let mut leader = Leader::with_workers(1, 1);
+    leader.register(2, Resources::cpus(1).with("gpu", 1), Vec::new());
+    leader.submit(0, 1, needs_a_gpu());
+    let mut has_failed_after_ten_seconds = || {
+        leader.client(FromClient::Heartbeat);
+        !delivered(&leader.live(&[1], 10_000)).is_empty()
+    };
+    assert_eq!((0..70).position(|_| has_failed_after_ten_seconds()), Some(60));
+}

@@ -42,9 +42,11 @@ pub(super) fn judge(part: &Part, event: Event, readings: &[Reading]) -> Result<(
 }
 
 /// Whether the case is one of the rule's two exceptions.
-fn may_fail(case: &Case) -> bool {
+fn may_fail(case: &Case, event: Event) -> bool {
     match case.kind {
         Kind::RandomUsed | Kind::NotIdempotent => true,
+        // Any program may have read the result of a detached job, so it relies on its two copies.
+        Kind::Random if case.way == "detached" => event.killed_workers().len() > 1,
         // Here the program has used the first result: it has the array's handle, or the file.
         Kind::Random => {
             case.way == "returned_array" || case.way == "awaited" && case.size == Size::File
@@ -54,7 +56,7 @@ fn may_fail(case: &Case) -> bool {
 }
 
 fn judge_error(case: &Case, event: Event, error: &str) -> Result<(), String> {
-    if event == Event::Drained || !may_fail(case) {
+    if event == Event::Drained || !may_fail(case, event) {
         return Err(format!("failed: {error}"));
     }
     let lost = event.killed_workers();

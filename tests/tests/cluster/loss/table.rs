@@ -26,14 +26,14 @@ const START_TURN: Duration = Duration::from_secs(20);
 const RESUME_TURN: Duration = Duration::from_secs(2);
 
 pub(super) fn check_all(fault: Fault) {
-    check(fault, &selected_cases(fault.event));
+    check(fault, &selected_cases());
 }
 
 pub(crate) fn seeded_sample() {
     let seed = setting("LOSS_SEED", 7);
     // Ten consecutive seeds have all ten faults.
     let event = Event::ALL[seed as usize % Event::ALL.len()];
-    let mut cases = selected_cases(event);
+    let mut cases = selected_cases();
     cases.sort_by_key(|case| hash((seed, case.name())));
     cases.truncate(SAMPLE_CASES);
     check(Fault { event, kills_leader: seed.is_multiple_of(2) }, &cases);
@@ -43,10 +43,10 @@ fn setting(variable: &str, default: u64) -> u64 {
     env::var(variable).map_or(default, |text| text.parse().unwrap())
 }
 
-fn selected_cases(event: Event) -> Vec<Case> {
+fn selected_cases() -> Vec<Case> {
     let mut cases = Vec::new();
     for way in WAYS {
-        for size in Size::ALL.into_iter().filter(|size| way.applies(*size, event)) {
+        for size in Size::ALL.into_iter().filter(|size| way.applies(*size)) {
             cases.extend(way.kinds.iter().map(|&kind| Case { way: way.name.into(), size, kind }));
         }
     }

@@ -127,6 +127,22 @@ pub(super) fn produce_execution(part: Part) -> Execution<Value> {
     producer(part).submit().unwrap()
 }
 
+pub(super) fn produce_for_call(
+    part: Part,
+    argument: String,
+    gate: Option<Gate>,
+) -> Execution<Value> {
+    stamp_of(argument.as_bytes(), part.case.size.result_bytes());
+    delayed(produce_from_array)(part.clone(), produce_array(part), gate).submit().unwrap()
+}
+
+fn produce_from_array(part: Part, array: Shared<[u8]>, gate: Option<Gate>) -> Value {
+    if let Some(gate) = gate {
+        part.gates.hold(&part.name(), gate);
+    }
+    Value::new(&part, "call", stamp_of(&array, part.case.size.result_bytes()))
+}
+
 pub(super) fn produce_by_child(part: Part) -> Value {
     produce_execution(part).result().unwrap_or_else(|error| panic!("{error}"))
 }

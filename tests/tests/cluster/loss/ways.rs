@@ -9,7 +9,6 @@ use super::case::Kind::{
     self, Deterministic, DeterministicUsed, NotIdempotent, Random, RandomUsed,
 };
 use super::case::{Case, PARTS, Part, Size, hash};
-use super::fault::Event;
 use super::gates::{Gate, Gates, until};
 use super::oracle::{Reading, reading};
 use super::tasks::{self, Value, producer};
@@ -53,6 +52,8 @@ pub(super) const WAYS: &[Way] = ways! {
     returned_value: ALL, 0;
     returned_execution: ALL, 0;
     returned_array: ALL, 0;
+    array_of_running_call: &[Deterministic, RandomUsed], PARTS;
+    array_of_ended_call: &[Deterministic, RandomUsed], 0;
     cached: IDEMPOTENT, 0;
     memo: IDEMPOTENT, 0;
     detached: UNUSED, 0;
@@ -63,13 +64,8 @@ impl Way {
         WAYS.iter().find(|way| way.name == case.way).unwrap()
     }
 
-    pub(super) fn applies(&self, size: Size, event: Event) -> bool {
-        match self.name {
-            "returned_array" => size != Size::File,
-            // A detached job's copies are made in the background.
-            "detached" => event.killed_workers().is_empty(),
-            _ => true,
-        }
+    pub(super) fn applies(&self, size: Size) -> bool {
+        size != Size::File || !self.name.contains("array")
     }
 }
 
@@ -305,6 +301,26 @@ fn returned_array(caller: &Caller) -> Readings {
         readings.push(reading(tasks::read_array(array, size)));
     }
     readings
+}
+
+/// The calls take arrays of tasks that have ended. Those need arguments that the program has
+/// dropped.
+fn calls_with_arrays(caller: &Caller, gate: Option<Gate>) -> [Execution<Value>; PARTS] {
+    caller.parts().map(|part| {
+        let argument = tasks::text(!hash(part.name()), part.case.size.result_bytes());
+        caller.submit(delayed(tasks::produce_for_call)(part, argument, gate)).result().unwrap()
+    })
+}
+
+fn array_of_running_call(caller: &Caller) -> Readings {
+    let values = calls_with_arrays(caller, Some(Gate::AfterFault));
+    caller.wait_until_held();
+    caller.wait_for_fault();
+    values.map(|value| vec![receive(&value)])
+}
+
+fn array_of_ended_call(caller: &Caller) -> Readings {
+    caller.pass_on_after_fault(&calls_with_arrays(caller, None))
 }
 
 fn cached(caller: &Caller) -> Readings {

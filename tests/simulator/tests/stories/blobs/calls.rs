@@ -22,7 +22,7 @@ fn with_parent(workers: u64, detached_retention_ms: Option<u64>) -> (Leader, Tas
 }
 
 /// A call that has a handle on the blob, of which its caller's worker has all or not.
-fn given(parent: TaskId, by: AttemptId, number: u32, whole: bool) -> ChildCall {
+pub(super) fn given(parent: TaskId, by: AttemptId, number: u32, whole: bool) -> ChildCall {
     let arrays = vec![(BlobRef { id: BLOB, bytes: BYTES }, whole)];
     ChildCall { arrays, ..call(parent, by, number) }
 }

@@ -167,7 +167,7 @@ fn worker_retains_a_blob_that_it_recomputed_after_failing_to_download_it() {
 }
 
 /// Cached results need it, or do not any more.
-fn cache_needs(leader: &mut Leader, needed: bool) -> Vec<Action> {
+pub(super) fn cache_needs(leader: &mut Leader, needed: bool) -> Vec<Action> {
     let (blobs, released) = match needed {
         true => (vec![BlobRef { id: BLOB, bytes: BYTES }], vec![]),
         false => (vec![], vec![BLOB]),

@@ -10,13 +10,13 @@ use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{STORED, SegmentBuilder};
 use allhands_common::wire::client::DONE_WITH_BATCH;
 use allhands_common::wire::recovery::{RecoveryFromClient, RecoveryToClient, Usage};
-use allhands_common::wire::worker::{Order, Run};
+use allhands_common::wire::worker::{NeededBy, Order, RangeEnd, Run};
 use allhands_scheduler::Command;
 
 use super::*;
 
 /// A leader with one worker, and a job with lineage.
-fn cluster() -> Leader {
+pub(super) fn cluster() -> Leader {
     let mut leader = with_workers(1);
     leader.apply(vec![Command::RaiseProtocol { protocol: LINEAGE_VERSION }]);
     leader.open_job(0);
@@ -25,7 +25,7 @@ fn cluster() -> Leader {
 }
 
 #[track_caller]
-fn only_run(actions: &[Action]) -> (u64, Run) {
+pub(super) fn only_run(actions: &[Action]) -> (u64, Run) {
     let mut runs = full_runs(actions);
     assert_eq!(runs.len(), 1, "{actions:?}");
     runs.remove(0)
@@ -39,6 +39,11 @@ fn announce(leader: &mut Leader, worker: u64, id: BlobId) -> Vec<Action> {
 /// Ends the one task that `actions` start, with the blob `id` as its result.
 #[track_caller]
 fn produce(leader: &mut Leader, actions: &[Action], id: BlobId) -> Vec<Action> {
+    produce_in(leader, actions, id, 1_000)
+}
+
+#[track_caller]
+fn produce_in(leader: &mut Leader, actions: &[Action], id: BlobId, run_us: u64) -> Vec<Action> {
     let (worker, run) = only_run(actions);
     announce(leader, worker, id);
     let reference = BlobRef { id, bytes: BYTES }.to_bytes();
@@ -50,7 +55,8 @@ fn produce(leader: &mut Leader, actions: &[Action], id: BlobId) -> Vec<Action> {
     let mut encoded = Vec::new();
     codec::encode(&refs, &mut encoded).unwrap();
     let segment = SegmentBuilder::repeated(0, STORED, &[&reference, &encoded], 1);
-    leader.report(worker, vec![ended(run.attempt, run.batch, run.range, ran(segment, run.range))])
+    let end = RangeEnd::Ran { segment: segment.into(), dependencies: Vec::new(), run_us };
+    leader.report(worker, vec![ended(run.attempt, run.batch, run.range, end)])
 }
 
 /// A cluster whose first task has left [`BLOB`] on worker 1.
@@ -68,15 +74,15 @@ fn replace(leader: &mut Leader, worker: u64) -> Vec<Action> {
 }
 
 /// Worker 1 starts again with an empty store, so nobody waits for its values to return.
-fn restart(leader: &mut Leader) {
+pub(super) fn restart(leader: &mut Leader) -> Vec<Action> {
     let mut registration = registration(1, Resources::cpus(1), Vec::new());
     registration.boot = BootId([2; 16]);
     *registration.store_info = store_info(1, &[]);
-    leader.worker(1, FromWorker::Register(registration));
+    leader.worker(1, FromWorker::Register(registration))
 }
 
 /// Lets the program answer all queries, and adds what follows to `actions`.
-fn answer(leader: &mut Leader, mut actions: Vec<Action>, is_read: bool) -> Vec<Action> {
+pub(super) fn answer(leader: &mut Leader, mut actions: Vec<Action>, is_read: bool) -> Vec<Action> {
     let mut messages = told(&actions);
     while let Some(message) = messages.pop() {
         if let ToClient::Recovery(RecoveryToClient::QueryUsage { query, .. }) = message {
@@ -248,4 +254,22 @@ fn task_that_drains_cut_off_has_lost_no_worker() {
         assert_eq!(only_run(&actions).0, worker + 1);
     }
     assert_eq!(leader.state.batches[&batch(0)].try_counts(0).worker_losses, 0);
+}
+
+#[test]
+fn slow_value_gets_an_evictable_copy_once_a_worker_has_been_lost() {
+    let keeps = |actions: &[Action]| {
+        let all = orders(actions).into_iter();
+        all.filter(|(_, order)| matches!(order, Order::Keep { .. })).collect::<Vec<_>>()
+    };
+    let mut leader = cluster();
+    for (sequence, id, run_us) in [(0, BLOB, 2_000_000), (1, blob(1), 1_000_000)] {
+        let actions = leader.kept(sequence, 1, &[]);
+        assert_eq!(keeps(&produce_in(&mut leader, &actions, id, run_us)), []);
+    }
+    assert_eq!(keeps(&register(&mut leader, 2, &[])), []);
+    replace(&mut leader, 2);
+    let keep =
+        Order::Keep { blobs: vec![BlobRef { id: BLOB, bytes: BYTES }], needed_by: NeededBy::Cache };
+    assert_eq!(keeps(&leader.live(&[1, 3], 5_000)), [(1, keep.clone()), (3, keep)]);
 }

@@ -1,0 +1,67 @@
+//! The coordinators store the blobs that no program can take from the last workers.
+
+use allhands_common::id::WorkerId;
+use allhands_scheduler::Requester;
+
+use super::claims::{cache_needs, drain, words};
+use super::lineage::cluster;
+use super::*;
+
+const CACHED: BlobRef = BlobRef { id: BLOB, bytes: BYTES };
+
+/// A cluster whose leader is copying a cached result from the only worker.
+fn rescuing() -> Leader {
+    let mut leader = cluster();
+    have(&mut leader, 1, true);
+    cache_needs(&mut leader, true);
+    assert_eq!(drain(&mut leader, 1), []);
+    let rescue = Action::Rescue { blob: CACHED, from: vec![(WorkerId(1), holder(1), true)] };
+    assert!(leader.live(&[1], 500).contains(&rescue));
+    leader
+}
+
+#[test]
+fn rescued_blob_survives_the_leader_and_returns_to_the_next_worker() {
+    let mut leader = rescuing();
+    let actions = leader.step(Event::RescueCopyEnded { blob: CACHED, is_stored: true });
+    assert_eq!(words(&actions), [(1, false)]);
+
+    let mut leader = leader.succeed();
+    leader.wait(5_000);
+    cache_needs(&mut leader, true);
+    assert!(leader.dispatcher.has_all_blobs(&[BLOB]));
+    assert_eq!(words(&register(&mut leader, 2, &[])), [(2, true)]);
+    let serve = Action::ServeRescued { to: Requester::Worker(WorkerId(2)), blob: CACHED };
+    assert!(want(&mut leader, 2).contains(&serve));
+    have(&mut leader, 2, true);
+    leader.live(&[2], 500);
+    assert!(leader.state.rescued_blobs.is_empty());
+}
+
+#[test]
+fn rescued_blob_is_deleted_when_nothing_needs_it() {
+    let mut leader = rescuing();
+    leader.step(Event::RescueCopyEnded { blob: CACHED, is_stored: true });
+    leader.wait(70_000);
+    assert!(leader.state.rescued_blobs.contains(&CACHED));
+    cache_needs(&mut leader, false);
+    leader.wait(500);
+    assert!(leader.state.rescued_blobs.is_empty());
+}
+
+#[test]
+fn failed_rescue_lets_the_worker_go() {
+    let mut leader = rescuing();
+    let actions = leader.step(Event::RescueCopyEnded { blob: CACHED, is_stored: false });
+    assert_eq!(words(&actions), [(1, false)]);
+    assert!(leader.state.rescued_blobs.is_empty());
+}
+
+#[test]
+fn cached_result_beyond_the_limit_is_not_rescued() {
+    let mut leader = cluster();
+    let huge = BlobRef { id: BLOB, bytes: (4 << 30) + 1 };
+    leader.worker(1, FromWorker::HaveBlobs { added: vec![(huge, true)], removed: Vec::new() });
+    leader.step(Event::CacheBlobsChanged { blobs: vec![huge], released: Vec::new() });
+    assert_eq!(drain(&mut leader, 1), [(1, false)]);
+}
