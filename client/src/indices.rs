@@ -60,6 +60,14 @@ impl CallIndices {
             .map_or(0, |span| span.first_call_index + (task - span.first_row) as usize)
     }
 
+    /// How many of the part's tasks come before `call_index` in the whole `Parallel` call.
+    pub(crate) fn tasks_before(&self, call_index: usize) -> u32 {
+        let before = |span: &IndexSpan| {
+            call_index.saturating_sub(span.first_call_index).min(span.task_count as usize) as u32
+        };
+        self.spans.iter().map(before).sum()
+    }
+
     /// Returns the spans that cover the part's tasks in `range`. Their rows are relative to
     /// `range.start`.
     pub(crate) fn spans_in(&self, range: Range<u32>) -> Vec<IndexSpan> {

@@ -29,6 +29,7 @@ mod feed;
 mod gate;
 mod gather;
 mod groups;
+mod growth;
 mod initializer;
 mod inline;
 mod intake;

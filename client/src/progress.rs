@@ -14,7 +14,7 @@ pub struct Progress {
     pub done: u64,
     /// Tasks that have failed. These are included in `done`.
     pub failed: u64,
-    /// The total number of tasks, if the iterator of calls knows its length.
+    /// The total number of tasks, if the iterator of calls knows its length or has ended.
     pub total: Option<u64>,
     /// The time since the call began.
     pub elapsed: Duration,

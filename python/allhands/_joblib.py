@@ -7,7 +7,8 @@ that selects another backend.
 import multiprocessing
 import pickle
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from joblib import (
@@ -23,14 +24,14 @@ from joblib.parallel import (
     ThreadingBackend,
 )
 
-from allhands import _joblib_config, _policy
+from allhands import _joblib_config, _native, _policy
 from allhands._errors import TaskTimeoutError
 from allhands._serialize._arrays import ArrayDirectory
 from allhands._serialize._globals import Lifetime
 from allhands._submit import _coroutines, _session, _warnings
 from allhands._submit._calls import Call, Caller, name_of, validate_call
 from allhands._submit._chunking import run_all
-from allhands._submit._pool import Future, Pool, concurrency_limit
+from allhands._submit._pool import AHEAD_MIN, Future, Pool
 
 
 class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -71,16 +72,57 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         if options.get("prefer") == "threads" and _joblib_config.may_use_threads(needs_processes):
             raise FallbackToBackend(ThreadingBackend(nesting_level=self.nesting_level))
         self._settings["workers"] = max(n_jobs, 0)
-        self._running_max = None if n_jobs == -1 else effective
+        self._n_jobs = n_jobs
         self.parallel = parallel
         return effective
 
     def start_call(self) -> None:
-        settings = self._settings | self._policy | concurrency_limit(self._running_max)
+        n_jobs = _session.cluster_n_jobs(self._n_jobs)
+        settings = self._settings | self._policy
+        if n_jobs != -1:
+            settings |= {"n_jobs": n_jobs, "cap": _native.Cap()}
         caller = Caller(as_memmap=True, lifetime=Lifetime.CALL, **settings)
-        self._pool = Pool(caller, settings.get("n_jobs"))
+        self._pool = Pool(caller, n_jobs if n_jobs > 0 else None)
         # joblib submits more batches as earlier ones finish, so the total is not known yet.
         self._pool.expect_more(True)
+        #: The number of batches in flight beyond those that joblib would have submitted.
+        self._extra_batches = 0
+        self._has_had_extra_batches = False
+        if self.parallel is not None and not _session.is_embedded():
+            self.parallel.dispatch_next = self._replace_finished_batch
+            if _joblib_config.is_default_pre_dispatch(self.parallel.pre_dispatch):
+                self._pool.submit_more = partial(self._submit_extra_batch, self._pool)
+
+    def _submit_extra_batch(self, pool: Pool) -> bool:
+        """Submit a batch for slots that joblib does not know. Returns False if there is none."""
+        parallel = self.parallel
+        with parallel._lock:
+            if pool is not self._pool or parallel._aborting or parallel._original_iterator is None:
+                return False
+            self._extra_batches += 1
+            self._has_had_extra_batches = True
+            self._dispatch_next()
+        if parallel._aborting:
+            pool.wake()
+        return True
+
+    def _replace_finished_batch(self) -> None:
+        """Stand in for joblib's `dispatch_next`, which would keep the extra batches up for ever.
+
+        Their size would then be unbounded, because later batches may be much larger.
+        """
+        if self._extra_batches and (pool := self._pool) and pool.has_surplus():
+            self._extra_batches -= 1
+        else:
+            self._dispatch_next()
+
+    def _dispatch_next(self) -> None:
+        type(self.parallel).dispatch_next(self.parallel)
+        self._report_end_of_input()
+
+    def _report_end_of_input(self) -> None:
+        if self.parallel._original_iterator is None and (pool := self._pool):
+            pool.expect_more(False)
 
     def compute_batch_size(self) -> int:
         return (
@@ -96,8 +138,12 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         pool = self._pool
         # Discount the time spent queueing behind the extra batches. joblib would count it as
         # computation, and choose too small a batch size.
-        super().batch_completed(batch_size, duration / (pool.in_flight_factor() if pool else 1))
-        is_default = str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs"
+        if pool and self._has_had_extra_batches:
+            duration = min(duration, AHEAD_MIN * pool.last_call_seconds + pool.round_trip)
+        elif pool:
+            duration /= pool.in_flight_factor()
+        super().batch_completed(batch_size, duration)
+        is_default = _joblib_config.is_default_pre_dispatch(parallel.pre_dispatch)
         if is_default and pool and pool.is_starved():
             with parallel._lock:
                 if parallel._original_iterator is not None:
@@ -106,6 +152,8 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
     def stop_call(self) -> None:
         pool, self._pool = self._pool, None
         if pool is not None:
+            with suppress(AttributeError):
+                del self.parallel.dispatch_next
             pool.cancel(running=True)
             pool.release()
             pool.caller.release()
@@ -131,6 +179,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         """
         parallel = self.parallel
         pool = self._pool
+        self._report_end_of_input()
         waits = _session.in_task() or (not parallel.return_generator and parallel.timeout is None)
         if pool and waits and not pool.wait(lambda: parallel._aborting, parallel.timeout):
             raise TaskTimeoutError(f"no task finished within {parallel.timeout} s")

@@ -41,6 +41,11 @@ def configured() -> dict[str, Any]:
     return given | {"backend": None} if is_nested else given
 
 
+def is_default_pre_dispatch(value: object) -> bool:
+    """Whether `value` is joblib's default, which scikit-learn spells without spaces."""
+    return str(value).replace(" ", "") == "2*n_jobs"
+
+
 def kind_of(backend: Any) -> Any:
     """Return the name of a built-in backend, such as "loky". Other backends are returned as is."""
     return _BACKEND_NAMES.get(type(backend).__name__, backend or "allhands")

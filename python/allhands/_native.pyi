@@ -69,6 +69,8 @@ class TentativeRead:
 class Watch:
     """Waits for many tasks. Each is added with a number, which `wait` returns when it finishes."""
 
+    def __init__(self, executions: list[Execution] = ...) -> None:
+        """Start with `executions`, numbered by their indices."""
     def add(self, number: int, execution: Execution) -> None: ...
     def remove(self, number: int) -> bool: ...
     def give(self, number: int) -> None: ...
@@ -119,12 +121,17 @@ class Run:
     """
 
     def __init__(
-        self, options: Options, name: str | None, keep: float | None, ahead: tuple[int, int, bool]
+        self,
+        options: Options,
+        name: str | None,
+        keep: float | None,
+        ahead: tuple[int, int, bool, bool],
     ) -> None:
         """Prepare to send calls. `name` and `keep` are the `Parallel` options for resuming.
 
         `ahead` limits how many calls are sent before their results are read. It is a tuple: (limit
-        per core, overall limit, whether the limit may be raised automatically).
+        per core, overall limit, whether the limit is raised for quick calls, whether *spare* calls
+        are sent for workers that may yet join).
         """
     def part(
         self,
@@ -164,6 +171,13 @@ class Run:
     def room(self) -> int:
         """Return how many more calls may be in flight."""
     def has_grown(self) -> bool: ...
+    def is_next_call_spare(self) -> bool: ...
+    def cancel_spare_calls(self) -> int | None:
+        """Cancel the spare calls, and return the index of the first, if there are any."""
+    def until_growth_check(self) -> float:
+        """Return the seconds after which there may be more room, even if no outcome arrives."""
+    def set_held_results(self, count: int) -> None:
+        """Report how many results are held back until an earlier one arrives."""
     def counts(self) -> tuple[int, int, int]:
         """Return the numbers of calls that are (sent, sent but not yet read, queued)."""
     def send(self) -> None:

@@ -4,6 +4,7 @@ Everything happens on the caller's thread, which sleeps until outcomes arrive.
 """
 
 import functools
+import math
 import operator
 import os
 import threading
@@ -458,16 +459,17 @@ class Parallel:
 
         The first list is empty, so that `next()` can start the work without waiting for a result.
         """
+        progress = _Progress()
         if self._is_inline():
             pieces = self._run_inline(calls)
         elif _session.in_task() and _nesting.is_deep():
             pieces = self._run_chained(calls)
         else:
-            pieces = self._run_streamed(calls)
+            pieces = self._run_streamed(calls, progress)
         buffered: dict[int, list[Any]] = {}
         given = 0
         failures = list[BaseException]()
-        with _progress(self.verbose, calls) as advance, closing(pieces):
+        with progress.shown(self.verbose, calls), closing(pieces):
             next(pieces)
             yield []
             since = time.monotonic()
@@ -478,12 +480,13 @@ class Parallel:
                         if len(failures) >= self._fail_after:
                             raise failures[0]
                     buffered[index] = piece if isinstance(piece, list) else [piece]
-                    advance(len(buffered[index]))
+                    progress.advance(len(buffered[index]))
                     self._count(len(buffered[index]))
                 del arrived, piece
                 while buffered and (given in buffered or self.return_as == "generator_unordered"):
                     results = buffered.pop(given if given in buffered else next(iter(buffered)))
                     given += len(results)
+                    progress.held_results -= len(results)
                     yield results
                     since = time.monotonic()
 
@@ -537,7 +540,7 @@ class Parallel:
         yield []
 
     def _run_streamed(
-        self, iterable: Iterable[Call]
+        self, iterable: Iterable[Call], progress: "_Progress"
     ) -> Generator[list[IndexedOutcome], float | None, None]:
         is_sequence = type(iterable) in (list, tuple)
         total = operator.length_hint(iterable)
@@ -566,12 +569,18 @@ class Parallel:
                 digests=digests,
             )
             outcomes = _OutcomeReader(run, calls_per_task)
+            # A list keeps all results anyway, and `pre_dispatch` counts only unfinished calls.
+            limits_held_results = self.return_as == "generator" and self._pre_dispatch() is None
 
             def feed() -> bool:
+                if limits_held_results:
+                    run.set_held_results(progress.held_results // calls_per_task)
                 if not (has_more := encoder.feed(calls)):
                     run.complete(False)
                 if calls_per_task == 1:
                     self.n_dispatched_tasks = run.counts()[0]
+                if not has_more:
+                    progress.set_total(self.n_dispatched_tasks)
                 return has_more
 
             has_more = feed()
@@ -579,12 +588,14 @@ class Parallel:
             while has_more and self.return_as != "list" and run.room():
                 has_more = feed()
             timeout = yield []
+            deadline = math.inf
             while has_more or outcomes.has_pending():
                 if arrived := outcomes.read():
                     # Send more calls before yielding, so that workers stay busy in the meantime.
                     if has_more and all(type(piece) is list for _, piece in arrived):
                         has_more = feed()
                     timeout = yield arrived
+                    deadline = math.inf
                     del arrived
                 elif has_more and (refusal := run.refusal()):
                     unsent = enumerate(calls, run.counts()[0])
@@ -593,7 +604,14 @@ class Parallel:
                     break
                 else:
                     has_more = has_more and feed()
-                    if not (has_more and run.room()) and not outcomes.wait(timeout):
+                    now = time.monotonic()
+                    if has_more and run.room() and now < deadline:
+                        continue
+                    if timeout is not None:
+                        deadline = min(deadline, now + timeout)
+                    left = deadline - now
+                    pause = min(left, run.until_growth_check())
+                    if not outcomes.wait(pause) and pause == left:
                         raise self._timeout_error()
             is_complete = True
             yield []
@@ -607,10 +625,7 @@ class Parallel:
     def _caller(self, *, is_single: bool, size: int | None = None) -> Caller:
         jobs = _session.effective_n_jobs(self.n_jobs)
         ahead = self._pre_dispatch()
-        if ahead is not None and ahead < jobs:
-            cap = ahead
-        else:
-            cap = jobs if self.n_jobs != -1 and _session.may_exceed(jobs) else -1
+        cap = ahead if ahead is not None and ahead < jobs else _session.cluster_n_jobs(self.n_jobs)
         threads = self._has_threads() and not is_single
         return Caller(
             directory=ArrayDirectory.from_temp_folder(self._temp_folder),
@@ -634,7 +649,7 @@ class Parallel:
     def _pre_dispatch(self) -> int | None:
         """The number of batches to submit ahead, or None for the adaptive default."""
         ahead: Any = self.pre_dispatch
-        if ahead == "2 * n_jobs":
+        if _joblib_config.is_default_pre_dispatch(ahead):
             return None
         if isinstance(ahead, str) and ahead != "all":
             from joblib.parallel import eval_expr
@@ -642,21 +657,19 @@ class Parallel:
             ahead = eval_expr(ahead.replace("n_jobs", str(_session.effective_n_jobs(self.n_jobs))))
         return UNLIMITED if ahead == "all" else max(int(min(ahead, UNLIMITED)), 1)
 
-    def _in_flight_limit(self, is_sequence: bool, size: int | None) -> tuple[int, int, bool]:
-        """Convert `pre_dispatch` to a limit on the calls in flight.
-
-        Returns (limit per core, overall limit, whether the limit may be raised automatically).
-        """
+    def _in_flight_limit(self, is_sequence: bool, size: int | None) -> tuple[int, int, bool, bool]:
+        """Convert `pre_dispatch` to a limit on the calls in flight, as `_native.Run` takes it."""
         batches = self._pre_dispatch()
         # Unlike a generator, a list can be read to its end at once without side effects.
         if batches == UNLIMITED or (batches is None and is_sequence and self.return_as == "list"):
-            return 0, UNLIMITED, True
+            return 0, UNLIMITED, True, False
         if batches is not None:
-            return 0, batches * (size or 1), size is None
+            return 0, batches * (size or 1), size is None, False
         if _session.in_task():
             # Inside a task, the Rust extension does not know the number of slots.
-            return 0, 2 * (size or 1) * _session.effective_n_jobs(self.n_jobs), True
-        return 2 * (size or 1), 0, True
+            jobs = _session.effective_n_jobs(self.n_jobs)
+            return 0, 2 * (size or 1) * jobs, True, not _session.is_embedded()
+        return 2 * (size or 1), 0, True, True
 
 
 _DEFAULT_PRINT_PROGRESS = Parallel.print_progress
@@ -709,18 +722,37 @@ def _flatten(chunks: Generator[list[Any], None, None]) -> Generator[Any, None, N
         yield from chain.from_iterable(chunks)
 
 
-@contextmanager
-def _progress(verbose: int, calls: Iterable[Call]) -> Iterator[Callable[[int], object]]:
-    if verbose <= 0:
-        yield lambda _: None
-        return
-    with warnings.catch_warnings():
-        # Silence tqdm's warning that it falls back to a text bar in a notebook without ipywidgets.
-        warnings.simplefilter("ignore")
-        from tqdm.auto import tqdm
+class _Progress:
+    """The progress of one run, and its bar if it has one."""
 
-    with tqdm(total=operator.length_hint(calls) or None, unit=" calls", miniters=1) as bar:
-        yield bar.update
+    def __init__(self) -> None:
+        self._bar: Any = None
+        #: The number of results that have arrived, but were not yielded yet.
+        self.held_results = 0
+
+    @contextmanager
+    def shown(self, verbose: int, calls: Iterable[Call]) -> Iterator[None]:
+        if verbose <= 0:
+            yield
+            return
+        with warnings.catch_warnings():
+            # tqdm warns that it falls back to a text bar in a notebook without ipywidgets.
+            warnings.simplefilter("ignore")
+            from tqdm.auto import tqdm
+
+        self._bar = tqdm(total=operator.length_hint(calls) or None, unit=" calls", miniters=1)
+        with self._bar:
+            yield
+
+    def advance(self, calls: int) -> None:
+        self.held_results += calls
+        if self._bar is not None:
+            self._bar.update(calls)
+
+    def set_total(self, calls: int) -> None:
+        if self._bar is not None and self._bar.total != calls:
+            self._bar.total = calls
+            self._bar.refresh()
 
 
 def _check_choice(name: str, value: object, *allowed: object) -> None:

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Wake, Waker};
+use std::time::{Duration, Instant};
 
 use allhands::interpreter::{self, ReadAhead, UntypedCall, UntypedRun, is_executor};
 use pyo3::prelude::*;
@@ -19,6 +20,9 @@ use crate::options::Options;
 use crate::outcome::{self, DecodedOutcome};
 use crate::plain;
 use crate::wait::{duration_from_seconds, wait_interruptibly};
+
+/// How long results may wait while quick calls are read for workers that may yet join.
+const SPARE_READ_TIME: Duration = Duration::from_millis(50);
 
 /// One thread may append calls while another reads outcomes.
 #[pyclass(frozen, module = "allhands._native")]
@@ -138,10 +142,10 @@ impl Run {
         options: &Options,
         name: Option<String>,
         keep: Option<f64>,
-        ahead: (usize, usize, bool),
+        ahead: (usize, usize, bool, bool),
     ) -> PyResult<Self> {
-        let (per_slot, calls, grows) = ahead;
-        let ahead = ReadAhead { per_slot, calls, grows };
+        let (per_slot, calls, grows, fills_spare_slots) = ahead;
+        let ahead = ReadAhead { per_slot, calls, grows, fills_spare_slots };
         let open = || options.settings.open(name, keep.map(duration_from_seconds), ahead);
         let mut run = py.detach(open).map_err(from_cluster_error)?;
         run.update_window();
@@ -179,7 +183,13 @@ impl Run {
     ) -> PyResult<(bool, Option<(Bound<'py, PyAny>,)>)> {
         let _guard = delayed::IterationGuard::begin();
         let mut buffer = Vec::new();
-        for call in calls.try_iter()? {
+        // Calls for spare slots are not urgent. Slow ones are read one by one, so that the caller
+        // can check each for a changed function.
+        let spare = self.state(calls.py())?.run.as_ref().filter(|_| !may_queue).and_then(|run| {
+            let time = if run.has_grown() { SPARE_READ_TIME } else { Duration::ZERO };
+            Some((run.room_before_spare()?, Instant::now() + time))
+        });
+        for (count, call) in (1..).zip(calls.try_iter()?) {
             let call = call?;
             let has_room = match (part, delayed::split_call(&call)) {
                 (Some(part), Some((function, args, kwargs))) if function.is(&part.function) => {
@@ -191,6 +201,9 @@ impl Run {
                 None => return Ok((true, Some((call,)))),
                 Some(false) if !may_queue => return Ok((true, None)),
                 Some(_) => {}
+            }
+            if spare.is_some_and(|(needed, until)| count >= needed && Instant::now() >= until) {
+                return Ok((true, None));
             }
         }
         Ok((false, None))
@@ -246,6 +259,26 @@ impl Run {
 
     fn has_grown(&self, py: Python<'_>) -> PyResult<bool> {
         Ok(self.state(py)?.run()?.has_grown())
+    }
+
+    fn is_next_call_spare(&self, py: Python<'_>) -> PyResult<bool> {
+        Ok(self.state(py)?.run()?.room_before_spare() == Some(0))
+    }
+
+    fn cancel_spare_calls(&self, py: Python<'_>) -> PyResult<Option<usize>> {
+        self.without_gil(py, |state| {
+            Ok(state.run.as_mut().and_then(UntypedRun::cancel_spare_calls))
+        })
+    }
+
+    fn until_growth_check(&self, py: Python<'_>) -> PyResult<f64> {
+        let time = self.state(py)?.run()?.until_growth_check(None);
+        Ok(time.map_or(f64::INFINITY, |time| time.as_secs_f64()))
+    }
+
+    fn set_held_results(&self, py: Python<'_>, count: usize) -> PyResult<()> {
+        self.state(py)?.run()?.set_held_results(count);
+        Ok(())
     }
 
     fn counts(&self, py: Python<'_>) -> PyResult<(usize, usize, usize)> {

@@ -4,6 +4,9 @@
 //! end. `run_async` differs only in how it waits, and `start` hands the outcomes to a
 //! [`Batch`](super::batch::Batch).
 
+use std::future::poll_fn;
+use std::task::Poll;
+
 use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
 
 use super::inline::{InlineRunner, PartialOutcomesBuilder};
@@ -85,6 +88,8 @@ impl CollectingRun {
             _ => {
                 let mut run = Run::open(plan, hold)?;
                 run.set_total(total);
+                // Only a program's limit on bytes in flight grows with the cluster.
+                run.growth.take_if(|_| run.backend.is_inside_task());
                 RunTarget::Cluster(Box::new(run))
             }
         };
@@ -120,10 +125,12 @@ impl CollectingRun {
 
     /// Waits until the condition `wanted` is met, or the run is over.
     fn wait(&mut self, wanted: WaitCondition) {
-        let (RunTarget::Cluster(run), None) = (&self.target, &self.send_error) else { return };
+        let (RunTarget::Cluster(run), None) = (&mut self.target, &self.send_error) else { return };
         loop {
-            let inbox_state =
-                run.wait(wanted, self.display.as_ref().map(ProgressDisplay::until_next_update));
+            run.follow_growth();
+            run.note_wait();
+            let timeout = self.display.as_ref().map(ProgressDisplay::until_next_update);
+            let inbox_state = run.wait(wanted, run.until_growth_check(timeout));
             let is_met = inbox_state.can_stop_waiting(wanted, run.inbox.rules());
             drop(inbox_state);
             run.show_progress(&mut self.display);
@@ -135,9 +142,18 @@ impl CollectingRun {
 
     /// Completes when sending can go on.
     pub(super) async fn wait_to_resume(&mut self, pause: SendPause) {
-        match (pause, &self.target) {
+        match (pause, &mut self.target) {
             (SendPause::WindowFull(wanted), RunTarget::Cluster(run)) => {
-                run.wait_async(wanted).await
+                poll_fn(|context| {
+                    run.follow_growth();
+                    run.note_wait();
+                    run.wake_at_growth_check(context.waker());
+                    match run.wake_when(wanted, context.waker()) {
+                        true => Poll::Pending,
+                        false => Poll::Ready(()),
+                    }
+                })
+                .await
             }
             _ => tokio::task::yield_now().await,
         }

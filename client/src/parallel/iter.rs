@@ -166,9 +166,12 @@ impl OutcomeReader {
         let gate = self.calls.gate.as_ref().filter(|_| run.as_ref().is_none_or(|it| it.has_room()));
         let Some(gate) = gate else {
             return run.is_some_and(|run| match waker {
-                Some(waker) => run.wake_at_outcome(waker),
+                Some(waker) => {
+                    run.outcomes.run.wake_at_growth_check(waker);
+                    run.wake_at_outcome(waker)
+                }
                 None => {
-                    run.wait(timeout);
+                    run.wait(run.until_growth_check(timeout));
                     false
                 }
             });

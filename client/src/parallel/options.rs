@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use allhands_calls::arrays::handles::ReferencedArray;
 use allhands_calls::inbox::CallNumber;
+use allhands_common::limit::REPLICAS_MAX;
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
@@ -217,6 +218,11 @@ impl Options {
             self.warn_if_ignored_in_task();
         }
         call_options.validate().map_err(RunFailure::InvalidOption)?;
+        if self.env.iter().any(|(name, value)| name.contains('\0') || value.contains('\0')) {
+            return Err(RunFailure::InvalidOption(
+                "an environment variable cannot contain NUL: pass the value as an argument",
+            ));
+        }
         if call_options.n_jobs == Some(0) {
             return Err(RunFailure::InvalidOption(
                 "n_jobs(0) is invalid: use n_jobs(-1) for all slots of the cluster, n_jobs(1) to \
@@ -341,8 +347,9 @@ impl<M: OnError> Parallel<M> {
     /// Limits how far the iterator of calls is read ahead.
     ///
     /// At most `tasks` tasks are pending. Results that were not yet taken from `run_iter` or
-    /// `run_unordered` count as pending. The default adapts to the rate at which tasks finish, up
-    /// to 16 MiB of arguments. [`start`](Self::start) always reads all calls.
+    /// `run_unordered` count as pending. The default adapts to the slots, the rate at which tasks
+    /// finish, and the size of the arguments. On a cluster, it includes up to 10,000 calls for
+    /// workers that may yet join. [`start`](Self::start) always reads all calls.
     pub fn pre_dispatch(mut self, tasks: usize) -> Self {
         self.options.pre_dispatch = Some(tasks);
         self
@@ -370,7 +377,7 @@ impl<M: OnError> Parallel<M> {
     /// Copies are made after this program has received the handle. A lost copy is replaced as long
     /// as another is left. This option has no effect on an embedded cluster.
     pub fn replicas(mut self, workers: u8) -> Self {
-        self.options.call_options.replicas = Some(workers.max(1));
+        self.options.call_options.replicas = Some(workers.clamp(1, REPLICAS_MAX));
         self
     }
 

@@ -29,6 +29,7 @@ use super::Options;
 use super::backend::Backend;
 use super::cached::CachedCalls;
 use super::groups::CallGroups;
+use super::growth::Growth;
 use super::resume::NamedRunKeys;
 use crate::error::{PartialOutcomes, RunError, RunFailure};
 use crate::function::call::{Call, CallOptions, CallOverrides};
@@ -75,6 +76,10 @@ pub(crate) struct Run {
     /// Tells the job's progress display how many tasks this run will have. `None` inside a task,
     /// and after all tasks are appended.
     expected_total: Option<plan::Plan>,
+    /// The number of tasks, once the source of calls has ended.
+    final_total: Option<u64>,
+    /// `None` if the cluster is known to be embedded, or if all tasks are appended.
+    pub(super) growth: Option<Box<Growth>>,
     /// The cache keys of a named run. `None` for other runs.
     pub(super) resume_keys: Option<Box<NamedRunKeys>>,
     pub(super) cached_calls: CachedCalls,
@@ -182,6 +187,8 @@ impl Run {
         if is_remote {
             inbox.lock_state().slots_to_fill = backend.slots();
         }
+        let growth = (is_remote || backend.is_inside_task())
+            .then(|| Box::new(Growth::new(call_options.policy())));
         let mut cached_calls = CachedCalls::new(options);
         let mut batch_options = options
             .batch_options(backend.cluster(), &mut map_context.arrays)
@@ -211,6 +218,8 @@ impl Run {
             groups,
             requested_threads: options.requested_threads(),
             expected_total,
+            final_total: None,
+            growth,
             resume_keys,
             cached_calls,
         })
@@ -488,6 +497,9 @@ impl Run {
             call_options.deadline_ms.map(|limit| limit.saturating_sub(passed));
         let (policy, options) =
             call.encode_options(call_options, self.defaults.batch_options.clone());
+        if let Some(growth) = &mut self.growth {
+            growth.note_policy(&policy);
+        }
         let spec = BatchSpec {
             name: self
                 .defaults
@@ -570,6 +582,10 @@ impl Run {
 
     /// Declares that no more tasks will be appended.
     pub(super) fn seal(&mut self) {
+        if !self.is_over() {
+            self.final_total = Some(self.appended_count as u64);
+        }
+        self.growth = None;
         self.finalize_total();
         self.inbox.lock_state().sealed = true;
         self.seal_parts(|_| true);
@@ -579,6 +595,14 @@ impl Run {
         for part in self.parts.iter_mut().filter(|part| !part.sealed && which(part)) {
             part.sealed = true;
             self.backend.notify(part.outbox.seal(), &part.outbox);
+        }
+    }
+
+    /// Cancels the unfinished tasks from `index` on. The others go on.
+    pub(super) fn cancel_from(&self, index: usize) {
+        for part in &self.parts {
+            let first = part.call_indices.tasks_before(index);
+            self.backend.notify(part.outbox.cancel_from(first), &part.outbox);
         }
     }
 
@@ -659,14 +683,16 @@ impl Run {
     pub(crate) fn show_progress(&self, display: &mut Option<ProgressDisplay>) {
         if let Some(display) = display {
             let (finished, failures) = self.progress_counts();
+            display.learn_total(self.final_total);
             display.show(finished, failures);
         }
     }
 
     /// Shows the final progress.
     pub(crate) fn finish_progress(&self, display: Option<ProgressDisplay>) {
-        if let Some(display) = display {
+        if let Some(mut display) = display {
             let (finished, failures) = self.progress_counts();
+            display.learn_total(self.final_total);
             display.finish(finished, failures);
         }
     }

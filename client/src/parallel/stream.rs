@@ -43,6 +43,9 @@ pub(crate) struct OutcomeStream {
     arrival_count: usize,
     /// The number of outcomes that the caller has taken.
     pub(super) taken_count: usize,
+    /// The number of outcomes that have arrived, and an estimate of their total size.
+    received_count: usize,
+    received_bytes: u64,
     /// Bytes of buffered outcomes.
     pub(super) buffered_bytes: usize,
     /// The size of the largest result so far, in bytes.
@@ -84,6 +87,8 @@ impl OutcomeStream {
             segment_counts: Vec::new(),
             arrival_count: 0,
             taken_count: 0,
+            received_count: 0,
+            received_bytes: 0,
             buffered_bytes: 0,
             largest_result_bytes: 0,
             missing_tasks: None,
@@ -95,6 +100,18 @@ impl OutcomeStream {
     /// Whether the caller has taken at least one outcome.
     pub(crate) const fn has_taken_any(&self) -> bool {
         self.taken_count > 0
+    }
+
+    /// The number of tasks that are known to have ended.
+    #[inline]
+    pub(super) fn ended_count(&self) -> usize {
+        self.received_count.max(self.taken_count)
+    }
+
+    /// How many results of the average size so far fit into `bytes`.
+    pub(super) fn results_fitting(&self, bytes: u64) -> usize {
+        let average = self.received_bytes / self.received_count.max(1) as u64;
+        usize::try_from(bytes / average.max(1)).unwrap_or(usize::MAX)
     }
 
     /// Keeps all outcomes until the end from now on.
@@ -195,8 +212,10 @@ impl OutcomeStream {
             }
             self.received_tasks[part].insert(arrived.range);
             self.buffered_bytes += arrived.outcomes.weighted_bytes();
-            self.largest_result_bytes =
-                self.largest_result_bytes.max(arrived.outcomes.largest_result_bytes());
+            let result_bytes = arrived.outcomes.largest_result_bytes();
+            self.largest_result_bytes = self.largest_result_bytes.max(result_bytes);
+            self.received_count += arrived.range.len() as usize;
+            self.received_bytes += result_bytes * u64::from(arrived.range.len());
             self.segment_counts[part].received += 1;
             if self.buffers_until_end {
                 self.acknowledge(

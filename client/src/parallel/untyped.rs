@@ -11,11 +11,13 @@ use std::time::Duration;
 
 use allhands_calls::arrays::handles;
 use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
+use allhands_calls::writer::CALL_BYTES_MAX;
 use allhands_common::caching::CacheKey;
 use allhands_session::blobs::SessionBlobs;
 use serde::Serialize;
 
 use super::gather::IN_FLIGHT_BYTES_MAX;
+use super::map::store_context;
 use super::run::{AppendStatus, MapContext, PartDefaults, Run, RunConfig};
 use super::stream::OutcomeStream;
 use super::window::ReadAheadWindow;
@@ -35,6 +37,7 @@ pub struct UntypedRun {
     /// The defaults of all parts, from the run's options.
     base_defaults: Arc<PartDefaults>,
     is_sealed: bool,
+    has_had_spare_slots: bool,
     /// Counts the calls that were appended after the run had stopped. `end` is their number, and
     /// `start` is how many of their errors were read.
     refused_calls: Range<usize>,
@@ -78,13 +81,16 @@ impl UntypedRun {
         ordered: bool,
     ) -> Result<Self, RunError> {
         let window = ReadAheadWindow::new(ahead, &plan.options.call_options.policy());
-        let run = Run::open(RunConfig { failure_limit: None, ..plan }, false)?;
+        let mut run = Run::open(RunConfig { failure_limit: None, ..plan }, false)?;
         let base_defaults = Arc::clone(run.defaults());
+        // In a task, nothing but the spare slots depends on the cluster's growth.
+        run.growth.take_if(|_| run.backend.is_inside_task() && !ahead.fills_spare_slots);
         Ok(Self {
             outcomes: OutcomeStream::new(run, ordered),
             window,
             base_defaults,
             is_sealed: false,
+            has_had_spare_slots: false,
             refused_calls: 0..0,
         })
     }
@@ -100,11 +106,17 @@ impl UntypedRun {
     ) -> Result<Part, RunError> {
         let mut bytes = vec![Codec::Bincode.byte()];
         let written = handles::recording(|| encode(Codec::Bincode, context, &mut bytes));
-        let context = bytes.into();
+        let context = match written {
+            Err(source) => Err(run_error(RunFailure::Context { source })),
+            Ok(()) if bytes.len() <= CALL_BYTES_MAX => Ok(bytes.into()),
+            Ok(()) => {
+                store_context(&bytes, self.outcomes.run.backend.cluster()).map_err(Into::into)
+            }
+        };
         let arrays = handles::take();
+        let context = context?;
         let shared =
             MapContext { context, arrays, label: Some(label), canonical_context: Vec::new() };
-        written.map_err(|source| run_error(RunFailure::Context { source }))?;
         let mut defaults = PartDefaults::clone(&self.base_defaults);
         let plane = self.outcomes.run.backend.blobs().and_then(SessionBlobs::data_plane);
         defaults.batch_options.extend(env);
@@ -131,7 +143,20 @@ impl UntypedRun {
         if self.outcomes.run.inbox.lock_state().is_over() {
             self.seal();
         }
-        self.window.update(&self.outcomes);
+        let spare_slots = self.outcomes.run.follow_growth();
+        self.has_had_spare_slots |= spare_slots > 0;
+        self.window.update(&self.outcomes, spare_slots);
+    }
+
+    /// Reports how many results the reader holds back until an earlier one arrives.
+    pub const fn set_held_results(&mut self, count: usize) {
+        self.window.held_results = count;
+    }
+
+    /// Shortens the `timeout` of a wait to when there may be room for more calls, even if no
+    /// outcome arrives.
+    pub fn until_growth_check(&self, timeout: Option<Duration>) -> Option<Duration> {
+        self.outcomes.run.until_growth_check(timeout)
     }
 
     /// Whether another call may be sent without exceeding the limits on calls and bytes in flight.
@@ -141,8 +166,28 @@ impl UntypedRun {
     }
 
     /// How many more calls may be in flight, ignoring their size.
-    pub const fn room(&self) -> usize {
-        self.window.max_tasks.saturating_sub(self.unread())
+    pub fn room(&self) -> usize {
+        self.window.limit().saturating_sub(self.window.in_flight(&self.outcomes))
+    }
+
+    /// How many more calls the present slots need. Further calls are for workers that may yet join.
+    /// `None` if no such calls are sent.
+    pub fn room_before_spare(&self) -> Option<usize> {
+        let spare = self.window.spare_tasks;
+        (spare > 0).then(|| self.room().saturating_sub(spare))
+    }
+
+    /// Cancels the calls that were sent only for workers that may yet join. Returns the index of
+    /// the first, if there are any.
+    pub fn cancel_spare_calls(&mut self) -> Option<usize> {
+        self.update_window();
+        let run = &self.outcomes.run;
+        let finished = run.inbox.lock_state().finished_tasks as usize;
+        let first = finished.saturating_add(self.window.max_tasks.max(run.min_in_flight()));
+        (self.has_had_spare_slots && first < run.appended_count).then(|| {
+            run.cancel_from(first);
+            first
+        })
     }
 
     /// Whether the limit on calls in flight was raised because the calls finish quickly.
@@ -306,6 +351,7 @@ impl UntypedRun {
 
     fn prepare_wait(&mut self) {
         self.window.has_caller_waited = true;
+        self.outcomes.run.note_wait();
         self.outcomes.acknowledge_buffered();
         self.outcomes.run.seal_stalled_parts();
     }

@@ -19,6 +19,13 @@ const WINDOW_TASKS_MAX: usize = 1 << 20;
 /// of the results is not known yet.
 const LOW_DISK_BYTES: u64 = 1 << 30;
 
+/// The limit on the expected size of the results of the calls for spare slots.
+const SPARE_RESULT_BYTES_MAX: u64 = 64 << 20;
+
+/// Results that wait for an earlier one take no room in the window until they reach this size. So
+/// one slow call leaves no slot idle.
+const EARLY_RESULT_BYTES_MAX: u64 = 256 << 20;
+
 /// A *lap* is the time that one full window of calls takes to finish. The window grows after a fast
 /// lap: one that is shorter than this many times the scheduler's target duration for a range, plus
 /// `FAST_LAP_ROUND_TRIPS` round trips.
@@ -34,24 +41,38 @@ pub struct ReadAhead {
     pub calls: usize,
     /// Whether the limit grows while calls finish quickly.
     pub grows: bool,
+    /// Whether further calls are sent for workers that may yet join.
+    pub fills_spare_slots: bool,
 }
 
 impl ReadAhead {
     /// Uses `pre_dispatch` if it is set. The default is large enough that no executor waits for its
     /// next task.
-    pub(super) const fn from_options(options: &Options) -> Self {
+    pub(super) fn from_options(options: &Options) -> Self {
+        let batch_size = options.call_options.batch_size.unwrap_or(1) as usize;
+        let per_slot = (2 * batch_size).max(4);
         match options.pre_dispatch {
-            Some(calls) => Self { per_slot: 0, calls, grows: false },
-            None => Self { per_slot: 4, calls: 64, grows: true },
+            Some(calls) => Self::fixed(calls),
+            None => Self { per_slot, calls: 64, grows: true, fills_spare_slots: true },
         }
+    }
+
+    const fn fixed(calls: usize) -> Self {
+        Self { per_slot: 0, calls, grows: false, fills_spare_slots: false }
     }
 }
 
 pub(super) struct ReadAheadWindow {
     initial_size: ReadAhead,
     policy: Policy,
-    /// The current limit on tasks in flight.
+    /// The current limit on tasks in flight for the slots that the cluster has.
     pub(super) max_tasks: usize,
+    /// How many more tasks may be in flight for [spare slots](super::growth).
+    pub(super) spare_tasks: usize,
+    /// The results that the caller has taken, but holds back until an earlier one arrives.
+    pub(super) held_results: usize,
+    /// Whether the results that wait for an earlier one count as in flight.
+    counts_early_results: bool,
     /// Whether the window has grown because calls finish quickly, rather than just because the
     /// cluster is large.
     pub(super) has_grown: bool,
@@ -74,6 +95,9 @@ impl ReadAheadWindow {
             initial_size,
             policy: policy.clone(),
             max_tasks: 0,
+            spare_tasks: 0,
+            held_results: 0,
+            counts_early_results: true,
             has_grown: false,
             min_tasks: 0,
             is_at_byte_limit: false,
@@ -86,21 +110,36 @@ impl ReadAheadWindow {
 
     /// Limits only the bytes in flight from now on.
     pub(super) const fn remove_task_limit(&mut self) {
-        self.initial_size = ReadAhead { per_slot: 0, calls: usize::MAX, grows: false };
+        self.initial_size = ReadAhead::fixed(usize::MAX);
+    }
+
+    /// The number of tasks that take room in the window.
+    #[inline]
+    pub(super) fn in_flight(&self, outcomes: &OutcomeStream) -> usize {
+        match self.counts_early_results {
+            true => outcomes.run.appended_count - outcomes.taken_count + self.held_results,
+            false => outcomes.run.appended_count - outcomes.ended_count(),
+        }
+    }
+
+    /// The limit on tasks in flight, including those for spare slots.
+    #[inline]
+    pub(super) const fn limit(&self) -> usize {
+        self.max_tasks.saturating_add(self.spare_tasks)
     }
 
     /// Whether another call may be sent.
     #[inline]
     pub(super) fn has_room(&self, outcomes: &OutcomeStream) -> bool {
-        let ahead = outcomes.run.appended_count - outcomes.taken_count;
-        ahead < self.max_tasks && (!self.is_at_byte_limit || ahead < self.min_tasks)
+        let ahead = self.in_flight(outcomes);
+        ahead < self.limit() && (!self.is_at_byte_limit || ahead < self.min_tasks)
             || ahead < outcomes.run.min_in_flight()
     }
 
     /// Adapts the window to the slots, the pace of the tasks, and the bytes in flight.
-    pub(super) fn update(&mut self, outcomes: &OutcomeStream) {
+    pub(super) fn update(&mut self, outcomes: &OutcomeStream, spare_slots: u32) {
         let run = &outcomes.run;
-        let ReadAhead { per_slot, calls, grows } = self.initial_size;
+        let ReadAhead { per_slot, calls, grows, fills_spare_slots } = self.initial_size;
         // Read the number of slots again, because workers may have joined.
         let slots = run.slots().max(1);
         let usable = match self.policy.prefer {
@@ -116,6 +155,16 @@ impl ReadAheadWindow {
                 usize::try_from(self.disk_budget / outcomes.largest_result_bytes.max(1))
                     .unwrap_or(usize::MAX);
             self.max_tasks = self.max_tasks.min(fitting_results.max(1));
+            let room = fitting_results.saturating_sub(self.max_tasks).min(WINDOW_TASKS_MAX);
+            let early = outcomes.ended_count() - outcomes.taken_count + self.held_results;
+            self.counts_early_results =
+                early > room.min(outcomes.results_fitting(EARLY_RESULT_BYTES_MAX));
+            if fills_spare_slots && (!is_disk_low || outcomes.ended_count() > 0) {
+                self.spare_tasks = (spare_slots as usize)
+                    .saturating_mul(self.policy.batch_size.unwrap_or(1) as usize)
+                    .min(outcomes.results_fitting(SPARE_RESULT_BYTES_MAX))
+                    .min(room.saturating_sub(early));
+            }
         }
         self.min_tasks = if run.backend.is_inside_task() { 1 } else { usable + 1 };
         let inbox_state = run.inbox.lock_state();

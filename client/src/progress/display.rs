@@ -58,6 +58,11 @@ impl ProgressDisplay {
         Some(Self { started_at: now, last_shown_at: now, interval, total, output })
     }
 
+    /// Sets the total, unless it is known already.
+    pub(crate) fn learn_total(&mut self, total: Option<u64>) {
+        self.total = self.total.or(total);
+    }
+
     /// The time until the next update is due.
     pub(crate) fn until_next_update(&self) -> Duration {
         self.interval.saturating_sub(self.last_shown_at.elapsed()).max(Duration::from_millis(1))

@@ -47,6 +47,18 @@ fn call_starts_while_the_source_blocks() {
 }
 
 #[allhands::test]
+fn slow_first_call_of_an_ordered_stream_does_not_stop_the_later_calls() {
+    let (_directory, counts) = file();
+    let cluster = Cluster::embedded().slots(2).start().unwrap();
+    let call = delayed(|n: u64, counts: PathBuf| match n {
+        0 => one_by_one(&counts, 200..201).for_each(drop),
+        _ => _ = tally(&counts),
+    });
+    let calls = (0..).map(|n| call(n, counts.clone()));
+    Parallel::new().on(&cluster).batch_size(1).run_iter(calls).next().unwrap().unwrap();
+}
+
+#[allhands::test]
 fn lookups_use_the_keys_that_hold_the_variables() {
     let (directory, counts) = file();
     let cluster =

@@ -78,6 +78,7 @@ struct OutboxState {
     /// The bytes of outcomes that the caller has read since the session last took the changes.
     consumed_bytes: usize,
     cancel_reason: Option<String>,
+    cancel_from: Option<u32>,
     /// No further task will run.
     stopped: bool,
 }
@@ -101,6 +102,8 @@ pub struct OutboxChanges {
     pub sealed: bool,
     pub consumed_segments: u32,
     pub cancel_reason: Option<String>,
+    /// The tasks from this index on are to be cancelled.
+    pub cancel_from: Option<u32>,
     /// Whether the session must poll the outbox at its next timer tick.
     pub needs_polling: bool,
 }
@@ -135,6 +138,7 @@ impl Outbox {
             consumed_segments: 0,
             consumed_bytes: 0,
             cancel_reason: None,
+            cancel_from: None,
             stopped: false,
         };
         let destination = OnceLock::new();
@@ -316,6 +320,14 @@ impl Outbox {
         state.mark_notified()
     }
 
+    /// Cancels the tasks from the index `first` on. Only a program can do this, not a task.
+    pub fn cancel_from(&self, first: u32) -> Notify {
+        let mut state = self.lock_state();
+        self.cut_segment(&mut state);
+        state.cancel_from = Some(state.cancel_from.map_or(first, |earlier| earlier.min(first)));
+        state.mark_notified()
+    }
+
     /// Takes the changes after a notification. The first time, also cuts the open segment.
     pub fn take_changes(&self) -> OutboxChanges {
         let mut state = self.lock_state();
@@ -397,6 +409,7 @@ impl OutboxState {
             sealed,
             consumed_segments: self.consumed_segments,
             cancel_reason: self.cancel_reason.take(),
+            cancel_from: self.cancel_from.take(),
             needs_polling: self.needs_polling && !self.sealed,
         }
     }

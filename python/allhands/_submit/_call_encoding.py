@@ -229,7 +229,10 @@ class CallEncoder:
         if self._may_queue:
             return self._credit > 0 or self._calls_read < QUEUED_CHANGE_CHECKS
         sent, unread, _ = self._run.counts()
-        return self._credit > 0 or self._bundle_size == 1 or (sent == unread and not is_quick)
+        if self._credit > 0 or self._bundle_size == 1:
+            return True
+        # No slot waits for a spare call, so there is time to check it.
+        return not is_quick and (sent == unread or self._run.is_next_call_spare())
 
     def _has_changed(self, part: _Part) -> bool:
         begun = time.monotonic()

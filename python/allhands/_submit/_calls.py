@@ -21,11 +21,20 @@ from allhands._formatting import arguments_text
 from allhands._serialize import _run_report, _script
 from allhands._serialize._arrays import INLINE_BYTES_MAX, ArrayDirectory, Arrays
 from allhands._serialize._globals import CallSerializer, Lifetime
-from allhands._serialize._pickling import SCALAR_TYPES, Parcel, pack, pickling_error, unpack
+from allhands._serialize._pickling import (
+    SCALAR_TYPES,
+    Parcel,
+    Reduced,
+    pack,
+    pickling_error,
+    unpack,
+)
+from allhands._serialize._plain_state import Snapshot, is_atom
 from allhands._shipping import _settings
 from allhands._submit import _session, _slots, _warnings
 from allhands._submit._context import RELOAD_COUNT_VARIABLE, REPEATED_BYTES_MAX, CallEnvironment
 from allhands._worker import _exceptions, _nesting
+from allhands._wrapper import invoke
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 
@@ -119,6 +128,7 @@ class Caller:
         self._env = (_nesting.SHARED_ENV if may_share else _nesting.EXCLUSIVE_ENV) | dict(env or {})
         self.group: str | None = options.get("group")
         self.deadline: float | None = options.get("deadline")
+        self.queue_timeout: float | None = options.get("queue_timeout")
         self.is_idempotent: bool = options.get("idempotent", True)
         self._given_options = options
         self._may_share = may_share
@@ -213,6 +223,18 @@ class Caller:
                 and (place := importable_name(function))
             ):
                 return PackedCall((marshal.dumps((*place, *args), 2), [], []), setup)
+            if (
+                function is invoke
+                and retry_when is None
+                and (ancestry is None or Snapshot([*ancestry]).is_complete)
+                and all(map(is_atom, (*args[1:], *kwargs, *kwargs.values())))
+                and (task := self._serializer.pickle_task(args[0]))
+            ):
+                # These arguments share no object with the task, so they are pickled apart.
+                apart = invoke, (Reduced(pickle.loads, task), *args[1:]), kwargs
+                data = pickle.dumps((apart, None, ancestry), 5)
+                if len(data) <= inline_bytes_max:
+                    return PackedCall((data, [], []), setup)
             parcel = self._serializer.pack(
                 (call, retry_when, ancestry), inline_bytes_max, is_initializer
             )

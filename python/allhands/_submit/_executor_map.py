@@ -15,8 +15,8 @@ from allhands._submit._call_encoding import CallEncoder
 from allhands._submit._calls import Call, Caller, decode_outcome
 
 #: The limit on calls in flight, for `_native.Run`: two per slot at first, raised automatically.
-#: Calls in flight cannot be cancelled.
-IN_FLIGHT_LIMIT = 2, 0, True
+#: Calls in flight cannot be cancelled, except the spare ones for workers that may yet join.
+IN_FLIGHT_LIMIT = 2, 0, True, True
 
 
 class ExecutorMap:
@@ -52,6 +52,8 @@ class ExecutorMap:
         #: The index and error of the first call that could not be sent. Later calls have shifted
         #: indices, but their results are never read.
         self._first_unsendable: tuple[int, BaseException] | None = None
+        #: The index of the first spare call, if those were cancelled.
+        self._first_cancelled: int | None = None
         #: The error that ended this map early. It is raised for calls that have no outcome.
         self._fatal_error: BaseException | None = None
         self._calls = 0
@@ -117,7 +119,7 @@ class ExecutorMap:
         return [piece for piece in pieces.values() if isinstance(piece, BaseException)]
 
     def cancel(self, *, running: bool) -> None:
-        """Drop the calls that were not sent yet. With `running`, cancel the sent ones too."""
+        """Drop the queued and the spare calls. With `running`, cancel the others too."""
         self.is_complete = True
         if running:
             self.run.cancel()
@@ -126,6 +128,9 @@ class ExecutorMap:
             )
         else:
             self.run.complete(True)
+            with self._changed:
+                if self._first_cancelled is None:
+                    self._first_cancelled = self.run.cancel_spare_calls()
 
     def results(
         self, deadline: float | None, submit_more: Callable[[], None], is_over: Callable[[], bool]
@@ -166,6 +171,8 @@ class ExecutorMap:
                     if refusal is None and self._is_exhausted:
                         return []
                     raise refusal or self._fatal_error or futures.CancelledError()
+                if self._first_cancelled is not None and index >= self._first_cancelled:
+                    raise futures.CancelledError()
                 if index in self._outcomes:
                     if isinstance(piece := self._outcomes.pop(index), list):
                         return piece[: limit - index]

@@ -2,14 +2,19 @@
 
 An `Executor.map` is one item of the same queue. A background thread completes the futures, except
 inside a task, where `Pool.wait` completes them on the task's own thread.
+
+An autoscaler sees only the calls that have reached the cluster. So while calls keep waiting here,
+more and more are sent as *spare* calls, by the rule of `client/src/parallel/growth.rs`. Their
+futures stay pending until their turn comes, so that they can still be cancelled.
 """
 
 import itertools
+import math
 import os
 import threading
 import time
 import weakref
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 from concurrent.futures._base import FINISHED
@@ -38,6 +43,16 @@ AHEAD_MAX = 128
 #: Above this round-trip time, extra calls are kept in flight to hide the latency.
 HIGH_LATENCY_SECONDS = 0.005
 
+#: How often the limit on spare calls doubles, and its bounds.
+GROWTH_CHECK_SECONDS = 1.0
+SPARE_CALLS_MIN = 16
+SPARE_CALLS_MAX = 10_000
+#: The limit on the arguments of spare calls. Stored arrays count with a fraction of their size.
+SPARE_BYTES_MAX = 64 << 20
+STORED_WEIGHT_DIVISOR = 16
+#: How long finished calls may wait while spare calls are sent.
+SPARE_SEND_SECONDS = 0.1
+
 #: The background thread exits after being idle for this long.
 IDLE_SECONDS = 1.0
 
@@ -64,6 +79,19 @@ class Future(futures.Future[Any]):
         self._number = number
         self._name = name
         self._work: _CallState = None
+        #: What this future counts towards the limits on spare calls.
+        self._calls = self._bytes = 0
+
+    def cancel(self) -> bool:
+        self._pool.start_if_due(self)
+        is_cancelled = super().cancel()
+        self._withdraw_if_cancelled()
+        return is_cancelled
+
+    def _withdraw_if_cancelled(self) -> None:
+        if self.cancelled() and isinstance(work := self._work, SubmittedCall):
+            work.execution.cancel()
+            self._work = None
 
     def result(self, timeout: float | None = None) -> Any:
         if self._state == FINISHED and self._exception is None:
@@ -99,6 +127,16 @@ class Pool:
         self._numbers = itertools.count(1)
         self._queued: deque[Future | ExecutorMap] = deque()
         self._running: dict[int, Future] = {}
+        #: The futures of spare calls. They come before those in `_queued`.
+        self._spare: OrderedDict[int, Future] = OrderedDict()
+        self._spare_limit = 0
+        self._may_grow = not _session.is_embedded()
+        self._growth_check_at = time.monotonic() + GROWTH_CHECK_SECONDS
+        self._is_sending_spare = False
+        #: When the latest call ended, and how long the latest successful one ran.
+        self._last_ended_at = self.last_call_seconds = 0.0
+        #: A function that submits another call from the program's iterator, or returns False.
+        self.submit_more: Callable[[], bool] = bool
         #: `_maps` has the maps that have left the queue, and `_busy` those with unfinished calls.
         self._maps: dict[int, ExecutorMap] = {}
         self._busy: set[ExecutorMap] = set()
@@ -124,11 +162,15 @@ class Pool:
         runs a joblib batch, `batch_calls` lists the batch's calls, for display in the dashboard.
         """
         work: _CallState
+        size = 0
+        stored_before = self.caller.arrays.stored_bytes
         try:
             text = self.caller.text(batch_calls[0] if batch_calls else call)
             if text and len(batch_calls) > 1:
                 text += f" and {len(batch_calls) - 1} more"
             work = self.caller.pack(name, call, retry_when=self.caller.retry_when), text
+            stored = self.caller.arrays.stored_bytes - stored_before
+            size = len(work[0].parcel[0]) + stored // STORED_WEIGHT_DIVISOR
         except Exception as error:
             work = error
         with self._lock:
@@ -137,6 +179,8 @@ class Pool:
                 work = self._send_call(name, work)
             future = Future(self, next(self._numbers), name)
             future._work = work
+            future._calls = len(batch_calls) or 1
+            future._bytes = size
             if done is not None:
                 future.add_done_callback(done)
             self._unfinished += 1
@@ -192,6 +236,7 @@ class Pool:
     def _start_thread(self) -> None:
         if not self._has_thread and not self._in_task:
             self._has_thread = True
+            self._growth_check_at = time.monotonic() + GROWTH_CHECK_SECONDS
             threading.Thread(target=self._collect, name=_THREAD_NAME, daemon=True).start()
 
     def _may_send_next(self) -> bool:
@@ -208,9 +253,10 @@ class Pool:
 
         Returns False if `timeout` seconds pass without any call finishing.
         """
+        wait = self._step_and_grow if self._in_task else self._changed.wait
         with self._lock:
             while (self._unfinished or self._busy) and not should_stop():
-                if not (self._step(timeout) if self._in_task else self._changed.wait(timeout)):
+                if not wait(timeout):
                     return False
         return True
 
@@ -228,7 +274,12 @@ class Pool:
 
     def cancel(self, *, running: bool) -> None:
         with self._lock:
-            queued, self._queued = self._queued, deque()
+            if self._spare and not running:
+                self._follow_slots()
+            queued = [*self._spare.values(), *self._queued]
+            self._spare.clear()
+            self._queued.clear()
+            self.submit_more = bool
             begun = [future._work for future in self._running.values()] if running else []
             self._unfinished -= len(queued)
             for one in queued:
@@ -246,6 +297,19 @@ class Pool:
             if isinstance(future, Future):
                 future.cancel()
                 future.set_running_or_notify_cancel()
+
+    def start_if_due(self, future: Future) -> None:
+        """Mark the future of a spare call as running if the call has ended, or may have a slot."""
+        if future._number not in self._spare:
+            return
+        with self._lock:
+            self._follow_slots()
+            if isinstance(work := future._work, SubmittedCall) and work.execution.done():
+                self._start_spare(future._number)
+
+    def has_surplus(self) -> bool:
+        """Whether there are more unfinished calls than the present slots need."""
+        return self._unfinished > self._limit
 
     def is_starved(self) -> bool:
         """Whether too few calls are in flight to hide the latency to the cluster."""
@@ -266,6 +330,12 @@ class Pool:
             self._is_open_ended = is_open_ended
             self._send()
 
+    def wake(self) -> None:
+        """Make `wait` check its condition again."""
+        with self._lock:
+            self._watch.give(next(self._numbers))
+            self._changed.notify_all()
+
     def release(self) -> None:
         """Let the background thread exit now if it is idle."""
         self._watch.give(0)
@@ -277,6 +347,8 @@ class Pool:
         """
         sent = future._work
         outcome = None
+        if future._number not in self._running:
+            return None
         if not isinstance(sent, SubmittedCall) or not self._watch.remove(future._number):
             return None
         try:
@@ -289,26 +361,39 @@ class Pool:
         return outcome
 
     def _send(self) -> None:
+        while self._spare and len(self._running) < self._limit:
+            self._start_spare(next(iter(self._spare)))
         while self._queued and len(self._running) < self._limit and self._may_send_next():
             future = self._queued.popleft()
             if isinstance(future, ExecutorMap):
                 self._unfinished -= 1
                 future.run.pause(False)
                 self._admit(future)
-                continue
-            if not future.set_running_or_notify_cancel():
-                self._unfinished -= 1
-                continue
-            self._running[future._number] = future
-            try:
-                future._work = self._send_call(future._name, future._work)
-            finally:
-                if isinstance(future._work, SubmittedCall):
-                    self._watch.add(future._number, future._work.execution)
-                else:
-                    self._watch.give(future._number)
+            elif self._start(future):
+                self._send_future(future)
         if self._plan is not None:
             self._plan.set(None if self._is_open_ended else len(self._queued))
+
+    def _start(self, future: Future) -> bool:
+        """Mark a future as running. Returns False if it was cancelled."""
+        if not future.set_running_or_notify_cancel():
+            self._unfinished -= 1
+            return False
+        self._running[future._number] = future
+        return True
+
+    def _start_spare(self, number: int) -> None:
+        if future := self._spare.pop(number, None):
+            self._start(future)
+
+    def _send_future(self, future: Future) -> None:
+        try:
+            future._work = self._send_call(future._name, future._work)
+        finally:
+            if isinstance(work := future._work, SubmittedCall):
+                self._watch.add(future._number, work.execution)
+            else:
+                self._watch.give(future._number)
 
     def _send_call(self, name: str, work: _CallState) -> _CallState:
         try:
@@ -337,20 +422,93 @@ class Pool:
 
     def _collect(self) -> None:
         while True:
-            is_idle = not self._step(IDLE_SECONDS)
+            is_idle = not self._step_and_grow(IDLE_SECONDS)
             with self._lock:
                 if is_idle and not self._unfinished and not self._busy:
                     self._has_thread = False
                     return
                 if self._queued:
-                    # Workers may have joined.
-                    self._resize(_session.slots_now() or self._slots, self._ahead)
-                    self._send()
+                    self._follow_slots()
+
+    def _follow_slots(self) -> None:
+        """Use the slots of workers that have joined. A task cannot see those."""
+        if not self._in_task:
+            self._resize(_session.slots_now() or self._slots, self._ahead)
+        self._send()
+
+    def _step_and_grow(self, timeout: float | None) -> bool:
+        """Like `_step`, but meanwhile send calls for workers that have joined, or may yet join."""
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        while self._may_grow and (self._queued or self._spare or self._busy or self._is_open_ended):
+            if time.monotonic() >= self._growth_check_at:
+                self._check_growth()
+            self._is_sending_spare = self._is_sending_spare and not self._send_spare()
+            until = 0 if self._is_sending_spare else min(deadline, self._growth_check_at)
+            if self._step(max(until - time.monotonic(), 0)):
+                return True
+            if time.monotonic() >= deadline:
+                return False
+        self._spare_limit = 0
+        return self._step(max(deadline - time.monotonic(), 0))
+
+    def _check_growth(self) -> None:
+        now = time.monotonic()
+        self._growth_check_at = now + GROWTH_CHECK_SECONDS
+        # With quick calls, this process is the bottleneck, so more workers would not help.
+        is_quick = self._ahead > AHEAD_MIN and now - self._last_ended_at < GROWTH_CHECK_SECONDS
+        # The time limits count from when a call is sent, so sending it early could make it fail.
+        if is_quick or self.caller.deadline or self.caller.queue_timeout:
+            self._spare_limit = 0
+        else:
+            self._spare_limit = min(max(2 * self._spare_limit, SPARE_CALLS_MIN), SPARE_CALLS_MAX)
+        self._is_sending_spare = True
+        with self._lock:
+            self._follow_slots()
+            for mapping in self._busy:
+                self._watch.give(mapping.number)
+
+    def _send_spare(self) -> bool:
+        """Send calls up to the limits on spare calls. Returns False if time has run out first."""
+        until = time.monotonic() + SPARE_SEND_SECONDS
+        with self._lock:
+            calls = sum(future._calls for future in self._spare.values())
+            size = sum(future._bytes for future in self._spare.values())
+        while time.monotonic() < until:
+            with self._lock:
+                self._send()
+                if len(self._running) >= self._limit and (
+                    calls >= self._spare_limit
+                    or size >= SPARE_BYTES_MAX
+                    or len(self._running) + len(self._spare) >= (self._running_max or math.inf)
+                ):
+                    return True
+                if self._queued:
+                    future = self._queued[0]
+                    if not (isinstance(future, Future) and self._may_send_next()):
+                        return True
+                    self._queued.popleft()
+                    if future.cancelled():
+                        self._start(future)
+                        continue
+                    self._spare[future._number] = future
+                    self._send_future(future)
+                    future._withdraw_if_cancelled()
+                    calls += future._calls
+                    size += future._bytes
+                    continue
+            # The lock is not held here, because joblib takes its own lock first.
+            if not self.submit_more():
+                return True
+        return False
 
     def _step(self, timeout: float | None) -> bool:
         """Complete the next futures that finish. Returns whether there were any."""
         numbers = [number for number in self._watch.wait(timeout) if number]
         for number in numbers:
+            if number not in self._running:
+                # This also waits for a thread that is just moving the future to `_running`.
+                with self._lock:
+                    self._start_spare(number)
             if number not in self._running:
                 self._step_map(number)
                 continue
@@ -388,6 +546,8 @@ class Pool:
         error = outcome.error
         seconds = outcome.seconds
         future._work = None
+        self._last_ended_at = time.monotonic()
+        self.last_call_seconds = seconds or self.last_call_seconds
         if isinstance(error, InitializerError):
             self.broken = error
         try:
@@ -399,7 +559,9 @@ class Pool:
             with self._lock:
                 del self._running[future._number]
                 self._unfinished -= 1
-                if seconds and (self._queued or self.round_trip > HIGH_LATENCY_SECONDS):
+                if seconds and (
+                    self._queued or self._spare or self.round_trip > HIGH_LATENCY_SECONDS
+                ):
                     self._adapt(seconds)
                 self._send()
                 self._changed.notify_all()

@@ -375,8 +375,16 @@ def effective_n_jobs(n_jobs: int) -> int:
         return 1
     if n_jobs > 0:
         return n_jobs
-    # -1 gives at least 2, so that calls go to the cluster even if no worker has joined yet.
-    return max(base_slots() + 1 + n_jobs, 2 if n_jobs == -1 else 1)
+    # With at least 2, calls go to the cluster even if its workers have not joined yet.
+    return max(base_slots() + 1 + n_jobs, 1 if n_jobs < -1 and is_embedded() else 2)
+
+
+def cluster_n_jobs(n_jobs: int) -> int:
+    """Return the `n_jobs` for the cluster to enforce. A negative one follows its slots."""
+    if n_jobs == -1 or not is_embedded():
+        return n_jobs
+    jobs = effective_n_jobs(n_jobs)
+    return jobs if may_exceed(jobs) else -1
 
 
 #: The objects that track running `Parallel` and `map` calls, by `id()`. Each has a `wait_all`

@@ -201,9 +201,24 @@ impl Shell {
         {
             self.events.push(Event::Consumed { batch, segments: taken.consumed_segments });
         }
+        if let Some(first) = taken.cancel_from {
+            self.cancel_tasks_from(batches, first);
+        }
         if let Some(reason) = taken.cancel_reason {
             self.resubmitted_batches.remove(&outbox_key(outbox));
             self.cancel_batches(batches, &reason);
+        }
+    }
+
+    /// Cancels the unfinished tasks of a part from the index `first` on.
+    fn cancel_tasks_from(&mut self, batches: &[BatchId], first: u32) {
+        for &batch in batches {
+            let Some(ActiveBatch::Parallel(call)) = self.batches.get(&batch) else { continue };
+            for tasks in call.unfinished.iter().filter(|tasks| tasks.end > first) {
+                let start = tasks.start.max(first);
+                let range = TaskRange::new(start - call.first_task, tasks.end - call.first_task);
+                self.events.push(Event::CancelTasks { batch, range });
+            }
         }
     }
 

@@ -112,7 +112,8 @@ impl LevelRun {
             ) {
                 Poll::Pending => {
                     cluster.run.outcomes.run.show_progress(&mut self.display);
-                    cluster.run.wait(self.display.as_ref().map(ProgressDisplay::until_next_update));
+                    let timeout = self.display.as_ref().map(ProgressDisplay::until_next_update);
+                    cluster.run.wait(cluster.run.until_growth_check(timeout));
                 }
                 Poll::Ready(Some((_, Ok(())))) if first.is_some() => {}
                 Poll::Ready(Some((index, Ok(())))) => {

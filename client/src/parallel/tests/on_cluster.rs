@@ -394,6 +394,20 @@ fn started_run_can_be_awaited_or_streamed_or_cancelled() {
 }
 
 #[test]
+fn progress_has_a_total_once_an_iterator_of_unknown_length_has_ended() {
+    let cluster = cluster(Manner::default());
+    let total = Arc::new(Mutex::new(None));
+    let shown = Arc::clone(&total);
+    let parallel =
+        Parallel::new().on(&cluster).progress(move |now| *shown.lock().unwrap() = now.total);
+    let calls = || (0..10u64).filter(|n| *n != 3).map(delayed(square));
+    parallel.run(calls()).unwrap();
+    assert_eq!(total.lock().unwrap().take(), Some(9));
+    assert_eq!(parallel.run_iter(calls()).count(), 9);
+    assert_eq!(total.lock().unwrap().take(), Some(9));
+}
+
+#[test]
 fn every_way_of_running_parallel_reports_progress() {
     let cluster = cluster(Manner { delay: Duration::from_millis(5), ..Manner::default() });
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
