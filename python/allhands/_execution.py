@@ -3,7 +3,6 @@
 import time
 from collections.abc import Generator, Iterable, Iterator
 from concurrent import futures
-from contextlib import suppress
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from allhands import _native
@@ -189,16 +188,34 @@ def wait(
     conditions = futures.ALL_COMPLETED, futures.FIRST_COMPLETED, futures.FIRST_EXCEPTION
     if return_when not in conditions:
         raise ValueError(f"return_when must be one of {conditions}, not {return_when!r}")
-    given, done = set(executions), set()
-    with suppress(TimeoutError):
-        for one in as_completed(given, timeout):
-            done.add(one)
-            if return_when == futures.FIRST_COMPLETED or (
-                return_when == futures.FIRST_EXCEPTION and one.exception() is not None
-            ):
-                break
-    done |= {one for one in given - done if one.done()}
-    return Waited(done, given - done)
+    deadline = None if timeout is None else time.monotonic() + timeout
+    # Programs call this once for each result, so it does as little as possible per execution.
+    left, done = set(executions), set[Execution[Any]]()
+    given = list(left)
+    watch = _native.Watch(_handles(given))
+    while left:
+        numbers = watch.wait(None if deadline is None else deadline - time.monotonic())
+        # After a timeout, a task must still ask for the outcomes that have not reached it.
+        ended = [given[number] for number in numbers] or [one for one in left if one.done()]
+        done.update(ended)
+        left.difference_update(ended)
+        if not numbers or return_when == futures.FIRST_COMPLETED:
+            break
+        if return_when == futures.FIRST_EXCEPTION and any(
+            one.exception() is not None for one in ended
+        ):
+            break
+    return Waited(done, left)
+
+
+def _handles(executions: list[Execution[Any]]) -> list[_native.Execution]:
+    handles = [one._handle for one in executions if isinstance(one, Execution)]
+    if len(handles) < len(executions):
+        other = next(one for one in executions if not isinstance(one, Execution))
+        raise TypeError(
+            f"expected an Execution, not {other!r}: for futures, use concurrent.futures"
+        )
+    return handles
 
 
 def as_completed(

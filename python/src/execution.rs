@@ -179,8 +179,11 @@ pub(crate) struct Watch(pub(crate) ProcessLocal<interpreter::Watch>);
 #[pymethods]
 impl Watch {
     #[new]
-    fn new() -> Self {
-        Self(ProcessLocal::new(interpreter::Watch::default()))
+    #[pyo3(signature = (executions=Vec::new()))]
+    fn new(executions: Vec<Bound<'_, Execution>>) -> PyResult<Self> {
+        let handles: Vec<_> =
+            executions.iter().map(|one| one.get().0.get()).collect::<PyResult<_>>()?;
+        Ok(Self(ProcessLocal::new(interpreter::Watch::of(&handles))))
     }
 
     fn add(&self, number: u64, execution: &Execution) -> PyResult<()> {

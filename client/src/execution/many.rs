@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use allhands_calls::promise::wait_cell::Waiter;
+use allhands_calls::promise::wait_cell::{Listener, Waiter};
 use allhands_calls::promise::{Promise, Settled};
 use allhands_common::execution::Awaited;
 use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
@@ -153,8 +153,8 @@ impl WaitCursor {
 }
 
 /// A queue of the indices of executions, in the order in which they end.
-#[derive(Debug, Clone)]
-struct EndedQueue(Arc<Mutex<Queue>>);
+#[derive(Debug, Default)]
+struct EndedQueue(Mutex<Queue>);
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -162,23 +162,23 @@ struct Queue {
     waker: Option<Waker>,
 }
 
+impl Listener for EndedQueue {
+    fn on_set(&self, index: u64) {
+        let mut queue = self.lock_state();
+        queue.indices.push_back(index as usize);
+        let waker = queue.waker.take();
+        drop(queue);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
 impl EndedQueue {
-    fn new<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Self {
-        let ended = Self(Arc::default());
-        for (place, promise) in promises.enumerate() {
-            // The reference is weak, because a promise may outlive the reader of the queue.
-            let queue = Arc::downgrade(&ended.0);
-            let put = move || {
-                let Some(queue) = queue.upgrade() else { return };
-                let mut queue = queue.lock().unwrap_or_else(PoisonError::into_inner);
-                queue.indices.push_back(place);
-                let waker = queue.waker.take();
-                drop(queue);
-                if let Some(waker) = waker {
-                    waker.wake();
-                }
-            };
-            promise.add_waiter(Waiter::Run(Box::new(put)));
+    fn new<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Arc<Self> {
+        let ended = Arc::<Self>::default();
+        for (index, promise) in (0..).zip(promises) {
+            promise.add_waiter(Waiter::Tell(Arc::<Self>::downgrade(&ended), index));
         }
         ended
     }
@@ -234,7 +234,7 @@ pub fn as_completed<R>(executions: &[Execution<R>]) -> AsCompleted<R> {
 #[derive(Debug)]
 pub struct AsCompleted<R> {
     executions: Arc<[Execution<R>]>,
-    ended: EndedQueue,
+    ended: Arc<EndedQueue>,
     remaining: Remaining,
     /// The index of the next execution to yield. It has ended, but a large result may still be in
     /// transit.

@@ -25,7 +25,7 @@ use allhands_store::blobs::Blob;
 use bytes::Bytes;
 
 use self::renewal::LossClock;
-use self::wait_cell::{WaitCell, Waiter};
+use self::wait_cell::{Listener, WaitCell, Waiter};
 use crate::arrays::mapping::Mapping;
 use crate::keep_alive::KeepAlive;
 
@@ -368,6 +368,11 @@ impl Promise {
     pub fn add_waiter(self: &Arc<Self>, waiter: Waiter) {
         self.final_state.add_waiter(waiter);
         self.request();
+    }
+
+    /// Withdraws a [`Waiter::Tell`].
+    pub fn remove_listener(&self, listener: &dyn Listener, number: u64) {
+        self.final_state.remove_listener(listener, number);
     }
 
     /// Returns the final state, or registers `waker` and returns `None`.

@@ -23,6 +23,7 @@ import cloudpickle
 import joblib
 from joblib.hashing import Hasher, NumpyHasher
 
+from allhands._caching._hashed_code import hashed_code
 from allhands._serialize import _script
 from allhands._shipping._bytecode import bytecode_digest, code_metadata_digest
 from allhands._shipping._sources import is_installed
@@ -195,7 +196,7 @@ class _HashScope:
         self.key.is_legacy_key_valid = False
 
     def function(self, function: FunctionType) -> list[object]:
-        code = function.__code__
+        code = hashed_code(function)
         captured = []
         if not any(one is function for one in self.within):
             captured = self.closure(function)

@@ -16,6 +16,7 @@ from pathlib import Path
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
+from allhands._caching._hashed_code import hashed_code
 from allhands._caching._hashing import Key, _HashScope, _module_attributes
 from allhands._serialize import _script
 from allhands._shipping import _launcher
@@ -145,7 +146,7 @@ class _DefinitionHasher(_HashScope):
         modules = {home} if _script.namespace(home) is None else set()
         if isinstance(definition, type):
             return [*parts, self._members(definition), self.key.digests.sources(modules)]
-        code = definition.__code__
+        code = hashed_code(definition)
         module = definition.__globals__.get("__name__") or ""
         values: dict[str, Any] = {"": (definition.__defaults__, definition.__kwdefaults__)}
         values |= {f"cell {name}": one for name, one in _script.cells(definition).items()}

@@ -1,6 +1,6 @@
 //! A write-once cell with waiters.
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::Waker;
 
 /// A value that is set once. Waiters are notified in no particular order.
@@ -15,6 +15,15 @@ pub enum Waiter {
     Wake(Waker),
     /// Runs on the thread that sets the value.
     Run(Box<dyn FnOnce() + Send>),
+    /// Passes the number to the listener. Once the listener is dropped, the next waiter replaces
+    /// this one, so that abandoned waits do not pile up.
+    Tell(Weak<dyn Listener>, u64),
+}
+
+/// Waits for several cells, which it identifies by numbers.
+pub trait Listener: Send + Sync {
+    /// Runs on the thread that sets the value.
+    fn on_set(&self, number: u64);
 }
 
 impl Waiter {
@@ -22,7 +31,16 @@ impl Waiter {
         match self {
             Self::Wake(waker) => waker.wake(),
             Self::Run(run) => run(),
+            Self::Tell(listener, number) => {
+                if let Some(listener) = listener.upgrade() {
+                    listener.on_set(number);
+                }
+            }
         }
+    }
+
+    fn is_abandoned(&self) -> bool {
+        matches!(self, Self::Tell(listener, _) if listener.strong_count() == 0)
     }
 }
 
@@ -31,6 +49,7 @@ impl std::fmt::Debug for Waiter {
         f.write_str(match self {
             Self::Wake(_) => "Wake",
             Self::Run(_) => "Run",
+            Self::Tell(..) => "Tell",
         })
     }
 }
@@ -72,13 +91,23 @@ impl<T> WaitCell<T> {
             drop(waiters);
             return waiter.notify();
         }
-        let is_there = |there: &Waiter| match (there, &waiter) {
-            (Waiter::Wake(there), Waiter::Wake(new)) => there.will_wake(new),
-            _ => false,
-        };
-        if !waiters.iter().any(is_there) {
-            waiters.push(waiter);
+        if let Waiter::Wake(new) = &waiter
+            && waiters.iter().any(|old| matches!(old, Waiter::Wake(old) if old.will_wake(new)))
+        {
+            return;
         }
+        match waiters.iter_mut().find(|old| old.is_abandoned()) {
+            Some(old) => *old = waiter,
+            None => waiters.push(waiter),
+        }
+    }
+
+    /// Withdraws a [`Waiter::Tell`].
+    pub fn remove_listener(&self, listener: &dyn Listener, number: u64) {
+        self.lock_waiters().retain(|waiter| match waiter {
+            Waiter::Tell(to, told) => *told != number || !std::ptr::addr_eq(to.as_ptr(), listener),
+            Waiter::Wake(_) | Waiter::Run(_) => true,
+        });
     }
 }
 
@@ -105,6 +134,33 @@ mod tests {
         assert_eq!((once.get(), told.load(Ordering::Relaxed)), (Some(&7), 2));
         once.add_waiter(waiter());
         assert_eq!(told.load(Ordering::Relaxed), 3);
+    }
+
+    #[derive(Default)]
+    struct Numbers(Mutex<Vec<u64>>);
+
+    impl Listener for Numbers {
+        fn on_set(&self, number: u64) {
+            self.0.lock().unwrap().push(number);
+        }
+    }
+
+    #[test]
+    fn dropped_and_removed_listeners_do_not_pile_up() {
+        let once = WaitCell::default();
+        let listen = |listener: &Arc<Numbers>, number| {
+            once.add_waiter(Waiter::Tell(Arc::<Numbers>::downgrade(listener), number));
+        };
+        let kept = Arc::<Numbers>::default();
+        listen(&kept, 0);
+        for number in 1..100 {
+            listen(&Arc::default(), number);
+            listen(&kept, number);
+            once.remove_listener(&*kept, number);
+        }
+        assert_eq!(once.lock_waiters().len(), 1);
+        once.set(());
+        assert_eq!(*kept.0.lock().unwrap(), [0]);
     }
 
     #[test]
