@@ -142,6 +142,22 @@ pub struct BlobInfo {
     pub last_use: u64,
 }
 
+/// Copies what the index knows of a blob. Call the result after unlocking the index, because it
+/// locks the blob.
+fn describe(blob: &IndexedBlob) -> impl FnOnce() -> BlobInfo + use<> {
+    let IndexedBlob { disk_bytes, last_use, .. } = *blob;
+    let body = Arc::clone(&blob.body);
+    let owners = blob.pin_owners.iter().copied().collect();
+    move || BlobInfo {
+        id: body.id,
+        size_bytes: body.manifest.bytes(),
+        present_chunks: blob::matching_ranges(body.chunk_presence(), true),
+        disk_bytes,
+        owners,
+        last_use,
+    }
+}
+
 /// A removed blob. Dropping this frees its space, which may be slow.
 #[derive(Debug)]
 pub struct RemovedBlob {
@@ -327,24 +343,14 @@ impl Store {
 
     /// All blobs, in the order of their ids.
     pub fn list(&self) -> Vec<BlobInfo> {
-        let index = self.lock_index();
-        let held = |held: &IndexedBlob| {
-            let owners = held.pin_owners.iter().copied().collect();
-            (held.body.clone(), held.disk_bytes, owners, held.last_use)
-        };
-        let all: Vec<_> = index.blobs().map(held).collect();
-        drop(index);
-        let info = |(body, disk_bytes, owners, last_use): (Arc<BlobBody>, u64, Vec<Owner>, u64)| {
-            BlobInfo {
-                id: body.id,
-                size_bytes: body.manifest.bytes(),
-                present_chunks: blob::matching_ranges(body.chunk_presence(), true),
-                disk_bytes,
-                owners,
-                last_use,
-            }
-        };
-        all.into_iter().map(info).collect()
+        let all: Vec<_> = self.lock_index().blobs().map(describe).collect();
+        all.into_iter().map(|finish| finish()).collect()
+    }
+
+    /// One blob of [`Store::list`]. Does not count as a use.
+    pub fn info(&self, id: &BlobId) -> Option<BlobInfo> {
+        let finish = self.lock_index().get(id).map(describe)?;
+        Some(finish())
     }
 
     /// The most disk space that the store may use.

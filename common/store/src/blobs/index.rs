@@ -36,6 +36,10 @@ pub(super) struct Index {
     quota_bytes: u64,
     /// The space that the blobs use.
     blob_bytes: u64,
+    /// The part of `blob_bytes` without handles or pins.
+    unreferenced_bytes: u64,
+    /// The part of `blob_bytes` that only the result cache pins.
+    cached_bytes: u64,
     /// The space reserved for files outside the store, and for streams that are being stored and
     /// have no blob id yet.
     incoming_bytes: u64,
@@ -104,6 +108,8 @@ impl Index {
         Self {
             quota_bytes,
             blob_bytes: 0,
+            unreferenced_bytes: 0,
+            cached_bytes: 0,
             incoming_bytes: 0,
             freeing_bytes: 0,
             clock: 0,
@@ -135,6 +141,7 @@ impl Index {
     pub(super) fn insert(&mut self, body: Arc<BlobBody>, last_use: u64) {
         let disk_bytes = body.disk_bytes();
         self.blob_bytes += disk_bytes;
+        self.unreferenced_bytes += disk_bytes;
         self.by_last_use.insert(last_use, body.id);
         let id = body.id;
         for (at, chunk) in (0..).zip(body.manifest.chunks()) {
@@ -151,12 +158,25 @@ impl Index {
         self.blobs.insert(id, blob);
     }
 
+    /// Changes a blob's size, handles or pins, and keeps the totals right.
+    fn update<T>(&mut self, id: &BlobId, change: impl FnOnce(&mut IndexedBlob) -> T) -> Option<T> {
+        let blob = self.blobs.get_mut(id)?;
+        let shares = |blob: &IndexedBlob| {
+            [true, blob.is_unreferenced(), blob.is_cached_only()]
+                .map(|counts| if counts { blob.disk_bytes } else { 0 })
+        };
+        let before = shares(blob);
+        let result = change(blob);
+        let totals = [&mut self.blob_bytes, &mut self.unreferenced_bytes, &mut self.cached_bytes];
+        for ((total, before), after) in totals.into_iter().zip(before).zip(shares(blob)) {
+            *total = *total - before + after;
+        }
+        Some(result)
+    }
+
     /// Adds to a blob's disk usage.
     pub(super) fn add_disk_usage(&mut self, id: &BlobId, disk_bytes: u64) {
-        if let Some(blob) = self.blobs.get_mut(id) {
-            blob.disk_bytes += disk_bytes;
-            self.blob_bytes += disk_bytes;
-        }
+        self.update(id, |blob| blob.disk_bytes += disk_bytes);
     }
 
     /// Marks a blob as the most recently used. Returns the clock value to write to its metadata
@@ -175,10 +195,7 @@ impl Index {
 
     /// Subtracts from a blob's disk usage.
     pub(super) fn subtract_disk_usage(&mut self, id: &BlobId, disk_bytes: u64) {
-        if let Some(blob) = self.blobs.get_mut(id) {
-            blob.disk_bytes -= disk_bytes;
-            self.blob_bytes -= disk_bytes;
-        }
+        self.update(id, |blob| blob.disk_bytes -= disk_bytes);
     }
 
     /// Whether the index holds this very `BlobBody`, and not a later one with the same id.
@@ -188,34 +205,32 @@ impl Index {
 
     /// Counts a new handle on a blob.
     pub(super) fn acquire_handle(&mut self, id: &BlobId, partial: bool) -> Option<Arc<BlobBody>> {
-        let blob = self.blobs.get_mut(id)?;
-        blob.handle_count += 1;
-        blob.partial_handles += usize::from(partial);
-        Some(blob.body.clone())
+        self.update(id, |blob| {
+            blob.handle_count += 1;
+            blob.partial_handles += usize::from(partial);
+            blob.body.clone()
+        })
     }
 
     /// Counts a dropped handle, unless a later `BlobBody` has replaced this one. Returns whether
     /// the blob now has neither handles nor pins.
     pub(super) fn release_handle(&mut self, body: &Arc<BlobBody>, partial: bool) -> bool {
-        match self.blobs.get_mut(&body.id) {
-            Some(blob) if Arc::ptr_eq(&blob.body, body) => {
-                blob.handle_count -= 1;
-                blob.partial_handles -= usize::from(partial);
-                blob.handle_count == 0 && blob.pin_owners.is_empty()
-            }
-            Some(_) | None => false,
-        }
+        let release = |blob: &mut IndexedBlob| {
+            blob.handle_count -= 1;
+            blob.partial_handles -= usize::from(partial);
+            blob.is_unreferenced()
+        };
+        self.contains_body(body) && self.update(&body.id, release) == Some(true)
     }
 
     /// Adds a pin. Returns whether it is new, or `None` if the blob is not in the store.
     pub(super) fn pin(&mut self, id: &BlobId, owner: Owner) -> Option<bool> {
-        let blob = self.blobs.get_mut(id)?;
-        Some(blob.pin_owners.insert(owner))
+        self.update(id, |blob| blob.pin_owners.insert(owner))
     }
 
     /// Removes a pin. Returns whether it existed.
     pub(super) fn unpin(&mut self, id: &BlobId, owner: Owner) -> bool {
-        self.blobs.get_mut(id).is_some_and(|blob| blob.pin_owners.remove(&owner))
+        self.update(id, |blob| blob.pin_owners.remove(&owner)) == Some(true)
     }
 
     /// Returns a few blobs, other than `except`, whose manifests contain `chunk`, with the chunk's
@@ -229,9 +244,9 @@ impl Index {
 
     /// Removes a blob, even if it is pinned.
     pub(super) fn remove(&mut self, id: &BlobId) -> Option<IndexedBlob> {
-        let blob = self.blobs.remove(id)?;
+        let disk_bytes = self.update(id, |blob| std::mem::take(&mut blob.disk_bytes))?;
+        let blob = IndexedBlob { disk_bytes, ..self.blobs.remove(id)? };
         self.by_last_use.remove(&blob.last_use);
-        self.blob_bytes -= blob.disk_bytes;
         for chunk in blob.body.manifest.chunks() {
             self.chunk_positions.remove(&(*chunk, *id));
         }
@@ -320,16 +335,12 @@ impl Index {
     }
 
     pub(super) fn usage(&self) -> Usage {
-        let bytes = |of: fn(&IndexedBlob) -> bool| -> u64 {
-            self.blobs.values().filter(|blob| of(blob)).map(|blob| blob.disk_bytes).sum()
-        };
-        let free = bytes(IndexedBlob::is_unreferenced);
-        let cached = bytes(IndexedBlob::is_cached_only);
+        let evictable_bytes = self.unreferenced_bytes + self.cached_bytes;
         Usage {
             quota_bytes: self.quota_bytes,
             used_bytes: self.blob_bytes + self.incoming_bytes + self.freeing_bytes,
-            pinned_bytes: self.blob_bytes - free - cached + self.incoming_bytes,
-            cached_bytes: cached,
+            pinned_bytes: self.blob_bytes - evictable_bytes + self.incoming_bytes,
+            cached_bytes: self.cached_bytes,
             blob_count: self.blobs.len(),
         }
     }
