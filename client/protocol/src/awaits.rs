@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 
 use allhands_common::execution::{Awaited, OutcomeReply};
-use allhands_common::id::BatchId;
+use allhands_common::id::{BatchId, TaskId};
 use allhands_common::limit::AWAITED_OUTCOMES_MAX;
 use allhands_common::sorted::SortedSet;
 use allhands_common::wire::client::FromClient;
@@ -53,7 +53,9 @@ impl Client {
 
     /// Asks for awaited outcomes of a batch, after more of its tasks were committed.
     pub(crate) fn request_awaited_for_batch(&mut self, batch: BatchId, out: &mut Vec<Action>) {
-        if self.awaited_outcomes.to_request.iter().any(|one| one.task.batch == batch) {
+        let first = Awaited { task: TaskId { batch, index: 0 }, follow: false };
+        let next = self.awaited_outcomes.to_request.range(first..).next();
+        if next.is_some_and(|one| one.task.batch == batch) {
             self.request_more_awaited(out);
         }
     }

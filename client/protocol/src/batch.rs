@@ -41,8 +41,6 @@ pub(crate) struct Batch {
     /// Why the batch was cancelled, if it was. Outcomes that arrive after a cancellation are
     /// dropped.
     pub(crate) cancel_reason: Option<String>,
-    /// When a leader first failed to list this batch, although the batch was committed.
-    pub(crate) unknown_to_leader_since: Option<Instant>,
     /// The tasks whose large values the program has dropped.
     pub(crate) dropped_values: RangeSet,
 }

@@ -216,18 +216,12 @@ impl DirectLinks {
         }
     }
 
-    /// Drops the segments of batches that are over.
-    pub(crate) fn drop_ended_batches(&mut self, batches: &SortedMap<BatchId, Batch>) {
-        self.batches.retain(|batch, segments| {
-            if batches.get(batch).is_some_and(|batch_state| !batch_state.inbox.has_ended) {
-                return true;
-            }
-            self.argument_bytes -=
-                segments.arguments.values().map(StoredSegment::size_bytes).sum::<usize>();
-            self.outcome_bytes -=
-                segments.outcomes.values().map(StoredSegment::size_bytes).sum::<usize>();
-            false
-        });
+    /// Drops the segments of a batch that is over.
+    pub(crate) fn drop_batch(&mut self, batch: BatchId) {
+        if let Some(BatchSegments { arguments, outcomes, .. }) = self.batches.remove(&batch) {
+            self.argument_bytes -= arguments.values().map(StoredSegment::size_bytes).sum::<usize>();
+            self.outcome_bytes -= outcomes.values().map(StoredSegment::size_bytes).sum::<usize>();
+        }
     }
 
     /// Whether workers should fetch the arguments of `pending` directly from the client, given the

@@ -135,6 +135,8 @@ pub struct Client {
     /// All requests of this session below this number are answered.
     first_pending_request: RequestId,
     batches: SortedMap<BatchId, Batch>,
+    /// The committed batches that the leader has failed to list, and when it first did.
+    unknown_to_leader: SortedMap<BatchId, Instant>,
     send_queue: SendQueue,
     acknowledgements: Acknowledgements,
     /// Recent cancels of groups and of batches that the session does not track.
@@ -183,6 +185,7 @@ impl Client {
             job_request_id: RequestId(0),
             first_pending_request: RequestId(0),
             batches: SortedMap::new(),
+            unknown_to_leader: SortedMap::new(),
             send_queue: SendQueue::default(),
             acknowledgements: Acknowledgements::default(),
             pending_cancels: VecDeque::new(),
@@ -265,7 +268,6 @@ impl Client {
         self.expire_first_link_wait();
         self.send_due(out);
         self.fetch_values(out);
-        self.direct_links.drop_ended_batches(&self.batches);
     }
 
     fn detach(&self, out: &mut Vec<Action>) {
@@ -386,7 +388,6 @@ impl Client {
             has_handles: keeps_outcomes,
             dropped_values: RangeSet::new(),
             cancel_reason: None,
-            unknown_to_leader_since: None,
         };
         self.batches.insert(batch, opened);
         // A batch that keeps its outcomes is not queued yet, because it is opened together with its
@@ -438,6 +439,7 @@ impl Client {
         };
         if !batch.outbox.was_sent {
             self.batches.remove(&id);
+            self.direct_links.drop_batch(id);
             return;
         }
         if batch.cancel_reason.is_some() {
@@ -476,7 +478,8 @@ impl Client {
             {
                 self.send(peer, FromClient::Heartbeat, out);
             }
-            if self.batches.values().any(|batch| batch.unknown_to_leader_since.is_some()) {
+            self.unknown_to_leader.retain(|id, _| self.batches.get(id).is_some_and(Batch::is_open));
+            if !self.unknown_to_leader.is_empty() {
                 self.send_attach(peer, out);
             }
             self.report_no_workers(out);

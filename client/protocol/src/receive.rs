@@ -218,6 +218,7 @@ impl Client {
         };
         let received = batch.inbox.received_segments;
         if let Some(remaining_tasks_error) = batch.inbox.take_end() {
+            self.direct_links.drop_batch(id);
             self.send_queue.in_flight_bytes -= batch.outbox.sent_bytes();
             self.send_queue.open_batches -=
                 usize::from(!batch.keeps_outcomes && batch.outbox.was_sent);
@@ -265,6 +266,7 @@ impl Client {
         let Some(batch) = self.batches.remove(&id) else {
             return;
         };
+        self.direct_links.drop_batch(id);
         self.send_queue.in_flight_bytes -= batch.outbox.sent_bytes();
         self.send_queue.open_batches -= usize::from(!batch.keeps_outcomes && batch.is_open());
         if batch.cancel_reason.is_none() && !batch.inbox.has_ended {

@@ -289,12 +289,12 @@ impl Client {
             if let Some(tasks) = task_counts.get(id) {
                 batch.outbox.commit(*tasks);
                 batch.outbox.open_state = SendState::Committed;
-                batch.unknown_to_leader_since = None;
+                self.unknown_to_leader.remove(id);
                 out.push(Action::Committed { batch: *id, tasks: *tasks });
             } else if batch.outbox.open_state == SendState::Committed && !batch.inbox.has_ended {
                 // The leader may be responding to an `Attach` that was sent before the batch
                 // existed, so allow a grace period.
-                let since = *batch.unknown_to_leader_since.get_or_insert(self.now);
+                let since = *self.unknown_to_leader.entry(*id).or_insert(self.now);
                 if self.now - since >= UNKNOWN_BATCH_GRACE {
                     forgotten.push(*id);
                 }

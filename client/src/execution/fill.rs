@@ -2,6 +2,7 @@
 //! runs in an executor or, with `n_jobs(1)`, on the caller's thread.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_common::codec;
@@ -93,14 +94,13 @@ fn resolve_stand_in(
         return Err(damaged());
     };
     let entry = Entry::resolve(builder).map_err(|_| damaged())?;
+    let of_argument = needs.iter().filter(|dependency| {
+        usize::from(dependency.argument_index) == place && dependency.dependency_kind.takes_value()
+    });
+    let by_task: BTreeMap<_, _> = of_argument.map(|it| (it.promise.awaited().task, it)).collect();
     let mut strings = Vec::with_capacity(tasks.len());
     for task in tasks {
-        let dependency = needs.iter().find(|dependency| {
-            dependency.promise.awaited().task == task
-                && usize::from(dependency.argument_index) == place
-                && dependency.dependency_kind.takes_value()
-        });
-        strings.push(wait_encoded_outcome(dependency.ok_or_else(damaged)?)?);
+        strings.push(wait_encoded_outcome(by_task.get(&task).ok_or_else(damaged)?)?);
     }
     let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
     let mut out = Vec::new();

@@ -2,7 +2,7 @@
 //! those arrays alive until its tasks have ended.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,11 +14,16 @@ use super::mapping::Mapping;
 /// Whether this process has ever had an array handle. Until it has, calls skip the recording.
 static HAS_HANDLES: AtomicBool = AtomicBool::new(false);
 
+/// How many recorded arrays are searched one by one. Most calls have fewer, and need no index.
+const SEARCHED_MAX: usize = 16;
+
 thread_local! {
     /// Whether this thread is serialising a call's arguments.
     static IS_RECORDING: Cell<bool> = const { Cell::new(false) };
     /// The arrays recorded so far.
     static RECORDED_ARRAYS: RefCell<Vec<ReferencedArray>> = const { RefCell::new(Vec::new()) };
+    /// The index of each recorded array after the first `SEARCHED_MAX`, by its address.
+    static LATER_INDICES: RefCell<BTreeMap<usize, usize>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// An array that a call's arguments refer to, and the part of the array that they use.
@@ -55,7 +60,8 @@ pub fn record(mapping: &Arc<Mapping>, range: &Range<u64>) {
         return;
     }
     RECORDED_ARRAYS.with_borrow_mut(|named| {
-        match named.iter_mut().find(|there| Arc::ptr_eq(&there.mapping, mapping)) {
+        let index = index_for(mapping, named);
+        match named.get_mut(index) {
             Some(ReferencedArray { byte_range, .. }) => {
                 *byte_range = byte_range.start.min(range.start)..byte_range.end.max(range.end);
             }
@@ -67,6 +73,18 @@ pub fn record(mapping: &Arc<Mapping>, range: &Range<u64>) {
             }
         }
     });
+}
+
+/// The index that `mapping` has in `recorded`, or gets when it is appended.
+fn index_for(mapping: &Arc<Mapping>, recorded: &[ReferencedArray]) -> usize {
+    let mut first = recorded.iter().take(SEARCHED_MAX);
+    match first.position(|there| Arc::ptr_eq(&there.mapping, mapping)) {
+        Some(index) => index,
+        None if recorded.len() < SEARCHED_MAX => recorded.len(),
+        None => LATER_INDICES.with_borrow_mut(|indices| {
+            *indices.entry(Arc::as_ptr(mapping).addr()).or_insert(recorded.len())
+        }),
+    }
 }
 
 /// Runs `write`, which serialises an argument, and records the handles in it.
@@ -89,5 +107,9 @@ impl Drop for RecordingGuard {
 /// Takes the arrays that this thread has recorded since the last call.
 #[inline]
 pub fn take() -> Vec<ReferencedArray> {
-    if is_enabled() { RECORDED_ARRAYS.take() } else { Vec::new() }
+    let recorded = if is_enabled() { RECORDED_ARRAYS.take() } else { Vec::new() };
+    if recorded.len() > SEARCHED_MAX {
+        LATER_INDICES.take();
+    }
+    recorded
 }

@@ -470,7 +470,8 @@ pub fn find_or_borrow(content: Content, range: &Range<u64>) -> Result<Arc<Mappin
         let live = lock_live_mappings();
         live.get(&content).into_iter().flatten().filter_map(Weak::upgrade).collect()
     };
-    let found = find_preferred(content, range);
+    // A result may have thousands of arrays, so they are searched only if there is a choice.
+    let found = if held.len() == 1 { None } else { find_preferred(content, range) };
     let found = found.or_else(|| held.iter().find(|mapping| mapping.covers(range)).cloned());
     // The worker may need the disk space behind these mappings to provide the requested array.
     drop(held);
