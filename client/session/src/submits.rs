@@ -128,8 +128,8 @@ impl SubmittedCalls {
                 notice(format_args!(
                     "`submit` now waits for earlier calls to finish: {KEPT_BATCHES_MAX} batches \
                      of calls are unfinished, which is the limit. Calls are normally batched \
-                     together, but each distinct `defer` key or `start_at` time needs its own \
-                     batch"
+                     together, but only if their functions and options are equal, including the \
+                     `defer` key and the `start_at` time"
                 ));
             }
             table.capacity_waiters += 1;

@@ -10,6 +10,7 @@ call's arguments, that global is pickled together with the call.
 
 import enum
 import itertools
+import math
 import os
 import pickle
 import sys
@@ -30,6 +31,7 @@ from allhands._serialize._pickling import (
     digest_of,
     reduce_unless_defined,
 )
+from allhands._serialize._plain_state import Snapshot
 
 #: A placeholder key that represents the call itself, where other keys name globals.
 _CALL_KEY: Key = "", ""
@@ -57,6 +59,18 @@ _last_sent: dict[tuple[Key, ...], tuple[object, int]] = {}
 _version_numbers = itertools.count()
 
 
+class _PickledTask(NamedTuple):
+    data: bytes
+    snapshot: Snapshot
+    #: The entries of `_last_sent` from which its globals have their versions.
+    versions: dict[tuple[Key, ...], tuple[object, int]]
+
+
+#: The pickles of recently called tasks, by the task's `id()`.
+_pickled_tasks: dict[int, _PickledTask] = {}
+PICKLED_TASKS_MAX = 32
+
+
 class CallSerializer:
     """Pickles the calls of one `Parallel`, `Executor` or `@task`, with the globals they use."""
 
@@ -73,6 +87,29 @@ class CallSerializer:
 
     def pack(self, call: object, inline_bytes_max: float, is_initializer: bool = False) -> Parcel:
         return self._pack(call, inline_bytes_max, is_initializer)[0]
+
+    def pickle_task(self, task: object) -> bytes | None:
+        """Pickle a `@task` with its globals, or return its last pickle if nothing has changed.
+
+        Returns None if a change could go unnoticed.
+        """
+        if not self.is_program or self.lifetime is not Lifetime.UNTIL_CHANGE or self.prepared:
+            return None
+        now = Snapshot(task)
+        if not now.is_complete:
+            return None
+        last = _pickled_tasks.get(id(task))
+        if last and last.snapshot.matches(now) and last.versions.items() <= _last_sent.items():
+            return last.data
+        (data, arrays, executions), packer = self._pack(task, math.inf, False)
+        # Another thread may have changed a global meanwhile.
+        if arrays or executions or not now.matches(Snapshot(task)):
+            return None
+        if len(_pickled_tasks) >= PICKLED_TASKS_MAX:
+            _pickled_tasks.clear()
+        versions = {keys: _last_sent[keys] for keys in packer.parts}
+        _pickled_tasks[id(task)] = _PickledTask(data, now, versions)
+        return data
 
     def pack_shared(
         self, value: object, inline_bytes_max: float

@@ -37,6 +37,16 @@ const FLUSHES_PER_ROUND_TRIP: u32 = 8;
 /// precise enough.
 const BATCHING_DELAY_MIN: Duration = Duration::from_millis(2);
 
+/// While calls stream in behind a long queue, the session collects them for this long. They would
+/// wait anyway, and the cluster's costs are per segment.
+const BACKLOG_DELAY: Duration = Duration::from_millis(5);
+
+/// A queue is long if this many calls remain after each slot has got two.
+pub(super) const BACKLOG_CALLS_MIN: usize = 1024;
+
+/// Larger calls are not collected, because their caller could run out of room meanwhile.
+const BACKLOG_CALL_BYTES_MAX: usize = 8 << 10;
+
 /// The maximum number of segments appended to one batch. Each segment leaves a record in the
 /// coordinators' state until its tasks have ended.
 const APPENDS_PER_BATCH_MAX: u32 = 512;
@@ -112,6 +122,14 @@ impl SubmitTable {
             self.flush_segment_at(at);
         }
         Some(TaskId { batch: id, index })
+    }
+
+    /// Whether calls come faster than they are committed, behind a long queue of committed calls.
+    fn is_streaming_into_backlog(&self, slots: u32) -> bool {
+        let queued = self.running_calls.saturating_sub(self.uncommitted_calls);
+        self.uncommitted_calls > 1
+            && queued >= (2 * slots as usize + BACKLOG_CALLS_MIN).max(self.uncommitted_calls)
+            && self.uncommitted_bytes / self.uncommitted_calls <= BACKLOG_CALL_BYTES_MAX
     }
 
     /// Finds the open batch for `key`. If it is full, seals it instead.
@@ -229,7 +247,10 @@ impl Session {
                 *last_growth = Some((writer.tasks_written(), now));
             }
         }
-        let pause = self.round_trip() / FLUSHES_PER_ROUND_TRIP;
+        let mut pause = self.round_trip() / FLUSHES_PER_ROUND_TRIP;
+        if table.is_streaming_into_backlog(self.slots()) {
+            pause = pause.max(BACKLOG_DELAY);
+        }
         table.is_loop_notified = pause >= BATCHING_DELAY_MIN && !table.events.is_empty();
         table.next_poll_at = table.is_loop_notified.then(|| now + pause);
         std::mem::take(&mut table.events)

@@ -6,7 +6,7 @@ use allhands_common::segment::{DONE, SegmentBuilder};
 
 use allhands_common::time::Instant;
 
-use super::open_batches::{IDLE_TIMEOUT, OPEN_BATCHES_MAX};
+use super::open_batches::{BACKLOG_CALLS_MIN, IDLE_TIMEOUT, OPEN_BATCHES_MAX};
 use super::*;
 
 pub(crate) fn spec() -> BatchSpec {
@@ -77,6 +77,19 @@ fn client_collects_calls_for_an_eighth_of_the_network_round_trip_before_sending(
     assert_eq!(seen(&session, 10_000), [("append", batch, 3)]);
     assert_eq!(seen(&session, 20_000), []);
     assert!(!session.submits.table().is_loop_notified, "the next call wakes the loop at once");
+}
+
+#[test]
+fn behind_a_long_queue_a_stream_of_calls_is_collected_but_a_single_call_is_not() {
+    let session = session();
+    let collects_after = |calls| {
+        let sent: Vec<_> = (0..calls).map(|_| submit(&session, "one", &[]).unwrap()).collect();
+        seen(&session, 0);
+        let last = sent.last().unwrap().awaited().task;
+        session.on_submits_committed(last.batch, last.index + 1);
+        session.submits.table().next_poll_at.is_some()
+    };
+    assert_eq!([BACKLOG_CALLS_MIN, 2, 1].map(collects_after), [false, true, false]);
 }
 
 #[test]
