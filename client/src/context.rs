@@ -6,7 +6,9 @@ use std::pin::Pin;
 use std::task;
 use std::time::Instant;
 
+use allhands_calls::limits::truncate_reason;
 use allhands_common::id::{AttemptId, JobId, TaskId};
+use allhands_common::policy::GROUP_NAME_BYTES_MAX;
 use allhands_common::wire::note::{Level, Line};
 use allhands_executor::tasks::{self, TaskToken};
 use allhands_session::listeners;
@@ -140,9 +142,13 @@ impl Context {
     /// [`Cluster::cancel_group`](crate::Cluster::cancel_group). Outside a task on a cluster, this
     /// does nothing.
     pub fn cancel_group(&self, name: impl Into<String>) {
-        if let Some(token) = &self.token {
+        let name = name.into();
+        // No group has a longer name.
+        if name.len() <= GROUP_NAME_BYTES_MAX
+            && let Some(token) = &self.token
+        {
             token.cancel_job(
-                Some(name.into()),
+                Some(name),
                 "a task of this job called `cancel_group` on this task's group".into(),
             );
         }
@@ -152,7 +158,7 @@ impl Context {
     /// [`Cluster::cancel`](crate::Cluster::cancel). Outside a task on a cluster, this does nothing.
     pub fn cancel_job(&self, reason: impl Into<String>) {
         if let Some(token) = &self.token {
-            token.cancel_job(None, reason.into());
+            token.cancel_job(None, truncate_reason(reason.into()));
         }
     }
 

@@ -55,14 +55,21 @@ impl Manifest {
     /// # Errors
     /// The number of chunks does not match the length, or the blob is too large.
     pub fn new(bytes: u64, chunks: Vec<ChunkId>) -> Result<Self, ManifestError> {
-        let wanted = bytes.div_ceil(CHUNK_BYTES.into());
-        if wanted > CHUNKS_MAX.into() {
-            return Err(ManifestError::TooLarge(bytes));
-        }
+        let wanted = Self::chunk_count(bytes)?.into();
         if chunks.len() as u64 != wanted {
             return Err(ManifestError::WrongChunkCount { bytes, wanted, chunks: chunks.len() });
         }
         Ok(Self { bytes, chunks })
+    }
+
+    /// The number of chunks of a blob of this length. Call it before hashing, which takes hours at
+    /// the limit.
+    ///
+    /// # Errors
+    /// The blob is too large.
+    pub fn chunk_count(bytes: u64) -> Result<u32, ManifestError> {
+        let chunks = u32::try_from(bytes.div_ceil(CHUNK_BYTES.into())).ok();
+        chunks.filter(|chunks| *chunks <= CHUNKS_MAX).ok_or(ManifestError::TooLarge(bytes))
     }
 
     /// Hashes a blob that is in memory.
@@ -70,6 +77,7 @@ impl Manifest {
     /// # Errors
     /// The blob is too large.
     pub fn from_data(bytes: &[u8]) -> Result<Self, ManifestError> {
+        Self::chunk_count(bytes.len() as u64)?;
         let chunks = bytes.chunks(CHUNK_BYTES as usize).map(ChunkId::of).collect();
         Self::new(bytes.len() as u64, chunks)
     }
@@ -252,6 +260,8 @@ mod tests {
             Err(ManifestError::WrongChunkCount { bytes: CHUNK + 1, wanted: 2, chunks: 1 })
         );
         assert!(Manifest::new(0, one()).is_err());
+        assert_eq!(Manifest::chunk_count(16 << 40), Ok(CHUNKS_MAX));
+        assert!(Manifest::chunk_count((16 << 40) + 1).is_err());
         assert_eq!(Manifest::new(u64::MAX, one()), Err(ManifestError::TooLarge(u64::MAX)));
     }
 

@@ -21,6 +21,20 @@ pub const SEGMENT_BYTES_TARGET: usize = 256 << 10;
 /// The maximum size of a segment inside a log entry, which leaves room for the entry's commands.
 pub const SEGMENT_BYTES_MAX: usize = ENTRY_BYTES_MAX - (64 << 10);
 
+/// The maximum size of a call's environment variables, names and other settings. Linux starts a
+/// process with at most 2 MiB of variables, and the worker adds some of its own.
+pub const SETTINGS_BYTES_MAX: usize = 2_000_000;
+
+/// The maximum size of an environment variable's name and value. Linux allows 128 KiB, including
+/// the `=` and the final zero byte.
+pub const VARIABLE_BYTES_MAX: usize = (128 << 10) - 2;
+
+/// The reason for cancelling a job is truncated to this length.
+pub const CANCEL_REASON_BYTES_MAX: usize = 16 << 10;
+
+/// The size limit of a program. It is several times the size of a large debug build.
+pub const PROGRAM_BYTES_MAX: u64 = 2 << 30;
+
 /// The maximum number of tasks in a segment.
 pub const SEGMENT_TASKS_MAX: u32 = 1 << 20;
 

@@ -207,6 +207,20 @@ pub struct BatchSpec {
 }
 
 impl BatchSpec {
+    /// An upper bound on the length of the encoding, with room for the ids and numbers of the
+    /// message or command that carries it.
+    pub fn encoded_bytes_max(&self) -> usize {
+        let Policy { group, caching, resources, .. } = &self.policy;
+        let functions =
+            self.functions.iter().map(|it| 40 + it.label.len() + it.return_type_name.len());
+        let caching =
+            caching.iter().map(|it| it.function.len() + it.version.len() + it.namespace.len());
+        let resources = resources.custom.keys().map(|name| 16 + name.len());
+        let names = group.iter().chain([&self.name]).map(String::len);
+        let texts: usize = functions.chain(caching).chain(resources).chain(names).sum();
+        512 + texts + self.options.encoded_bytes_max()
+    }
+
     /// If the batch sends output files back, gives each task a process to itself, so that each file
     /// can be attributed to one task.
     pub const fn isolate_tasks_if_outputs(&mut self) {

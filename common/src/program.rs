@@ -1,10 +1,12 @@
 //! Describes the user's executable to the cluster.
 
+use alloc::format;
 use alloc::string::String;
 
 use serde::{Deserialize, Serialize};
 
 pub use crate::id::ProgramId;
+use crate::limit::PROGRAM_BYTES_MAX;
 
 /// What a worker must know of a program before it fetches it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +18,22 @@ pub struct Program {
     pub platform: Platform,
     /// The executable's file name, for display and for `argv[0]`.
     pub name: String,
+}
+
+impl Program {
+    /// Checks the size of an executable.
+    ///
+    /// # Errors
+    /// The reason why a cluster refuses it.
+    pub fn check_size(bytes: u64) -> Result<(), String> {
+        if bytes > PROGRAM_BYTES_MAX {
+            return Err(format!(
+                "the executable has {bytes} bytes, and the limit is {PROGRAM_BYTES_MAX}: strip it \
+                 of its debug information, or read large data from files"
+            ));
+        }
+        Ok(())
+    }
 }
 
 /// The unit in which a program is transferred.

@@ -1,9 +1,12 @@
 //! Converts Python's keyword arguments to the call options of the Rust client.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::ops::RangeInclusive;
 
 use allhands::interpreter::{Backoff, CallNumber, CallOptions, CallResources, Settings};
 use allhands::{Prefer, Resources};
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::error::invalid_options;
@@ -40,12 +43,12 @@ impl Options {
     #[expect(clippy::too_many_arguments, reason = "they are keywords")]
     fn new(
         env: BTreeMap<String, String>,
-        retries: Option<(u32, f64, f64)>,
+        retries: Option<(i128, f64, f64)>,
         delay: f64,
         timeout: f64,
         deadline: f64,
         queue_timeout: f64,
-        resources: Option<(u32, u64, BTreeMap<String, u32>)>,
+        resources: Option<(u32, i128, BTreeMap<String, u32>)>,
         priority: i16,
         idempotent: bool,
         speculate: bool,
@@ -56,7 +59,7 @@ impl Options {
         n_jobs: i32,
         cap: Option<&Cap>,
         threads: bool,
-        batch_size: Option<u32>,
+        batch_size: Option<i128>,
     ) -> PyResult<Self> {
         let limit = |seconds: f64| (seconds > 0.0).then(|| millis(seconds));
         let mut options = CallOptions {
@@ -72,14 +75,17 @@ impl Options {
             group: group.map(Into::into),
             record: Some(record),
             n_jobs: Some(n_jobs),
-            batch_size,
+            batch_size: batch_size
+                .map(|size| in_range("batch_size", size, 1..=u32::MAX))
+                .transpose()?,
             ..CallOptions::UNSET
         };
         if let Some((retries, first, longest)) = retries {
-            options.retries = Some(retries);
+            options.retries = Some(in_range("retries", retries, 0..=u32::MAX)?);
             options.backoff = Some(Backoff { first_ms: millis(first), max_ms: millis(longest) });
         }
         if let Some((cpus, memory_bytes, custom)) = resources {
+            let memory_bytes = in_range("memory", memory_bytes, 0..=u64::MAX)?;
             let plain = Resources::cpus(cpus).memory(memory_bytes);
             let all = custom.into_iter().fold(plain, |all, (name, count)| all.with(name, count));
             options.resources = Some(CallResources::Owned(all));
@@ -88,6 +94,17 @@ impl Options {
             Settings::new(options, env.into_iter().collect(), cap.map(|cap| cap.0.clone()));
         Ok(Self { settings: settings.map_err(invalid_options)?, defer })
     }
+}
+
+/// Narrows an integer. PyO3's own error would name neither the option nor its limit.
+fn in_range<T>(name: &str, value: i128, range: RangeInclusive<T>) -> PyResult<T>
+where
+    T: TryFrom<i128> + PartialOrd + Display,
+{
+    T::try_from(value).ok().filter(|value| range.contains(value)).ok_or_else(|| {
+        let (min, max) = range.into_inner();
+        PyValueError::new_err(format!("{name} must be from {min} to {max}, not {value}"))
+    })
 }
 
 fn millis(seconds: f64) -> u64 {

@@ -120,7 +120,7 @@ impl TaskAttribute {
             "resources" => self.resources = Some(parse_resources(meta)?),
             "idempotent" => self.idempotent = Some(parse_flag(meta)?),
             "speculate" => self.speculate = Some(parse_flag(meta)?),
-            "replicas" => self.replicas = Some(meta.value()?.parse::<LitInt>()?.base10_parse()?),
+            "replicas" => self.replicas = Some(parse_replicas(meta)?),
             "codec" => self.codec = Some(parse_codec(meta)?),
             "wait" => self.wait = Some(parse_wait(meta)?),
             "cache" => self.cache = Some(CacheOptions::parse(meta)?),
@@ -190,6 +190,17 @@ fn parse_group(meta: &ParseNestedMeta<'_>) -> syn::Result<LitStr> {
     match name.value().len() {
         1..=GROUP_BYTES_MAX => Ok(name),
         _ => Err(syn::Error::new(name.span(), "a group name must be 1 to 128 bytes long")),
+    }
+}
+
+fn parse_replicas(meta: &ParseNestedMeta<'_>) -> syn::Result<u8> {
+    /// This must match the limit in `allhands_common::limit`.
+    const REPLICAS_MAX: u8 = 8;
+
+    let count: LitInt = meta.value()?.parse()?;
+    match count.base10_parse() {
+        Ok(count @ 1..=REPLICAS_MAX) => Ok(count),
+        _ => Err(syn::Error::new(count.span(), "`replicas` must be from 1 to 8")),
     }
 }
 
@@ -480,6 +491,9 @@ mod tests {
         assert!(error(quote!(memo, defer)).ends_with("remove one of the two options"));
         assert!(error(quote!(speculate, idempotent = false)).starts_with("`speculate` starts"));
         assert!(error(quote!(group = "")).starts_with("a group name"));
+        for replicas in [quote!(0), quote!(9), quote!(256)] {
+            assert_eq!(error(quote!(replicas = #replicas)), "`replicas` must be from 1 to 8");
+        }
         assert!(error(quote!(when = busy)).ends_with("needs `retries = n`"));
         assert_eq!(error(quote!(retries = 3, retries = 4)), "`retries` is given twice");
         assert!(error(quote!(timeout = "5 parsecs")).starts_with("a time is a number"));

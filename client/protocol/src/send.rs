@@ -177,8 +177,12 @@ impl Client {
             self.send_queue.open_batches += usize::from(!*keeps_outcomes && !outbox.was_sent);
             outbox.open_state = SendState::Sent;
             outbox.was_sent = true;
-            let first =
-                first.filter(|pending| context.len() + pending.segment.len() <= SEGMENT_BYTES_MAX);
+            // A first segment that does not fit into the same log entry follows as an append.
+            let first = first.filter(|pending| {
+                let dependencies = pending.dependencies.len() * Dependency::ENCODED_BYTES_MAX;
+                let shared = spec.encoded_bytes_max() + context.len();
+                shared + pending.segment.len() + dependencies <= SEGMENT_BYTES_MAX
+            });
             let mut tasks = 0;
             let mut segment = Bytes::new();
             let mut dependencies = Vec::new();

@@ -347,7 +347,8 @@ fn client_stops_sending_tasks_while_too_many_bytes_are_uncommitted() {
 
 #[test]
 fn client_sends_a_new_batch_and_its_tasks_separately_if_together_they_are_too_large() {
-    for (context, tasks_with_it) in [(SEGMENT_BYTES_MAX / 2, 1), (SEGMENT_BYTES_MAX / 2 + 1, 0)] {
+    let room = SEGMENT_BYTES_MAX / 2 - spec().encoded_bytes_max();
+    for (context, tasks_with_it) in [(room, 1), (room + 1, 0)] {
         let mut bench = Bench::attached();
         let (batch, sequence) = bench.names.next_batch();
         let context = Bytes::from(vec![0; context]);

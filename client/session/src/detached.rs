@@ -10,6 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::limits::truncate_reason;
 use allhands_calls::promise::{Outcome, Settled, error_text_of};
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, JobId, TaskId};
@@ -325,6 +326,7 @@ impl Session {
 
     /// Cancels the job.
     pub fn cancel_job(&self, reason: String) {
+        let reason = truncate_reason(reason);
         self.mark_submits_cancelled();
         self.update_job_table(|table| table.pending_events.push(Event::CancelJob { reason }));
     }

@@ -11,9 +11,10 @@ use allhands_common::chain::chain;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::access::Purpose;
 use allhands_common::net::channel::Channel;
-use allhands_common::net::dial::{Dialler, Event};
+use allhands_common::net::dial::{Dialler, Event, LinkDown};
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::host_port::HostPort;
+use allhands_common::net::link::LinkError;
 use allhands_common::net::roster::{Roster, RosterChanges};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::members::Members;
@@ -36,6 +37,9 @@ pub enum LinkEvent {
     Received { peer: Peer, message: ToClient },
     /// A link failed to connect, or was lost.
     Down { peer: Peer, why: NoLink },
+    /// A message is too large for any link. This ends the session, which would otherwise resend the
+    /// message for ever.
+    Unsendable { cause: String },
     /// The embedded cluster has ended.
     EmbeddedClusterEnded { cause: String },
     /// The current number of coordinators.
@@ -176,6 +180,9 @@ fn forward_event(
     let event = match event {
         Event::Up { coordinator, out, .. } => LinkEvent::Up { peer, coordinator, out },
         Event::Received(message) => LinkEvent::Received { peer, message },
+        Event::Down(down @ LinkDown::Lost(LinkError::Oversized { .. })) => {
+            LinkEvent::Unsendable { cause: chain(&down) }
+        }
         Event::Down(down) => {
             let cause = chain(&down);
             let retry_can_help = down.retry_can_help();

@@ -63,6 +63,8 @@ impl Executable {
             Some(script) => memory_file(script.text.as_bytes())?,
             None => File::open(OWN_EXECUTABLE)?,
         };
+        Program::check_size(file.metadata()?.len())
+            .map_err(|reason| io::Error::new(io::ErrorKind::FileTooLarge, reason))?;
         let mut bytes = Vec::new();
         io::copy(&mut &file, &mut bytes)?;
         let glibc = match SCRIPT.get() {

@@ -407,6 +407,7 @@ impl Shell {
                 self.set_link_error(peer, Some(why));
                 self.events.push(Event::LinkDown { peer });
             }
+            LinkEvent::Unsendable { cause } => self.end_reason = Some(BatchEnd::Refused(cause)),
             LinkEvent::EmbeddedClusterEnded { cause } => {
                 self.end_reason = Some(BatchEnd::EmbeddedClusterStopped(cause))
             }

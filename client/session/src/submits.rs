@@ -32,7 +32,7 @@ use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
 use allhands_common::limit::UNCOMMITTED_SUBMIT_BYTES_MAX;
 use allhands_common::outputs::Outputs;
-use allhands_common::policy::BatchSpec;
+use allhands_common::policy::{BatchSpec, GROUP_NAME_BYTES_MAX};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
 use allhands_protocol::BatchIdGenerator;
@@ -293,7 +293,7 @@ impl Session {
             return Err(end);
         }
         let cluster = table.batch_ids.as_ref().ok_or(BatchEnd::Closed)?.cluster();
-        let task = table.add_call(&mut call, spec, true).ok_or(BatchEnd::Closed)?;
+        let task = table.add_call(&mut call, spec, true)?;
         let batch = table.batches.get_mut(&task.batch).ok_or(BatchEnd::Closed)?;
         let promise = Promise::new(PromiseParams {
             awaited: Awaited { task, follow: false },
@@ -524,6 +524,10 @@ impl Session {
 
     /// Cancels the unfinished calls of a group, including those that tasks have made.
     pub fn cancel_group(&self, group: &str) {
+        // No group has such a name, which might not fit into a message.
+        if group.len() > GROUP_NAME_BYTES_MAX {
+            return;
+        }
         let mut table = self.submits.table();
         let theirs =
             table.batches.iter().filter(|(_, batch)| batch.group.as_deref() == Some(group));

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
 use std::time::Duration;
 
 use allhands_calls::error::{Error, chain};
+use allhands_calls::limits::check_job_name;
 use allhands_common::id::{ClusterId, SessionId};
 #[cfg(any(test, feature = "played"))]
 use allhands_common::net::channel::Channel;
@@ -391,6 +392,7 @@ pub(super) fn session_config(
     let JobSpec { name, job_kind } = job;
     let name = name.or_else(|| JOB_NAME.lock().ok()?.clone());
     let job_name = name.unwrap_or_else(program_name);
+    check_job_name(&job_name)?;
     let batches_max = BATCHES_MAX;
     let SessionTimeouts { leader_timeout, lease } = timeouts;
     let config = Config {

@@ -44,14 +44,15 @@ pub(super) fn prepare_context<C: Referent + ?Sized>(
     store_if_large(options, bytes, canonical)
 }
 
-/// Builds the `MapContext` to send. An encoded `context` above `max_nbytes` is stored, and replaced
-/// by its handle.
+/// Builds the `MapContext` to send. An encoded `context` above `max_nbytes`, or too large for a
+/// message, is stored, and replaced by its handle.
 fn store_if_large(
     options: &Options,
     mut context: Bytes,
     canonical_context: Vec<u8>,
 ) -> Result<MapContext, RunError> {
-    if context.len() > options.max_nbytes.unwrap_or(CALL_BYTES_MAX) && !options.runs_inline() {
+    let inline_bytes_max = options.max_nbytes.unwrap_or(usize::MAX).min(CALL_BYTES_MAX);
+    if context.len() > inline_bytes_max && !options.runs_inline() {
         context = store_context(&context, options.cluster.as_ref())?;
     }
     Ok(MapContext { context, arrays: handles::take(), label: None, canonical_context })
@@ -85,7 +86,7 @@ fn canonical_form(options: &Options, context: EncodeFn<'_>) -> Result<Vec<u8>, R
 
 /// Stores a large context in `cluster` or, in a task, with the worker. Returns the handle to send
 /// instead.
-fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Error> {
+pub(super) fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Error> {
     let stored = with_inline_cluster(cluster, || put(context))?;
     let mut bytes = vec![STORED_CONTEXT_TAG];
     let written = handles::recording(|| encode(Codec::Described, &stored, &mut bytes));

@@ -10,7 +10,7 @@ use bytemuck::Pod;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Shared, identity, size_of_element};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, chain};
 use crate::function::into_arg::IntoArg;
 use crate::payload::{
     Arg, ArgWriter, EncodeError, array_display_text, canonical, is_decoded_for_display,
@@ -43,7 +43,8 @@ impl<T: Pod> Serialize for Shared<[T]> {
             return serializer.collect_str(&text);
         }
         handles::record(&self.mapping, &self.byte_range);
-        let content = self.mapping.serialized_content().map_err(S::Error::custom)?;
+        let content =
+            self.mapping.serialized_content().map_err(|error| S::Error::custom(chain(&error)))?;
         let offset = self.byte_range.start;
         let shape = self.shape.to_vec();
         let element_bytes = size_of::<T>() as u32;

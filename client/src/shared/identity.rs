@@ -7,6 +7,7 @@ use serde::ser::{Error as _, SerializeTupleStruct};
 use serde::{Serialize, Serializer};
 
 use super::Shared;
+use crate::error::chain;
 use crate::payload::canonical::array::{ArrayDigest, BlobIdBytes, NumberType};
 
 /// Writes the canonical form. A one-dimensional array of numbers that covers its whole blob has the
@@ -17,7 +18,7 @@ pub(super) fn write_canonical<T: Pod, S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     let BlobRef { id: blob_id, bytes: byte_len } =
-        shared.mapping.to_blob_ref().map_err(S::Error::custom)?;
+        shared.mapping.to_blob_ref().map_err(|error| S::Error::custom(chain(&error)))?;
     let number = NumberType::from_type_name(std::any::type_name::<T>());
     match number {
         Some(element_type) if shared.byte_range == (0..byte_len) && shared.shape.len() == 1 => {

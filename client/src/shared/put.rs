@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use allhands_calls::arrays::blob_socket;
 use allhands_calls::arrays::mapping::{self, Mapping};
+use allhands_common::blob::Manifest;
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_executor as executor;
 use allhands_executor::tasks::{self, TaskCallError};
@@ -103,7 +104,8 @@ pub fn put<T: Element>(elements: &[T] /* a struct: Parallel::with */) -> Result<
     match Destination::current()? {
         Destination::Cluster(cluster) => cluster.put(elements),
         Destination::Worker(task) => {
-            let bytes = bytemuck::cast_slice(elements);
+            let bytes: &[u8] = bytemuck::cast_slice(elements);
+            Manifest::chunk_count(bytes.len() as u64).map_err(Error::from_array_error)?;
             let left = blob_socket::store_array(task, bytes).and_then(mapping::map_new_array);
             Shared::new(left.map_err(Error::from_blob_failure)?, 0, &[elements.len() as u64])
         }

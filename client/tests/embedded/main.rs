@@ -16,6 +16,7 @@ mod graphs;
 mod initializer;
 mod lazy;
 mod lifetimes;
+mod limits;
 mod logs;
 mod loops;
 mod nested;

@@ -129,6 +129,9 @@ impl Error {
     }
 
     pub fn executable(error: std::io::Error) -> Self {
+        if error.kind() == std::io::ErrorKind::FileTooLarge {
+            return Self::new(Kind::ProgramRefused { reason: error.to_string() });
+        }
         Self::new(Kind::LocalResource {
             what: "read this program's executable (/proc/self/exe)",
             cause: error.to_string(),

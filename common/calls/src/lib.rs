@@ -17,6 +17,7 @@ pub mod error;
 pub mod inbox;
 pub mod keep_alive;
 pub mod language;
+pub mod limits;
 pub mod lookups;
 pub mod needs;
 pub mod outbox;

@@ -199,10 +199,11 @@ impl FileInPlace {
 
     fn compute_manifest(&self) -> Result<Manifest, InPlaceError> {
         let bytes = self.identity.bytes;
-        let chunks = bytes.div_ceil(CHUNK_BYTES.into());
+        let too_large = |source| InPlaceError::TooLarge { path: self.path.clone(), source };
+        let chunks = Manifest::chunk_count(bytes).map_err(too_large)?;
         let next = AtomicU32::new(0);
         let hashed = Mutex::new(Vec::new());
-        threads::run_in_parallel(usize::try_from(chunks).unwrap_or(usize::MAX), || {
+        threads::run_in_parallel(chunks as usize, || {
             let mut buffer = Buffer::from_pool();
             loop {
                 let index = next.fetch_add(1, Ordering::Relaxed);
@@ -218,8 +219,7 @@ impl FileInPlace {
         })?;
         let mut hashed = hashed.into_inner().unwrap_or_else(PoisonError::into_inner);
         hashed.sort_unstable_by_key(|(index, _)| *index);
-        Manifest::new(bytes, hashed.into_iter().map(|(_, id)| id).collect())
-            .map_err(|source| InPlaceError::TooLarge { path: self.path.clone(), source })
+        Manifest::new(bytes, hashed.into_iter().map(|(_, id)| id).collect()).map_err(too_large)
     }
 
     fn read_range(&self, range: &Range<u64>, buffer: &mut Buffer) -> Result<(), InPlaceError> {

@@ -32,9 +32,6 @@ const CANCEL_HEARTBEATS: u64 = 8;
 /// batch specification.
 const CALLS_PER_MESSAGE_MAX: usize = 256;
 
-/// The estimated size of a call's metadata, which counts towards the size limit of a message.
-const CALL_OVERHEAD_BYTES: usize = 1024;
-
 /// Calls that are not known to be committed.
 #[derive(Debug, Default)]
 pub(crate) struct UncommittedCalls {
@@ -160,9 +157,11 @@ impl Agent {
             let Some(call) = call else { continue };
             call.sent_at_heartbeat = Some(self.heartbeats.count());
             let reference_bytes = 4 * call.child.reference_bytes();
-            let ChildCall { context, segment, .. } = &call.child;
-            let more =
-                context.bytes.len() + segment.bytes.len() + reference_bytes + CALL_OVERHEAD_BYTES;
+            let ChildCall { spec, context, segment, .. } = &call.child;
+            let more = context.bytes.len()
+                + segment.bytes.len()
+                + reference_bytes
+                + spec.encoded_bytes_max();
             if bytes + more > BUNDLE_BYTES_MAX && bytes > 0
                 || children.len() >= CALLS_PER_MESSAGE_MAX
             {

@@ -62,8 +62,8 @@ impl Caller for WorkerCaller {
             arguments: call.to_segment(),
             arrays: handles::blob_refs(call.arrays.iter().map(|named| &named.mapping)),
         };
-        let submitted = throttle_calls().and_then(|()| tasks::submit(called));
-        let (batch, number) = submitted.map_err(|why| BatchEnd::TaskCannotWait(why.to_string()))?;
+        throttle_calls()?;
+        let (batch, number) = tasks::submit(called)?;
         if let Some(shared) = call.batching_key.call_number() {
             shared.get_or_init(|| number);
         }

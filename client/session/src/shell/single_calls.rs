@@ -142,9 +142,9 @@ impl Shell {
             chunk_needs: cut.chunk_needs.and_then(|needs| ChunkNeeds::of_first_task(&needs)),
             ..Submission::new(spec, arguments.codec(), tag, &strings[..arity])
         };
-        // Cannot fail: `init_batch_ids` runs before the loop.
-        let Some(task) = self.session.add_single_parallel_call(submission, &|| spec.clone()) else {
-            return;
+        let task = match self.session.add_single_parallel_call(submission, &|| spec.clone()) {
+            Ok(task) => task,
+            Err(end) => return call.inbox.end_part(call.part_index, end),
         };
         call.set_destination(Destination::SharedBatch(task.batch, task.index));
         let opened = self.batches.entry(task.batch);

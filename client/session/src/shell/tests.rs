@@ -163,3 +163,13 @@ fn periodic_flush_never_sends_a_task_before_its_dependency() {
     let expected = [Destination::OwnBatch(named), outbox.destination().unwrap()];
     assert_eq!(appended.collect::<Vec<_>>(), expected);
 }
+
+#[test]
+fn message_that_cannot_be_sent_ends_the_session() {
+    let (parameters, events) = beginning(1);
+    let session = Arc::new(Session::default());
+    events.send(LinkEvent::Unsendable { cause: "too large".into() }).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(run(Arc::clone(&session), parameters));
+    assert_eq!(session.state().end_reason, Some(BatchEnd::Refused("too large".into())));
+}

@@ -8,8 +8,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_calls::limits::check_spec;
 use allhands_calls::submission::{BatchingKey, Submission};
 use allhands_calls::writer::Writer;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::time::Instant;
@@ -84,16 +86,17 @@ impl OpenBatch {
 
 impl SubmitTable {
     /// Adds `call` to an open batch, and returns its task. `spec` is called if a batch must be
-    /// opened. Returns `None` before the session has begun.
+    /// opened. Fails if the settings are too large, or before the session has begun.
     pub(super) fn add_call(
         &mut self,
         call: &mut Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
         kept: bool,
-    ) -> Option<TaskId> {
-        let at = self
-            .find_open_batch(call.batching_key, kept)
-            .or_else(|| self.open_batch(call.batching_key, spec(), kept))?;
+    ) -> Result<TaskId, BatchEnd> {
+        let at = match self.find_open_batch(call.batching_key, kept) {
+            Some(at) => at,
+            None => self.open_batch(call.batching_key, spec(), kept)?,
+        };
         let id = self.open_batches[at].id;
         if !self.open_batches[at].writer.fits(
             call.codec,
@@ -121,7 +124,7 @@ impl SubmitTable {
         if writer.is_full() {
             self.flush_segment_at(at);
         }
-        Some(TaskId { batch: id, index })
+        Ok(TaskId { batch: id, index })
     }
 
     /// Whether calls come faster than they are committed, behind a long queue of committed calls.
@@ -153,11 +156,12 @@ impl SubmitTable {
         key: &dyn BatchingKey,
         spec: BatchSpec,
         keeps_outcomes: bool,
-    ) -> Option<usize> {
+    ) -> Result<usize, BatchEnd> {
+        check_spec(&spec)?;
         if self.open_batches.len() >= OPEN_BATCHES_MAX {
             self.seal(0);
         }
-        let (id, sequence) = self.batch_ids.as_mut()?.next_batch();
+        let (id, sequence) = self.batch_ids.as_mut().ok_or(BatchEnd::Closed)?.next_batch();
         let first_sequence =
             key.call_number().map_or(sequence, |call| *call.get_or_init(|| sequence));
         if keeps_outcomes {
@@ -184,7 +188,7 @@ impl SubmitTable {
             append_count: 0,
             last_growth: None,
         });
-        Some(self.open_batches.len() - 1)
+        Ok(self.open_batches.len() - 1)
     }
 
     /// Queues a batch's open segment for the loop.
@@ -228,7 +232,7 @@ impl Session {
         &self,
         mut call: Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
-    ) -> Option<TaskId> {
+    ) -> Result<TaskId, BatchEnd> {
         self.submits.table().add_call(&mut call, spec, false)
     }
 

@@ -162,7 +162,7 @@ impl CallOptions {
             caching,
         };
         batch.speculates = speculate.unwrap_or(batch.speculates);
-        batch.replicas = replicas.map(|count| count.clamp(1, REPLICAS_MAX)).or(batch.replicas);
+        batch.replicas = replicas.or(batch.replicas);
         (policy, batch)
     }
 
@@ -183,6 +183,9 @@ impl CallOptions {
         }
         if let Some(CallResources::Owned(Resources { cpus: 0, .. })) = self.resources {
             return Err("a task needs at least one cpu: set `cpus` to 1 or more");
+        }
+        if !matches!(self.replicas, None | Some(1..=REPLICAS_MAX)) {
+            return Err("`replicas` must be from 1 to 8");
         }
         self.group.as_deref().map_or(Ok(()), check_group_name)
     }

@@ -100,7 +100,8 @@ pub(super) fn hash_numbers(
 /// Hashes an array that is given as little-endian bytes, without copying it. A large array is
 /// hashed by several threads.
 pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<ArrayDigest, Refused> {
-    let mut chunks = vec![ChunkId([0; 32]); bytes.len().div_ceil(CHUNK_SIZE)];
+    let count = Manifest::chunk_count(bytes.len() as u64).map_err(Refused::custom)?;
+    let mut chunks = vec![ChunkId([0; 32]); count as usize];
     let threads = match chunks.len() {
         0..=SINGLE_THREAD_CHUNKS_MAX => 1,
         _ => thread::available_parallelism().map_or(1, NonZero::get).min(HASH_THREADS_MAX),

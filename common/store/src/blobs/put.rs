@@ -175,7 +175,7 @@ pub(super) fn hash_chunks<T: Clone + Send>(
     bytes: &[u8],
     before_hash: fn(&[u8]) -> T,
 ) -> Result<(Manifest, Vec<T>), PutError> {
-    let chunks = bytes.len().div_ceil(CHUNK_BYTES as usize);
+    let chunks = Manifest::chunk_count(bytes.len() as u64).or(Err(PutError::TooLarge))? as usize;
     let unknown = vec![(ChunkId([0; 32]), before_hash(&[])); chunks];
     let next = AtomicU32::new(0);
     let hashed = Mutex::new(unknown);

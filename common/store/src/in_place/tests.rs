@@ -142,3 +142,11 @@ fn an_empty_file_is_an_empty_blob() {
     assert_eq!(*file.manifest().unwrap(), Manifest::from_data(b"").unwrap());
     assert_eq!(&*file.map(0..0).unwrap(), b"");
 }
+
+#[test]
+fn oversized_file_is_refused_without_being_hashed() {
+    let sparse = rustix::fs::memfd_create("sparse", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
+    rustix::fs::ftruncate(&sparse, (16 << 40) + 1).unwrap();
+    let file = FileInPlace::from_fd(sparse, "sparse".as_ref()).unwrap();
+    assert!(matches!(file.manifest(), Err(InPlaceError::TooLarge { .. })));
+}

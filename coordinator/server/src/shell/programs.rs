@@ -16,6 +16,7 @@ use std::sync::Arc;
 use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::chain::chain;
 use allhands_common::id::{CoordinatorId, WorkerId};
+use allhands_common::limit::PROGRAM_BYTES_MAX;
 use allhands_common::program::{Piece, Program, ProgramId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::worker::ToWorker;
@@ -39,9 +40,6 @@ use hand_out::CHUNKS_IN_FLIGHT_MAX;
 pub use store::read_piece;
 use store::{STORE_BYTES_MAX, Store};
 use tree::Tree;
-
-/// The size limit of a program. It is several times the size of a large debug build.
-const PROGRAM_BYTES_MAX: u64 = 2 << 30;
 
 /// How many chunks of one upload may be requested but not yet written. Four fill a link's
 /// flow-control window, and more would only delay the client's other messages.
@@ -207,12 +205,7 @@ impl Shell {
         if store.contains(id) || is_uploading || self.programs.busy_programs.contains(&id) {
             return;
         }
-        if program.bytes > PROGRAM_BYTES_MAX {
-            let bytes = program.bytes;
-            let cause = format!(
-                "the executable has {bytes} bytes, and the limit is {PROGRAM_BYTES_MAX}: strip it \
-                 of its debug information, or read large data from files"
-            );
+        if let Err(cause) = Program::check_size(program.bytes) {
             return self.refuse_program(link, id, &cause);
         }
         let (is_compressed, compression_base, assembly, unrequested, requested, sent_bytes) =

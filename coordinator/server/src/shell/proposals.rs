@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use allhands_common::bulk::{self, HasBulk};
 use allhands_common::codec::{self, DecodeError, EncodeError};
+use allhands_common::execution::Dependency;
 use allhands_common::limit::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
-use allhands_common::policy::BatchSpec;
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_scheduler::{Command, Entry};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -27,12 +27,6 @@ const ACKNOWLEDGE_ITEM_BYTES: usize = 24;
 
 /// The encoded size of one item in `Command::Persist`: a blob's id, its length and a count.
 const PERSIST_REQUEST_BYTES: usize = 48;
-
-/// The size of a dependency: two ids and its kind.
-const DEPENDENCY_BYTES: usize = 32;
-
-/// Upper bound on the encoded size of a command that opens a batch, not counting its strings.
-const SPEC_OVERHEAD_BYTES: usize = 256;
 
 /// Size of an entry without its commands.
 const ENTRY_HEAD_BYTES: usize = 64;
@@ -217,7 +211,7 @@ fn size_without_payload(command: &Command) -> usize {
             COMMAND_OVERHEAD_BYTES + PERSIST_REQUEST_BYTES * blobs.len()
         }
         Command::Append { dependencies, .. } | Command::Finish { dependencies, .. } => {
-            COMMAND_OVERHEAD_BYTES + DEPENDENCY_BYTES * dependencies.len()
+            COMMAND_OVERHEAD_BYTES + Dependency::ENCODED_BYTES_MAX * dependencies.len()
         }
         Command::Seal { .. }
         | Command::StoreValue(_)
@@ -237,9 +231,9 @@ fn size_without_payload(command: &Command) -> usize {
         | Command::Clock { .. }
         | Command::LeaveWorker { .. } => COMMAND_OVERHEAD_BYTES,
         Command::OpenBatch { spec, dependencies, .. } => {
-            spec_bytes(spec) + DEPENDENCY_BYTES * dependencies.len()
+            spec.encoded_bytes_max() + Dependency::ENCODED_BYTES_MAX * dependencies.len()
         }
-        Command::Call { child, .. } => spec_bytes(&child.spec) + child.reference_bytes(),
+        Command::Call { child, .. } => child.spec.encoded_bytes_max() + child.reference_bytes(),
         Command::OpenSession { .. }
         | Command::OpenJob { .. }
         | Command::Stop { .. }
@@ -252,15 +246,6 @@ fn size_without_payload(command: &Command) -> usize {
         | Command::DropValues { .. }
         | Command::JoinWorker { .. } => codec::encoded_bytes(command).unwrap_or(usize::MAX / 2),
     }
-}
-
-/// Upper bound on the size of a command that carries `spec`.
-fn spec_bytes(spec: &BatchSpec) -> usize {
-    let functions: usize = spec.functions.iter().map(|f| 16 + f.label.len()).sum();
-    let options = spec.options.encoded_bytes_max();
-    let custom = spec.policy.resources.custom.keys().map(|name| 8 + name.len());
-    let group = spec.policy.group.as_ref().map_or(0, String::len);
-    SPEC_OVERHEAD_BYTES + group + spec.name.len() + functions + options + custom.sum::<usize>()
 }
 
 /// Encodes an entry for the log: a length prefix, the commands without their payloads, and then the

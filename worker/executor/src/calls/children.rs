@@ -12,12 +12,11 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::caller::Carrier;
 use allhands_calls::inbox::{Inbox, InboxState, WaitCondition};
-use allhands_calls::language::rust_or_python;
 use allhands_calls::outbox::{Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::renewal::is_failed_fetch;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::writer::{ARRAY_REF_BYTES, CALL_BYTES_MAX, CallSegment, DEPENDENCY_BYTES};
+use allhands_calls::writer::CallSegment;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, OutcomeReply};
@@ -131,20 +130,8 @@ impl ChildCalls {
         // The arrays can be released here, because the worker keeps them for as long as the task or
         // its calls need them.
         outbox.release_keep_alives(range);
-        let named_bytes =
-            arguments.dependencies.len() * DEPENDENCY_BYTES + arrays.len() * ARRAY_REF_BYTES;
-        let bytes = context.len() + arguments.segment.len() + named_bytes;
-        if bytes > CALL_BYTES_MAX {
-            return Err(BatchEnd::Refused(format!(
-                "cannot submit calls from inside a task ({tasks} at once): their arguments and any \
-                 shared context take {bytes} bytes, more than the {CALL_BYTES_MAX} that can be \
-                 sent at once: store large values with `{}`",
-                rust_or_python("allhands::put", "allhands.put")
-            )));
-        }
         let called = CallBatch { call_number, spec, context, arguments, arrays };
-        let (batch, call) =
-            tasks::submit(called).map_err(|why| BatchEnd::TaskCannotWait(why.to_string()))?;
+        let (batch, call) = tasks::submit(called)?;
         let mut state = self.state();
         state.call_number = Some(call);
         let Some(calls) = state.parts.get_mut(&part) else { return Ok(()) };
@@ -256,7 +243,7 @@ impl ChildCalls {
                 further.flatten().filter(|on| !on.is_empty())
             };
             if let Err(error) = tasks::block_while(on, Box::new(move || wakes.notify()), wait) {
-                self.inbox.end_part(0, BatchEnd::TaskCannotWait(error.to_string()));
+                self.inbox.end_part(0, error.into());
             }
         });
     }
@@ -329,7 +316,7 @@ impl Carrier for ChildCalls {
             match tasks::is_polled_by_executor() {
                 Ok(true) => return true,
                 Ok(false) => self.wait_for(wanted, None),
-                Err(error) => inbox.end_part(0, BatchEnd::TaskCannotWait(error.to_string())),
+                Err(error) => inbox.end_part(0, error.into()),
             }
         }
         false

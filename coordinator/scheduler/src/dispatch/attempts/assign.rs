@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use allhands_common::execution::{Awaited, DependencyKind, EarlierTries};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::limit::{BUNDLE_BYTES_MAX, DIRECT_BYTES_MIN, SEGMENT_BYTES_MAX};
-use allhands_common::policy::{BatchSpec, Policy, Prefer};
+use allhands_common::policy::{Policy, Prefer};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::sorted::{SortedMap, SortedSet};
@@ -207,7 +207,8 @@ impl AttemptHandler<'_> {
                 keeps_outcomes: batch.keeps_outcomes,
             };
             let context = batch.progress().is_some_and(|progress| progress.context.is_some());
-            let bytes = 4 * spec_bytes(&batch.spec) + usize::from(context) * SEGMENT_BYTES_MAX;
+            let bytes =
+                4 * batch.spec.encoded_bytes_max() + usize::from(context) * SEGMENT_BYTES_MAX;
             self.workers.queue_sized_order(to, Order::Batch(Box::new(shared)), bytes);
         }
         // The arguments of tasks may differ in size, so count whole segments as an upper bound.
@@ -359,15 +360,6 @@ fn end_within_input_limit(state: &State, batch: &Batch, range: TaskRange) -> u32
         }
     }
     range.end
-}
-
-/// Approximate encoded size of a specification.
-fn spec_bytes(spec: &BatchSpec) -> usize {
-    let functions = spec.functions.iter().map(|function| 32 + function.label.len());
-    let custom = spec.policy.resources.custom.keys().map(|name| 16 + name.len());
-    512 + spec.name.len()
-        + spec.options.encoded_bytes_max()
-        + functions.chain(custom).sum::<usize>()
 }
 
 /// The resources that a range occupies on a worker that has `total`. With processes, it occupies

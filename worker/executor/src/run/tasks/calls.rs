@@ -5,10 +5,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use allhands_calls::writer::CallSegment;
+use allhands_calls::language::rust_or_python;
+use allhands_calls::limits::check_spec;
+use allhands_calls::writer::{ARRAY_REF_BYTES, CallSegment};
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobRef;
+use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
+use allhands_common::limit::{BLOCKED_ON_OUTCOMES_MAX, ENTRY_BYTES_MAX};
 use allhands_common::options::variables::Variables;
 use allhands_common::policy::BatchSpec;
 use allhands_common::wire::executor::{FromExecutor, SubmittedBatch};
@@ -25,6 +29,10 @@ pub(super) const CALLS_MAX: u32 = 1 << 21;
 
 /// Roughly how many calls may be unfinished. Each costs a kilobyte.
 const UNFINISHED_CALLS_MAX: usize = 1 << 16;
+
+/// The maximum size of a batch. It must fit into one log entry, with the entry's own fields and the
+/// options that are set after the check.
+const BATCH_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;
 
 /// The calls that a task has made.
 #[derive(Debug, Default)]
@@ -83,6 +91,24 @@ pub struct CallBatch {
 }
 
 impl CallBatch {
+    /// Refuses a batch that the leader could not log, and that the worker would resend for ever.
+    fn check_size(&self) -> Result<(), BatchEnd> {
+        check_spec(&self.spec)?;
+        let CallSegment { task_count, segment, dependencies, .. } = &self.arguments;
+        let references = dependencies.len() * Dependency::ENCODED_BYTES_MAX
+            + self.arrays.len() * ARRAY_REF_BYTES;
+        let bytes = self.spec.encoded_bytes_max() + self.context.len() + segment.len() + references;
+        if bytes > BATCH_BYTES_MAX {
+            return Err(BatchEnd::Refused(format!(
+                "cannot submit calls from inside a task ({task_count} at once): their arguments, \
+                 environment variables and any shared context take {bytes} bytes, the limit is \
+                 {BATCH_BYTES_MAX}; store large values with `{}`",
+                rust_or_python("allhands::put", "allhands.put")
+            )));
+        }
+        Ok(())
+    }
+
     /// Hashes the functions and arguments. If threads may make calls in any order, `with_variables`
     /// must be set, so that calls that differ only in their environment variables keep their ids.
     fn content_hash(&self, with_variables: bool) -> [u8; 32] {
@@ -102,24 +128,30 @@ impl CallBatch {
     }
 }
 
+impl From<TaskCallError> for BatchEnd {
+    fn from(error: TaskCallError) -> Self {
+        Self::TaskCannotWait(error.to_string())
+    }
+}
+
 /// Submits calls from this thread's task. Returns the batch's id, and the call number that later
 /// batches use to share its `n_jobs` limit.
 ///
 /// # Errors
-/// No task runs on this thread, it was cancelled, or it has made too many calls.
-pub fn submit(called: CallBatch) -> Result<(BatchId, u32), TaskCallError> {
+/// No task runs on this thread, it was cancelled, or its calls are too many or too large.
+pub fn submit(called: CallBatch) -> Result<(BatchId, u32), BatchEnd> {
     with_task(|guard| submit_for(guard, called))?
 }
 
 fn submit_for(
     guard: &mut TaskGuard<'_>,
-    called: CallBatch,
-) -> Result<(BatchId, u32), TaskCallError> {
+    mut called: CallBatch,
+) -> Result<(BatchId, u32), BatchEnd> {
     let executor = guard.executor;
     let load = &guard.seat.active_load.load;
     let parent = guard.task;
     if executor.waiters.was_cancelled(parent) {
-        return Err(TaskCallError::Cancelled);
+        return Err(TaskCallError::Cancelled.into());
     }
     // Each round of a recurring task gives its calls different ids.
     let earlier = load.earlier_tries(parent.position);
@@ -129,6 +161,12 @@ fn submit_for(
         Some(round) => *blake3::keyed_hash(&own, &round.to_le_bytes()).as_bytes(),
         None => own,
     };
+    let own = Variables::from(called.spec.options.clone());
+    let is_set = |name: &String| own.iter().any(|(other, _)| other == name);
+    let theirs =
+        load.env().iter().filter(|(name, _)| !is_set(name) && initializer::is_inherited(name));
+    called.spec.options.extend(theirs.cloned());
+    called.check_size()?;
     let number = guard.state.calls.add(hash)?;
     let mut batch = BatchId::of_task(task, &hash, number);
     while earlier.is_some_and(|earlier| earlier.failed_calls.binary_search(&batch).is_ok()) {
@@ -147,11 +185,6 @@ fn submit_for(
     let CallBatch { call_number: call, mut spec, context, arguments, arrays } = called;
     let CallSegment { task_count, segment, dependencies, .. } = arguments;
     let call = call.unwrap_or_else(|| call_number(batch));
-    let own = Variables::from(spec.options.clone());
-    let is_set = |name: &String| own.iter().any(|(other, _)| other == name);
-    let theirs =
-        load.env().iter().filter(|(name, _)| !is_set(name) && initializer::is_inherited(name));
-    spec.options.extend(theirs.cloned());
     let first_run = load.first_run(parent.position);
     spec.options.first_run = (first_run != task)
         .then(|| TaskId { batch: BatchId::of_task(first_run, &hash, number), index: 0 });
