@@ -92,9 +92,9 @@ impl SessionBlobs {
         self.local_worker()?.store().ok()?.get(id)
     }
 
-    /// Like [`claim_blob`](Self::claim_blob), but returns the blob as an array.
-    pub fn claim_array(&self, task: TaskId, id: &BlobId) -> Option<Arc<Mapping>> {
-        Some(Mapping::from_task_result(StoredBlob::local(self.cluster, self.claim_blob(task, id)?)))
+    /// Makes an array of a blob that a task has produced on the local worker.
+    pub fn local_array(&self, blob: Blob) -> Arc<Mapping> {
+        Mapping::from_task_result(StoredBlob::local(self.cluster, blob))
     }
 
     fn local_worker(&self) -> Option<&dyn LocalWorker> {

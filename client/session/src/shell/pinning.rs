@@ -170,7 +170,13 @@ impl Shell {
         }
         let blob = BlobRef { id, bytes };
         let Some(data_plane) = self.blobs.data_plane() else {
-            return Ok(self.blobs.claim_array(producer.task, &id));
+            // The program may drop an execution while calls still wait for its arrays, so those
+            // stay with the worker until their batch ends.
+            let local = match self.session.is_kept_batch(producer.task.batch) {
+                true => self.blobs.local_result(&id),
+                false => self.blobs.claim_blob(producer.task, &id),
+            };
+            return Ok(local.map(|blob| self.blobs.local_array(blob)));
         };
         if !self.session.try_reserve_pin() {
             return Err(mapping::too_many_pins_message());
