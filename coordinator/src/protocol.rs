@@ -14,11 +14,20 @@ use crate::raft::node::Node;
 /// Pause between two checks of the leader and of the others' protocols.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The pause just after an election. Calls that reach a new cluster before its protocol is raised
+/// get no lineage.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
 /// Raises the protocol whenever this coordinator leads.
 pub(crate) async fn raise_while_leading(node: Node, peers: Arc<QuicPeers>, server: ServerHandle) {
+    let mut leadership = node.leader();
+    let mut pause = FIRST_POLL_INTERVAL;
     loop {
-        sleep(POLL_INTERVAL).await;
-        if !node.leader().borrow().am_leader {
+        tokio::select! {
+            () = sleep(pause) => pause = (pause * 2).min(POLL_INTERVAL),
+            Ok(()) = leadership.changed() => pause = FIRST_POLL_INTERVAL,
+        }
+        if !leadership.borrow().am_leader {
             continue;
         }
         let members = node.members().borrow().clone();
