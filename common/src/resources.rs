@@ -3,6 +3,7 @@
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use core::fmt;
+use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -93,6 +94,18 @@ impl Resources {
         for (name, count) in &part.custom {
             *self.custom.entry(name.clone()).or_insert(0) += count;
         }
+    }
+}
+
+/// Whether free resources are saved up for a task that has waited this long for them.
+///
+/// A running task may never end, or may poll for a task that the saving holds up. So saving pauses
+/// after 10 s, 80 s, 640 s and so on, each time for as long again. Its periods grow, so it succeeds
+/// within four times the length of the tasks in its way.
+pub const fn is_saving_after(waited: Duration) -> bool {
+    match (waited.as_secs() / 10).checked_ilog2() {
+        Some(doublings) => doublings % 3 != 0,
+        None => true,
     }
 }
 

@@ -9,8 +9,8 @@ use allhands_common::time::Instant;
 use super::executors::LoadedPiece;
 use super::{Agent, AgentAction, TakeBackAmount};
 
-/// A running piece (an executor's part of a range) is not split if it has less run time left than
-/// this.
+/// A queued piece (an executor's part of a range) is not moved at once if it is expected to take
+/// less than this.
 const STEAL_NS_MIN: u64 = 1_000_000;
 
 /// How long an executor may report no progress before its tasks are stolen. It is also the pause
@@ -32,7 +32,7 @@ impl Agent {
         if !self.waiting_pieces.is_empty()
             || !is_busy()
             || self.free.cpus == 0
-            || self.is_reserving_slots()
+            || self.is_saving_for_executor(now)
         {
             return;
         }
@@ -50,25 +50,22 @@ impl Agent {
                 executor.pieces().iter().enumerate()
             {
                 let Some(attempt) = self.attempts.get(&piece.attempt) else { continue };
-                let is_queued = place > 0;
                 let fixed = self.must_move_whole(piece.attempt);
+                // A task that has resumed belongs to no piece, and holds up the first one too.
+                let is_held_up = !executor.resumed.is_empty() && !fixed;
+                let is_queued = place > 0;
                 let left = u64::from(unfinished.len());
-                if self.needs_single_executor(piece.attempt) && !is_queued {
+                if !is_queued && !self.may_use_another_executor(piece.attempt) {
                     continue;
                 }
-                if attempt.cancelled
+                if left == 0
+                    || attempt.cancelled
                     || attempt.tasks_to_return > 0
-                    || !is_queued && (fixed || left < 2)
+                    || !is_queued && (fixed || left < 2 && !is_held_up)
                 {
                     continue;
                 }
-                let rest_ns = match self.ns_per_task(attempt) {
-                    Some(task_ns) => left * task_ns,
-                    None => u64::MAX,
-                };
-                if rest_ns < STEAL_NS_MIN && !is_queued {
-                    continue;
-                }
+                let rest_ns = self.ns_per_task(attempt).map_or(u64::MAX, |task_ns| left * task_ns);
                 // A short queued piece starts soon, unless the one before it takes unexpectedly
                 // long.
                 if executor.work_changed_at + STEAL_DELAY > now
@@ -77,7 +74,8 @@ impl Agent {
                     check_again = true;
                     continue;
                 }
-                let share = if is_queued { TakeBackAmount::All } else { TakeBackAmount::Half };
+                let share =
+                    if is_queued || left < 2 { TakeBackAmount::All } else { TakeBackAmount::Half };
                 let rank = if is_queued { u64::MAX } else { rest_ns };
                 if best.as_ref().is_none_or(|best| best.0 < rank) {
                     best = Some((rank, *id, piece.attempt, share));

@@ -378,7 +378,7 @@ impl Agent {
             end: RangeEnd::Blocked { awaited, run_us },
         });
         // The blocked task keeps the range's resources, so unstarted pieces would run without any.
-        let parts = if self.needs_single_executor(attempt) {
+        let parts = if self.is_limited_to_its_slots(attempt) {
             self.take_waiting_pieces(attempt)
         } else {
             Vec::new()

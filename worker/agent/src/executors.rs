@@ -188,6 +188,12 @@ impl Executor {
         self.piece_index(attempt).is_some()
     }
 
+    /// Whether all tasks of `piece` would start at once, beside those that the executor has.
+    pub(crate) fn has_idle_threads_for(&self, piece: Piece) -> bool {
+        let unfinished: u32 = self.pieces.iter().map(|loaded| loaded.unfinished.len()).sum();
+        self.kind.threads > 1 && unfinished + piece.range.len() <= self.kind.threads.into()
+    }
+
     /// Whether it has queued, running or blocked tasks of an attempt.
     pub(crate) fn has_tasks_of(&self, attempt: AttemptId) -> bool {
         self.has_piece_of(attempt) || self.has_blocked_or_resumed(attempt)

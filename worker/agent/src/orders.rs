@@ -245,8 +245,14 @@ impl Agent {
         else {
             return;
         };
+        let batch = self.batches.get(&attempt.batch);
+        let batch_size = batch.and_then(|batch| batch.data.spec.policy.batch_size);
         for left in (1..=attempt.slots.min(range.len())).rev() {
-            let piece = TaskRange::new(range.start, range.start + range.len() / left);
+            let tasks = match batch_size {
+                Some(size) if left > 1 => (size - range.start % size).min(range.len()),
+                Some(_) | None => range.len() / left,
+            };
+            let piece = TaskRange::new(range.start, range.start + tasks);
             self.waiting_pieces.push_back(Piece { attempt: id, range: piece });
             range.start = piece.end;
         }
@@ -296,7 +302,8 @@ impl Agent {
             let tasks = attempt.tasks_to_return.min(piece.range.len());
             // A range of fixed length returns whole: otherwise the leader would cut the rest
             // differently.
-            if fixed && !all && (tasks < piece.range.len() || piece.range != attempt.range) {
+            let is_whole = piece.range == attempt.range || attempt.slots > 1;
+            if fixed && !all && (tasks < piece.range.len() || !is_whole) {
                 return;
             }
             let back = TaskRange::new(piece.range.end - tasks, piece.range.end);

@@ -67,14 +67,18 @@ impl Agent {
     }
 
     /// Whether the report of an attempt's results may be delayed until the next message. It may not
-    /// if other tasks could be waiting for the results, or if the attempt has a deadline.
+    /// if the attempt has a deadline, or if other tasks could be waiting for the results, unless
+    /// the leader has spread it.
     fn may_delay_report(&self, attempt: &Attempt) -> bool {
         let run_ns =
             attempt.estimated_ns_per_task.unwrap_or(0).saturating_mul(attempt.range.len().into());
         (run_ns > RANGE_TARGET_MS * 1_000_000 || attempt.slots > 1)
             && !attempt.unfinished.is_empty()
             && attempt.deadlines.is_empty()
-            && self.batches.get(&attempt.batch).is_some_and(|batch| !batch.data.keeps_outcomes)
+            && self
+                .batches
+                .get(&attempt.batch)
+                .is_some_and(|batch| !batch.data.keeps_outcomes || attempt.slots > 1)
     }
 
     /// Sends the queued reports. Delayed outcomes are included if their attempt has another report

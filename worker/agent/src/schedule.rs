@@ -6,8 +6,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, ExecutorId};
-use allhands_common::policy::Prefer;
-use allhands_common::resources::Resources;
+use allhands_common::policy::{Policy, Prefer};
+use allhands_common::resources::{Resources, is_saving_after};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{RangeEnd, WorkerBatch};
 
@@ -35,6 +35,7 @@ impl Agent {
         // A task that waits for much memory would never get it if the rest of its batch kept
         // starting.
         let mut held_up = None;
+        let mut is_saving = false;
         while let Some(piece) = self.waiting_pieces.pop_front() {
             let batch = self.attempts.get(&piece.attempt).map(|attempt| attempt.batch);
             if self
@@ -48,7 +49,8 @@ impl Agent {
             } else if !self.has_memory_for(piece, out) {
                 held_up = held_up.or_else(|| self.memory_grant_of(piece).and(batch));
                 kept.push_back(piece);
-            } else if !self.try_place(now, piece, out) {
+            } else if !self.try_place(now, piece, is_saving, out) {
+                is_saving = is_saving || self.needs_slots_saved(now, piece);
                 kept.push_back(piece);
             }
         }
@@ -56,27 +58,47 @@ impl Agent {
         self.steal_work(now, out);
     }
 
-    /// Gives `piece` to an executor, to run now or next. Returns `false` if none can take it.
-    fn try_place(&mut self, now: Instant, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
-        let Some((kind, need)) = self.requirements_of(piece) else { return false };
-        let is_fetching = self
-            .attempts
-            .get(&piece.attempt)
-            .is_some_and(|attempt_state| !attempt_state.awaiting_arguments.is_empty())
-            || self.residents.inputs.are_missing(piece.attempt);
-        if !self.ensure_program(piece, out)
-            || is_fetching
-            || self.reports.unacknowledged_bytes() > UNACKNOWLEDGED_BYTES_MAX
-        {
+    /// Whether a piece lacks nothing but several slots at once, so that later pieces must leave it
+    /// each slot that becomes free.
+    fn needs_slots_saved(&self, now: Instant, piece: Piece) -> bool {
+        let Some((attempt, data)) =
+            self.attempts.get(&piece.attempt).zip(self.batch_data_of(piece))
+        else {
             return false;
-        }
-        if self.needs_single_executor(piece.attempt)
-            && self.executors.values().any(|e| e.has_piece_of(piece.attempt))
-        {
+        };
+        let policy = &data.spec.policy;
+        let slots = self.slots_needed(policy);
+        slots > self.free.cpus.max(1)
+            && slots <= self.config.resources.cpus
+            && policy.resources.kept().fits(&self.free)
+            && self.programs.is_ready(data.program.id)
+            && self.can_start(piece)
+            && is_saving_after(now.since(attempt.arrived_at))
+    }
+
+    /// Whether a piece has its data, and may have an executor.
+    fn can_start(&self, piece: Piece) -> bool {
+        self.attempts.get(&piece.attempt).is_some_and(|it| it.awaiting_arguments.is_empty())
+            && !self.residents.inputs.are_missing(piece.attempt)
+            && self.reports.unacknowledged_bytes() <= UNACKNOWLEDGED_BYTES_MAX
+            && self.may_use_another_executor(piece.attempt)
+    }
+
+    /// Gives `piece` to an executor, to run now or next. Returns `false` if none can take it. While
+    /// the worker `is_saving` slots for an earlier piece, only idle threads can.
+    fn try_place(
+        &mut self,
+        now: Instant,
+        piece: Piece,
+        is_saving: bool,
+        out: &mut Vec<AgentAction>,
+    ) -> bool {
+        let Some((kind, need)) = self.requirements_of(piece) else { return false };
+        if !self.ensure_program(piece, out) || !self.can_start(piece) {
             return false;
         }
         let custom = !need.custom.is_empty();
-        if need.fits(&self.free) && !self.is_reserving_slots() {
+        if need.fits(&self.free) && !is_saving && !self.is_saving_for_executor(now) {
             // A task with custom resources gets an executor to itself, so that it alone keeps them
             // while it is blocked.
             let is_free = |e: &Executor| if custom { e.can_be_stopped() } else { e.is_idle() };
@@ -118,6 +140,7 @@ impl Agent {
                 && e.required == need
                 && !e.has_piece_of(piece.attempt)
                 && self.can_queue_piece(e, piece)
+                && (!is_saving || e.has_idle_threads_for(piece))
         });
         let Some((id, _)) = busy.min_by_key(|(_, e)| e.pieces().len()) else { return false };
         self.assign_piece(now, *id, piece, need, out);
@@ -158,10 +181,19 @@ impl Agent {
         self.batches.get(&attempt.batch).map(|batch| &batch.data)
     }
 
-    /// Whether only one executor at a time may work on an attempt. This holds if the call limits
-    /// `n_jobs` or needs resources other than slots, because the leader counts those once per
-    /// range.
-    pub(crate) fn needs_single_executor(&self, attempt: AttemptId) -> bool {
+    pub(crate) fn may_use_another_executor(&self, id: AttemptId) -> bool {
+        // A piece whose tasks were all taken back stays in its executor's queue.
+        let pieces = self.executors.values().flat_map(Executor::pieces);
+        let in_use =
+            || pieces.filter(|it| it.piece.attempt == id && !it.unfinished.is_empty()).count();
+        !self.is_limited_to_its_slots(id)
+            || self.attempts.get(&id).is_some_and(|attempt| in_use() < attempt.slots as usize)
+    }
+
+    /// Whether an attempt may use only as many executors as the leader has spread it over. This
+    /// holds if the call limits `n_jobs` or needs resources other than slots, because the leader
+    /// counts those.
+    pub(crate) fn is_limited_to_its_slots(&self, attempt: AttemptId) -> bool {
         let batch = self
             .attempts
             .get(&attempt)
@@ -172,18 +204,22 @@ impl Agent {
         })
     }
 
+    const fn slots_needed(&self, policy: &Policy) -> u32 {
+        match policy.prefer {
+            // A threaded executor takes all slots, because `n_jobs` counts threads. This also holds
+            // for a task that runs alone because it may have caused a crash.
+            Prefer::Threads => self.config.resources.cpus,
+            Prefer::Processes => policy.resources.cpus,
+        }
+    }
+
     /// The kind of executor that a piece needs, and the resources that it occupies.
     pub(crate) fn requirements_of(&self, piece: Piece) -> Option<(ExecutorKind, Resources)> {
         let attempt = self.attempts.get(&piece.attempt)?;
         let shared = self.batch_data_of(piece)?;
         let policy = &shared.spec.policy;
         let threads = if attempt.runs_alone { 1 } else { attempt.threads };
-        let cpus = match policy.prefer {
-            // A threaded executor takes all slots, because `n_jobs` counts threads. This also holds
-            // for a task that runs alone because it may have caused a crash.
-            Prefer::Threads => self.config.resources.cpus,
-            Prefer::Processes => policy.resources.cpus,
-        };
+        let cpus = self.slots_needed(policy);
         let mut options = shared.spec.options.for_executors();
         // Sort the environment variables so that kinds compare equal: nested calls list the same
         // variables in another order.

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::id::{AttemptId, ExecutorId};
-use allhands_common::resources::Resources;
+use allhands_common::resources::{Resources, is_saving_after};
 use allhands_common::sorted::SortedSet;
 use allhands_common::time::Instant;
 
@@ -25,10 +25,6 @@ const SLOT_LENDING_DELAY: Duration = Duration::from_millis(500);
 /// is longer, because that user's tasks could keep a lent slot for hours.
 const MULTI_USER_LENDING_DELAY: Duration = Duration::from_secs(3);
 
-/// How long free slots are reserved for an executor that needs several. The limit prevents a
-/// deadlock: tasks on the other slots may be polling for a task that needs a reserved slot.
-const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// How many executors per slot may be starting with work assigned. A few more are allowed, if no
 /// other executor of their kind is starting.
 const STARTS_PER_SLOT: usize = 2;
@@ -40,9 +36,8 @@ pub(crate) enum Phase {
     Starting(Instant),
     /// The executor is still starting, and has lent its slots.
     StartingSlowly,
-    /// The executor has started, and waits for slots. If a time is given, free slots are reserved
-    /// for the executor until then.
-    AwaitingSlots(Option<Instant>),
+    /// The executor has started, and has been waiting for slots since this time.
+    AwaitingSlots(Instant),
     /// The executor runs the tasks that it is given.
     Ready,
 }
@@ -77,7 +72,7 @@ impl Agent {
         match executor.phase {
             Phase::Starting(_) => self.make_ready(now, id, out),
             Phase::StartingSlowly => {
-                executor.phase = Phase::AwaitingSlots(Some(now + SLOT_RESERVATION_TIMEOUT));
+                executor.phase = Phase::AwaitingSlots(now);
             }
             Phase::AwaitingSlots(_) | Phase::Ready => {}
         }
@@ -100,9 +95,6 @@ impl Agent {
                 Phase::Starting(until) if until <= now => {
                     executor.phase = Phase::StartingSlowly;
                     self.free.cpus += core::mem::take(&mut executor.allocated.cpus);
-                }
-                Phase::AwaitingSlots(Some(until)) if until <= now => {
-                    executor.phase = Phase::AwaitingSlots(None)
                 }
                 Phase::Starting(_)
                 | Phase::StartingSlowly
@@ -127,17 +119,17 @@ impl Agent {
 
     pub(crate) fn next_phase_deadline(&self) -> Option<Instant> {
         let ends = self.executors.values().filter_map(|executor| match executor.phase {
-            Phase::Starting(until) | Phase::AwaitingSlots(Some(until)) => Some(until),
-            Phase::StartingSlowly | Phase::AwaitingSlots(None) | Phase::Ready => None,
+            Phase::Starting(until) => Some(until),
+            Phase::StartingSlowly | Phase::AwaitingSlots(_) | Phase::Ready => None,
         });
         ends.min()
     }
 
     /// Whether free slots are kept for an executor that has started.
-    pub(crate) fn is_reserving_slots(&self) -> bool {
+    pub(crate) fn is_saving_for_executor(&self, now: Instant) -> bool {
         self.executors
             .values()
-            .any(|executor| matches!(executor.phase, Phase::AwaitingSlots(Some(_))))
+            .any(|executor| matches!(executor.phase, Phase::AwaitingSlots(since) if is_saving_after(now.since(since))))
     }
 
     /// Whether another executor of `kind` may start. It may not use slots that starting executors
