@@ -7,6 +7,7 @@ mod leader;
 use std::time::Instant as Clock;
 
 use allhands_common::id::{BootId, WorkerId};
+use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{
@@ -45,7 +46,7 @@ fn measure(
 ) -> anyhow::Result<()> {
     let mut leader = leader_of(workers);
     let begun = Clock::now();
-    leader.open_batch(u32::try_from(tasks)?, batch_size);
+    leader.open_job(u32::try_from(tasks)?, &Policy { batch_size, ..Policy::default() }, false);
     let ranges = respond_to_all(&mut leader)?;
     let took = begun.elapsed();
     let mut line = Line::new("allhands", name, tasks, rep, took);
@@ -98,7 +99,7 @@ fn leader_of(workers: u32) -> Leader<Given> {
 /// Ends each range at once, until the batch is over. Returns their number.
 fn respond_to_all(leader: &mut Leader<Given>) -> anyhow::Result<u64> {
     let mut ranges = 0;
-    while !leader.over {
+    while !leader.is_over() {
         anyhow::ensure!(
             !leader.world.runs.is_empty(),
             "the core gave nothing out and the batch is not over"

@@ -17,7 +17,12 @@ use super::source::JobSource;
 /// already dropped from memory.
 #[derive(Debug, Serialize)]
 pub(crate) struct Progress {
-    pub(super) state: &'static str,
+    state: &'static str,
+    #[serde(skip)]
+    pub(super) shown_state: &'static str,
+    /// Whether the job has long been waiting for its first slot.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    queued: bool,
     /// The number of tasks that have ended, out of `total`.
     total_ended: u64,
     /// The total number of calls, including those that the program has not sent yet. `None` if it
@@ -32,6 +37,8 @@ impl Progress {
         let left_ms = remaining_us(job, now_ms).map(|us| us / 1000);
         Self {
             state: job.state(),
+            shown_state: job.shown_state(),
+            queued: job.is_queued(),
             total_ended: job.counts.ended(),
             total: job.total_tasks(),
             left_ms,

@@ -401,7 +401,7 @@ impl Display for JobsView {
                 job.ended.to_string(),
                 job.failed.to_string(),
                 job.running.to_string(),
-                job.overall.as_ref().map(|overall| overall.state).unwrap_or_default().into(),
+                job.overall.as_ref().map(|overall| overall.shown_state).unwrap_or_default().into(),
                 job.overall.as_ref().map(ToString::to_string).unwrap_or_default(),
             ]);
         }
@@ -418,7 +418,7 @@ impl Display for JobView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let JobSummaryView { job, name, owner, overall, .. } = &self.summary;
         write!(f, "job {job}  {}  of {owner}", printable(name))?;
-        overall.iter().try_for_each(|overall| write!(f, "  {}  {overall}", overall.state))?;
+        overall.iter().try_for_each(|overall| write!(f, "  {}  {overall}", overall.shown_state))?;
         writeln!(f, "\n")?;
         let heading = ["batch", "name", "group", "state", "tasks", "ended", "failed", "assigned"];
         let mut table = Table::new(heading);

@@ -76,6 +76,20 @@ impl Summary {
         }
     }
 
+    /// Whether the job has long been waiting for its first slot.
+    pub const fn is_queued(&self) -> bool {
+        self.ended_ms.is_none()
+            && self.report.exit.is_none()
+            && self.counts.ended() == 0
+            && self.report.stalled_ms > 0
+    }
+
+    /// The state that people see. Scripts get [`Self::state`], since they wait while it is
+    /// "running".
+    pub const fn shown_state(&self) -> &'static str {
+        if self.is_queued() { "queued" } else { self.state() }
+    }
+
     /// The job's total number of tasks, including those not yet submitted. `None` while that is
     /// unknown.
     pub fn total_tasks(&self) -> Option<u64> {

@@ -22,9 +22,10 @@ pub struct Report {
     pub exit: Option<Exit>,
     /// The resources that each function has used since the latest leader took over.
     pub function_usage: Vec<(String, FunctionUsage)>,
-    /// The run time so far of a task that takes far longer than its peers, or 0 if there is no such
-    /// task.
-    pub straggler_ms: u64,
+    /// For how long the job has been held up, or 0. If no task has ended, this is its wait for a
+    /// first slot. Otherwise it is the run time so far of a task that takes far longer than its
+    /// peers.
+    pub stalled_ms: u64,
 }
 
 /// How a program has ended.

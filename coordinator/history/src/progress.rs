@@ -10,7 +10,7 @@ pub fn remaining_us(job: &Summary, now_ms: u64) -> Option<u64> {
     let ended = job.counts.ended();
     let left = job.total_tasks()?.saturating_sub(ended);
     let us = (job.duration_ms(now_ms) * 1000) as f64 * left as f64 / ended as f64;
-    let is_implausible = us < job.report.straggler_ms as f64 * 1000.0;
+    let is_implausible = us < job.report.stalled_ms as f64 * 1000.0;
     (job.state() == "running" && ended > 0 && left > 0 && !is_implausible).then_some(us as u64)
 }
 
@@ -53,7 +53,7 @@ mod tests {
         assert_eq!(remaining_us(&job(None, None), 1000), None);
         assert_eq!(remaining_us(&job(Some(5000), Some(Exit::Lost)), 1000), None);
         let mut stuck = job(Some(101), None);
-        stuck.report.straggler_ms = 3000;
+        stuck.report.stalled_ms = 3000;
         assert_eq!(remaining_us(&stuck, 4000), None);
     }
 

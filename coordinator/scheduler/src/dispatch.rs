@@ -68,10 +68,12 @@ use graph::failures::RecentFailures;
 use health::Health;
 use place::affinity::Affinities;
 use place::balance::Balancing;
+use place::saving::Savings;
 use single_flight::{LookupResponse, SingleFlight};
 use timers::{Timer, Timers};
 use view::messages::TaskMessages;
 use view::record::Records;
+use view::unstarted::UnstartedJobs;
 use view::usage::UsageTracker;
 use workers::Workers;
 
@@ -140,6 +142,8 @@ pub struct Dispatcher {
     task_messages: TaskMessages,
     timers: Timers,
     balancing: Balancing,
+    savings: Savings,
+    unstarted_jobs: UnstartedJobs,
     affinities: Affinities,
     usages: UsageTracker,
     health: Health,
@@ -167,6 +171,8 @@ impl Dispatcher {
             task_messages: TaskMessages::default(),
             timers,
             balancing: Balancing::default(),
+            savings: Savings::new(),
+            unstarted_jobs: UnstartedJobs::default(),
             affinities: Affinities::default(),
             usages: UsageTracker::default(),
             health: Health::default(),
@@ -178,6 +184,9 @@ impl Dispatcher {
         }
         for id in state.batches.keys() {
             dispatcher.inherit_batch(state, *id, place::FULL_RANGE);
+        }
+        for job in state.jobs.keys() {
+            dispatcher.watch_first_start(now, *job, false);
         }
         for job in state.jobs.keys().filter(|_| !crate::planted("new_leader_keeps_jobs")) {
             dispatcher.timers.schedule_job_expiry(state, *job);
@@ -226,6 +235,7 @@ impl Dispatcher {
         if self.workers.take_slots_changed() {
             self.task_handler(state).requeue_capped();
         }
+        self.workers.forget_unused_classes(state);
         self.clients.resume_returned(&self.attempts, state, out);
         // A new leader first waits until it knows what is running.
         if !self.workers.is_resuming() {
@@ -284,6 +294,7 @@ impl Dispatcher {
             Event::RescueCopyEnded { blob, is_stored } => {
                 self.blob_handler().on_rescue_copy_ended(now, blob, is_stored, out);
             }
+            Event::RescueReplicated { blob } => self.blob_handler().on_rescue_replicated(blob, out),
             Event::OutcomeSharingFailed { tasks, is_task_specific } => {
                 self.task_handler(state).on_sharing_failed(&tasks, is_task_specific);
             }

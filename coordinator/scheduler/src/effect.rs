@@ -138,8 +138,6 @@ pub enum Effect {
     CallShrunk {
         batch: BatchId,
         job: JobId,
-        /// The batch's sequence number.
-        sequence: u32,
         /// Identifies the `Parallel` call that created the batch. All batches of one call count
         /// towards the same `n_jobs` limit.
         call_number: u32,
@@ -159,8 +157,6 @@ pub enum Effect {
     BatchForgotten {
         batch: BatchId,
         job: JobId,
-        /// The batch's number within the session.
-        sequence: u32,
         /// The `sequence` of the first batch of the same `Parallel` call.
         call_number: u32,
     },

@@ -49,6 +49,8 @@ pub enum Event {
     },
     /// The leader has tried to get a blob for an `Action::Rescue` or an `Action::ServeRescued`.
     RescueCopyEnded { blob: BlobRef, is_stored: bool },
+    /// A second coordinator has a blob that the log lists as rescued, or none can be expected to.
+    RescueReplicated { blob: BlobRef },
     /// These tasks cannot take the outcome that an `Action::ShareOutcome` offered them.
     OutcomeSharingFailed {
         tasks: Vec<TaskId>,

@@ -14,7 +14,7 @@ use allhands_common::wire::recovery::RecoveryToClient;
 use allhands_common::wire::resident::{FromReader, ToReader, Value};
 use allhands_common::wire::worker::{FromWorker, Order, ToWorker};
 use allhands_scheduler::Requester;
-use allhands_scheduler::{Action, Command, Dispatcher, Entry, Event, OutcomeLocation};
+use allhands_scheduler::{Action, Command, Dispatcher, Effect, Entry, Event, OutcomeLocation};
 use bytes::Bytes;
 
 use super::Violation;
@@ -92,7 +92,18 @@ impl World {
         }
         let state = &self.replicas[leader.replica].state;
         let mut out = Vec::new();
-        leader.dispatcher.handle(leader.instant(now), state, [event], &mut out);
+        let effects = if let Event::Applied(effects) = &event { &effects[..] } else { &[] };
+        let replicated: Vec<_> = effects
+            .iter()
+            .filter_map(|effect| match *effect {
+                Effect::RescueChanged { blob, is_kept: true } => {
+                    Some(Event::RescueReplicated { blob })
+                }
+                _ => None,
+            })
+            .collect();
+        let events = [event].into_iter().chain(replicated);
+        leader.dispatcher.handle(leader.instant(now), state, events, &mut out);
         leader.dispatcher.check(state).map_err(|violation| Violation {
             rule: violation.rule,
             what: format!("{} (term {term}, {} ms)", violation.what, now / 1000),

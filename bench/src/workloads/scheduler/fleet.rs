@@ -8,6 +8,7 @@ use std::time::{Duration, Instant as Clock};
 use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent, TakeBackAmount};
 use allhands_common::id::{AttemptId, BootId, ExecutorId, WorkerId};
 use allhands_common::limit::RANGE_TARGET_MS;
+use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
@@ -26,16 +27,47 @@ const TICK: Duration = Duration::from_millis(1);
 /// How often the client acknowledges outcomes, which is a command too.
 const TICKS_PER_READ: u32 = 20;
 
+/// How the program makes its calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Way {
+    Parallel,
+    /// A `Parallel` that leaves one slot free.
+    NJobs,
+    BatchSize,
+    Submit,
+}
+
+impl Way {
+    fn policy(self) -> Policy {
+        match self {
+            Self::Parallel | Self::Submit => Policy::default(),
+            Self::NJobs => Policy { n_jobs: -2, ..Policy::default() },
+            Self::BatchSize => Policy { batch_size: Some(2), ..Policy::default() },
+        }
+    }
+
+    const fn suffix(self) -> &'static str {
+        match self {
+            Self::Parallel => "",
+            Self::NJobs => " with n_jobs",
+            Self::BatchSize => " with batch_size",
+            Self::Submit => " with submit",
+        }
+    }
+}
+
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     for rep in 0..arguments.repeats {
-        for task_ms in [1000, 100, 10] {
-            measure(arguments.workers, arguments.slots, Duration::from_millis(task_ms), rep)?;
+        let plain = [1000, 100, 10].map(|task_ms| (Way::Parallel, task_ms));
+        let others = [Way::NJobs, Way::BatchSize, Way::Submit].map(|way| (way, 100));
+        for (way, task_ms) in plain.into_iter().chain(others) {
+            measure(arguments.workers, arguments.slots, way, Duration::from_millis(task_ms), rep)?;
         }
     }
     Ok(())
 }
 
-fn measure(workers: u32, slots: u32, task: Duration, rep: u32) -> anyhow::Result<()> {
+fn measure(workers: u32, slots: u32, way: Way, task: Duration, rep: u32) -> anyhow::Result<()> {
     let mut leader = Leader::new(Fleet::default());
     for id in 0..workers {
         leader.world.join(WorkerId(id.into()), slots, task);
@@ -48,16 +80,16 @@ fn measure(workers: u32, slots: u32, task: Duration, rep: u32) -> anyhow::Result
     let tasks = workers * slots * WORK.div_duration_f64(task).round() as u32;
     let begun = leader.world.now;
     let commands_before = leader.applied_commands;
-    leader.open_batch(tasks, None);
+    leader.open_job(tasks, &way.policy(), way == Way::Submit);
     let mut spent = Duration::ZERO;
-    while !leader.over {
+    while !leader.is_over() {
         anyhow::ensure!(leader.world.now < begun + 10 * WORK, "the batch does not end");
         spent += (0..TICKS_PER_READ).map(|_| tick(&mut leader)).sum::<Duration>();
         leader.acknowledge();
     }
     let commands = (leader.applied_commands - commands_before) as f64;
     let mut line = Line::new("allhands", "fleet", tasks.into(), rep, spent);
-    line.run = Some(format!("tasks of {task:?}"));
+    line.run = Some(format!("tasks of {task:?}{}", way.suffix()));
     line.workers = Some(workers);
     line.busy_ratio = Some(WORK.div_duration_f64(leader.world.now.since(begun)));
     line.per_range_us = Some(spent.as_secs_f64() * 1e6 / commands);

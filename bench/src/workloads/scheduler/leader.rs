@@ -1,7 +1,8 @@
-//! The real state and dispatcher, with a log that applies at once and a client that has one batch.
+//! The real state and dispatcher, with a log that applies at once and one client.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
+use allhands_common::frame::LINEAGE_VERSION;
 use allhands_common::function::FunctionName;
 use allhands_common::id::{
     BatchId, CoordinatorId, JobId, LogIndex, RequestId, SessionId, Term, WorkerId,
@@ -13,12 +14,16 @@ use allhands_common::segment::{DONE, SegmentBuilder};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient, ToClient};
 use allhands_common::wire::worker::ToWorker;
-use allhands_scheduler::{Action, Command, Config, Dispatcher, Effect, Entry, Event, State};
+use allhands_scheduler::{
+    Action, Command, Config, Dispatcher, Effect, Entry, Event, LineageChange, State,
+};
 use bytes::Bytes;
 
 pub(super) const TERM: Term = Term(1);
 const SESSION: SessionId = SessionId([1; 16]);
-const BATCH: BatchId = BatchId([2; 16]);
+
+/// A program puts at most this many submitted calls into one batch.
+const SUBMITS_PER_BATCH: u32 = 1 << 13;
 
 /// A leader's clock, and its links to workers.
 pub(super) trait World {
@@ -35,7 +40,9 @@ pub(super) struct Leader<W> {
     pub(super) applied_commands: usize,
     actions: Vec<Action>,
     pub(super) segments: EmptySegments,
-    pub(super) over: bool,
+    open_batches: BTreeSet<BatchId>,
+    /// The batches with outcomes that the client has not acknowledged.
+    unread_batches: BTreeSet<BatchId>,
 }
 
 impl<W: World> Leader<W> {
@@ -52,13 +59,18 @@ impl<W: World> Leader<W> {
             applied_commands: 0,
             actions,
             segments,
-            over: false,
+            open_batches: BTreeSet::new(),
+            unread_batches: BTreeSet::new(),
         }
     }
 
-    pub(super) fn open_batch(&mut self, tasks: u32, batch_size: Option<u32>) {
+    pub(super) fn is_over(&self) -> bool {
+        self.open_batches.is_empty()
+    }
+
+    /// Starts a job of one `Parallel`, or of calls that are each `submitted`.
+    pub(super) fn open_job(&mut self, tasks: u32, policy: &Policy, submitted: bool) {
         let session = SESSION;
-        let batch = BATCH;
         self.step(say(FromClient::Attach {
             session,
             low_water_mark: RequestId(0),
@@ -78,27 +90,40 @@ impl<W: World> Leader<W> {
             detached_retention_ms: None,
         }));
         self.commit();
+        if submitted {
+            self.commands.push(Command::RaiseProtocol { protocol: LINEAGE_VERSION });
+            self.commands.push(Command::Lineage(LineageChange::Keep(JobId(0))));
+        }
+        let per_batch = if submitted { SUBMITS_PER_BATCH } else { tasks };
+        for sequence in 0..tasks.div_ceil(per_batch) {
+            let count = per_batch.min(tasks - sequence * per_batch);
+            self.open_batch(sequence, count, policy.clone(), submitted);
+        }
+    }
+
+    fn open_batch(&mut self, sequence: u32, tasks: u32, policy: Policy, keeps_outcomes: bool) {
+        let batch = BatchId(u128::from(sequence + 1).to_le_bytes());
+        self.open_batches.insert(batch);
         let functions = vec![Function {
             name: FunctionName { module: 0, offset: 0 },
             label: "noop".into(),
             return_type_name: String::new(),
             return_type_hash: 0,
         }];
-        let policy = Policy { batch_size, ..Policy::default() };
         let spec =
             BatchSpec { name: "noop".into(), functions, policy, options: Default::default() };
 
         let open = FromClient::OpenBatch {
             batch,
-            sequence: 0,
-            call_sequence: 0,
+            sequence,
+            call_sequence: sequence,
             job: JobId(0),
             spec: spec.into(),
             context: Bytes::new().into(),
             tasks: 0,
             segment: Bytes::new().into(),
             sealed: false,
-            keeps_outcomes: false,
+            keeps_outcomes,
             dependencies: Vec::new(),
         };
         self.step(say(open));
@@ -121,7 +146,8 @@ impl<W: World> Leader<W> {
 
     /// The client has read all outcomes so far.
     pub(super) fn acknowledge(&mut self) {
-        self.step(say(FromClient::Acknowledge(vec![(BATCH, DONE_WITH_BATCH)])));
+        let read = std::mem::take(&mut self.unread_batches).into_iter();
+        self.step(say(FromClient::Acknowledge(read.map(|it| (it, DONE_WITH_BATCH)).collect())));
         self.commit();
     }
 
@@ -139,8 +165,15 @@ impl<W: World> Leader<W> {
                         ToWorker::Orders { term: TERM, number: message_number, orders },
                     );
                 }
-                Action::SendToClient { message: ToClient::Ended { .. }, .. } => self.over = true,
-                Action::DeliverOutcomes { is_last, .. } => self.over |= is_last,
+                Action::SendToClient { message: ToClient::Ended { batch, .. }, .. } => {
+                    self.open_batches.remove(&batch);
+                }
+                Action::DeliverOutcomes { batch, is_last, .. } => {
+                    self.unread_batches.insert(batch);
+                    if is_last {
+                        self.open_batches.remove(&batch);
+                    }
+                }
                 Action::SendToClient { .. }
                 | Action::SendAwaited { .. }
                 | Action::WantValues { .. }

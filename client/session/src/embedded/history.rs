@@ -180,11 +180,8 @@ fn write_records(directory: &Path, socket: &Path, records: &Receiver<Record>) ->
             }
             Record::InterimSummary(summary) => {
                 if !has_report {
-                    let lost = Report {
-                        exit: Some(Exit::Lost),
-                        straggler_ms: 0,
-                        ..summary.report.clone()
-                    };
+                    let lost =
+                        Report { exit: Some(Exit::Lost), stalled_ms: 0, ..summary.report.clone() };
                     append(frames::write(REPORT, job, now_ms, &lost))?;
                 }
                 let summary = Summary { job, ended_ms: Some(now_ms), ..summary };

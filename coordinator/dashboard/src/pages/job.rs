@@ -56,7 +56,7 @@ pub(super) fn wrap_in_job_page(run: &Run, viewer: &Viewer, tab: &str, body: &Mar
     ];
     let body = html! {
         div.heading {
-            h1 { span.quiet { "Job " (job.job) } " " (job.name) " " (badge(job.state())) }
+            h1 { span.quiet { "Job " (job.job) } " " (job.name) " " (badge(job.shown_state())) }
             div.buttons {
                 a.button href={ (path) "/trace" } { "Download trace" }
                 button data-perfetto={ (path) "/trace" } { "Open in Perfetto" }

@@ -40,7 +40,7 @@ impl Params {
                 &job.name,
                 &job.program,
                 &job.owner,
-                job.state(),
+                job.shown_state(),
                 error,
                 &exit_text(job).unwrap_or_default(),
             ]
@@ -107,7 +107,7 @@ fn row(job: &Summary) -> Markup {
                     small.(if job.state() == "done" { "quiet" } else { "bad" }) { (short_name(&error.call)) ": " (headline(&error.cause)) }
                 }
             }
-            td { (badge(job.state())) }
+            td { (badge(job.shown_state())) }
             td { (progress_bar(&job.counts, job.total_tasks())) }
             td.number data-unit=(tasks_unit(job.total_tasks())) {
                 @match job.total_tasks() { Some(total) => (count(total)), None => { (count(job.counts.tasks)) "+" } }

@@ -24,11 +24,15 @@ use super::Config;
 use super::backlog::{ActiveBatch, Backlog};
 use super::handlers::AttemptHandler;
 use super::place::shares::has_several_owners;
+use super::place::spread;
 use super::workers::classes::ClassId;
 use super::workers::{Worker, Workers};
 
 /// The message number of an attempt that has not been sent. It is greater than any real number.
 pub(super) const NOT_YET_SENT: u64 = u64::MAX;
+
+/// A range of several tasks is sized to end well within this time.
+pub(super) const SLOW_RANGE: Duration = Duration::from_secs(2);
 
 /// All unfinished attempts. Only this module modifies them.
 #[derive(Debug)]
@@ -261,7 +265,12 @@ impl Attempt {
     /// How many long-running ranges the attempt counts as: one for each of its slots, or none if it
     /// is short.
     pub(super) const fn long_range_count(&self) -> u32 {
-        if self.is_short { 0 } else { self.spread_slots }
+        if self.is_short { 0 } else { self.width() }
+    }
+
+    /// How many ranges the attempt counts as: one for each slot that it is still spread over.
+    pub(super) const fn width(&self) -> u32 {
+        if self.spread_slots > 1 { self.required_resources.cpus } else { 1 }
     }
 
     pub(super) fn occupies_slots(&self) -> bool {
@@ -285,6 +294,22 @@ impl Attempt {
 }
 
 impl AttemptHandler<'_> {
+    /// Books a slot for each task of a range that has turned out to be slow. Its worker has given
+    /// them to its idle executors, and must not look idle.
+    fn widen_if_slow(&mut self, id: AttemptId) {
+        if let Some(attempt) = self.attempts.by_id.get_mut(&id)
+            && self.now.since(attempt.assigned_at) >= SLOW_RANGE
+            && attempt.open.len() > attempt.spread_slots
+            && !attempt.is_chain
+            && self.state.batches.get(&attempt.batch).is_some_and(spread::is_split_by_workers)
+            && let Some(worker) = self.workers.get(&attempt.worker)
+        {
+            attempt.spread_slots =
+                attempt.open.len().min(worker.capacity.cpus).max(attempt.spread_slots);
+            self.update_hold(id);
+        }
+    }
+
     /// Updates what an attempt holds on its worker. It holds slots while some open task is not
     /// blocked, and its other resources while any task is open.
     fn update_hold(&mut self, id: AttemptId) {
@@ -301,14 +326,16 @@ impl AttemptHandler<'_> {
             return;
         }
         let occupied_before = attempt.occupies_slots();
+        let width_before = u32::from(occupied_before) * attempt.width();
         let before = attempt.held_resources();
         attempt.resource_hold = hold;
         attempt.required_resources.cpus = slots;
         let occupies_now = attempt.occupies_slots();
         let after = attempt.held_resources();
         let Attempt { batch, job, worker, spread_slots, .. } = **attempt;
-        let long_ranges_delta = attempt.long_range_count().cast_signed()
-            * (i32::from(occupies_now) - i32::from(occupied_before));
+        let added_width =
+            (u32::from(occupies_now) * attempt.width()).cast_signed() - width_before.cast_signed();
+        let long_ranges_delta = if attempt.is_short { 0 } else { added_width };
         self.workers.update_occupied(worker, &before, &after, long_ranges_delta);
         if occupied_before && !occupies_now && has_several_owners(self.state) {
             self.backlog.fair_share.record_slot_time(
@@ -317,8 +344,8 @@ impl AttemptHandler<'_> {
                 self.now.since(attempt.assigned_at) * spread_slots,
             );
         }
-        if occupied_before != occupies_now {
-            self.task_handler().adjust_range_count(job, batch, spread_slots, occupies_now);
+        if added_width != 0 {
+            self.task_handler().adjust_range_count(job, batch, added_width);
         }
     }
 }

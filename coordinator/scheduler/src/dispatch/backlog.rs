@@ -82,15 +82,13 @@ pub(super) struct ActiveBatch {
     pub(super) awaiting_commit: RangeSet,
     /// Tasks that wait for a cache lookup, or for another task with the same key.
     pub(super) awaiting_cache: RangeSet,
-    /// Number of attempts that occupy slots.
+    /// Number of attempts that occupy slots. One counts once for each slot that it is spread over.
     running_ranges: u32,
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Measured run time of a task.
     pub(super) cost: Cost,
     pub(super) memory_need: MemoryNeed,
     pub(super) tried_tasks: TriedTasks,
-    /// The batch's position in the queue. `None` while it is not queued.
-    position: Option<QueuePosition>,
     /// The batch's large results that are still on workers.
     pub(super) unfetched_results: UnfetchedResults,
 }
@@ -114,7 +112,6 @@ impl ActiveBatch {
             cost: Cost::default(),
             memory_need: MemoryNeed::default(),
             tried_tasks: TriedTasks::default(),
-            position: None,
             unfetched_results: UnfetchedResults::default(),
         };
         if let Some(progress) = batch.progress() {
@@ -313,34 +310,10 @@ impl Backlog {
         self.queues.forget_job(job);
     }
 
-    /// Removes a batch from the queue.
-    fn dequeue(&mut self, id: BatchId) {
-        if let Some(active) = self.get_mut(&id)
-            && let Some(position) = active.position.take()
-        {
-            self.queues.remove(position, id);
-        }
-    }
-
-    /// Returns the [`ActiveBatch`] of a batch, creating it if needed. The queue position is
-    /// preserved.
-    pub(super) fn activate(
-        &mut self,
-        workers: &mut Workers,
-        state: &State,
-        id: BatchId,
-    ) -> Option<&mut ActiveBatch> {
+    /// Returns the [`ActiveBatch`] of a batch, creating it if needed.
+    pub(super) fn activate(&mut self, state: &State, id: BatchId) -> Option<&mut ActiveBatch> {
         let batch = state.batches.get(&id)?;
-        if !self.active.contains_key(&id) {
-            let mut active = ActiveBatch::from_batch(batch);
-            if let Some(job) = state.job_of(batch) {
-                let position =
-                    initial_position(batch, workers.intern_class(job, &batch.spec.policy));
-                active.position = self.queues.contains(position, id).then_some(position);
-            }
-            self.active.insert(id, Box::new(active));
-        }
-        self.get_mut(&id)
+        Some(self.active.entry(id).or_insert_with(|| Box::new(ActiveBatch::from_batch(batch))))
     }
 
     /// Drops the [`ActiveBatch`] of a finished batch without attempts. This saves memory, as one
@@ -432,7 +405,7 @@ impl Backlog {
         };
         let is_pending = active.pending.contains(task.index);
         active.has_unmet_dependencies(task.index)
-            || is_pending && (active.position.is_none() || later())
+            || is_pending && (self.queues.position(task.batch).is_none() || later())
     }
 
     /// The queue position of a batch. `None` if it has no range to assign, or may not have more
@@ -478,32 +451,17 @@ impl Backlog {
 impl TaskHandler<'_> {
     /// Inserts, moves or removes a batch's queue entry to match its current state.
     pub(super) fn requeue(&mut self, id: BatchId) {
-        let Some(batch) = self.state.batches.get(&id) else { return self.backlog.dequeue(id) };
+        let Some(batch) = self.state.batches.get(&id) else {
+            return self.backlog.queues.set_position(id, None);
+        };
         let Some(job) = self.state.job_of(batch) else { return };
-        let old = self.backlog.get(&id).and_then(|active| active.position);
+        let old = self.backlog.queues.position(id);
         let class =
             old.map_or_else(|| self.workers.intern_class(job, &batch.spec.policy), |old| old.class);
         let position = self.backlog.queue_position(self.workers, self.attempts, id, batch, class);
-        if old.is_some() && position == old {
-            return;
-        }
-        let Some(active) = self.backlog.get_mut(&id) else {
-            match position {
-                Some(position) => self.backlog.queues.insert(position, id),
-                None => self.backlog.queues.remove(initial_position(batch, class), id),
-            }
-            return;
-        };
-        active.position = position;
-        // Insert first, so that the job's queue is not freed and allocated again.
-        if let Some(position) = position {
-            self.backlog.queues.insert(position, id);
-        }
-        if let Some(old) = old {
-            self.backlog.queues.remove(old, id);
-            if position.is_none() && batch.spec.policy.caching.is_some() {
-                self.transfer_paused_computations(id);
-            }
+        self.backlog.queues.set_position(id, position);
+        if old.is_some() && position.is_none() && batch.spec.policy.caching.is_some() {
+            self.transfer_paused_computations(id);
         }
     }
 
@@ -527,7 +485,7 @@ impl TaskHandler<'_> {
         let all = TaskRange::new(0, batch.task_count).intersection(among);
         let is_cached = self.queue_cache_lookup(id, all);
         if batch.progress().is_some() || policy.delay_ms.is_some() || is_cached {
-            self.backlog.activate(self.workers, self.state, id);
+            self.backlog.activate(self.state, id);
             if !is_cached {
                 if !crate::planted("new_leader_forgets_dependants") || !self.workers.is_resuming() {
                     self.register_dependencies(id, all);
@@ -553,7 +511,7 @@ impl TaskHandler<'_> {
         if batch.spec.policy.delay_ms.is_none() || crate::planted("delay_ignored") {
             return;
         }
-        let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
+        let Some(active) = self.backlog.activate(self.state, id) else { return };
         let mut first = None;
         for argument in batch.arguments_of(range) {
             let until = earliest_start(batch, argument);
@@ -590,7 +548,7 @@ impl TaskHandler<'_> {
         let one = TaskRange::new(index, index + 1);
         let Some(argument) = batch.arguments_of(one).next() else { return };
         let due = earliest_start(batch, argument);
-        if let Some(active) = self.backlog.activate(self.workers, self.state, id) {
+        if let Some(active) = self.backlog.activate(self.state, id) {
             active.ready_at.insert(index, due.max(self.state.applied_at));
             self.timers.schedule_queue_timeout_check(batch, id);
         }
@@ -615,21 +573,10 @@ impl TaskHandler<'_> {
     }
 
     /// Removes a batch from the backlog.
-    pub(super) fn remove_from_backlog(
-        &mut self,
-        id: BatchId,
-        job: JobId,
-        sequence: u32,
-        call_number: u32,
-    ) {
-        let Some(active) = self.backlog.active.remove(&id) else {
-            self.unregister_cap(id, (job, call_number), 0);
-            return self.backlog.queues.remove_never_assigned(job, sequence, id);
-        };
-        if let Some(position) = active.position {
-            self.backlog.queues.remove(position, id);
-        }
-        self.unregister_cap(id, (job, call_number), active.running_ranges);
+    pub(super) fn remove_from_backlog(&mut self, id: BatchId, job: JobId, call_number: u32) {
+        let running = self.backlog.active.remove(&id).map_or(0, |active| active.running_ranges);
+        self.backlog.queues.set_position(id, None);
+        self.unregister_cap(id, (job, call_number), running);
     }
 
     /// Starts tracking tasks that were appended to a batch.

@@ -80,6 +80,7 @@ impl Dispatcher {
             Effect::JobOpened { session, request, job } => {
                 if let Some(opened) = state.jobs.get(&job) {
                     self.workers.forget_refusals_of(opened.program.id);
+                    self.watch_first_start(now, job, true);
                 }
                 self.clients.send(session, ToClient::JobOpened { request, job }, out);
             }
@@ -147,17 +148,17 @@ impl Dispatcher {
                 self.blob_handler().release_call_claims(holder, &arrays, out);
             }
             Effect::BatchEnded { batch } => self.on_batch_ended(now, state, batch, out),
-            Effect::CallShrunk { batch, job, sequence, call_number } => {
+            Effect::CallShrunk { batch, job, call_number } => {
                 // The same log entry may also have ended the job.
                 self.timers.schedule_job_expiry(state, job);
-                self.untrack_batch(now, state, batch, job, sequence, call_number);
+                self.untrack_batch(now, state, batch, job, call_number);
             }
             Effect::OutcomesAcknowledged { batch } => {
                 self.task_handler(state).requeue(batch);
                 self.clients.continue_delivery(state, batch, out);
             }
-            Effect::BatchForgotten { batch, job, sequence, call_number } => {
-                self.on_batch_forgotten(now, state, batch, job, sequence, call_number);
+            Effect::BatchForgotten { batch, job, call_number } => {
+                self.on_batch_forgotten(now, state, batch, job, call_number);
             }
             Effect::JobBlobsChanged { job, blobs } => {
                 self.blob_handler().update_job_claims(state, job, &blobs);
@@ -211,6 +212,9 @@ impl Dispatcher {
             active.remove_ended(range);
             active.awaiting_commit.remove(range);
         }
+        if let Some(job) = state.job_id_by_batch(&id) {
+            self.stop_watching_first_start(job);
+        }
         self.failures.record(state, id, range);
         self.single_flight.share_outcomes(&self.backlog, id, range, out);
         self.task_handler(state).wake_waiters(id, range);
@@ -258,7 +262,6 @@ impl Dispatcher {
         state: &State,
         id: BatchId,
         job: JobId,
-        sequence: u32,
         call_number: u32,
     ) {
         // The job's last batch to end may be a child batch, which is removed at once. So the job's
@@ -274,7 +277,7 @@ impl Dispatcher {
         self.task_handler(state).wake_waiters(id, FULL_RANGE);
         self.graph.forget_forwards(id);
         self.records.forget_batch(id);
-        self.untrack_batch(now, state, id, job, sequence, call_number);
+        self.untrack_batch(now, state, id, job, call_number);
     }
 
     /// Stops tracking a batch: cancels its attempts, and tells workers to drop what they hold of
@@ -285,7 +288,6 @@ impl Dispatcher {
         state: &State,
         id: BatchId,
         job: JobId,
-        sequence: u32,
         call_number: u32,
     ) {
         self.attempt_handler(now, state).cancel_batch_attempts(id);
@@ -293,7 +295,7 @@ impl Dispatcher {
         self.single_flight.abandon_computations(&self.backlog, id, FULL_RANGE);
         self.blobs.chunk_needs.forget(id);
         self.workers.forget_batch(id);
-        self.task_handler(state).remove_from_backlog(id, job, sequence, call_number);
+        self.task_handler(state).remove_from_backlog(id, job, call_number);
     }
 }
 

@@ -510,7 +510,7 @@ impl TaskHandler<'_> {
                 self.prioritize_if_consumer(task);
                 continue;
             }
-            let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
+            let Some(active) = self.backlog.activate(self.state, id) else { return };
             if !active.wait_for_dependencies(*index, waits, self.state.last_applied) {
                 continue;
             }
@@ -535,7 +535,7 @@ impl TaskHandler<'_> {
     fn prioritize_if_consumer(&mut self, TaskId { batch: id, index }: TaskId) {
         if let Some(batch) = self.state.batches.get(&id)
             && self.state.large_inputs(batch, index).next().is_some()
-            && let Some(active) = self.backlog.activate(self.workers, self.state, id)
+            && let Some(active) = self.backlog.activate(self.state, id)
             && active.pending.contains(index)
         {
             active.large_value_consumers.insert(TaskRange::new(index, index + 1));

@@ -20,7 +20,7 @@
 //!
 //! [`shares`] says whose turn it is, [`size`] how long the range is, [`spread`] how many slots
 //! share it, and [`limits`] when a task may begin. [`balance`] moves tasks afterwards, and
-//! [`unplaceable`] ends those that no worker can run.
+//! [`unplaceable`] ends those that no worker can run. [`saving`] keeps room for large tasks.
 
 pub(super) mod affinity;
 mod assign;
@@ -31,6 +31,7 @@ mod load;
 mod locality;
 pub(super) mod memory;
 pub(super) mod retries;
+pub(super) mod saving;
 pub(super) mod shares;
 pub(super) mod size;
 pub(super) mod spread;
@@ -150,9 +151,7 @@ impl Placer<'_> {
             // A blocked task keeps its GPU and its memory, and may be waiting for the task that is
             // being placed. So a full worker may never free these resources.
             let frees_all = class.required_resources.is_plain() || !self.graph.has_blocked_tasks();
-            let all = class
-                .workers_below_load(u32::MAX)
-                .filter_map(|id| Some((id, self.workers.get(&id)?)));
+            let all = class.eligible_workers().filter_map(|id| Some((id, self.workers.get(&id)?)));
             all.filter(move |(_, worker)| {
                 worker.capacity.memory_bytes >= memory_bytes
                     && (frees_all || self.has_room(candidate, worker))
@@ -167,7 +166,7 @@ impl Placer<'_> {
     ) -> bool {
         self.workers
             .class(class)
-            .is_some_and(|it| worker.has_room(&it.required_resources, Some(job), is_short))
+            .is_some_and(|it| worker.has_room(it.required_resources, Some(job), is_short))
     }
 
     /// Whether `worker` would pass the failure filters for the tasks `open`, if they were retracted
@@ -186,6 +185,6 @@ impl Placer<'_> {
     }
 }
 
-fn is_eligible(class: &Class, worker: &Worker) -> bool {
-    worker.is_usable() && worker.can_run(&class.required_resources, &class.program)
+fn is_eligible(class: Class<'_>, worker: &Worker) -> bool {
+    worker.is_usable() && worker.can_run(class.required_resources, class.program)
 }

@@ -251,7 +251,7 @@ impl TaskHandler<'_> {
         if !self.state.batches.get(&id).is_some_and(caching) || crate::planted("cache_not_asked") {
             return false;
         }
-        let Some(active) = self.backlog.activate(self.workers, self.state, id) else {
+        let Some(active) = self.backlog.activate(self.state, id) else {
             return false;
         };
         let waiting: Vec<TaskRange> = active.pending.intersection(range).collect();

@@ -47,6 +47,8 @@ pub(super) enum Timer {
     ValueReplicas,
     /// Values on workers may be lost, or may need copies.
     Recovery,
+    /// Jobs may have waited long for their first slot.
+    UnstartedJobs,
     /// A worker's delayed orders are due.
     DelayedOrders(WorkerId),
     /// Only wakes the dispatcher, which then sends or assigns whatever is due.
@@ -176,6 +178,7 @@ impl Dispatcher {
                 Timer::ValueReplicas => self.values.timer_fired(),
                 Timer::Recovery => self.on_recovery_timer(now, state, out),
                 Timer::DelayedOrders(id) => self.workers.flush_delayed_orders(id),
+                Timer::UnstartedJobs => self.check_unstarted_jobs(now, state),
                 Timer::Wake => {}
             }
         }

@@ -6,6 +6,7 @@ pub(super) mod history_buffer;
 pub(super) mod messages;
 pub(super) mod record;
 pub(super) mod record_pages;
+pub(super) mod unstarted;
 pub(super) mod usage;
 
 use alloc::string::ToString as _;

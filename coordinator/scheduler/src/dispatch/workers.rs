@@ -10,7 +10,7 @@ mod leaving;
 pub(super) mod losses;
 mod messages;
 mod orders;
-mod pools;
+pub(super) mod pools;
 mod roster;
 
 use alloc::boxed::Box;
@@ -107,6 +107,8 @@ pub(super) struct Worker {
     pub(super) capacity: Resources,
     /// The resources that the worker's attempts occupy.
     pub(super) occupied: Resources,
+    /// What is [saved up](super::place::saving) for earlier tasks, during a round of assignments.
+    saved: Resources,
     /// For each job, how many occupied slots only wait for its program to start, as of the last
     /// heartbeat. Other jobs may use these slots meanwhile.
     lent_slots: SortedMap<JobId, u32>,
@@ -207,9 +209,15 @@ impl Worker {
         depth: u32,
     ) -> bool {
         let fits = |held: u64, need: u64, total: u64| need == 0 || held + need <= total;
-        let slots = u64::from(depth) * u64::from(self.capacity.cpus);
+        let mut slots = u64::from(depth) * u64::from(self.capacity.cpus);
+        if self.saved.cpus > 0 {
+            let saved = self.saved.cpus.min(self.capacity.cpus);
+            slots = slots
+                .min(u64::from(RANGES_PER_SLOT) * u64::from(self.capacity.cpus) - u64::from(saved));
+        }
+        let memory_bytes = self.capacity.memory_bytes.saturating_sub(self.saved.memory_bytes);
         fits(self.slots_held(job).into(), need.cpus.into(), slots)
-            && fits(self.occupied.memory_bytes, need.memory_bytes, self.capacity.memory_bytes)
+            && fits(self.occupied.memory_bytes, need.memory_bytes, memory_bytes)
             && self.has_custom_resources(need)
     }
 
@@ -217,7 +225,8 @@ impl Worker {
     pub(super) fn has_custom_resources(&self, need: &Resources) -> bool {
         need.custom.iter().all(|(name, need)| {
             let of = |all: &Resources| u64::from(all.custom.get(name).copied().unwrap_or(0));
-            *need == 0 || of(&self.occupied) + u64::from(*need) <= of(&self.capacity)
+            *need == 0
+                || of(&self.occupied) + of(&self.saved) + u64::from(*need) <= of(&self.capacity)
         })
     }
 
@@ -295,6 +304,14 @@ impl Workers {
     /// The number of workers that a new leader still waits for. `None` once the wait is over.
     pub(super) fn unregistered_count(&self) -> Option<usize> {
         self.awaiting_registration.as_ref().map(SortedSet::len)
+    }
+
+    pub(super) fn save(&mut self, id: WorkerId, need: &Resources) {
+        self.update(id, |worker| worker.saved.add(need));
+    }
+
+    pub(super) fn end_saving(&mut self, id: WorkerId) {
+        self.update(id, |worker| worker.saved = Resources::cpus(0));
     }
 
     pub(super) fn add_attempt(&mut self, id: WorkerId, attempt: AttemptId) {
@@ -388,6 +405,7 @@ impl Workers {
                 platform: new.platform.clone(),
                 capacity: new.resources.clone(),
                 occupied,
+                saved: Resources::cpus(0),
                 lent_slots: SortedMap::new(),
                 starting_attempts: SortedSet::new(),
                 long_running_ranges,

@@ -43,6 +43,7 @@ pub(super) struct EndedCalls {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ShrunkCall {
     job: JobId,
+    /// Nothing reads this, but released snapshots have it.
     sequence: u32,
     call_number: u32,
     /// The segment whose only row is the call's value.
@@ -212,8 +213,8 @@ impl State {
             };
             self.batches.remove(&batch);
             self.ended_calls.shrunk.insert(batch, record);
-            let ShrunkCall { job, sequence, call_number, .. } = record;
-            out.push(Effect::CallShrunk { batch, job, sequence, call_number });
+            let ShrunkCall { job, call_number, .. } = record;
+            out.push(Effect::CallShrunk { batch, job, call_number });
         }
     }
 
@@ -250,11 +251,11 @@ impl State {
 
     fn forget_shrunk(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let Some(record) = self.ended_calls.shrunk.remove(&batch) else { return };
-        let ShrunkCall { job, sequence, call_number, segment, pin_count, .. } = record;
+        let ShrunkCall { job, call_number, segment, pin_count, .. } = record;
         if pin_count > 0 {
             self.absent_batch_pins.insert(batch, pin_count);
         }
         out.push(Effect::DeleteSegment { segment });
-        out.push(Effect::BatchForgotten { batch, job, sequence, call_number });
+        out.push(Effect::BatchForgotten { batch, job, call_number });
     }
 }

@@ -139,11 +139,11 @@ impl State {
             self.unpin(*held);
         }
         out.extend(removed.segments().map(|segment| Effect::DeleteSegment { segment }));
-        let Batch { job, sequence, call_number, keeps_outcomes, .. } = removed;
+        let Batch { job, call_number, keeps_outcomes, .. } = removed;
         if keeps_outcomes {
             self.release_outcome_blobs(job, &batch, out);
         }
-        out.push(Effect::BatchForgotten { batch, job, sequence, call_number });
+        out.push(Effect::BatchForgotten { batch, job, call_number });
     }
 
     /// Closes a session, and removes its jobs except the detached ones.

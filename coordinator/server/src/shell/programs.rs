@@ -20,7 +20,7 @@ use allhands_common::limit::PROGRAM_BYTES_MAX;
 use allhands_common::program::{Piece, Program, ProgramId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::worker::ToWorker;
-use allhands_scheduler::{Job, Requester};
+use allhands_scheduler::{Event, Job, Requester};
 use allhands_store::program::{Assembly, AssemblyError};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -118,6 +118,8 @@ pub(crate) enum WorkDone {
     Fetched { id: ProgramId, result: io::Result<Option<Arc<Manifest>>> },
     /// A stored file was hashed. The result is its manifest, if the hash matches the program's id.
     Checked { id: ProgramId, result: io::Result<Option<Arc<Manifest>>> },
+    /// The wait for a second copy of a rescued blob is over.
+    Replicated { blob: BlobRef },
     /// A rescued blob was copied here.
     Rescued { blob: BlobRef, result: io::Result<Arc<Manifest>> },
 }
@@ -456,6 +458,9 @@ impl Shell {
     pub(crate) fn handle_program_work_done(&mut self, done: WorkDone) {
         let Some(store) = &mut self.programs.store else { return };
         let id = match done {
+            WorkDone::Replicated { blob } => {
+                return self.events.push(Event::RescueReplicated { blob });
+            }
             WorkDone::Rescued { blob, result } => return self.on_rescue_copy_ended(blob, result),
             WorkDone::ManifestCompared { id, result } => {
                 self.programs.busy_programs.remove(&id);

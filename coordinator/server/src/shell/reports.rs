@@ -110,6 +110,7 @@ impl Shell {
     pub(super) fn fill_in_reports(&mut self, summaries: &mut [Summary]) {
         let stragglers =
             self.dispatcher.as_ref().map(|it| it.oldest_straggler_ages(self.now(), &self.state));
+        let now = self.now();
         let Reports { by_session, with_nested_calls, .. } = &mut self.recording.reports;
         let called = self.state.batches.values().filter(|batch| batch.depth() > 0);
         with_nested_calls.extend(called.map(|batch| batch.job));
@@ -122,10 +123,11 @@ impl Shell {
                 reported => reported.and_then(|reported| reported.planned_tasks),
             };
             let is_away = job.detached.is_none() && !self.links.sessions.contains_key(&job.session);
-            let straggler_ms = stragglers.as_ref().and_then(|all| all.get(&summary.job).copied());
+            let stalled_ms = stragglers.as_ref().and_then(|all| all.get(&summary.job).copied());
             let exit = is_away.then_some(Exit::Lost);
-            let straggler_ms = straggler_ms.unwrap_or(0);
-            summary.report = Report { total_tasks, exit, function_usage: Vec::new(), straggler_ms };
+            let queued_ms = self.dispatcher.as_ref().and_then(|it| it.queued_ms(now, summary.job));
+            let stalled_ms = stalled_ms.or(queued_ms).unwrap_or(0);
+            summary.report = Report { total_tasks, exit, function_usage: Vec::new(), stalled_ms };
         }
     }
 }

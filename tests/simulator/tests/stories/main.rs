@@ -49,4 +49,5 @@ mod unfetched;
 mod unplaceable;
 mod usage;
 mod views;
+mod waiting_work;
 mod width;

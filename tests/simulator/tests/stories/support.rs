@@ -1,6 +1,7 @@
 //! What all stories use: a leader with its log, a worker whose executors run on command, and
 //! shorthand constructors of messages.
 
+pub(crate) mod agents;
 mod builders;
 mod fleet;
 mod graph;

@@ -95,3 +95,25 @@ fn task_waits_ten_minutes_for_the_replacement_of_its_only_suitable_worker() {
     };
     assert_eq!((0..70).position(|_| has_failed_after_ten_seconds()), Some(60));
 }
+
+#[test]
+fn next_leader_waits_for_the_replacement_too() {
+    let mut leader = Leader::with_workers(1, 1);
+    leader.register(2, Resources::cpus(1).with("gpu", 1), Vec::new());
+    leader.submit(0, 1, needs_a_gpu());
+    leader.live(&[1], 5000);
+    let mut leader = leader.succeed();
+    leader.attach(&[(batch(0), 0)]);
+    leader.register(1, Resources::cpus(1), Vec::new());
+    assert_eq!(delivered(&leader.live(&[1], 12_000)), []);
+}
+
+#[test]
+fn many_different_needs_fail_together() {
+    let mut leader = Leader::with_workers(1, 1);
+    for sequence in 0..40 {
+        let resources = Resources::cpus(1).memory(u64::from(sequence) + 1);
+        leader.submit(sequence, 1, Policy { resources, ..Policy::default() });
+    }
+    assert_eq!(delivered(&leader.live(&[1], 5100)).len(), 40);
+}

@@ -73,11 +73,19 @@ impl AttemptHandler<'_> {
         };
         let learned_cost = self.backlog.learned_cost(self.state, batch);
         let cost = self.backlog.estimated_cost(self.state, id, batch);
-        let wanted = cluster_slots / self.config.ranges_max;
-        let spread_slots =
-            self.workers.get(&worker).map_or(1, |it| spread::slot_count(batch, cost, it, wanted));
+        let room = self.backlog.room_below_cap(self.attempts, batch, cluster_slots);
+        let wanted = spread::slots_max(batch, cluster_slots, self.config).min(room);
+        // Submitted calls fill many batches, each too small for a large cluster.
+        let other_batches =
+            if wanted > 1 { self.backlog.queues().line_len(id) as u32 - 1 } else { 0 };
+        let queued_behind = other_batches.saturating_mul(batch.task_count);
+        let is_backed_up = queued_behind >= cluster_slots;
+        let spread_slots = self
+            .workers
+            .get(&worker)
+            .map_or(1, |it| spread::slot_count(batch, cost, is_backed_up, it, wanted));
         let maps_blobs = self.blobs.chunk_needs.contains(id);
-        let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
+        let Some(active) = self.backlog.activate(self.state, id) else { return };
         let sizing = SizingInputs {
             learned_cost,
             cluster_slots,
@@ -85,6 +93,7 @@ impl AttemptHandler<'_> {
             idle_threads,
             maps_blobs,
             spread_slots,
+            queued_behind,
         };
         let cut = cut_next_range(self.state, id, batch, active, sizing, within);
         let Some(NextRange { mut range, mut is_chain }) = cut else {
@@ -128,7 +137,8 @@ impl AttemptHandler<'_> {
         }
         active.assigned.insert(range);
         self.blobs.note_chunks_assigned(worker, id, range);
-        let spread_slots = if is_chain { 1 } else { spread_slots.min(range.len()) };
+        let pieces = range.len().div_ceil(policy.batch_size.unwrap_or(1));
+        let spread_slots = if is_chain { 1 } else { spread_slots.min(pieces) };
         let mut need = occupied_resources(policy, &total);
         need.cpus *= spread_slots;
         let attempt = self.attempts.new_id();
@@ -168,7 +178,7 @@ impl AttemptHandler<'_> {
         let origin = ReportOrigin { batch: id, attempt, worker };
         self.records.note_assigned(origin, batch, range, placement, 0);
         self.workers.assign(worker, attempt, &need, if is_short { 0 } else { spread_slots });
-        self.task_handler().adjust_range_count(batch.job, id, spread_slots, true);
+        self.task_handler().adjust_range_count(batch.job, id, spread_slots.cast_signed());
         if policy.idempotent || crate::planted("run_before_commit") {
             self.send_run_order(attempt, range);
             if spread_slots > 1 {
@@ -391,6 +401,8 @@ struct SizingInputs {
     maps_blobs: bool,
     /// Slots that share the range.
     spread_slots: u32,
+    /// About how many like tasks wait in other batches. 0 unless ranges are spread.
+    queued_behind: u32,
 }
 
 /// Cuts the next range of a batch.
@@ -409,6 +421,7 @@ fn cut_next_range(
         idle_threads,
         maps_blobs,
         spread_slots,
+        queued_behind,
     } = sizing;
     let policy = &batch.spec.policy;
     let pending = &active.pending;
@@ -421,7 +434,10 @@ fn cut_next_range(
     }
     let unfinished = || pending.len().saturating_add(active.assigned.len());
     let tasks = match policy.batch_size {
-        Some(size) => size.saturating_mul(lanes) - first.start % size,
+        Some(size) => {
+            let whole_pieces = (first.end / size - first.start / size).clamp(1, spread_slots);
+            size.saturating_mul(lanes * whole_pieces) - first.start % size
+        }
         // The concurrency limit allows a thread per task, and tasks may wait for each other, so no
         // task may be queued behind another.
         None if idle_threads > 0 && unfinished() <= policy.concurrency_limit(cluster_slots) => {
@@ -438,7 +454,11 @@ fn cut_next_range(
             let slots = cluster_slots.max(lanes);
             let tasks = match batch.sealed || batch.keeps_outcomes || active.cost.task_ns.is_none()
             {
-                true => active.cost.range_len(pending.len(), slots, learned_cost),
+                true => active.cost.range_len(
+                    pending.len().saturating_add(queued_behind),
+                    slots,
+                    learned_cost,
+                ),
                 false => active.cost.streamed_range_len(unfinished(), slots, learned_cost),
             };
             tasks.saturating_mul(lanes * spread_slots)

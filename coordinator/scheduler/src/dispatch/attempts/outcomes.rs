@@ -244,10 +244,7 @@ impl AttemptHandler<'_> {
         let has_other = || {
             let job = self.state.job_of(batch)?;
             let class = self.workers.find_class(&job.program, &batch.spec.policy.resources)?;
-            self.workers
-                .class(class)?
-                .workers_below_load(u32::MAX)
-                .find(|id| !function.is_excluded(*id))
+            self.workers.class(class)?.eligible_workers().find(|id| !function.is_excluded(*id))
         };
         let may_move = excluded_tries > 0 && affinity(self.state, origin.batch).is_none();
         if may_move && has_other().is_some() { excluded_tries as u32 } else { 0 }

@@ -19,6 +19,7 @@ use super::report::ReportOrigin;
 use super::{Attempt, ResourceHold};
 use crate::Action;
 use crate::dispatch::handlers::AttemptHandler;
+use crate::dispatch::place::spread;
 use crate::dispatch::view::history_buffer::SpanPlacement;
 
 impl AttemptHandler<'_> {
@@ -79,6 +80,7 @@ impl AttemptHandler<'_> {
                 if !core::mem::replace(&mut attempt.is_running, true) {
                     self.records.note_running(id);
                 }
+                self.widen_if_slow(id);
                 self.stop_cancelled(id);
             }
             None => self.workers.queue_order(worker, Order::Cancel { attempt: id }),
@@ -179,6 +181,7 @@ impl AttemptHandler<'_> {
             return;
         };
         let roster = u32::try_from(self.state.workers.len()).unwrap_or(u32::MAX).max(1);
+        let roster_slots = self.state.workers.values().map(|it| it.resources.cpus).sum();
         // A worker that was declared lost may hold both a range that the leader has forgotten and a
         // later one that needs the same GPU. The running one stays, unless the other is not
         // idempotent.
@@ -207,7 +210,7 @@ impl AttemptHandler<'_> {
             if !held.unfinished.is_empty() && !has_room {
                 continue;
             }
-            let Some(active) = self.backlog.activate(self.workers, self.state, held.batch) else {
+            let Some(active) = self.backlog.activate(self.state, held.batch) else {
                 continue;
             };
             // A task that must not run twice belongs to the attempt that the log names. Any other
@@ -248,6 +251,12 @@ impl AttemptHandler<'_> {
             let blocked: RangeSet =
                 open.iter().flat_map(|o| blocked.intersection(o).collect::<Vec<_>>()).collect();
             self.workers.add_attempt(worker, held.attempt);
+            // The last leader may have spread the range, and guessing too few slots would exceed
+            // `n_jobs`.
+            let spread_slots = spread::slots_max(batch, roster_slots, self.config)
+                .min(total.cpus)
+                .min(open.len())
+                .max(1);
             let attempt = Attempt {
                 batch: held.batch,
                 job: batch.job,
@@ -270,7 +279,7 @@ impl AttemptHandler<'_> {
                 // only as a whole.
                 is_chain: false,
                 threads: estimate_threads(policy, roster),
-                spread_slots: 1,
+                spread_slots,
                 required_resources,
             };
             let placement = SpanPlacement {

@@ -523,7 +523,7 @@ impl AttemptHandler<'_> {
         let task_range = TaskRange::new(index, index + 1);
         let time = self.timers.cluster_time(self.now);
         let at = self.timers.instant_of(not_before);
-        let Some(active) = self.backlog.activate(self.workers, self.state, batch) else { return };
+        let Some(active) = self.backlog.activate(self.state, batch) else { return };
         if !active.awaiting_commit.contains(index) || batch_state.has_ended(index) {
             return;
         }

@@ -42,7 +42,7 @@ impl Dispatcher {
         for straggler in stragglers {
             let Straggler { job, task, attempt, .. } = straggler;
             let Some(batch) = state.batches.get(&task.batch) else { continue };
-            let has_other_work = self.backlog.queues().jobs().any(|(_, other)| other == job);
+            let has_other_work = self.backlog.queues().first_of(job).is_some();
             let is_pinned = affinity(state, task.batch).is_some();
             if idle_slots == 0
                 || has_other_work

@@ -28,7 +28,7 @@ pub(in crate::dispatch) struct CappedCall {
 /// How much of its cap a call uses.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct CallUsage {
-    /// Number of ranges that run in processes. Each runs one task at a time.
+    /// How many tasks the ranges in processes may run at a time.
     pub(in crate::dispatch) process_ranges: u32,
     /// How many threads the call uses on each worker.
     pub(in crate::dispatch) threads_by_worker: SortedMap<WorkerId, u32>,
@@ -76,17 +76,29 @@ impl Backlog {
         batch: &Batch,
         slots: u32,
     ) -> bool {
+        self.room_below_cap(attempts, batch, slots) == 0
+    }
+
+    /// How many more tasks the call of a batch may start in processes.
+    pub(in crate::dispatch) fn room_below_cap(
+        &self,
+        attempts: &Attempts,
+        batch: &Batch,
+        slots: u32,
+    ) -> u32 {
         let policy = &batch.spec.policy;
         if policy.n_jobs == -1 {
-            return false;
+            return u32::MAX;
         }
         let cap = policy.concurrency_limit(slots);
         let CallUsage { process_ranges, threads_by_worker } = self.call_usage(attempts, batch);
         // A cap of at least the slot count needs no enforcing for processes, which never outnumber
         // the slots. Threads can outnumber them.
-        let binds = cap < slots || !threads_by_worker.is_empty();
+        if cap >= slots && threads_by_worker.is_empty() {
+            return u32::MAX;
+        }
         let most = cap.saturating_add(u32::from(crate::planted("cap_off_by_one")));
-        binds && process_ranges + threads_by_worker.values().sum::<u32>() >= most
+        most.saturating_sub(process_ranges + threads_by_worker.values().sum::<u32>())
     }
 
     /// Whether a batch is registered as capped, and its call's range count is right.
@@ -121,22 +133,12 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Increments or decrements a batch's number of running ranges, and requeues the batch.
+    /// Adds `slots` to a batch's number of running ranges, and requeues the batch.
     /// Requeues its whole call if the cap may have been crossed.
-    pub(in crate::dispatch) fn adjust_range_count(
-        &mut self,
-        job: JobId,
-        id: BatchId,
-        width: u32,
-        increment: bool,
-    ) {
-        self.backlog.queues.adjust_running_ranges(job, width, increment);
+    pub(in crate::dispatch) fn adjust_range_count(&mut self, job: JobId, id: BatchId, slots: i32) {
+        self.backlog.queues.adjust_running_ranges(job, slots);
         let Some(active) = self.backlog.get_mut(&id) else { return };
-        active.running_ranges = if increment {
-            active.running_ranges + 1
-        } else {
-            active.running_ranges.saturating_sub(1)
-        };
+        active.running_ranges = active.running_ranges.saturating_add_signed(slots);
         let Some(batch) = self.state.batches.get(&id) else { return self.requeue(id) };
         let call = call_of(batch);
         let cap = batch.spec.policy.concurrency_limit(self.workers.slots());
@@ -144,16 +146,11 @@ impl TaskHandler<'_> {
             self.backlog.capped_calls.get_mut(&call).filter(|capped| capped.batches.contains(&id));
         let Some(capped) = capped else { return self.requeue(id) };
         let threaded = !capped.threaded_batches.is_empty();
+        let was_at_cap = capped.process_ranges >= cap;
         if batch.spec.policy.prefer == Prefer::Processes {
-            capped.process_ranges = if increment {
-                capped.process_ranges + 1
-            } else {
-                capped.process_ranges.saturating_sub(1)
-            };
+            capped.process_ranges = capped.process_ranges.saturating_add_signed(slots);
         }
-        // Check whether the count has just reached the cap, or just dropped below it.
-        let crossed_cap =
-            threaded || (cap.saturating_sub(1)..=cap).contains(&capped.process_ranges);
+        let crossed_cap = threaded || was_at_cap != (capped.process_ranges >= cap);
         if crossed_cap && capped.batches.len() > 1 {
             self.requeue_call(call);
         } else {

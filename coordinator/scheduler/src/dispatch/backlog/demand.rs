@@ -52,7 +52,7 @@ impl Dispatcher {
                 continue;
             }
             if !need.fits(offer) {
-                if class.eligible_workers.is_empty() {
+                if !class.has_eligible_worker() {
                     demand.unmet.get_or_insert_with(|| need.clone());
                 }
                 continue;
@@ -104,7 +104,11 @@ impl Dispatcher {
                 let open = attempt.open.len().saturating_sub(attempt.blocked.len());
                 let open = if attempt.is_chain { 1 } else { concurrency(batch, open) };
                 let mut running = 0;
-                if attempt.required_resources.fits(&free) {
+                if attempt.spread_slots > 1 {
+                    let slots = attempt.width().min(free.cpus);
+                    free.cpus -= slots;
+                    running = open.min(slots.into());
+                } else if attempt.required_resources.fits(&free) {
                     free.subtract(&attempt.required_resources);
                     running = open.min(attempt.threads.max(1).into());
                 }

@@ -83,8 +83,8 @@ impl Backlog {
         let mut ranges = SortedMap::new();
         let mut jobs = SortedMap::new();
         for attempt in attempts.all().values().filter(|attempt| attempt.occupies_slots()) {
-            *ranges.entry(attempt.batch).or_insert(0) += 1;
-            *jobs.entry(attempt.job).or_insert(0) += attempt.spread_slots;
+            *ranges.entry(attempt.batch).or_insert(0) += attempt.width();
+            *jobs.entry(attempt.job).or_insert(0) += attempt.width();
         }
         for (id, active) in self.iter() {
             let count = ranges.get(id).copied().unwrap_or(0);
@@ -117,11 +117,11 @@ impl Backlog {
             if place.is_none() && there {
                 return violated("a batch that waits has tasks to be given out", format!("{id}"));
             }
-            if place.is_some_and(|place| !there || !self.queues.contains(place, *id)) {
+            if place.is_some_and(|place| !there || self.queues.position(*id) != Some(place)) {
                 return violated("a batch that is ready waits", format!("{id} at {place:?}"));
             }
-            if let Some(active) = self.get(id).filter(|active| active.position != place) {
-                let what = format!("{id} at {place:?}, books say {:?}", active.position);
+            if self.queues.position(*id) != place {
+                let what = format!("{id} at {place:?}, books say {:?}", self.queues.position(*id));
                 return violated("a batch knows where it waits", what);
             }
         }

@@ -2,17 +2,22 @@
 //! highest priority, then the job with the fewest assigned ranges, then the batch with the fewest
 //! assigned ranges.
 //!
-//! A queued batch costs one entry here and nothing else in the dispatcher. Each *class* (resource
-//! needs and program) has its own queue, so that a class without a free worker is skipped as a
-//! whole.
+//! Each *class* (resource needs and program) of a job has its own line, so that a class without a
+//! free worker is skipped as a whole. Only the first few lines of a job are examined, and the
+//! smallest of each family: if that does not fit, none does.
 
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use core::cmp::Reverse;
+use core::ops::Bound;
 
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BatchId, JobId};
-use allhands_common::sorted::SortedMap;
+use allhands_common::sorted::{SortedMap, SortedSet};
 
-use crate::dispatch::workers::classes::ClassId;
+use crate::dispatch::workers::classes::{ClassId, FamilyId};
+
+/// How many classes of a job are examined in the order of their turns.
+const CLASSES_EXAMINED_MAX: usize = 8;
 
 /// The position of a batch in the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,132 +36,143 @@ pub(in crate::dispatch) struct QueuePosition {
     pub(in crate::dispatch) sequence: u32,
 }
 
-/// Batches of one priority and class, by job.
-type ClassQueue = SortedMap<JobId, BTreeSet<QueueKey>>;
+/// The sort key of a batch within its job: fields of [`QueuePosition`], then the batch's id.
+type QueueKey = (Reverse<i16>, Reverse<u32>, Reverse<bool>, u32, u32, BatchId);
 
-/// The sort key of a batch within its job: the last four fields of [`QueuePosition`], then the
-/// batch's id.
-type QueueKey = (Reverse<u32>, Reverse<bool>, u32, u32, BatchId);
+impl QueuePosition {
+    const fn key(&self, batch: BatchId) -> QueueKey {
+        (
+            Reverse(self.priority),
+            self.depth,
+            self.has_consumers,
+            self.running_ranges,
+            self.sequence,
+            batch,
+        )
+    }
+}
+
+/// The queued batches of one job.
+#[derive(Debug, Default)]
+struct JobQueue {
+    lines: BTreeMap<ClassId, BTreeSet<QueueKey>>,
+    /// The first batch of each line.
+    heads: BTreeSet<(QueueKey, ClassId)>,
+}
+
+impl JobQueue {
+    fn change_line(&mut self, class: ClassId, change: impl FnOnce(&mut BTreeSet<QueueKey>)) {
+        let line = self.lines.entry(class).or_default();
+        let old_head = line.first().copied();
+        change(line);
+        let new_head = line.first().copied();
+        if new_head != old_head {
+            self.heads.extend(new_head.map(|key| (key, class)));
+            if let Some(key) = old_head {
+                self.heads.remove(&(key, class));
+            }
+        }
+        if new_head.is_none() {
+            self.lines.remove(&class);
+        }
+    }
+
+    /// The classes from which the job's next batch is chosen. One may come twice.
+    fn examined_classes(&self) -> impl Iterator<Item = ClassId> {
+        let first_from = |class| self.lines.range(class..).next().map(|(class, _)| *class);
+        let has_more = self.heads.len() > CLASSES_EXAMINED_MAX;
+        let start = has_more.then_some(ClassId::MIN).and_then(first_from);
+        let smallest = core::iter::successors(start, move |it| first_from(it.after_family()));
+        self.heads.iter().take(CLASSES_EXAMINED_MAX).map(|(_, class)| *class).chain(smallest)
+    }
+}
+
+/// What one round of assignments has found no place for.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Skipped {
+    /// Whole classes, for one job only if a job is given.
+    pub(in crate::dispatch) classes: SortedSet<(ClassId, Option<JobId>)>,
+    /// The last batch that was skipped in each line.
+    batches: SortedMap<(JobId, ClassId), QueueKey>,
+}
 
 /// All queued batches.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Queues {
-    class_queues: SortedMap<(Reverse<i16>, ClassId), ClassQueue>,
-    /// Number of assigned ranges per job.
+    by_job: SortedMap<JobId, JobQueue>,
+    positions: HashMap<BatchId, QueuePosition>,
+    /// Number of assigned ranges per job. A range counts once for each slot that it is spread over.
     running_ranges: SortedMap<JobId, u32>,
 }
 
 impl Queues {
-    pub(in crate::dispatch) fn insert(&mut self, position: QueuePosition, batch: BatchId) {
-        self.class_queues
-            .entry((Reverse(position.priority), position.class))
-            .or_default()
-            .entry(position.job)
-            .or_default()
-            .insert((
-                position.depth,
-                position.has_consumers,
-                position.running_ranges,
-                position.sequence,
-                batch,
-            ));
+    pub(in crate::dispatch) fn position(&self, batch: BatchId) -> Option<QueuePosition> {
+        self.positions.get(&batch).copied()
     }
 
-    pub(in crate::dispatch) fn remove(&mut self, position: QueuePosition, batch: BatchId) {
-        let key = (Reverse(position.priority), position.class);
-        let Some(queue) = self.class_queues.get_mut(&key) else { return };
-        let Some(batches) = queue.get_mut(&position.job) else { return };
-        batches.remove(&(
-            position.depth,
-            position.has_consumers,
-            position.running_ranges,
-            position.sequence,
-            batch,
-        ));
-        if batches.is_empty() {
-            queue.remove(&position.job);
-            if queue.is_empty() {
-                self.class_queues.remove(&key);
+    /// Inserts a batch or moves it within its line. `None` removes it.
+    pub(in crate::dispatch) fn set_position(&mut self, batch: BatchId, new: Option<QueuePosition>) {
+        let old = match new {
+            Some(position) => self.positions.insert(batch, position),
+            None => self.positions.remove(&batch),
+        };
+        let Some(QueuePosition { job, class, .. }) = new.or(old).filter(|_| new != old) else {
+            return;
+        };
+        let queue = self.by_job.entry(job).or_default();
+        queue.change_line(class, |line| {
+            if let Some(old) = old {
+                line.remove(&old.key(batch));
             }
+            line.extend(new.map(|new| new.key(batch)));
+        });
+        if queue.lines.is_empty() {
+            self.by_job.remove(&job);
         }
     }
 
-    pub(in crate::dispatch) fn contains(&self, position: QueuePosition, batch: BatchId) -> bool {
-        self.class_queues
-            .get(&(Reverse(position.priority), position.class))
-            .and_then(|queue| queue.get(&position.job))
-            .is_some_and(|batches| {
-                batches.contains(&(
-                    position.depth,
-                    position.has_consumers,
-                    position.running_ranges,
-                    position.sequence,
-                    batch,
-                ))
-            })
-    }
-
-    /// The next batch to assign to a worker. Ignores the batches in `skipped`, and the classes in
-    /// `full` (for one job only, if a job is given). `rank` orders jobs by their owners' fair
-    /// share, if there are several owners.
+    /// The next batch to assign to a worker. `rank` orders jobs by their owners' fair share.
     pub(in crate::dispatch) fn next_batch<R: Ord>(
         &self,
-        rank: Option<impl Fn(JobId) -> R>,
-        full: &[(ClassId, Option<JobId>)],
-        skipped: &[BatchId],
+        rank: impl Fn(JobId) -> R,
+        skipped: &Skipped,
     ) -> Option<(ClassId, JobId, BatchId)> {
-        let held = |job: &JobId| self.running_ranges.get(job).copied().unwrap_or(0);
-        let first = |batches: &BTreeSet<QueueKey>| {
-            batches.iter().map(|(.., batch)| *batch).find(|batch| !skipped.contains(batch))
-        };
-        let lines =
-            self.class_queues.iter().filter(|((_, class), _)| !full.contains(&(*class, None)));
-        // The first batch of each job in each class's queue, by priority.
-        let mut all = lines.flat_map(|(&(priority, class), queue)| {
-            let jobs = queue.iter().filter(move |(job, _)| !full.contains(&(class, Some(**job))));
-            jobs.filter_map(move |(job, all)| Some((priority, held(job), class, *job, first(all)?)))
+        let firsts = self.by_job.iter().filter_map(|(&job, queue)| {
+            let is_open = |class: &ClassId| {
+                [None, Some(job)].iter().all(|job| !skipped.classes.contains(&(*class, *job)))
+            };
+            let first_of = |class| {
+                let after =
+                    skipped.batches.get(&(job, class)).map_or(Bound::Unbounded, Bound::Excluded);
+                Some((*queue.lines.get(&class)?.range((after, Bound::Unbounded)).next()?, class))
+            };
+            let ((priority, .., batch), class) =
+                queue.examined_classes().filter(is_open).filter_map(first_of).min()?;
+            let held = self.running_ranges.get(&job).copied().unwrap_or(0);
+            Some((rank(job), priority, held, job, class, batch))
         });
-        if let Some(rank) = rank {
-            let next = all.min_by_key(|(priority, held, _, job, _)| (rank(*job), *priority, *held));
-            return next.map(|(.., class, job, batch)| (class, job, batch));
-        }
-        let top = all.next()?;
-        let equals = core::iter::once(top).chain(all.take_while(|next| next.0 == top.0));
-        let (.., class, job, batch) = equals.min_by_key(|(_, held, ..)| *held)?;
-        Some((class, job, batch))
+        firsts.min().map(|(.., job, class, batch)| (class, job, batch))
     }
 
-    /// Removes a batch that never had an attempt.
-    pub(super) fn remove_never_assigned(&mut self, job: JobId, sequence: u32, batch: BatchId) {
-        self.class_queues.retain(|_, queue| {
-            if let Some(batches) = queue.get_mut(&job) {
-                batches.remove(&(Reverse(0), Reverse(false), 0, sequence, batch));
-                if batches.is_empty() {
-                    queue.remove(&job);
-                }
-            }
-            !queue.is_empty()
-        });
+    /// Skips the batch that [`Self::next_batch`] has returned, but not those behind it.
+    pub(in crate::dispatch) fn skip(&self, batch: BatchId, skipped: &mut Skipped) {
+        if let Some(position) = self.position(batch) {
+            skipped.batches.insert((position.job, position.class), position.key(batch));
+        }
     }
 
     /// Removes all batches of a job.
     pub(in crate::dispatch) fn forget_job(&mut self, job: JobId) {
-        self.class_queues.retain(|_, queue| {
-            queue.remove(&job);
-            !queue.is_empty()
-        });
+        let lines = self.by_job.remove(&job).unwrap_or_default().lines;
+        for (.., batch) in lines.values().flatten() {
+            self.positions.remove(batch);
+        }
     }
 
-    /// Increments or decrements a job's number of running ranges. A range counts once for each slot
-    /// that it is spread over.
-    pub(in crate::dispatch) fn adjust_running_ranges(
-        &mut self,
-        job: JobId,
-        width: u32,
-        increment: bool,
-    ) {
+    /// Adds `slots` to a job's number of running ranges.
+    pub(in crate::dispatch) fn adjust_running_ranges(&mut self, job: JobId, slots: i32) {
         let running = self.running_ranges.entry(job).or_insert(0);
-        *running = if increment { *running + width } else { running.saturating_sub(width) };
+        *running = running.saturating_add_signed(slots);
         if *running == 0 {
             self.running_ranges.remove(&job);
         }
@@ -167,27 +183,43 @@ impl Queues {
         &self.running_ranges
     }
 
-    /// The jobs that have batches waiting, once for each priority and class.
-    pub(in crate::dispatch) fn jobs(&self) -> impl Iterator<Item = (ClassId, JobId)> + '_ {
-        self.class_queues
+    /// The jobs that have batches waiting, each with some of their classes.
+    pub(in crate::dispatch) fn jobs(&self) -> impl Iterator<Item = (ClassId, JobId)> {
+        self.by_job
             .iter()
-            .flat_map(|((_, class), queue)| queue.keys().map(|job| (*class, *job)))
+            .flat_map(|(job, queue)| queue.examined_classes().map(|class| (class, *job)))
+    }
+
+    /// How many batches of the same job and class are queued with `batch`, itself included.
+    pub(in crate::dispatch) fn line_len(&self, batch: BatchId) -> usize {
+        let line =
+            self.position(batch).and_then(|it| self.by_job.get(&it.job)?.lines.get(&it.class));
+        line.map_or(1, BTreeSet::len)
+    }
+
+    /// The batch of a job whose turn is next.
+    pub(in crate::dispatch) fn first_of(&self, job: JobId) -> Option<BatchId> {
+        self.by_job.get(&job)?.heads.first().map(|((.., batch), _)| *batch)
     }
 
     /// Every batch that waits, in no order.
-    pub(in crate::dispatch) fn batches(&self) -> impl Iterator<Item = BatchId> + '_ {
-        self.class_queues
+    pub(in crate::dispatch) fn batches(&self) -> impl Iterator<Item = BatchId> {
+        self.by_job
             .values()
-            .flat_map(|queue| queue.values().flatten())
+            .flat_map(|queue| queue.lines.values().flatten())
             .map(|(.., batch)| *batch)
     }
 
-    /// The queued batches of one class.
-    pub(in crate::dispatch) fn batches_in_class(
+    /// The queued batches of one family, line by line.
+    pub(in crate::dispatch) fn batches_in_family(
         &self,
-        class: ClassId,
-    ) -> impl Iterator<Item = BatchId> + '_ {
-        let lines = self.class_queues.iter().filter(move |((_, of), _)| *of == class);
-        lines.flat_map(|(_, queue)| queue.values().flatten()).map(|(.., batch)| *batch)
+        family: FamilyId,
+    ) -> impl Iterator<Item = (ClassId, BatchId)> {
+        let lines = self
+            .by_job
+            .values()
+            .flat_map(|queue| &queue.lines)
+            .filter(move |(class, _)| class.family == family);
+        lines.flat_map(|(class, line)| line.iter().map(|(.., batch)| (*class, *batch)))
     }
 }

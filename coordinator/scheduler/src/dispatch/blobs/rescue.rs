@@ -2,7 +2,7 @@
 //! program can [adopt](super::value_claims), until a new worker has them.
 //!
 //! The leader copies a blob first, and then lists it in the log. That makes the other coordinators
-//! copy it, and lets the draining workers go.
+//! copy it. The draining workers may go once a second coordinator has it.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -18,7 +18,7 @@ use super::claims::Owner;
 use crate::dispatch::handlers::BlobHandler;
 use crate::{Action, Command, State};
 
-/// The most blobs that the leader copies at a time.
+/// The most blobs that are on their way to the coordinators at a time.
 const COPIES_MAX: usize = 8;
 
 /// How long a blob is left alone after the leader has failed to get it.
@@ -40,10 +40,12 @@ pub(super) struct Rescues {
     claims_known_at: Option<Instant>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Copying,
     Committing,
+    /// The leader has the blob, and a second coordinator does not yet.
+    Replicating,
     Stored,
     Releasing,
 }
@@ -61,12 +63,12 @@ impl Rescues {
     fn set_stage(&mut self, blob: BlobRef, stage: Option<Stage>) {
         if let Some((old, stage)) = self.by_blob.remove(&blob.id) {
             self.used_bytes -= weight(old.bytes);
-            self.copies_in_flight -= usize::from(stage == Stage::Copying);
+            self.copies_in_flight -= usize::from(stage < Stage::Stored);
         }
         if let Some(stage) = stage {
             self.by_blob.insert(blob.id, (blob, stage));
             self.used_bytes += weight(blob.bytes);
-            self.copies_in_flight += usize::from(stage == Stage::Copying);
+            self.copies_in_flight += usize::from(stage < Stage::Stored);
         }
     }
 }
@@ -88,7 +90,7 @@ impl Blobs {
 
     /// Whether the coordinators can serve a blob.
     pub(super) fn is_rescued(&self, blob: &BlobId) -> bool {
-        self.rescues.stage(blob) == Some(Stage::Stored)
+        matches!(self.rescues.stage(blob), Some(Stage::Replicating | Stage::Stored))
             && !self.rescues.failed_at.contains_key(blob)
     }
 
@@ -197,7 +199,19 @@ impl BlobHandler<'_> {
     }
 
     pub(in crate::dispatch) fn on_rescue_changed(&mut self, blob: BlobRef, is_kept: bool) {
-        self.blobs.rescues.set_stage(blob, is_kept.then_some(Stage::Stored));
+        self.blobs.rescues.set_stage(blob, is_kept.then_some(Stage::Replicating));
         self.replan_blob(blob.id);
+    }
+
+    pub(in crate::dispatch) fn on_rescue_replicated(
+        &mut self,
+        blob: BlobRef,
+        out: &mut Vec<Action>,
+    ) {
+        if self.blobs.rescues.stage(&blob.id) == Some(Stage::Replicating) {
+            self.blobs.rescues.set_stage(blob, Some(Stage::Stored));
+            self.replan_blob(blob.id);
+            self.start_rescues(out);
+        }
     }
 }

@@ -28,7 +28,7 @@ use crate::dispatch::attempts::ResourceHold;
 use crate::dispatch::handlers::{Placer, TaskHandler, WaitSearch};
 use crate::dispatch::place::FULL_RANGE;
 use crate::dispatch::place::threads::Assignment;
-use crate::dispatch::workers::classes::{Class, ClassId};
+use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
@@ -60,9 +60,6 @@ struct Deadlock {
     attempts: Vec<AttemptId>,
     /// The resources that the deadlocked attempts hold on each worker.
     held_resources: SortedMap<WorkerId, Resources>,
-    /// Task classes (a program and its resource needs) that fit on no worker while `held_resources`
-    /// are held, even if all other work ends.
-    starved_classes: SortedSet<ClassId>,
     /// The result of [`WaitSearch::count_stuck_waits`] for the blocked tasks of `attempts`.
     stuck_waits: SortedMap<TaskId, usize>,
 }
@@ -102,7 +99,7 @@ impl Dispatcher {
         for (task, class) in needed {
             let Some(class_state) = self.workers.class(class) else { continue };
             let need = Resources { memory_bytes: 0, ..class_state.required_resources.clone() };
-            let workers = class_state.eligible_workers.iter().map(|(_, worker)| *worker);
+            let workers = class_state.eligible_workers();
             let lacking = |id: &WorkerId| {
                 self.wait_search(state).missing_resource(&need, *id, &stuck.held_resources)
             };
@@ -111,8 +108,9 @@ impl Dispatcher {
                 Some(_) => FULL_RANGE,
                 None => TaskRange::new(task.index, task.index + 1),
             };
+            let lacking = workers.clone().find_map(|id| lacking(&id));
+            drop(workers);
             if able.is_empty() {
-                let lacking = workers.clone().find_map(|id| lacking(&id));
                 let Some((name, count)) = lacking else { continue };
                 let need = format!("{count} {name}");
                 let holders = self.wait_search(state).describe_holders(name, stuck);
@@ -155,21 +153,9 @@ impl WaitSearch<'_> {
                     .or_insert(Resources::cpus(0))
                     .add(&attempt.held_resources());
             }
-            let is_full = |class: &Class| {
-                let lacks = |id: &WorkerId| {
-                    self.missing_resource(&class.required_resources, *id, &held_resources).is_some()
-                };
-                // A class without suitable workers is handled by `unplaceable`.
-                !class.eligible_workers.is_empty()
-                    && class.eligible_workers.iter().all(|(_, id)| lacks(id))
-            };
-            let scarce =
-                self.workers.classes().filter(|(_, class)| !class.required_resources.is_plain());
-            let full = scarce.filter(|(_, class)| is_full(class)).map(|(id, _)| *id);
-            let starved_classes: SortedSet<ClassId> = full.collect();
             let tasks = attempts.iter().flat_map(|id| self.attempts.blocked_tasks(*id)).collect();
             let stuck_waits = self.count_stuck_waits(tasks, &|batch| {
-                self.class_if_among(batch, &starved_classes).is_some()
+                self.starved_class(batch, &held_resources).is_some()
             });
             let before = attempts.len();
             let is_stuck = |task: &TaskId| stuck_waits.get(task).is_some_and(|left| *left > 0);
@@ -178,18 +164,22 @@ impl WaitSearch<'_> {
                 return None;
             }
             if attempts.len() == before {
-                return Some(Deadlock { attempts, held_resources, starved_classes, stuck_waits });
+                return Some(Deadlock { attempts, held_resources, stuck_waits });
             }
         }
         None
     }
 
-    /// The class of a batch, if it is among `classes`.
-    fn class_if_among(&self, id: BatchId, classes: &SortedSet<ClassId>) -> Option<ClassId> {
+    /// The class of a batch, if it fits on no worker while `held` is held, even if all other work
+    /// ends.
+    fn starved_class(&self, id: BatchId, held: &SortedMap<WorkerId, Resources>) -> Option<ClassId> {
         let batch = self.state.batches.get(&id)?;
         let need = Some(&batch.spec.policy.resources).filter(|need| !need.is_plain())?;
         let class = self.workers.find_class(&self.state.job_of(batch)?.program, need)?;
-        classes.contains(&class).then_some(class)
+        let mut workers = self.workers.class(class)?.eligible_workers().peekable();
+        // A class without suitable workers is handled by `unplaceable`.
+        workers.peek()?;
+        workers.all(|id| self.missing_resource(need, id, held).is_some()).then_some(class)
     }
 
     /// The name and needed amount of a resource that a worker lacks for `need`, counting only
@@ -211,7 +201,7 @@ impl WaitSearch<'_> {
     /// The pending tasks that an attempt transitively waits for and that fit on no worker, each
     /// with its class.
     fn starved_dependencies(&self, id: AttemptId, stuck: &Deadlock) -> Vec<(TaskId, ClassId)> {
-        let full = |batch| self.class_if_among(batch, &stuck.starved_classes);
+        let full = |batch| self.starved_class(batch, &stuck.held_resources);
         let mut open: VecDeque<TaskId> = self.attempts.blocked_tasks(id).collect();
         let mut seen = SortedSet::new();
         let mut needed = Vec::new();

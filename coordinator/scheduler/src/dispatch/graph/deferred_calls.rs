@@ -37,7 +37,7 @@ impl AttemptHandler<'_> {
             // This leader does not know yet what is running. `supersede_all` catches up later.
             return;
         }
-        let Some(active) = self.backlog.activate(self.workers, self.state, batch) else { return };
+        let Some(active) = self.backlog.activate(self.state, batch) else { return };
         if active.mark_awaiting_commit(index) {
             out.push(Action::Propose(Command::Forward { task }));
             return self.task_handler().requeue(batch);

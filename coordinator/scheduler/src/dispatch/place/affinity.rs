@@ -36,7 +36,7 @@ impl Affinities {
         (*pinned == chosen
             || workers.has_room(
                 *pinned,
-                &class.required_resources,
+                class.required_resources,
                 candidate.job,
                 candidate.is_short,
             ))

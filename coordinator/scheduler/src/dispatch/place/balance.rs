@@ -12,9 +12,10 @@ use super::CandidateBatch;
 use super::affinity::affinity;
 use super::locality::RetractionLimit;
 use crate::State;
+use crate::dispatch::attempts::{Attempt, SLOW_RANGE};
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::timers::Timers;
-use crate::dispatch::workers::classes::ClassId;
+use crate::dispatch::workers::classes::{Class, ClassId};
 use crate::dispatch::workers::{FULL_LOAD, Worker, Workers};
 use crate::dispatch::{Dispatcher, Timer};
 
@@ -51,10 +52,12 @@ impl Workers {
         &self,
         class: ClassId,
     ) -> impl Iterator<Item = WorkerId> {
-        self.class(class).into_iter().flat_map(move |class| {
-            let is_idle = |worker: &Worker| worker.is_idle_for(&class.required_resources, None);
-            class.workers_below_load(FULL_LOAD).filter(move |id| self.get(id).is_some_and(is_idle))
-        })
+        self.class(class).into_iter().flat_map(|class| self.idle_workers_for(class))
+    }
+
+    fn idle_workers_for(&self, class: Class<'_>) -> impl Iterator<Item = WorkerId> {
+        let is_idle = move |worker: &Worker| worker.is_idle_for(class.required_resources, None);
+        class.workers_below_load(FULL_LOAD).filter(move |id| self.get(id).is_some_and(is_idle))
     }
 }
 
@@ -102,22 +105,34 @@ impl Dispatcher {
 impl Placer<'_> {
     pub(super) fn has_idle_worker(&self) -> bool {
         let has_idle_slot = || {
-            let mut classes = self.workers.classes();
+            let mut classes = self.workers.smallest_classes();
             self.workers.idle_slots() > 0
-                && classes.any(|(class, _)| self.workers.idle_workers(*class).next().is_some())
+                && classes.any(|class| self.workers.idle_workers_for(class).next().is_some())
         };
-        self.workers.iter().len() > 1
-            && !self.attempts.all().is_empty()
+        // A single worker balances its own executors, but may not split every range.
+        let is_needed = |oldest: &Attempt| self.workers.iter().len() > 1 || self.is_slow(oldest);
+        self.attempts.all().values().next().is_some_and(|oldest| is_needed(oldest))
             && (has_idle_slot() || self.workers.with_lent_slots().next().is_some())
+    }
+
+    fn is_slow(&self, attempt: &Attempt) -> bool {
+        self.now.since(attempt.assigned_at) >= SLOW_RANGE
+    }
+
+    /// Whether a slow range could use more slots of its own worker only as several ranges, because
+    /// each counts towards `n_jobs`, or holds more than slots.
+    fn needs_splitting(&self, attempt: &Attempt) -> bool {
+        self.is_slow(attempt)
+            && self.state.batches.get(&attempt.batch).is_some_and(|batch| {
+                let policy = &batch.spec.policy;
+                (policy.n_jobs != -1 || !policy.resources.is_plain())
+                    && !self.backlog.is_at_cap(self.attempts, batch, self.workers.slots())
+            })
     }
 
     /// Chooses which tasks to move to idle workers, among the attempts with ids less than `below`.
     fn plan_moves(&self, below: Bound<AttemptId>) -> BalancePlan {
-        let idle_workers: SortedMap<ClassId, WorkerId> = self
-            .workers
-            .classes()
-            .filter_map(|(class, _)| Some((*class, self.workers.idle_workers(*class).next()?)))
-            .collect();
+        let mut idle_workers = SortedMap::new();
         let mut idle_lenders = SortedMap::new();
         let mut idle_and_warm = SortedMap::new();
         let retractions_max =
@@ -148,16 +163,23 @@ impl Placer<'_> {
                 let has_data = |warm: &WorkerId| self.extra_transfer_time(attempt, *warm).is_zero();
                 warm = idle_and_warm.entry((class, job)).or_insert_with(all).next_if(has_data);
             }
-            let idle = warm.or_else(|| idle_workers.get(&class).copied()).or_else(|| {
-                let lender = || self.workers.find_idle_lent_slot(class, job);
-                *idle_lenders.entry((class, job)).or_insert_with(lender)
-            });
+            let first_idle = || self.workers.idle_workers(class).next();
+            let idle = warm
+                .or_else(|| *idle_workers.entry(class).or_insert_with(first_idle))
+                .or_else(|| {
+                    let lender = || self.workers.find_idle_lent_slot(class, job);
+                    *idle_lenders.entry((class, job)).or_insert_with(lender)
+                });
             let candidate = CandidateBatch { class, batch: attempt.batch, job, is_short: false };
             let would_get =
                 |id: &WorkerId| self.passes_failure_filters(candidate, &attempt.open, *id);
             let other = || self.workers.idle_workers(class).find(would_get);
             let idle = idle.and_then(|idle| Some(idle).filter(would_get).or_else(other));
-            let Some(idle) = idle.filter(|id| *id != attempt.worker) else { continue };
+            let Some(idle) =
+                idle.filter(|id| *id != attempt.worker || self.needs_splitting(attempt))
+            else {
+                continue;
+            };
             let Some(worker) = self.workers.get(&attempt.worker) else { continue };
             let fixed = attempt.is_chain
                 || self

@@ -50,7 +50,7 @@ impl TaskHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let Some(batch) = self.state.batches.get(&id).filter(|_| !among.is_empty()) else { return };
-        let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
+        let Some(active) = self.backlog.activate(self.state, id) else { return };
         let waiting: Vec<TaskRange> =
             among.iter().flat_map(|part| active.pending.intersection(part)).collect();
         for range in waiting {

@@ -16,7 +16,7 @@ impl Workers {
         let CandidateBatch { class, job, is_short, .. } = candidate;
         self.class(class).into_iter().flat_map(move |class| {
             let has_room =
-                move |id: &WorkerId| self.has_room(*id, &class.required_resources, job, is_short);
+                move |id: &WorkerId| self.has_room(*id, class.required_resources, job, is_short);
             class.workers_below_load(Worker::load_limit(is_short)).filter(has_room)
         })
     }
@@ -38,14 +38,13 @@ impl Workers {
             return Some(warm);
         }
         let class = self.class(id)?;
-        // The least loaded worker has the most free slots, but other resources may be free
-        // anywhere.
-        let examined_max = if class.required_resources == Resources::cpus(1) {
+        // The least loaded workers have a free slot if any has, but more may be free anywhere.
+        let examined_max = if *class.required_resources == Resources::cpus(1) {
             WORKERS_EXAMINED_MAX
         } else {
             usize::MAX
         };
-        let has_room = |id: &WorkerId| self.has_room(*id, &class.required_resources, job, is_short);
+        let has_room = |id: &WorkerId| self.has_room(*id, class.required_resources, job, is_short);
         let least_loaded = class
             .workers_below_load(Worker::load_limit(is_short))
             .filter(passes)
@@ -54,13 +53,19 @@ impl Workers {
         // A worker may lend slots to other jobs while one job's process starts. Its load still
         // counts those slots, so such lenders are checked separately.
         let is_idle = |id: &WorkerId| {
-            self.get(id).is_some_and(|it| it.is_idle_for(&class.required_resources, Some(job)))
+            self.get(id).is_some_and(|it| it.is_idle_for(class.required_resources, Some(job)))
         };
         let able = self
             .with_lent_slots()
-            .filter(|(_, worker)| worker.can_run(&class.required_resources, &class.program));
+            .filter(|(_, worker)| worker.can_run(class.required_resources, class.program));
+        // Load is a fraction, so a large worker may be busier and still have more free slots.
+        let larger = || match class.required_resources.cpus {
+            0 | 1 => None,
+            _ => self.idle_workers(id).filter(passes).find(has_room),
+        };
         let idle = least_loaded
             .filter(is_idle)
+            .or_else(larger)
             .or_else(|| self.find_idle_lent_slot(id, job).filter(passes));
         // A range that needs several slots may always queue: they are seldom idle at once unless
         // the worker saves them for that range.

@@ -88,7 +88,7 @@ impl Dispatcher {
             return Ok((fallback, FULL_RANGE));
         }
         let fixed = policy.batch_size;
-        self.backlog.activate(&mut self.workers, state, id);
+        self.backlog.activate(state, id);
         let (choice, scanned_to) = self.placer(now, state).scan_pending(candidate, fallback, fixed);
         if let Some(index) = scanned_to {
             self.blobs.chunk_needs.set_scan_from(id, index);
@@ -135,7 +135,7 @@ impl Placer<'_> {
         let Some(class) = self.workers.class(class_id) else { return to_fallback };
         let Some(active) = self.backlog.get(&id) else { return to_fallback };
         let fallback_is_idle = self.workers.get(&fallback).is_some_and(|worker_state| {
-            worker_state.is_idle_for(&class.required_resources, Some(job))
+            worker_state.is_idle_for(class.required_resources, Some(job))
         });
         let since = active.locality_wait_since;
         let first = active.pending.first().map(|first| first.start);
@@ -173,7 +173,7 @@ impl Placer<'_> {
             else {
                 return give(fallback);
             };
-            if worker_state.is_idle_for(&class.required_resources, Some(job)) {
+            if worker_state.is_idle_for(class.required_resources, Some(job)) {
                 return give(holder);
             }
             let extra_bytes = self.missing_bytes(fallback, data) - self.missing_bytes(holder, data);
@@ -182,7 +182,7 @@ impl Placer<'_> {
             let busy = *busy_for.entry(holder).or_insert_with(|| self.estimate_busy_time(holder));
             if fallback_is_idle && (is_late || busy.is_none_or(|busy| busy > transfer)) {
                 moved.get_or_insert_with(|| if fixed.is_some() { all } else { piece });
-            } else if worker_state.has_room(&class.required_resources, Some(job), is_short) {
+            } else if worker_state.has_room(class.required_resources, Some(job), is_short) {
                 return give(holder);
             } else if fallback_is_idle {
                 let at = since.unwrap_or(self.now) + transfer;
@@ -196,10 +196,10 @@ impl Placer<'_> {
     }
 
     /// The worker with most of a task's data. `fallback` wins ties.
-    fn best_holder(&self, class: &Class, fallback: WorkerId, data: &InputData<'_>) -> WorkerId {
+    fn best_holder(&self, class: Class<'_>, fallback: WorkerId, data: &InputData<'_>) -> WorkerId {
         let mut best = fallback;
         let mut lacking = self.missing_bytes(fallback, data);
-        let least_loaded = class.workers_below_load(u32::MAX).take(HOLDERS_EXAMINED_MAX);
+        let least_loaded = class.eligible_workers().take(HOLDERS_EXAMINED_MAX);
         let holders =
             data.values.iter().flat_map(|(task, value)| self.values.holders(*task, value));
         let holders = holders
@@ -233,7 +233,7 @@ impl Placer<'_> {
     /// good location for their data.
     fn extend_piece(
         &self,
-        class: &Class,
+        class: Class<'_>,
         id: BatchId,
         piece: TaskRange,
         data: &InputData<'_>,

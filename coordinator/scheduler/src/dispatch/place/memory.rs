@@ -98,11 +98,7 @@ impl Placer<'_> {
             .map(|(need, _)| need);
         let pending = exceeded_limits.iter().filter(|(index, _)| active.pending.contains(**index));
         let Some(need) = pending.map(|(_, had)| had + 1).chain(measured).max() else { return 0 };
-        let able = self
-            .workers
-            .class(class)
-            .into_iter()
-            .flat_map(|class| class.workers_below_load(u32::MAX));
+        let able = self.workers.class(class).into_iter().flat_map(|class| class.eligible_workers());
         let mut largest = 0;
         for worker in able.filter_map(|id| self.workers.get(&id)) {
             largest = largest.max(worker.capacity.memory_bytes);

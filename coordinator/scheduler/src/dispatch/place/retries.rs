@@ -128,7 +128,7 @@ impl Placer<'_> {
         let has_choice = || {
             self.workers
                 .class(candidate.class)
-                .is_some_and(|class| class.eligible_workers.len() > 1)
+                .is_some_and(|class| class.eligible_workers().nth(1).is_some())
                 && affinity(self.state, candidate.batch).is_none()
         };
         let active = self.backlog.get(&candidate.batch);

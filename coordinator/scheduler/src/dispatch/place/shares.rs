@@ -79,9 +79,8 @@ impl<'a> Shares<'a> {
         for (job, held) in queues.running_ranges() {
             *ranges_by_owner.entry(owner(state, *job)).or_default() += held;
         }
-        let can_run = |class| {
-            workers.class(class).is_some_and(|it| it.workers_below_load(u32::MAX).next().is_some())
-        };
+        let can_run =
+            |class| workers.class(class).is_some_and(|it| it.eligible_workers().next().is_some());
         let jobs = queues.jobs().filter(|(class, _)| can_run(*class));
         Self {
             state,

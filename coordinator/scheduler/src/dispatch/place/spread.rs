@@ -8,6 +8,7 @@ use allhands_common::policy::{BatchSpec, Policy, Prefer};
 use allhands_common::resources::Resources;
 
 use super::size::Cost;
+use crate::dispatch::Config;
 use crate::dispatch::workers::Worker;
 use crate::state::Batch;
 
@@ -15,18 +16,38 @@ use crate::state::Batch;
 /// better placed one by one.
 const SPREAD_TASK_NS_MAX: u64 = 2_000_000_000;
 
-/// The number of slots for the next range of `batch` on `worker`: `wanted`, or fewer if the batch
-/// or the worker does not allow as many.
+/// The most slots that share a range of `batch`, in a cluster of `slots` slots.
+pub(in crate::dispatch) fn slots_max(batch: &Batch, slots: u32, config: &Config) -> u32 {
+    let wanted = batch.spec.policy.concurrency_limit(slots).min(slots) / config.ranges_max;
+    if wanted > 1 && may_spread(&batch.spec) { wanted } else { 1 }
+}
+
+/// Whether a worker gives the tasks of a batch's range to idle executors without being told to.
+pub(in crate::dispatch) fn is_split_by_workers(batch: &Batch) -> bool {
+    let Policy { prefer, n_jobs, batch_size, resources, .. } = &batch.spec.policy;
+    *prefer == Prefer::Processes
+        && *n_jobs == -1
+        && batch_size.is_none()
+        && *resources == Resources::cpus(1)
+}
+
+/// The number of slots for the next range of `batch` on `worker`: `wanted`, or fewer if the tasks
+/// or the worker do not allow as many.
 pub(in crate::dispatch) fn slot_count(
     batch: &Batch,
     cost: Cost,
+    is_backed_up: bool,
     worker: &Worker,
     wanted: u32,
 ) -> u32 {
-    // A spread range reports its outcomes together, which delays them. Avoid that if the cluster
-    // keeps the batch's outcomes, because other tasks may be waiting for them.
-    let is_plain = || !batch.keeps_outcomes && may_spread(&batch.spec);
-    if wanted < 2 || !is_plain() || cost.task_ns.is_some_and(|ns| ns > SPREAD_TASK_NS_MAX) {
+    let batch_size = batch.spec.policy.batch_size;
+    let is_quick = match cost.task_ns {
+        Some(ns) => ns.saturating_mul(batch_size.unwrap_or(1).into()) <= SPREAD_TASK_NS_MAX,
+        // A spread range reports its outcomes together. Executions may be delayed by that
+        // only if the cluster has other work meanwhile.
+        None => (!batch.keeps_outcomes || is_backed_up) && batch_size.is_none(),
+    };
+    if !is_quick {
         return 1;
     }
     // Use only the idle slots, if there are any: tasks that queued on this worker could have
@@ -38,16 +59,15 @@ pub(in crate::dispatch) fn slot_count(
     wanted.min(room).max(1)
 }
 
-/// Whether a batch's ranges may be spread. Policies that count ranges, or treat each task
-/// separately, prevent it.
+/// Whether a batch's ranges may be spread. Policies that treat each task separately prevent it.
 fn may_spread(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
     // Every field is named, so that a new option does not compile until it is considered here.
     let Policy {
         idempotent,
         prefer,
-        n_jobs,
-        batch_size,
         resources,
+        n_jobs: _,
+        batch_size: _,
         retries: _,
         backoff: _,
         retry_when: _,
@@ -81,8 +101,6 @@ fn may_spread(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
     } = options;
     *idempotent
         && *prefer == Prefer::Processes
-        && *n_jobs == -1
-        && batch_size.is_none()
         && *resources == Resources::cpus(1)
         && !speculates
         && affinity.is_none()

@@ -46,7 +46,8 @@ impl Placer<'_> {
             self.backlog.call_usage(self.attempts, batch);
         let cap = policy.concurrency_limit(self.workers.slots()).saturating_sub(process_ranges);
         let out: u32 = threads_by_worker.values().sum();
-        let others = class.eligible_workers.len().saturating_sub(threads_by_worker.len()).max(1);
+        let others =
+            class.eligible_workers().count().saturating_sub(threads_by_worker.len()).max(1);
         let share = cap.saturating_sub(out).div_ceil(u32::try_from(others).unwrap_or(u32::MAX));
         // A negative `n_jobs` is relative to the slots, so a worker gets at most one thread per
         // slot.
@@ -63,10 +64,10 @@ impl Placer<'_> {
                 self.workers.get(worker).filter(|worker_state| worker_state.is_usable())?;
             // Check the resources again: the worker may be running another batch of the call, which
             // needs fewer.
-            let able = worker_state.can_run(&class.required_resources, &class.program);
+            let able = worker_state.can_run(class.required_resources, class.program);
             let room = able
                 && threads > 0
-                && worker_state.has_room(&class.required_resources, Some(batch.job), false);
+                && worker_state.has_room(class.required_resources, Some(batch.job), false);
             room.then(|| assign(*worker, threads))
         });
         choices.min_by_key(|choice| choice.idle_threads == 0)

@@ -16,7 +16,8 @@ use allhands_common::time::Instant;
 use crate::Action;
 use crate::dispatch::Timer;
 use crate::dispatch::handlers::TaskHandler;
-use crate::dispatch::workers::classes::ClassId;
+use crate::dispatch::workers::classes::{Class, ClassId};
+use crate::dispatch::workers::pools::REPLACEMENT_TIMEOUT;
 use crate::dispatch::workers::{Worker, Workers};
 
 /// Maximum number of workers that an error lists. Their reasons are usually the same.
@@ -25,7 +26,15 @@ const WORKERS_LISTED_MAX: usize = 8;
 impl Workers {
     /// Whether the cluster has workers, but none of them can run the tasks of this class.
     fn is_unplaceable(&self, id: ClassId) -> bool {
-        self.slots() > 0 && self.class(id).is_some_and(|class| class.eligible_workers.is_empty())
+        self.slots() > 0 && self.class(id).is_some_and(|class| !class.has_eligible_worker())
+    }
+
+    /// The error for the tasks of a class that no worker can run, unless a suitable one is
+    /// expected.
+    fn unplaceable_cause(&self, now: Instant, id: ClassId) -> Option<Cause> {
+        let Class { required_resources: need, program, .. } = self.class(id)?;
+        (self.is_unplaceable(id) && !self.can_pool_provide(now, &program.platform, need))
+            .then(|| Cause::Unplaceable { message: self.describe_rejections(program, need) })
     }
 
     /// Each worker's name, with the reason why it cannot run a task of `program` that requires
@@ -68,6 +77,15 @@ impl TaskHandler<'_> {
         }
     }
 
+    /// Whether a batch has run before, on a worker whose loss only an earlier leader has seen.
+    fn may_have_lost_its_worker(&self, now: Instant, id: BatchId) -> bool {
+        let Some(batch) = self.state.batches.get(&id) else { return false };
+        let was_tried = batch.progress().is_some_and(|progress| !progress.try_counts.is_empty());
+        (was_tried || batch.is_rerun())
+            && now < self.timers.started_at() + REPLACEMENT_TIMEOUT
+            && !self.workers.values().any(|it| batch.spec.policy.resources.fits(&it.capacity))
+    }
+
     /// Fails the queued tasks of a class that still has no suitable worker after the grace period.
     pub(in crate::dispatch) fn fail_if_unplaceable(
         &mut self,
@@ -77,20 +95,20 @@ impl TaskHandler<'_> {
     ) {
         let is_over = |since: &mut Instant| *since + self.config.unplaceable_grace <= now;
         let since = self.workers.unplaceable_since_mut(id).and_then(|since| since.take_if(is_over));
-        if since.is_none() || !self.workers.is_unplaceable(id) {
+        if since.is_none() || self.workers.unplaceable_cause(now, id).is_none() {
             return;
         }
-        let Some(class) = self.workers.class(id) else { return };
-        if self.workers.can_pool_provide(now, &class.program.platform, &class.required_resources) {
-            return;
-        }
-        let cause = Cause::Unplaceable {
-            message: self.workers.describe_rejections(&class.program, &class.required_resources),
-        };
-        let waiting: Vec<BatchId> = self.backlog.queues().batches_in_class(id).collect();
+        // Only the first classes of the queue have timers, and there may be thousands behind them.
+        let waiting: Vec<_> = self.backlog.queues().batches_in_family(id.family).collect();
         let all = RangeSet::from_range(TaskRange::new(0, u32::MAX));
-        for batch in waiting {
-            self.fail_pending(batch, &all, &cause, out);
+        for alike in waiting.chunk_by(|(one, _), (other, _)| one == other) {
+            if let Some(cause) = self.workers.unplaceable_cause(now, alike[0].0) {
+                for (_, batch) in alike {
+                    if !self.may_have_lost_its_worker(now, *batch) {
+                        self.fail_pending(*batch, &all, &cause, out);
+                    }
+                }
+            }
         }
     }
 }

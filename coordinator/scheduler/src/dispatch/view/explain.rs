@@ -301,7 +301,7 @@ impl Dispatcher {
             true => Some("the task was tried there".into()),
             false => self.health.get(batch)?.describe_streak(batch.spec.label(), worker),
         };
-        let able = self.workers.class(class)?.workers_below_load(u32::MAX);
+        let able = self.workers.class(class)?.eligible_workers();
         let named = able.filter_map(|worker| Some((worker, why(worker)?)));
         let avoided =
             named.filter(|(worker, _)| !placer.passes_failure_filters(candidate, &one, *worker));
@@ -318,7 +318,7 @@ impl Dispatcher {
     }
 
     /// The jobs that hold the most slots, excluding the job `own`, each with its owner's name.
-    fn top_slot_holders(&self, state: &State, own: JobId) -> Vec<(JobId, String)> {
+    pub(super) fn top_slot_holders(&self, state: &State, own: JobId) -> Vec<(JobId, String)> {
         let others = self.backlog.queues().running_ranges().iter().filter(|(job, _)| **job != own);
         let mut others: Vec<_> = others.collect();
         others.sort_by_key(|(_, ranges)| core::cmp::Reverse(**ranges));

@@ -1,8 +1,11 @@
-//! Classes: workers indexed by what they can run, and by load. A *class* is a program with the
-//! resources that its tasks need.
+//! Classes: workers indexed by what they can run, and by load.
+//!
+//! A *class* is a program with the resources that its tasks need. Each call may need another amount
+//! of memory, so there can be as many classes as calls. Classes that differ only in large amounts
+//! form a *family*, and share its index of workers. Nothing that happens for each range visits all
+//! classes.
 
-use alloc::collections::BTreeSet;
-use alloc::vec::Vec;
+use alloc::collections::{BTreeMap, BTreeSet};
 
 use allhands_common::id::WorkerId;
 use allhands_common::policy::Policy;
@@ -12,103 +15,183 @@ use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
 use super::{Worker, Workers};
-use crate::state::Job;
+use crate::state::{Batch, Job, State};
 
-/// Identifies a [`Class`]: a program and the resources that its tasks need.
+/// Up to this amount of a custom resource, each amount has its own family.
+const EXACT_AMOUNT_MAX: u32 = 8;
+
+/// This many classes may stay without a batch.
+const UNUSED_CLASSES_MAX: usize = 256;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::dispatch) struct ClassId(u32);
+pub(in crate::dispatch) struct FamilyId(u32);
 
-/// The requirements of a class's tasks, and the workers that meet them.
+/// Identifies a [`Class`]. Classes sort by family, and within it from small to large.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::dispatch) struct ClassId {
+    pub(in crate::dispatch) family: FamilyId,
+    size: u64,
+    number: u32,
+}
+
+impl ClassId {
+    pub(in crate::dispatch) const MIN: Self = Self { family: FamilyId(0), size: 0, number: 0 };
+
+    /// An id between the classes of this family and those of the next.
+    pub(in crate::dispatch) const fn after_family(self) -> Self {
+        Self { family: FamilyId(self.family.0 + 1), ..Self::MIN }
+    }
+}
+
 #[derive(Debug)]
-pub(in crate::dispatch) struct Class {
-    pub(in crate::dispatch) required_resources: Resources,
-    pub(in crate::dispatch) program: Program,
-    /// Suitable workers with their loads, least loaded first.
-    pub(in crate::dispatch) eligible_workers: BTreeSet<(u32, WorkerId)>,
+pub(super) struct Family {
+    pub(super) program: Program,
+    /// What each of the family's classes needs at least.
+    pub(super) least_need: Resources,
+    /// The workers that can run that, with their loads, least loaded first.
+    pub(super) workers: BTreeSet<(u32, WorkerId)>,
+}
+
+#[derive(Debug)]
+struct ClassEntry {
+    need: Resources,
     unplaceable_since: Option<Instant>,
 }
 
-impl Class {
+/// The requirements of a class's tasks, and the workers that meet them.
+#[derive(Clone, Copy)]
+pub(in crate::dispatch) struct Class<'a> {
+    pub(in crate::dispatch) required_resources: &'a Resources,
+    pub(in crate::dispatch) program: &'a Program,
+    family: &'a Family,
+    all_workers: &'a Workers,
+}
+
+impl Class<'_> {
     /// The eligible workers whose load is below `load`, least loaded first.
     pub(in crate::dispatch) fn workers_below_load(
-        &self,
+        self,
         load: u32,
-    ) -> impl Iterator<Item = WorkerId> + '_ {
-        self.eligible_workers.range(..(load, WorkerId(0))).map(|(_, worker)| *worker)
+    ) -> impl Iterator<Item = WorkerId> + Clone {
+        let need = self.required_resources;
+        let fits = move |id: &WorkerId| {
+            need.is_plain() || self.all_workers.get(id).is_some_and(|it| need.fits(&it.capacity))
+        };
+        self.family.workers.range(..(load, WorkerId(0))).map(|(_, worker)| *worker).filter(fits)
+    }
+
+    /// The workers that can run the class's tasks, least loaded first.
+    pub(in crate::dispatch) fn eligible_workers(self) -> impl Iterator<Item = WorkerId> + Clone {
+        self.workers_below_load(u32::MAX)
+    }
+
+    pub(in crate::dispatch) fn has_eligible_worker(self) -> bool {
+        self.eligible_workers().next().is_some()
     }
 }
 
 /// All classes of the programs that jobs run.
 #[derive(Debug, Default)]
 pub(super) struct Classes {
-    pub(super) by_id: SortedMap<ClassId, Class>,
-    by_requirements: SortedMap<(ProgramId, Resources), ClassId>,
-    next_id: u32,
+    by_id: BTreeMap<ClassId, ClassEntry>,
+    by_requirements: BTreeMap<(ProgramId, Resources), ClassId>,
+    pub(super) families: SortedMap<FamilyId, Family>,
+    next_family: u32,
+    next_number: u32,
+}
+
+/// What the family of a class with this `need` has in common.
+fn least_need(need: &Resources) -> Resources {
+    let mut least = need.clone().memory(need.memory_bytes.min(1));
+    for amount in least.custom.values_mut() {
+        *amount = (*amount).min(EXACT_AMOUNT_MAX);
+    }
+    least
 }
 
 impl Classes {
-    /// Adds a worker to every class whose tasks it can run.
+    /// Adds a worker to every family of which it may run tasks.
     pub(super) fn add_worker(&mut self, id: WorkerId, worker: &Worker) {
-        for class in self.by_id.values_mut() {
-            if worker.can_run(&class.required_resources, &class.program) {
-                class.eligible_workers.insert((worker.load(), id));
+        for family in self.families.values_mut() {
+            if worker.can_run(&family.least_need, &family.program) {
+                family.workers.insert((worker.load(), id));
             }
         }
     }
 
-    /// Removes a worker from all classes.
     pub(super) fn remove_worker(&mut self, worker: WorkerId, load: u32) {
-        for class in self.by_id.values_mut() {
-            class.eligible_workers.remove(&(load, worker));
+        for family in self.families.values_mut() {
+            family.workers.remove(&(load, worker));
         }
     }
 
-    /// Updates a worker's load in all classes.
     pub(super) fn update_load(&mut self, worker: WorkerId, old: u32, new: u32) {
         if old == new {
             return;
         }
-        for class in self.by_id.values_mut() {
-            if class.eligible_workers.remove(&(old, worker)) {
-                class.eligible_workers.insert((new, worker));
+        for family in self.families.values_mut() {
+            if family.workers.remove(&(old, worker)) {
+                family.workers.insert((new, worker));
             }
         }
+    }
+
+    /// Keeps only the classes that `is_used` selects, and their families.
+    fn retain(&mut self, is_used: impl Fn(&ProgramId, ClassId) -> bool) {
+        for (_, id) in
+            self.by_requirements.extract_if(.., |(program, _), id| !is_used(program, *id))
+        {
+            self.by_id.remove(&id);
+        }
+        self.families.retain(|&family, _| {
+            let first = ClassId { family, ..ClassId::MIN };
+            self.by_id.range(first..first.after_family()).next().is_some()
+        });
     }
 }
 
 impl Workers {
-    /// Returns the class of a batch's tasks. If it does not exist yet, creates it and lists all
-    /// suitable workers in it.
+    /// Returns the class of a batch's tasks, and creates it if it does not exist yet.
     pub(in crate::dispatch) fn intern_class(&mut self, job: &Job, policy: &Policy) -> ClassId {
-        let program = &job.program;
         let need = &policy.resources;
-        if let Some(id) = self.find_class(program, need) {
+        if let Some(id) = self.find_class(&job.program, need) {
             return id;
         }
-        let mut class = Class {
-            required_resources: need.clone(),
-            program: program.clone(),
-            eligible_workers: BTreeSet::new(),
-            unplaceable_since: None,
-        };
-        let able = self
-            .by_id
-            .iter()
-            .filter(|(_, worker)| worker.is_usable() && worker.can_run(need, program));
-        class.eligible_workers.extend(able.map(|(id, worker)| (worker.load(), *id)));
-        let id = ClassId(self.classes.next_id);
-        self.classes.next_id += 1;
-        self.classes.by_requirements.insert((program.id, need.clone()), id);
-        self.classes.by_id.insert(id, class);
+        let family = self.intern_family(&job.program, least_need(need));
+        let amounts = need.custom.values().copied().map(u64::from);
+        let size = amounts.fold(need.memory_bytes, u64::saturating_add);
+        let id = ClassId { family, size, number: self.classes.next_number };
+        self.classes.next_number = id.number.wrapping_add(1);
+        self.classes.by_requirements.insert((job.program.id, need.clone()), id);
+        self.classes.by_id.insert(id, ClassEntry { need: need.clone(), unplaceable_since: None });
         id
     }
 
-    pub(in crate::dispatch) fn class(&self, id: ClassId) -> Option<&Class> {
-        self.classes.by_id.get(&id)
+    fn intern_family(&mut self, program: &Program, least_need: Resources) -> FamilyId {
+        let is_same = |it: &Family| it.program.id == program.id && it.least_need == least_need;
+        if let Some((id, _)) = self.classes.families.iter().find(|(_, it)| is_same(it)) {
+            return *id;
+        }
+        let able = self.iter().filter(|(_, it)| it.is_usable() && it.can_run(&least_need, program));
+        let workers = able.map(|(id, worker)| (worker.load(), *id)).collect();
+        let id = FamilyId(self.classes.next_family);
+        self.classes.next_family += 1;
+        self.classes.families.insert(id, Family { program: program.clone(), least_need, workers });
+        id
     }
 
-    pub(in crate::dispatch) fn classes(&self) -> impl Iterator<Item = (&ClassId, &Class)> {
-        self.classes.by_id.iter()
+    pub(in crate::dispatch) fn class(&self, id: ClassId) -> Option<Class<'_>> {
+        let family = self.classes.families.get(&id.family)?;
+        Some(self.class_in(family, &self.classes.by_id.get(&id)?.need))
+    }
+
+    const fn class_in<'a>(&'a self, family: &'a Family, need: &'a Resources) -> Class<'a> {
+        Class { required_resources: need, program: &family.program, family, all_workers: self }
+    }
+
+    /// For each family, the smallest class that it could have.
+    pub(in crate::dispatch) fn smallest_classes(&self) -> impl Iterator<Item = Class<'_>> {
+        self.classes.families.values().map(|family| self.class_in(family, &family.least_need))
     }
 
     /// When the leader first found that no worker can run the queued tasks of a class.
@@ -130,17 +213,22 @@ impl Workers {
 
     /// Forgets the classes of programs that no job runs any more.
     pub(in crate::dispatch) fn retain_programs(&mut self, used: impl Fn(&ProgramId) -> bool) {
-        let gone: Vec<(ProgramId, Resources)> = self
-            .classes
-            .by_requirements
-            .keys()
-            .filter(|(program, _)| !used(program))
-            .cloned()
-            .collect();
-        for key in gone {
-            if let Some(id) = self.classes.by_requirements.remove(&key) {
-                self.classes.by_id.remove(&id);
-            }
+        let programs = self.classes.families.values().map(|family| family.program.id);
+        let gone: BTreeSet<ProgramId> = programs.filter(|id| !used(id)).collect();
+        if !gone.is_empty() {
+            self.classes.retain(|program, _| !gone.contains(program));
+        }
+    }
+
+    /// Forgets the classes without a batch once they are the majority, so that the scan is
+    /// amortised.
+    pub(in crate::dispatch) fn forget_unused_classes(&mut self, state: &State) {
+        if self.classes.by_id.len() > 2 * state.batches.len() + UNUSED_CLASSES_MAX {
+            let class_of = |batch: &Batch| {
+                self.find_class(&state.job_of(batch)?.program, &batch.spec.policy.resources)
+            };
+            let used: BTreeSet<ClassId> = state.batches.values().filter_map(class_of).collect();
+            self.classes.retain(|_, id| used.contains(&id));
         }
     }
 }

@@ -56,10 +56,15 @@ impl Workers {
         self.warm_by_job.remove(&job);
     }
 
+    /// Whether an attempt waits for its program to start.
+    pub(in crate::dispatch) fn is_starting(&self, id: AttemptId, attempt: &Attempt) -> bool {
+        self.get(&attempt.worker).is_some_and(|worker| worker.starting_attempts.contains(&id))
+    }
+
     /// Whether an attempt waits for its program to start on a worker that has never run its job,
     /// although other workers have.
     pub(in crate::dispatch) fn is_cold_starting(&self, id: AttemptId, attempt: &Attempt) -> bool {
-        self.get(&attempt.worker).is_some_and(|worker| worker.starting_attempts.contains(&id))
+        self.is_starting(id, attempt)
             && self
                 .warm_by_job
                 .get(&attempt.job)
@@ -74,7 +79,7 @@ impl Workers {
     ) -> impl Iterator<Item = WorkerId> {
         self.class(class).zip(self.warm_by_job.get(&job)).into_iter().flat_map(
             move |(class, warm)| {
-                let is_idle = |worker: &Worker| worker.is_idle_for(&class.required_resources, None);
+                let is_idle = |worker: &Worker| worker.is_idle_for(class.required_resources, None);
                 let warm = class.workers_below_load(FULL_LOAD).filter(|id| warm.contains(id));
                 warm.filter(move |id| self.get(id).is_some_and(is_idle))
             },
@@ -103,8 +108,8 @@ impl Workers {
         let class = self.class(class)?;
         let mut able = self
             .with_lent_slots()
-            .filter(|(_, one)| one.can_run(&class.required_resources, &class.program));
-        able.find(|(_, worker)| worker.is_idle_for(&class.required_resources, Some(job)))
+            .filter(|(_, one)| one.can_run(class.required_resources, class.program));
+        able.find(|(_, worker)| worker.is_idle_for(class.required_resources, Some(job)))
             .map(|(id, _)| id)
     }
 }

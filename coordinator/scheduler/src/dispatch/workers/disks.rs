@@ -46,11 +46,11 @@ impl Workers {
     /// Reinstates the quarantined workers that can run a class, if no other worker can. Returns
     /// whether there were any.
     pub(in crate::dispatch) fn reinstate_for_class(&mut self, now: Instant, id: ClassId) -> bool {
-        let Some(class) = self.class(id).filter(|class| class.eligible_workers.is_empty()) else {
+        let Some(class) = self.class(id).filter(|class| !class.has_eligible_worker()) else {
             return false;
         };
         let helps = |worker: &Worker| {
-            worker.is_quarantined && worker.can_run(&class.required_resources, &class.program)
+            worker.is_quarantined && worker.can_run(class.required_resources, class.program)
         };
         let all: Vec<_> = self.iter().filter(|(_, it)| helps(it)).map(|(id, _)| *id).collect();
         for id in &all {

@@ -49,15 +49,14 @@ impl Workers {
                 let what = format!("worker {id}: {held} {name} of {there}");
                 return violated("a custom resource is not given out twice", what);
             }
-            for (number, class) in self.classes() {
-                let listed =
-                    class.eligible_workers.iter().filter(|(_, worker)| worker == id).count();
+            for (number, family) in &self.classes.families {
+                let listed = family.workers.iter().filter(|(_, worker)| worker == id).count();
                 let able =
-                    worker.is_usable() && worker.can_run(&class.required_resources, &class.program);
-                let there = class.eligible_workers.contains(&(worker.load(), *id));
+                    worker.is_usable() && worker.can_run(&family.least_need, &family.program);
+                let there = family.workers.contains(&(worker.load(), *id));
                 if listed != usize::from(able) || able != there {
                     let what = format!(
-                        "worker {id} in class {number:?}: {listed} times, load {}",
+                        "worker {id} in family {number:?}: {listed} times, load {}",
                         worker.load()
                     );
                     return violated("a worker is listed by its load", what);

@@ -68,6 +68,7 @@ impl Dispatcher {
             FromWorker::Heartbeat { number, last_processed_orders, inventory } => {
                 if self.accept_heartbeat(now, id, number, last_processed_orders) {
                     self.handle_inventory(now, state, id, last_processed_orders, &inventory, out);
+                    self.shorten_ranges_for_saving(now, state, id);
                 }
             }
             FromWorker::ShortHeartbeat { .. } if worker.is_declared_lost => {
@@ -78,6 +79,7 @@ impl Dispatcher {
                     for it in running {
                         self.attempt_handler(now, state).on_heartbeat(id, it);
                     }
+                    self.shorten_ranges_for_saving(now, state, id);
                 }
             }
             FromWorker::Measured(measurements) => {

@@ -17,7 +17,7 @@ use super::Workers;
 const POOL_TTL: Duration = Duration::from_secs(30);
 
 /// How long a cloud may take to replace a machine.
-const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(600);
+pub(in crate::dispatch) const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Workers {
     pub(in crate::dispatch) fn note_pool(

@@ -6,17 +6,20 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::id::WorkerId;
-use allhands_common::program::ProgramId;
+use allhands_common::program::{Piece, ProgramId};
 use allhands_common::wire::data::Holder;
 use allhands_scheduler::{Event, Requester};
 use allhands_store::program::{self, Assembly};
 use allhands_store::scratch::free_bytes;
 use allhands_transfer::store::{ChunkLookup, ChunkStore};
+use futures_util::future::select_all;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 
 use super::WorkDone;
 use super::store::verify_file;
@@ -25,6 +28,11 @@ use crate::shell::Shell;
 
 /// The disk space that is left to the log, without which the coordinator would stop.
 const RESERVED_BYTES: u64 = 1 << 30;
+
+/// How long draining workers are kept for the sake of a second copy, and how often the leader looks
+/// for one. Workers wait 30 s for the next transfer.
+const SECOND_COPY_TIMEOUT: Duration = Duration::from_secs(20);
+const SECOND_COPY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Limits the fetches from other coordinators, which share a socket with Raft.
 static PEER_FETCH_PERMITS: Semaphore = Semaphore::const_new(2);
@@ -46,6 +54,15 @@ impl Shell {
 
     /// Gets a blob that the log now lists, or deletes one that it no longer lists.
     pub(crate) fn on_rescue_changed(&mut self, blob: BlobRef, is_kept: bool) {
+        if is_kept && self.is_leader() {
+            let others = self.programs.other_coordinators.clone().filter(|it| !it.ids.is_empty());
+            self.programs.background_tasks.spawn(async move {
+                if let Some(others) = others {
+                    _ = timeout(SECOND_COPY_TIMEOUT, wait_for_second_copy(&others, blob)).await;
+                }
+                WorkDone::Replicated { blob }
+            });
+        }
         let Some(store) = &mut self.programs.store else { return };
         let id = file_id(blob);
         if is_kept && !store.contains(id) {
@@ -157,6 +174,21 @@ fn copy_from_workers(
         assembly.add_chunk(chunk, bytes).map_err(io::Error::other)?;
     }
     assembly.finish()
+}
+
+async fn wait_for_second_copy(others: &OtherCoordinators, blob: BlobRef) {
+    // One coordinator that is down must not keep the leader from asking the others.
+    let polls = others.ids.iter().map(|other| {
+        Box::pin(async move {
+            while !matches!(
+                others.peers.fetch_program(*other, file_id(blob), Piece::Manifest).await,
+                Ok(Some(_))
+            ) {
+                sleep(SECOND_COPY_POLL_INTERVAL).await;
+            }
+        })
+    });
+    select_all(polls).await;
 }
 
 async fn copy_from_coordinators(

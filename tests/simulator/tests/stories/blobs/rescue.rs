@@ -24,7 +24,8 @@ fn rescuing() -> Leader {
 fn rescued_blob_survives_the_leader_and_returns_to_the_next_worker() {
     let mut leader = rescuing();
     let actions = leader.step(Event::RescueCopyEnded { blob: CACHED, is_stored: true });
-    assert_eq!(words(&actions), [(1, false)]);
+    assert_eq!(words(&actions), [], "only the leader has it");
+    assert_eq!(words(&leader.step(Event::RescueReplicated { blob: CACHED })), [(1, false)]);
 
     let mut leader = leader.succeed();
     leader.wait(5_000);
@@ -42,6 +43,7 @@ fn rescued_blob_survives_the_leader_and_returns_to_the_next_worker() {
 fn rescued_blob_is_deleted_when_nothing_needs_it() {
     let mut leader = rescuing();
     leader.step(Event::RescueCopyEnded { blob: CACHED, is_stored: true });
+    leader.step(Event::RescueReplicated { blob: CACHED });
     leader.wait(70_000);
     assert!(leader.state.rescued_blobs.contains(&CACHED));
     cache_needs(&mut leader, false);
