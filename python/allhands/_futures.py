@@ -168,7 +168,7 @@ class Executor(futures.Executor):
         Returns
         -------
         concurrent.futures.Future
-            It counts as running, and cannot be cancelled, once it has been sent to the cluster.
+            It counts as running, and cannot be cancelled, once its turn for a slot has come.
 
         Raises
         ------
@@ -300,7 +300,7 @@ class Executor(futures.Executor):
         wait : bool
             Whether to wait until the submitted calls have finished.
         cancel_futures : bool
-            Whether to cancel the calls that have not been sent to the cluster.
+            Whether to cancel the calls that do not count as running yet.
 
         Examples
         --------
