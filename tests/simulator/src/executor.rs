@@ -14,6 +14,7 @@ use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
 use allhands_common::limit::EXECUTOR_RANGES_MAX;
+use allhands_common::policy::Prefer;
 use allhands_common::program::ProgramId;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::stub::DROPPED_CODEC;
@@ -285,6 +286,13 @@ impl World {
         id: ExecutorId,
         load: Load,
     ) -> Result<(), Violation> {
+        let policy = &load.batch_data.spec.policy;
+        if let Some(size) = policy.batch_size.filter(|_| policy.prefer == Prefer::Processes)
+            && load.range.start / size != (load.range.end - 1) / size
+        {
+            let what = format!("{} of {}, size {size}", load.range, load.batch_data.batch);
+            return Err(Violation { rule: "an executor gets one fixed batch at a time", what });
+        }
         let mut arguments = Vec::new();
         let mut first = load.range.start;
         for bytes in &load.segments {

@@ -324,8 +324,8 @@ impl Oracle {
         self.settle_jobs(now, state)
     }
 
-    /// Checks a range that reaches a worker.
-    pub(crate) fn given(&self, run: &Run, calm: bool) -> Result<(), Violation> {
+    /// Checks a range that reaches a worker, to be spread over `slots`.
+    pub(crate) fn given(&self, run: &Run, slots: u32, calm: bool) -> Result<(), Violation> {
         let Some(model) = self.batches.get(&run.batch) else { return Ok(()) };
         if run.range.end > model.committed {
             let what = format!("{} of {}, committed {}", run.range, run.batch, model.committed);
@@ -342,7 +342,7 @@ impl Oracle {
         let block = run.range.start / size;
         // A batch whose client has left is sealed with fewer tasks than planned.
         let tasks = if model.sealed { model.committed } else { model.plan.tasks() };
-        let whole = TaskRange::new(block * size, ((block + 1) * size).min(tasks));
+        let whole = TaskRange::new(block * size, ((block + slots) * size).min(tasks));
         // Cache hits leave gaps.
         let exact = calm
             && !model.was_parked
@@ -352,7 +352,7 @@ impl Oracle {
             && policy.queue_timeout_ms.is_none()
             && model.unwanted.is_empty();
         if !whole.covers(run.range) || exact && run.range != whole {
-            let what = format!("{} of {}, size {size}", run.range, run.batch);
+            let what = format!("{} of {}, size {size}, slots {slots}", run.range, run.batch);
             return Err(broken("a fixed batch_size is honoured", what));
         }
         Ok(())

@@ -145,7 +145,11 @@ impl World {
         if let ToWorker::Orders { orders, .. } = &message {
             for order in orders {
                 if let Order::Run(run) = order {
-                    self.oracle.given(run, self.climate.is_calm())?;
+                    let slots = orders.iter().find_map(|order| match order {
+                        Order::Spread { attempt, slots } if *attempt == run.attempt => Some(*slots),
+                        _ => None,
+                    });
+                    self.oracle.given(run, slots.unwrap_or(1), self.climate.is_calm())?;
                 }
             }
         }
