@@ -237,7 +237,7 @@ def test_long_double_arrives_equal_but_is_refused_on_another_processor(monkeypat
 
 
 def test_array_of_a_dropped_execution_reaches_the_call_that_waits_for_it():
-    increment = allhands.task(lambda a: a + 1, wait=True)
+    increment = allhands.task(lambda a: a.result() + 1, wait=True)
     last = allhands.task(lambda: np.zeros(250_000)).submit()
     for _ in range(10):
         last = increment.submit(last)
