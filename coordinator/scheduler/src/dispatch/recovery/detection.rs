@@ -197,6 +197,13 @@ impl AttemptHandler<'_> {
             .any(|input| self.was_lost_for(input, attempt))
     }
 
+    /// Whether a leader may have told `attempt` that no node has `blob`. What earlier leaders have
+    /// told is unknown.
+    fn may_have_refused(&self, blob: BlobId, attempt: AttemptId) -> bool {
+        let first = AttemptId { term: self.config.term, number: self.config.first_attempt };
+        attempt < self.recovery.unheld_blobs.get(&blob).map_or(first, |it| it.next_attempt)
+    }
+
     /// Has the caller of a lost array run again, unless it does already. Returns whether the array
     /// may come back.
     fn recover_call_array(&mut self, entry: TaskId, array: CallArray) -> bool {
@@ -248,11 +255,8 @@ impl AttemptHandler<'_> {
                     Some(_) => {}
                 }
                 is_coming |= is_missing
-                    || self
-                        .recovery
-                        .unheld_blobs
-                        .get(&blob)
-                        .is_some_and(|it| attempt < it.next_attempt);
+                    || self.was_lost_for(task, attempt)
+                    || self.may_have_refused(blob, attempt);
             }
         }
         error.filter(|_| !is_coming).map_or(Ok(is_coming), |failed| Err(failed.clone()))

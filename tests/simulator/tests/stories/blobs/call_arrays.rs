@@ -60,6 +60,22 @@ fn ended_caller_runs_again_and_must_make_the_same_array() {
 }
 
 #[test]
+fn call_runs_again_if_its_failure_arrives_long_after_the_array_is_back() {
+    let (mut leader, call, _) = with_call();
+    leader.tell(1, attempt(0), task(0, 0), forwarded(0, call));
+    let start = restart(&mut leader);
+    let refusal = want(&mut leader, 1);
+    let (_, run) = only_run(&answer(&mut leader, refusal, false));
+    let rerun = TaskId { batch: run.batch, index: 0 };
+    have(&mut leader, 1, true);
+    leader.call(1, vec![given(rerun, run.attempt, 0, true)]);
+    leader.done(1, run.attempt, rerun);
+    leader.live(&[1], 12_000);
+    miss_array(&mut leader, call, &start);
+    assert_eq!(only_run(&leader.live(&[1], 1_100)).1.batch, call.batch);
+}
+
+#[test]
 fn call_waits_for_a_caller_that_was_lost_with_the_array() {
     let (mut leader, call, _) = with_call();
     let actions = restart(&mut leader);
