@@ -59,6 +59,14 @@ def test_limit_of_the_user_keeps_a_generator_lazy(parallel, options):
     assert next(numbers) == 4
 
 
+@pytest.mark.remote
+def test_spare_calls_are_limited_by_the_size_of_the_cluster(parallel):
+    numbers = itertools.count()
+    with pytest.raises((allhands.TaskTimeoutError, joblib.parallel.TimeoutError)):
+        parallel(timeout=4.5)(delayed(time.sleep)(1000) for _ in numbers)
+    assert next(numbers) < 64
+
+
 @pytest.mark.embedded
 def test_generator_stays_lazy_without_a_cluster(parallel):
     test_limit_of_the_user_keeps_a_generator_lazy(parallel, {})

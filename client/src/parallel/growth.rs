@@ -23,6 +23,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SPARE_SLOTS_MIN: u32 = 16;
 const SPARE_SLOTS_MAX: u32 = 10_000;
 
+/// An iterator may end on a flag or a clock, and the calls that were read by then still run. This
+/// bounds their time, and still lets an autoscaler multiply the cluster in each round.
+const SPARE_SLOTS_PER_SLOT_MAX: u32 = 16;
+
 /// Up to this many spare slots allow 1 MiB more of arguments in flight each, as real slots do.
 const SPARE_SLOTS_WITH_BYTES_MAX: u32 = 64;
 
@@ -66,6 +70,11 @@ impl Growth {
     }
 }
 
+/// The most spare slots of a program whose cluster has `slots`.
+fn spare_slots_max(slots: u32) -> u32 {
+    slots.max(2).saturating_mul(SPARE_SLOTS_PER_SLOT_MAX)
+}
+
 impl Run {
     /// Records that the caller has to wait for the cluster.
     pub(super) fn note_wait(&mut self) {
@@ -78,8 +87,9 @@ impl Run {
     pub(super) fn follow_growth(&mut self) -> u32 {
         let Some(growth) = &mut self.growth else { return 0 };
         let slots = self.backend.slots();
-        let spare = growth.update(Instant::now(), slots);
+        let mut spare = growth.update(Instant::now(), slots);
         if !self.backend.is_inside_task() {
+            spare = spare.min(spare_slots_max(slots));
             self.inbox.lock_state().slots_to_fill =
                 slots.saturating_add(spare.min(SPARE_SLOTS_WITH_BYTES_MAX));
         }

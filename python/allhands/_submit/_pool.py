@@ -47,6 +47,7 @@ HIGH_LATENCY_SECONDS = 0.005
 GROWTH_CHECK_SECONDS = 1.0
 SPARE_CALLS_MIN = 16
 SPARE_CALLS_MAX = 10_000
+SPARE_CALLS_PER_SLOT_MAX = 16
 #: The limit on the arguments of spare calls. Stored arrays count with a fraction of their size.
 SPARE_BYTES_MAX = 64 << 20
 STORED_WEIGHT_DIVISOR = 16
@@ -461,6 +462,9 @@ class Pool:
             self._spare_limit = 0
         else:
             self._spare_limit = min(max(2 * self._spare_limit, SPARE_CALLS_MIN), SPARE_CALLS_MAX)
+        if not self._in_task:
+            most = SPARE_CALLS_PER_SLOT_MAX * max(self._slots, 2)
+            self._spare_limit = min(self._spare_limit, most)
         self._is_sending_spare = True
         with self._lock:
             self._follow_slots()
