@@ -23,6 +23,7 @@ pub(crate) async fn raise_while_leading(node: Node, peers: Arc<QuicPeers>, serve
     let mut leadership = node.leader();
     let mut pause = FIRST_POLL_INTERVAL;
     loop {
+        // No event says that another coordinator has started or was upgraded, so this polls.
         tokio::select! {
             () = sleep(pause) => pause = (pause * 2).min(POLL_INTERVAL),
             Ok(()) = leadership.changed() => pause = FIRST_POLL_INTERVAL,

@@ -348,7 +348,7 @@ impl<M: OnError> Parallel<M> {
     ///
     /// At most `tasks` tasks are pending. Results that were not yet taken from `run_iter` or
     /// `run_unordered` count as pending. The default adapts to the slots, the rate at which tasks
-    /// finish, and the size of the arguments. On a cluster, it includes up to 10,000 calls for
+    /// finish, and the size of the arguments. On a cluster, it also includes spare calls for
     /// workers that may yet join. [`start`](Self::start) always reads all calls.
     pub fn pre_dispatch(mut self, tasks: usize) -> Self {
         self.options.pre_dispatch = Some(tasks);

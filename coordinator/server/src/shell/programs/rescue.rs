@@ -176,6 +176,7 @@ fn copy_from_workers(
     assembly.finish()
 }
 
+/// Polls, because coordinators do not report their copies. The caller limits the time.
 async fn wait_for_second_copy(others: &OtherCoordinators, blob: BlobRef) {
     // One coordinator that is down must not keep the leader from asking the others.
     let polls = others.ids.iter().map(|other| {
