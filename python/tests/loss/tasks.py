@@ -6,6 +6,7 @@ A value repeats one number, its stamp. The name of each task that makes a value 
 
 import logging
 import os
+import time
 import zlib
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +14,7 @@ from typing import NamedTuple
 import allhands
 
 from .case import SIZES
-from .gates import AFTER_FAULT
+from .gates import AFTER_FAULT, poll
 
 OUTPUTS = "out"
 STAMP_BYTES = 20
@@ -108,6 +109,16 @@ def produce_stage(part, step, source):
 def produce_execution(part):
     part.record("parent")
     return submit_producer(part)
+
+
+@allhands.task
+def produce_ended_execution(part):
+    """Outlives its call, and reads the value if the case uses it."""
+    execution = submit_producer(part)
+    poll(part.stamps)
+    # Asking whether the call has ended would count as a use. The case is right in either order.
+    time.sleep(0.3)
+    return execution, [read(execution.result())] if part.case.is_used else []
 
 
 @allhands.task

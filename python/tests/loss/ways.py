@@ -225,6 +225,14 @@ def returned_execution(caller):
     return caller.read_across_fault([tasks.produce_execution(part) for part in caller.parts])
 
 
+@way(IDEMPOTENT, sizes=WITHOUT_FILE)
+def returned_ended_execution(caller):
+    returned = [tasks.produce_ended_execution(part) for part in caller.parts]
+    allhands.wait([execution for execution, _ in returned])
+    caller.wait_for_fault()
+    return [[*seen, reading(receive, execution)] for execution, seen in returned]
+
+
 @way(ALL, sizes=WITHOUT_FILE)
 def returned_array(caller):
     return caller.read_across_fault(caller.submit_producers(function=tasks.produce_shared))

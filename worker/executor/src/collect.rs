@@ -193,7 +193,7 @@ impl OutcomeCollector {
         index: u32,
         codec: u8,
         outcome: Outcome<'_>,
-        executions: Vec<TaskId>,
+        executions: Vec<(TaskId, DependencyKind)>,
         run_us: u64,
         urgency: Urgency,
     ) {
@@ -254,7 +254,7 @@ impl OutcomeCollector {
         index: u32,
         codec: u8,
         outcome: Outcome<'_>,
-        executions: Vec<TaskId>,
+        executions: Vec<(TaskId, DependencyKind)>,
     ) {
         let mut builder = SegmentBuilder::new(codec);
         outcome.write(&mut builder);
@@ -368,7 +368,7 @@ impl LoadOutcomes {
 
     /// Records the executions that the result of task `index`, the last one pushed, refers to.
     #[cold]
-    fn add_dependencies(&mut self, index: u32, executions: &[TaskId]) {
+    fn add_dependencies(&mut self, index: u32, executions: &[(TaskId, DependencyKind)]) {
         self.dependencies.extend(dependencies(self.first_task + index, executions));
     }
 
@@ -433,13 +433,9 @@ impl LoadOutcomes {
 /// Builds a dependency of task `dependent_index` on each execution that its result refers to.
 fn dependencies(
     dependent_index: u32,
-    executions: &[TaskId],
+    executions: &[(TaskId, DependencyKind)],
 ) -> impl Iterator<Item = Dependency> + '_ {
-    executions.iter().map(move |on| Dependency {
-        dependent_index,
-        target: *on,
-        kind: DependencyKind::Handle,
-    })
+    executions.iter().map(move |&(target, kind)| Dependency { dependent_index, target, kind })
 }
 
 /// Sorts `parts` and merges adjacent ones.

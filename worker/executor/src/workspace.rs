@@ -26,6 +26,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use allhands_calls::lookups::Lookup;
+use allhands_common::execution::DependencyKind;
 use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
@@ -321,7 +322,7 @@ pub(crate) struct TaskEnd<'a> {
     /// Whether the task has returned an execution, whose outcome becomes the task's own.
     pub(crate) forwards: bool,
     /// The executions in its result.
-    pub(crate) executions: &'a [TaskId],
+    pub(crate) executions: &'a [(TaskId, DependencyKind)],
     /// Whether no task follows at once.
     pub(crate) is_last: bool,
     /// Whether the program is native code, and not an interpreter.

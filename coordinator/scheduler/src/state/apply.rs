@@ -345,7 +345,7 @@ impl State {
         batch_state.progress_mut().started_ranges.push(started);
         let StartedRange { attempt, worker, range } = started;
         // These tasks cannot run again, so their inputs must not change from now on.
-        self.record_uses(batch, range);
+        self.record_uses(batch, range, &[]);
         out.push(Effect::StartCommitted { batch, attempt, worker, range });
     }
 }

@@ -132,6 +132,7 @@ impl ChildCalls {
         outbox.release_keep_alives(range);
         let called = CallBatch { call_number, spec, context, arguments, arrays };
         let (batch, call) = tasks::submit(called)?;
+        tasks::record_request();
         let mut state = self.state();
         state.call_number = Some(call);
         let Some(calls) = state.parts.get_mut(&part) else { return Ok(()) };

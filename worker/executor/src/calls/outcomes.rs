@@ -75,6 +75,7 @@ fn request_outcome(promise: &Arc<Promise>) {
     {
         return promise.settle(Settled::Outcome(outcome));
     }
+    tasks::record_request();
     let promise: Weak<Promise> = Arc::downgrade(promise);
     let on_arrival = move |given: &OutcomeReply| {
         let outcome = parse_single_outcome(&given.outcome.bytes);

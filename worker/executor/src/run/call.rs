@@ -8,6 +8,7 @@ use allhands_calls::arrays::task;
 use allhands_calls::promise::referenced::{self, ReferencedExecution};
 use allhands_common::blob::{BlobRef, Content};
 use allhands_common::codec::{self, EncodeError};
+use allhands_common::execution::DependencyKind;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::limit::SEGMENT_BYTES_MAX;
@@ -143,7 +144,7 @@ pub(super) struct AttemptIdentity {
 /// How a task ended: the tag of its outcome, and the executions that its result refers to.
 pub(super) struct Completion {
     pub(super) tag: u16,
-    pub(super) executions: Vec<TaskId>,
+    pub(super) executions: Vec<(TaskId, DependencyKind)>,
 }
 
 /// Runs the `row`-th task of `segment`. Writes the outcome to `out`. The arrays that the result
@@ -344,7 +345,16 @@ pub(super) fn build_outcome(
         ERROR if is_final => ERROR_NO_RETRY,
         tag => tag,
     };
-    Completion { tag, executions: named.iter().map(|named| named.promise.awaited().task).collect() }
+    Completion { tag, executions: result_references(&named) }
+}
+
+/// The references of a result: a handle on each execution in it. A further reference of the kind
+/// `Completion` tells the coordinators that the task has not used the results of its calls.
+fn result_references(named: &[ReferencedExecution]) -> Vec<(TaskId, DependencyKind)> {
+    let handles = named.iter().map(|it| (it, DependencyKind::Handle));
+    let unread = named.first().filter(|_| tasks::has_only_submitted());
+    let references = handles.chain(unread.map(|it| (it, DependencyKind::Completion)));
+    references.map(|(it, kind)| (it.promise.awaited().task, kind)).collect()
 }
 
 /// Encodes the list of arrays that a result refers to.

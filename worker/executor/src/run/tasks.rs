@@ -30,8 +30,9 @@ use super::seats::{Seat, TaskGuard};
 use super::threads::Executor;
 use super::waiters::{OnOutcome, OnTaskEnd, WaitId, WaiterId, WakeFn};
 
-pub(super) use calls::TaskCalls;
+pub(crate) use calls::record_request;
 pub use calls::{CallBatch, requeue_unfinished, submit, take_calls_to_check};
+pub(super) use calls::{TaskCalls, has_only_submitted};
 pub(crate) use waits::yielding;
 pub use waits::{block, block_while};
 

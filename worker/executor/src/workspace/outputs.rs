@@ -106,7 +106,7 @@ impl OutputTracker {
     ) -> Result<Option<OutputArchive>, Cause> {
         self.receiver = new_receiver(layout);
         let mut unread = std::mem::take(&mut self.unawaited_calls);
-        for task in end.executions {
+        for (task, _) in end.executions {
             unread.remove(&task.batch);
         }
         let Some(root) = &layout.root else { return Ok(None) };

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use allhands_common::blob::{BlobRef, Content};
 use allhands_common::caching::RUN_PREFIX;
-use allhands_common::execution::Dependency;
+use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::id::{AttemptId, TaskId};
 use allhands_common::lineage::{Unrecoverable, rows_with_remote_data};
 use allhands_common::outputs::Outputs;
@@ -46,7 +46,7 @@ impl State {
             let is_handle = |it: &&Dependency| {
                 let forward =
                     batch.links().and_then(|links| links.forwards.get(&it.dependent_index));
-                !it.kind.takes_value() && forward != Some(&it.target)
+                it.kind == DependencyKind::Handle && forward != Some(&it.target)
             };
             for handle in
                 named.iter().filter(|it| accepted.contains(it.dependent_index)).filter(is_handle)
@@ -63,7 +63,7 @@ impl State {
             }
         }
         if let Some(original) = self.original_of(first.batch) {
-            self.record_uses(first.batch, accepted);
+            self.record_uses(first.batch, accepted, named);
             return self.finish_rerun(original, outcomes, out);
         }
         // The order matters, because a task may take the value of the previous one.
@@ -73,7 +73,7 @@ impl State {
             let has_delivered_files = matches!(outputs, Some(Outputs::Inline(_)));
             self.track_value(TaskId { index, ..first }, data, has_delivered_files, out);
         }
-        self.record_uses(first.batch, accepted);
+        self.record_uses(first.batch, accepted, named);
     }
 
     /// Whether the coordinators keep the lineage of a batch. That of a `Parallel` is kept by its

@@ -1,13 +1,15 @@
 //! Readers never disagree: a rerun may change a value only if nothing that still counts has used
 //! the old one.
 //!
-//! A finished task has used all that it could read. It stops counting if its own value is lost and
-//! may change too. A running task does not count yet: if a value that it could read changes, its
-//! outcome is refused, and it runs again. The program says what it has read before each rerun.
+//! A finished task has used all that it could read, except the results of its calls if it has only
+//! submitted them. It stops counting if its own value is lost and may change too. A running task
+//! does not count yet: if a value that it could read changes, its outcome is refused, and it runs
+//! again. The program says what it has read before each rerun.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
+use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::TaskRange;
@@ -44,14 +46,17 @@ impl State {
     /// The tracked values that an unfinished task can read: through its arguments, or as the
     /// results of its own calls.
     pub fn readable_values(&self, batch: &Batch, index: u32) -> Vec<TaskId> {
+        self.values_in_reach(batch, index, true)
+    }
+
+    fn values_in_reach(&self, batch: &Batch, index: u32, reads_calls: bool) -> Vec<TaskId> {
         if !self.has_lineage() {
             return Vec::new();
         }
         let mut roots: Vec<TaskId> =
             batch.dependencies_of(index).iter().map(|(on, _)| *on).collect();
-        for &child in
-            batch.links().and_then(|links| links.children.get(&index)).into_iter().flatten()
-        {
+        let children = batch.links().and_then(|links| links.children.get(&index));
+        for &child in children.filter(|_| reads_calls).into_iter().flatten() {
             roots.extend(self.tracked_values_in(child, ALL_TASKS).map(|(task, _)| task));
             roots.extend(
                 self.lineage.handles.range(task_id_range(child, ALL_TASKS)).map(|(task, _)| task),
@@ -63,8 +68,14 @@ impl State {
         reachable.filter(|task| self.tracked_value(*task).is_some()).collect()
     }
 
-    /// Each task of `range`, paired with each tracked value that it can read.
-    fn possible_reads(&self, id: BatchId, range: TaskRange) -> Vec<(u32, TaskId)> {
+    /// Each task of `range`, paired with each tracked value that it can read. `named` has the
+    /// references of the tasks' results.
+    fn possible_reads(
+        &self,
+        id: BatchId,
+        range: TaskRange,
+        named: &[Dependency],
+    ) -> Vec<(u32, TaskId)> {
         let batch = self.batches.get(&id).filter(|_| self.has_lineage());
         let Some((batch, links)) = batch.zip(batch.and_then(Batch::links)) else {
             return Vec::new();
@@ -73,14 +84,24 @@ impl State {
         let callers = links.children.range(range.start..range.end).map(|(index, _)| *index);
         let readers =
             dependants.chain(callers.filter(|index| !links.dependencies.contains_key(index)));
-        let reads =
-            |index| self.readable_values(batch, index).into_iter().map(move |it| (index, it));
+        // A reference of this kind says that its task has asked for no outcome.
+        let unread = named.iter().filter(|it| it.kind == DependencyKind::Completion);
+        let submitters: BTreeSet<u32> = unread.map(|it| it.dependent_index).collect();
+        let reads = |index| {
+            let values = self.values_in_reach(batch, index, !submitters.contains(&index));
+            values.into_iter().map(move |it| (index, it))
+        };
         readers.flat_map(reads).collect()
     }
 
     /// Marks the values that these tasks can read as used, unless a task's recipe records the use.
-    pub(in crate::state) fn record_uses(&mut self, batch: BatchId, range: TaskRange) {
-        for (index, input) in self.possible_reads(batch, range) {
+    pub(in crate::state) fn record_uses(
+        &mut self,
+        batch: BatchId,
+        range: TaskRange,
+        named: &[Dependency],
+    ) {
+        for (index, input) in self.possible_reads(batch, range, named) {
             let reader = self.original_of(batch).unwrap_or(TaskId { batch, index });
             let entry = self.lineage.entries.get(&input);
             if entry.is_some_and(|entry| !entry.dependants.contains(&reader)) {
@@ -101,7 +122,7 @@ impl State {
         let has_changed = |input: &TaskId| {
             self.tracked_value(*input).is_some_and(|it| attempt < it.changed_before)
         };
-        let mut inputs = self.possible_reads(batch, range).into_iter().map(|(_, input)| input);
+        let mut inputs = self.possible_reads(batch, range, &[]).into_iter().map(|(_, input)| input);
         let Some(changed) = inputs.find(has_changed) else { return false };
         if self.batches.get(&batch).is_some_and(|reader| !reader.spec.policy.idempotent) {
             let message =

@@ -4,6 +4,7 @@
 //! A task with too many unfinished calls waits for some to end before it makes another.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_calls::language::rust_or_python;
 use allhands_calls::limits::check_spec;
@@ -34,6 +35,9 @@ const UNFINISHED_CALLS_MAX: usize = 1 << 16;
 /// options that are set after the check.
 const BATCH_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;
 
+/// Whether a thread that belongs to no known task has asked for an outcome.
+static HAS_ANONYMOUS_REQUEST: AtomicBool = AtomicBool::new(false);
+
 /// The calls that a task has made.
 #[derive(Debug, Default)]
 pub(in crate::run) struct TaskCalls {
@@ -45,6 +49,8 @@ pub(in crate::run) struct TaskCalls {
     /// Single calls that were unfinished when last checked. They are checked again after those in
     /// `unchecked`.
     to_recheck: VecDeque<BatchId>,
+    /// Whether the task has asked for any outcome.
+    has_requested_outcome: bool,
 }
 
 impl TaskCalls {
@@ -74,6 +80,20 @@ impl TaskCalls {
         }
         self.unchecked.drain(..self.unchecked.len().min(BLOCKED_ON_OUTCOMES_MAX)).collect()
     }
+}
+
+/// Records that this thread's task asks for an outcome.
+pub(crate) fn record_request() {
+    if with_task(|guard| guard.state.calls.has_requested_outcome = true).is_err() {
+        HAS_ANONYMOUS_REQUEST.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Whether this thread's task has made calls, and cannot have seen any of their outcomes.
+pub(in crate::run) fn has_only_submitted() -> bool {
+    let is_unread = |calls: &TaskCalls| !calls.is_empty() && !calls.has_requested_outcome;
+    !HAS_ANONYMOUS_REQUEST.load(Ordering::Relaxed)
+        && with_task(|guard| is_unread(&guard.state.calls)).unwrap_or(false)
 }
 
 /// A batch of calls that a task submits.
