@@ -1,6 +1,7 @@
 //! Jobs that have started no task yet. After ten seconds in the queue, such a job shows as queued,
 //! and its program is told once what it waits for.
 
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -28,6 +29,12 @@ struct UnstartedJob {
     /// Since when a task has been waiting for nothing but a worker.
     waiting_since: Option<Instant>,
     needs_notice: bool,
+}
+
+/// How far the tasks have got that workers have been given of a job.
+enum Assignment {
+    Waiting(BatchId),
+    Started,
 }
 
 impl Dispatcher {
@@ -65,14 +72,13 @@ impl Dispatcher {
 
     pub(in crate::dispatch) fn check_unstarted_jobs(&mut self, now: Instant, state: &State) {
         let jobs = core::mem::take(&mut self.unstarted_jobs).by_job;
+        let assignments = self.assignments_of(&jobs);
         for (id, mut job) in jobs.into_iter().filter(|(id, _)| state.jobs.contains_key(id)) {
-            let has_attempts = self.backlog.queues().running_ranges().contains_key(&id);
-            let all = self.attempts.all().iter().take_while(|_| has_attempts);
-            let mut attempts = all.filter(|(_, attempt)| attempt.job == id);
-            if attempts.clone().any(|(id, it)| it.is_running || self.workers.is_starting(*id, it)) {
-                continue;
-            }
-            let assigned = attempts.next().map(|(_, attempt)| attempt.batch);
+            let assigned = match assignments.get(&id) {
+                Some(Assignment::Started) => continue,
+                Some(Assignment::Waiting(batch)) => Some(*batch),
+                None => None,
+            };
             let batch = assigned.or_else(|| self.backlog.queues().first_of(id));
             job.waiting_since = batch.map(|_| job.waiting_since.unwrap_or(now));
             // A program sees by itself that the cluster has no worker.
@@ -92,6 +98,23 @@ impl Dispatcher {
             self.unstarted_jobs.by_job.insert(id, job);
         }
         self.schedule_unstarted_check(now);
+    }
+
+    /// Finds the attempts of all these jobs in one pass.
+    fn assignments_of(&self, jobs: &SortedMap<JobId, UnstartedJob>) -> BTreeMap<JobId, Assignment> {
+        let mut found = BTreeMap::new();
+        let running = self.backlog.queues().running_ranges();
+        if !jobs.keys().any(|job| running.contains_key(job)) {
+            return found;
+        }
+        for (id, attempt) in self.attempts.all().iter().filter(|(_, it)| jobs.contains_key(&it.job))
+        {
+            let assignment = found.entry(attempt.job).or_insert(Assignment::Waiting(attempt.batch));
+            if attempt.is_running || self.workers.is_starting(*id, attempt) {
+                *assignment = Assignment::Started;
+            }
+        }
+        found
     }
 
     fn describe_wait(&self, state: &State, id: BatchId) -> Option<String> {
