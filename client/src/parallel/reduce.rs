@@ -5,19 +5,19 @@
 //! level of the tree. The tree's shape depends only on the number of calls, not on the timing of
 //! the rounds. A large result stays on its worker, and only its handle is sent to the program.
 //!
-//! `tree` schedules the rounds, `level_run` runs the calls of one level, and a `piece` is a result
-//! or its handle. A `group` replaces its lost pieces. `merged` handles the calls that must be
-//! submitted one by one.
+//! `tree` schedules the rounds, `level_run` runs the calls of one level, and an `operand` is a
+//! result or its handle. A `group` replaces its lost operands. `merged` handles the calls that must
+//! be submitted one by one.
 
 mod group;
 mod level_run;
 mod merged;
-mod piece;
+mod operand;
 mod tree;
 
 pub(super) use tree::ReductionTree;
 
-use self::piece::Piece;
+use self::operand::Operand;
 use super::run::MapContext;
 use super::{OnError, Parallel};
 use crate::error::Result;
@@ -109,11 +109,12 @@ impl<M: OnError> Parallel<M> {
     {
         let () = F::CHECKED;
         let () = C::CHECKED;
-        let fold = wrapper_entry::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<Piece<R>>)| {
-            run.1.into_iter().map(Piece::unwrap_in_task).fold(run.0, f)
-        });
-        let call = |pieces: &[Piece<R>]| {
-            let run = (&identity, pieces);
+        let fold =
+            wrapper_entry::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<Operand<R>>)| {
+                run.1.into_iter().map(Operand::unwrap_in_task).fold(run.0, f)
+            });
+        let call = |operands: &[Operand<R>]| {
+            let run = (&identity, operands);
             Delayed::new(fold, |writer| writer.put(&run))
         };
         let join = combiner_entry::<WrapperOf<C>, A, C>(combine);
@@ -129,7 +130,7 @@ pub(super) fn combiner_entry<W: Marker, R: Arg, F>(f: F) -> &'static Entry
 where
     F: Fn(R, R) -> R + CapturesNothing,
 {
-    wrapper_entry::<W, _, _, R, Value>(move |pieces: Vec<Piece<R>>| {
-        pieces.into_iter().map(Piece::unwrap_in_task).reduce(f).expect("a group is never empty")
+    wrapper_entry::<W, _, _, R, Value>(move |operands: Vec<Operand<R>>| {
+        operands.into_iter().map(Operand::unwrap_in_task).reduce(f).expect("a group is never empty")
     })
 }

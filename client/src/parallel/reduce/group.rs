@@ -6,57 +6,58 @@
 
 use allhands_session::remote;
 
-use super::piece::Piece;
+use super::operand::Operand;
 use crate::error::Result;
 use crate::function::Arg;
 
-/// Makes a lost piece again from the group below it. Returns `None` if that group is unchanged.
-pub(super) type Recombine<'a, R> = Box<dyn FnMut() -> Result<Option<Piece<R>>> + 'a>;
+/// Makes a lost operand again from the group below it. Returns `None` if that group is unchanged.
+pub(super) type Recombine<'a, R> = Box<dyn FnMut() -> Result<Option<Operand<R>>> + 'a>;
 
 pub(super) struct Group<'a, R> {
-    pub(super) pieces: Vec<Piece<R>>,
-    /// For each large piece that was made from large pieces, its place and how to make it again.
+    pub(super) operands: Vec<Operand<R>>,
+    /// For each large operand that was made from large operands, its place and how to make it
+    /// again.
     pub(super) recombiners: Vec<(usize, Recombine<'a, R>)>,
 }
 
 impl<R: Arg> Group<'_, R> {
     /// Whether this group must be kept for as long as `result`, which was made from it. The session
     /// then keeps the same data for a rerun, so its limit on memory applies.
-    pub(super) fn is_needed_for<A: Arg>(&self, result: &Piece<A>) -> bool {
+    pub(super) fn is_needed_for<A: Arg>(&self, result: &Operand<A>) -> bool {
         result.stored().is_some_and(remote::has_lineage)
-            && self.pieces.iter().any(|piece| piece.stored().is_some())
+            && self.operands.iter().any(|operand| operand.stored().is_some())
     }
 
-    /// Replaces the lost pieces that have changed. Returns whether there were any.
+    /// Replaces the lost operands that have changed. Returns whether there were any.
     pub(super) fn replace_lost(&mut self) -> Result<bool> {
         let mut has_changed = false;
-        for (place, piece) in self.pieces.iter_mut().enumerate() {
-            if !piece.stored().is_some_and(remote::is_lost) {
+        for (place, operand) in self.operands.iter_mut().enumerate() {
+            if !operand.stored().is_some_and(remote::is_lost) {
                 continue;
             }
             let recombiner = self.recombiners.iter_mut().find(|(other, _)| *other == place);
-            let replacement = match (piece.take_replacement(), recombiner) {
+            let replacement = match (operand.take_replacement(), recombiner) {
                 (None, Some((_, recombine))) => recombine()?,
                 (replacement, _) => replacement.transpose()?,
             };
             if let Some(replacement) = replacement {
-                *piece = replacement;
+                *operand = replacement;
                 has_changed = true;
             }
         }
         Ok(has_changed)
     }
 
-    /// The value of the only piece, which is the root of the tree.
+    /// The value of the only operand, which is the root of the tree.
     pub(super) fn into_root(mut self) -> Result<Option<R>> {
         loop {
-            let long = match self.pieces.pop() {
-                Some(Piece::Long(long)) => long,
-                Some(Piece::Value(value)) => return Ok(Some(value)),
+            let long = match self.operands.pop() {
+                Some(Operand::Long(long)) => long,
+                Some(Operand::Value(value)) => return Ok(Some(value)),
                 None => return Ok(None),
             };
             let value = long.read();
-            self.pieces.push(Piece::Long(long));
+            self.operands.push(Operand::Long(long));
             if value.is_ok() || !self.replace_lost()? {
                 return value.map(Some);
             }

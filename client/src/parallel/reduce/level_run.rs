@@ -7,7 +7,7 @@ use allhands_calls::writer::{CALL_BYTES_MAX, STORED_WEIGHT_DIVISOR};
 use allhands_common::result_refs::ResultRefs;
 
 use super::merged::{ForwardFn, MergeableCalls};
-use super::piece::{Long, Piece};
+use super::operand::{Long, Operand};
 use super::tree::FAN_IN;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result, RunError, RunFailure};
@@ -67,11 +67,11 @@ impl LevelRun {
         &mut self,
         source: &mut dyn CallSource,
         decoder: Decoder<R>,
-    ) -> Result<Option<(usize, Piece<R>, usize)>> {
+    ) -> Result<Option<(usize, Operand<R>, usize)>> {
         let (read, value) = decoder.with_decode_callback(|decode| self.read_next(source, decode));
         Ok(read?.map(|(index, large, bytes)| {
-            let piece = large.map(Piece::Long).or_else(|| value.map(Piece::Value));
-            (index, piece.expect("an outcome without an error has a value"), bytes)
+            let operand = large.map(Operand::Long).or_else(|| value.map(Operand::Value));
+            (index, operand.expect("an outcome without an error has a value"), bytes)
         }))
     }
 

@@ -10,7 +10,7 @@ use allhands_calls::writer::CALL_BYTES_MAX;
 use super::group::{Group, Recombine};
 use super::level_run::LevelRun;
 use super::merged::{ForwardFn, submit_and_forward};
-use super::piece::Piece;
+use super::operand::Operand;
 use crate::error::Result;
 use crate::function::Arg;
 use crate::function::call::{CallSource, ceil_millis};
@@ -46,21 +46,24 @@ struct Level<'a, R> {
 }
 
 struct OpenGroup<'a, R> {
-    pieces: Vec<Option<Piece<R>>>,
+    operands: Vec<Option<Operand<R>>>,
     recombiners: Vec<(usize, Recombine<'a, R>)>,
     total_bytes: usize,
 }
 
 impl<'a, R> OpenGroup<'a, R> {
     fn close(self) -> Group<'a, R> {
-        Group { pieces: self.pieces.into_iter().flatten().collect(), recombiners: self.recombiners }
+        Group {
+            operands: self.operands.into_iter().flatten().collect(),
+            recombiners: self.recombiners,
+        }
     }
 }
 
 /// A task's result, on its way into a level.
 struct Arrival<'a, R> {
     index: usize,
-    piece: Piece<R>,
+    operand: Operand<R>,
     bytes: usize,
     recombine: Option<Recombine<'a, R>>,
 }
@@ -78,24 +81,25 @@ impl<'a, R> Level<'a, R> {
 
     /// Adds result number `index`. Returns whether enough groups are complete to start a round of
     /// combining tasks.
-    fn add(&mut self, Arrival { index, piece, bytes, recombine }: Arrival<'a, R>) -> bool {
+    fn add(&mut self, Arrival { index, operand, bytes, recombine }: Arrival<'a, R>) -> bool {
         let number = index / FAN_IN;
         let place = index % FAN_IN;
         while self.first_open_group + self.open_groups.len() <= number {
             self.open_groups.push_back(Some(OpenGroup {
-                pieces: Vec::new(),
+                operands: Vec::new(),
                 recombiners: Vec::new(),
                 total_bytes: 0,
             }));
         }
         let open = &mut self.open_groups[number - self.first_open_group];
         let group = open.as_mut().expect("each result comes once");
-        group.pieces.resize_with(FAN_IN, || None);
-        group.pieces[place] = Some(piece);
+        group.operands.resize_with(FAN_IN, || None);
+        group.operands[place] = Some(operand);
         group.recombiners.extend(recombine.map(|recombine| (place, recombine)));
         group.total_bytes += bytes;
         self.result_count += 1;
-        if let Some(group) = open.take_if(|group| group.pieces.iter().rev().all(Option::is_some)) {
+        if let Some(group) = open.take_if(|group| group.operands.iter().rev().all(Option::is_some))
+        {
             self.complete_bytes += group.total_bytes;
             self.complete_groups.push((number, group.close()));
             while self.open_groups.pop_front_if(|group| group.is_none()).is_some() {
@@ -128,7 +132,7 @@ pub(crate) struct ReductionTree {
 }
 
 /// Builds the call that combines a group.
-type CombineCallBuilder<'a, R, A> = &'a dyn Fn(&[Piece<R>]) -> Delayed<A>;
+type CombineCallBuilder<'a, R, A> = &'a dyn Fn(&[Operand<R>]) -> Delayed<A>;
 
 impl ReductionTree {
     pub(in crate::parallel) fn new<M: OnError>(
@@ -178,8 +182,8 @@ impl ReductionTree {
         let mut all = || {
             let mut leaves = Level::new();
             let mut levels = Vec::new();
-            while let Some((index, piece, bytes)) = run.next(source, decoder)? {
-                if leaves.add(Arrival { index, piece, bytes, recombine: None }) {
+            while let Some((index, operand, bytes)) = run.next(source, decoder)? {
+                if leaves.add(Arrival { index, operand, bytes, recombine: None }) {
                     self.combine_upwards(&mut leaves, lowest, &mut levels, 0, join)?;
                 }
             }
@@ -241,11 +245,11 @@ impl ReductionTree {
         let (numbers, mut groups): (Vec<_>, Vec<_>) = level.complete_groups.drain(..).unzip();
         let results = self.combine_groups(&mut groups, combine)?;
         let mut arrivals = Vec::new();
-        for ((index, mut group), (piece, bytes)) in numbers.into_iter().zip(groups).zip(results) {
-            let is_needed = group.is_needed_for(&piece);
+        for ((index, mut group), (operand, bytes)) in numbers.into_iter().zip(groups).zip(results) {
+            let is_needed = group.is_needed_for(&operand);
             let recombine = move || self.recombine(&mut group, combine);
             let recombine = is_needed.then(|| Box::new(recombine) as Recombine<'a, A>);
-            arrivals.push(Arrival { index, piece, bytes, recombine });
+            arrivals.push(Arrival { index, operand, bytes, recombine });
         }
         Ok(arrivals)
     }
@@ -254,20 +258,23 @@ impl ReductionTree {
         &self,
         group: &mut Group<'_, R>,
         combine: CombineCallBuilder<'_, R, A>,
-    ) -> Result<Option<Piece<A>>> {
+    ) -> Result<Option<Operand<A>>> {
         if !group.replace_lost()? {
             return Ok(None);
         }
-        Ok(self.combine_groups(std::slice::from_mut(group), combine)?.pop().map(|(piece, _)| piece))
+        Ok(self
+            .combine_groups(std::slice::from_mut(group), combine)?
+            .pop()
+            .map(|(operand, _)| operand))
     }
 
     /// Runs a task for each group, and returns each result with its size. After a failure, tries
-    /// again if pieces were lost and have changed.
+    /// again if operands were lost and have changed.
     fn combine_groups<R: Arg, A: Arg>(
         &self,
         groups: &mut [Group<'_, R>],
         combine: CombineCallBuilder<'_, R, A>,
-    ) -> Result<Vec<(Piece<A>, usize)>> {
+    ) -> Result<Vec<(Operand<A>, usize)>> {
         let mut results: Vec<_> = groups.iter().map(|_| None).collect();
         while let Err(error) = self.fill_results(groups, combine, &mut results) {
             let mut has_changed = false;
@@ -286,18 +293,18 @@ impl ReductionTree {
         &self,
         groups: &[Group<'_, R>],
         combine: CombineCallBuilder<'_, R, A>,
-        results: &mut [Option<(Piece<A>, usize)>],
+        results: &mut [Option<(Operand<A>, usize)>],
     ) -> Result<()> {
         let places: Vec<usize> = (0..groups.len()).filter(|at| results[*at].is_none()).collect();
         if places.is_empty() {
             return Ok(());
         }
         let source =
-            &mut TypedCallSource::new(places.iter().map(|at| combine(&groups[*at].pieces)));
+            &mut TypedCallSource::new(places.iter().map(|at| combine(&groups[*at].operands)));
         let decoder = source.decoder();
         let mut run = self.open_round(source, submit_and_forward::<A>)?;
-        while let Some((index, piece, bytes)) = run.next(source, decoder)? {
-            results[places[index]] = Some((piece, bytes));
+        while let Some((index, operand, bytes)) = run.next(source, decoder)? {
+            results[places[index]] = Some((operand, bytes));
         }
         Ok(())
     }
@@ -339,6 +346,6 @@ impl ReductionTree {
     }
 }
 
-fn join_call_builder<A: Arg>(join: &'static Entry) -> impl Fn(&[Piece<A>]) -> Delayed<A> {
-    move |pieces| Delayed::new(join, |writer| writer.put(&pieces))
+fn join_call_builder<A: Arg>(join: &'static Entry) -> impl Fn(&[Operand<A>]) -> Delayed<A> {
+    move |operands| Delayed::new(join, |writer| writer.put(&operands))
 }

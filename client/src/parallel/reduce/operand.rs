@@ -16,7 +16,7 @@ use crate::shared::Shared;
 
 /// A result on its way to the task that combines it.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Piece<R> {
+pub(super) enum Operand<R> {
     Value(R),
     /// A large result, which stays in a store.
     Long(Box<Long>),
@@ -43,7 +43,7 @@ impl Long {
     }
 }
 
-impl<R: Arg> Piece<R> {
+impl<R: Arg> Operand<R> {
     /// Panics if the result cannot be read, which fails the task.
     pub(super) fn unwrap_in_task(self) -> R {
         match self {
