@@ -200,6 +200,21 @@ impl Cause {
     }
 }
 
+/// Explains a signal that a task's own code can cause. The numbers are those of Linux.
+const fn signal_meaning(signal: i32) -> &'static str {
+    match signal {
+        4 => {
+            " (illegal instruction: if the code was built with `target-cpu=native` or \
+             `-march=native`, build it for the oldest processor among the workers)"
+        }
+        6 => " (aborted)",
+        7 => " (bus error)",
+        8 => " (arithmetic error)",
+        11 => " (segmentation fault)",
+        _ => "",
+    }
+}
+
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -208,7 +223,11 @@ impl fmt::Display for Cause {
             }
             Self::ExecutorDied { signal, exit, stderr_tail, deaths } => {
                 match (signal, exit) {
-                    (Some(signal), _) => write!(f, "its executor died of signal {signal}")?,
+                    (Some(signal), _) => write!(
+                        f,
+                        "its executor died of signal {signal}{}",
+                        signal_meaning(*signal)
+                    )?,
                     (None, Some(code)) => write!(f, "its executor exited with code {code}")?,
                     (None, None) => f.write_str("its executor failed")?,
                 }
