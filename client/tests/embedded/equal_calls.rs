@@ -179,3 +179,18 @@ fn parallel_run_rejects_the_memo_and_defer_options_and_invalid_group_names() {
     let error = Parallel::new().group("").run([add::delayed(1, 2)]).unwrap_err().to_string();
     assert!(error.contains("a group name"), "{error}");
 }
+
+#[allhands::test]
+fn memoized_calls_with_other_settings_are_not_equal() {
+    static NUMBER: std::sync::OnceLock<u8> = std::sync::OnceLock::new();
+    fn ask() -> Execution<(Option<String>, Option<u8>)> {
+        delayed(|| (std::env::var("WORD").ok(), NUMBER.get().copied()))().memo().submit().unwrap()
+    }
+    // The handle keeps the first result for later calls.
+    let own = ask();
+    assert_eq!(own.result().unwrap(), (None, None));
+    let in_task = |parallel: Parallel| parallel.map([()], |()| ask().result().unwrap()).unwrap();
+    assert_eq!(in_task(Parallel::new().env("WORD", "a")), [(Some("a".into()), None)]);
+    let prepared = Parallel::new().initializer(|n: u8| NUMBER.set(n), (7,));
+    assert_eq!(in_task(prepared), [(None, Some(7))]);
+}

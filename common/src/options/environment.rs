@@ -1,7 +1,7 @@
 //! Names of the environment variables that pass settings from a program to workers, and from a
 //! worker to its executors.
 //!
-//! The leader reads none of these variables.
+//! The leader interprets none of these variables.
 
 /// The program's working directory at the time of the call.
 pub const WORKING_DIRECTORY: &str = "ALLHANDS_DIRECTORY";
@@ -28,6 +28,16 @@ pub const SESSION: &str = "ALLHANDS_SESSION";
 /// How often the program has removed directories that its tasks had created. Executors keep such
 /// directories, so a changed count makes workers start new executors.
 pub const DIRECTORY_REMOVAL_COUNT: &str = "ALLHANDS_REMOVALS";
+
+/// The most verbose log level that tasks forward to the program.
+pub const LOG_LEVEL: &str = "ALLHANDS_LOG";
+
+/// A digest of a call's variables, files and initializer, for the cache keys of its own calls.
+pub const INPUTS_DIGEST: &str = "ALLHANDS_GIVEN";
+
+/// The variables that may differ between two calls that compute the same.
+pub const INCIDENTAL: [&str; 5] =
+    [DIRECTORY_FINGERPRINT, DIRECTORY_REMOVAL_COUNT, INPUTS_DIGEST, LOG_LEVEL, SESSION];
 
 /// Appended to the value of [`SESSION`] for a detached job, which outlives its program.
 pub const DETACHED_SUFFIX: &str = " detached";

@@ -11,7 +11,7 @@ use std::path::{self, Path, PathBuf};
 use std::sync::{LazyLock, Once};
 
 use allhands_common::options::environment::{
-    DIRECTORY_FINGERPRINT, LIBRARY_PATH, SUBPROCESS_LIBRARY_PATH, WORKING_DIRECTORY,
+    DIRECTORY_FINGERPRINT, LIBRARY_PATH, LOG_LEVEL, SUBPROCESS_LIBRARY_PATH, WORKING_DIRECTORY,
     WORKING_DIRECTORY_HEX,
 };
 use allhands_common::options::variables::{
@@ -25,9 +25,6 @@ use log::{LevelFilter, Log, Metadata, Record};
 use rustix::process::{Resource, getrlimit};
 
 use crate::tasks;
-
-/// The environment variable with the most verbose log level that tasks forward to the program.
-const LOG_VARIABLE: &str = "ALLHANDS_LOG";
 
 /// The environment variable with the stack size of the program's main thread, in bytes.
 const STACK_VARIABLE: &str = "ALLHANDS_STACK";
@@ -96,7 +93,7 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
         return Vec::new();
     }
     let level = max_log_level();
-    let log = (level != LevelFilter::Off).then(|| (LOG_VARIABLE, level.as_str().to_lowercase()));
+    let log = (level != LevelFilter::Off).then(|| (LOG_LEVEL, level.as_str().to_lowercase()));
     let mut all: Vec<(&str, String)> = log.into_iter().collect();
     if is_remote {
         if let Ok(path) = std::env::current_dir() {
@@ -198,7 +195,7 @@ pub fn install() {
         // A failure is ignored, because tasks that use no files can run in any directory.
         _ = std::env::set_current_dir(path);
     }
-    let level = std::env::var(LOG_VARIABLE).ok().and_then(|level| level.parse().ok());
+    let level = std::env::var(LOG_LEVEL).ok().and_then(|level| level.parse().ok());
     if let Some(level) = level
         && log::set_logger(&ForwardingLogger).is_ok()
     {

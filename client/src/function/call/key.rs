@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use allhands_common::caching::CacheKey;
+use allhands_common::options::environment::INPUTS_DIGEST;
 use allhands_executor as executor;
 use allhands_session::data_plane::trees::{digest_files, resolved};
 
@@ -15,10 +16,6 @@ use crate::function::entry::Entry;
 use crate::function::registry::{CacheSettings, TASKS};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, compact_form_is_lossy};
 
-/// The environment variable that passes an [`InputsDigest`] to tasks, so that the calls that they
-/// submit inherit the digest.
-const INPUTS_DIGEST_VARIABLE: &str = "ALLHANDS_GIVEN";
-
 /// A digest of what a call depends on besides its arguments: environment variables, input files,
 /// output paths and the initializer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,9 +23,8 @@ pub(crate) struct InputsDigest(blake3::Hash);
 
 /// In an executor, the digest that its tasks inherit from their caller.
 pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
-    static INHERITED: LazyLock<Option<InputsDigest>> = LazyLock::new(|| {
-        std::env::var(INPUTS_DIGEST_VARIABLE).ok()?.parse().ok().map(InputsDigest)
-    });
+    static INHERITED: LazyLock<Option<InputsDigest>> =
+        LazyLock::new(|| std::env::var(INPUTS_DIGEST).ok()?.parse().ok().map(InputsDigest));
     executor::is_executor().then(|| *INHERITED).flatten()
 }
 
@@ -72,7 +68,7 @@ impl InputsDigest {
 
     /// The environment variable that passes this digest on to calls made by tasks.
     pub(crate) fn env_variable(&self) -> (String, String) {
-        (INPUTS_DIGEST_VARIABLE.to_owned(), self.0.to_string())
+        (INPUTS_DIGEST.to_owned(), self.0.to_string())
     }
 
     pub(super) fn mix_into(&self, key: CacheKey) -> CacheKey {

@@ -123,10 +123,10 @@ impl<R> Delayed<R> {
 
     /// Runs equal calls only once, and shares the result.
     ///
-    /// Two submitted calls are equal if both use `memo`, have the same function and arguments, and
-    /// come from this session or its tasks. The later call shares the earlier call's result, unless
-    /// the earlier call has failed or all handles on it were dropped. Executions in the arguments
-    /// are compared by identity.
+    /// Two submitted calls are equal if both use `memo`, have the same function, arguments,
+    /// environment variables, files and initializer, and come from this session or its tasks. The
+    /// later call shares the earlier call's result, unless the earlier call has failed or all
+    /// handles on it were dropped. Executions in the arguments are compared by identity.
     ///
     /// The shared call is cancelled only when all the calls that share it are cancelled.
     pub fn memo(self) -> Self {

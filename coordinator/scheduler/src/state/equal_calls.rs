@@ -3,17 +3,19 @@
 //!
 //! A merged call ends with a reference to the surviving call, and its waiters then wait for the
 //! surviving call. A memo call is merged at once, and a deferred call when the leader confirms that
-//! it has not started. Calls are compared by the bytes of their arguments, without decoding, and
-//! only if the policy asks for it.
+//! it has not started. Calls are compared by their settings and the bytes of their arguments,
+//! without decoding, and only if the policy asks for it.
 //!
 //! The surviving call is cancelled once all callers have cancelled (`cancel.rs`).
 
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::limit::FORWARD_CHAIN_MAX;
+use allhands_common::options::BatchOptions;
+use allhands_common::options::environment::INCIDENTAL;
 use allhands_common::policy::{BatchSpec, EqualCalls};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, MERGED, Segment, SegmentBuilder, split_argument_tag};
@@ -33,6 +35,7 @@ impl CallKey {
     fn from_arguments(
         spec: &BatchSpec,
         how: &EqualCalls,
+        settings: Option<blake3::Hash>,
         segment: &Segment,
         row: u32,
     ) -> Option<Self> {
@@ -54,6 +57,9 @@ impl CallKey {
                 for string in &strings[..arity] {
                     add(string);
                 }
+                if let Some(settings) = settings {
+                    add(settings.as_bytes());
+                }
             }
         }
         add(match how {
@@ -65,6 +71,21 @@ impl CallKey {
         let (key, _) = hash.as_bytes().split_first_chunk()?;
         Some(Self(*key))
     }
+}
+
+/// A digest of what a call depends on besides its arguments. The initializer is a variable too.
+fn settings_digest(options: &BatchOptions) -> blake3::Hash {
+    // The calls of a task list the same variables in another order than those of its program.
+    let mut variables: BTreeMap<&str, &str> =
+        options.env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    variables.retain(|name, _| !INCIDENTAL.contains(name));
+    let paths = [&options.trees.files.id_and_fingerprints, &options.output_paths_hex];
+    let paths = paths.map(|text| text.as_deref().unwrap_or_default());
+    let mut hasher = blake3::Hasher::new();
+    for text in variables.into_iter().flat_map(<[&str; 2]>::from).chain(paths) {
+        hasher.update(text.as_bytes()).update(&[0]);
+    }
+    hasher.finalize()
 }
 
 impl State {
@@ -85,9 +106,12 @@ impl State {
         let job = batch_state.job;
         let Some(how) = &spec.policy.equal_calls else { return };
         let Ok(segment) = Segment::parse(arguments) else { return };
+        // Coordinators of an earlier release must reach the same state, and ignore the settings.
+        let settings = self.supports_lineage().then(|| settings_digest(&spec.options));
         for index in range.start..range.end {
             let task = TaskId { batch, index };
-            let Some(key) = CallKey::from_arguments(&spec, how, &segment, index - range.start)
+            let Some(key) =
+                CallKey::from_arguments(&spec, how, settings, &segment, index - range.start)
             else {
                 return;
             };
