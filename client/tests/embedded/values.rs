@@ -15,7 +15,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 use rust_decimal::Decimal;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_bytes::ByteBuf;
 use serde_json::json;
 use uuid::Uuid;
@@ -297,4 +297,38 @@ fn types_with_every_attribute_and_of_popular_crates_arrive_equal() {
         Sample::Array(array),
         Sample::Matrix(matrix, nalgebra::Vector3::new(1.0, -0.0, 3.0)),
     ]);
+}
+
+fn or_none<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
+    Ok(u32::deserialize(from).ok())
+}
+
+fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<u32>>, D::Error> {
+    Option::deserialize(from).map(Some)
+}
+
+#[derive(Serialize, Deserialize, Debug, Clone, PartialEq)]
+#[serde(tag = "type")]
+enum Forgiving {
+    Sale {
+        #[serde(deserialize_with = "or_none")]
+        count: Option<u32>,
+        nested: Option<Option<u8>>,
+        #[serde(skip_deserializing)]
+        note: u8,
+    },
+}
+
+#[derive(Serialize, Deserialize, Debug, Clone, PartialEq)]
+struct Patch {
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    limit: Option<Option<u32>>,
+}
+
+#[allhands::test]
+fn options_survive_readers_that_were_written_for_json() {
+    let sale = |count, note| Forgiving::Sale { count, nested: Some(None), note };
+    arrive(&[sale(Some(5), 0), sale(None, 0)]);
+    assert_eq!(Parallel::new().map([sale(Some(5), 1)], |it| it).unwrap(), [sale(Some(5), 0)]);
+    arrive(&[None, Some(None), Some(Some(5))].map(|limit| Patch { limit }));
 }

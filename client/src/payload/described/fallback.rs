@@ -33,6 +33,8 @@ pub enum ReadMode {
     Compact,
     /// Like `Usual`, but every type gets the readable form.
     Readable,
+    /// Like `Usual`, but serde's internal buffers get `Some(x)` as `x`, as from serde_json.
+    BareOptions,
     /// Reads as serde_json would: structs are maps, the form is the readable one, and `None` and
     /// `()` are the same.
     Json,
@@ -65,15 +67,26 @@ pub(crate) fn echo<T: Serialize + DeserializeOwned>(
 /// Whether the value's compact form loses data. For example, a compact `SocketAddrV6` omits its
 /// scope. `echo` is the round trip for the value's type.
 pub(crate) fn compact_form_is_lossy(bytes: &[u8], echo: Echo) -> bool {
-    let mut has_two_forms = false;
+    count_parts(bytes, |part| matches!(part, ValueHeader::CompactAndReadable)) > 0
+        && !echo(bytes, Some(ReadMode::Compact)).is_some_and(|again| is_same_value(bytes, &again))
+}
+
+fn count_parts(bytes: &[u8], is_counted: fn(&ValueHeader<'_>) -> bool) -> usize {
+    let mut count = 0;
     _ = depth::with_enough_stack(&mut |levels| {
+        count = 0;
         let mut parser = Parser::new(bytes, levels);
         let tag = parser.read_tag()?;
-        parser
-            .walk(tag, &mut |part| has_two_forms |= matches!(part, ValueHeader::CompactAndReadable))
+        parser.walk(tag, &mut |part| count += usize::from(is_counted(part)))
     });
-    has_two_forms
-        && !echo(bytes, Some(ReadMode::Compact)).is_some_and(|again| is_same_value(bytes, &again))
+    count
+}
+
+/// Whether the usual mode turns a `Some` into `None` that [`ReadMode::BareOptions`] keeps.
+fn usual_mode_loses_options(bytes: &[u8], echo: Echo) -> bool {
+    let count = |again: Vec<u8>| count_parts(&again, |part| matches!(part, ValueHeader::Some));
+    let kept = |mode| echo(bytes, Some(mode)).map(count);
+    kept(ReadMode::BareOptions) > kept(ReadMode::Usual)
 }
 
 /// The round-trip function of each result type in this process. The registry is needed because code
@@ -192,11 +205,20 @@ fn try_other_modes(
         echo.and_then(|echo| echo(bytes, Some(*mode)))
             .is_some_and(|again| is_same_value(bytes, &again))
     };
-    let all =
-        [ReadMode::Usual, ReadMode::Readable, ReadMode::Compact, ReadMode::Json, ReadMode::Bincode];
+    let all = [
+        ReadMode::Usual,
+        ReadMode::Readable,
+        ReadMode::Compact,
+        ReadMode::BareOptions,
+        ReadMode::Json,
+        ReadMode::Bincode,
+    ];
     let ambiguity = match (all.into_iter().skip(usual.is_err().into()).find(is_right), usual) {
         (Some(ReadMode::Usual), _) => return Ok(()),
         (Some(other), _) => return read_in_mode(bytes, other, read).map(drop),
+        (None, Ok(_)) if echo.is_some_and(|echo| usual_mode_loses_options(bytes, echo)) => {
+            read_in_mode(bytes, ReadMode::BareOptions, read)?
+        }
         // No mode reproduces the input, so the type itself loses data, as with
         // `skip_deserializing`. Keep the usual mode's value, which matched fields by name.
         (None, Ok(ambiguity)) => ambiguity,

@@ -25,6 +25,9 @@ use super::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Ambiguity {
     None,
+    /// `deserialize_any` has met an option or a `char`, which serde_json presents differently. A
+    /// forgiving `Deserialize` may have swallowed the error.
+    UnlikeJson,
     /// A part of the value had both a compact and a human-readable form.
     CompactOrReadable,
     /// The input has a field or variant name that the type does not know, and the type has a
@@ -37,6 +40,8 @@ pub(super) struct Reader<'de> {
     parser: Parser<'de>,
     /// Whether to read as serde_json would.
     as_json: bool,
+    /// Whether `deserialize_any` presents `Some(x)` as `x`, unless `x` would then pass for `None`.
+    has_bare_options: bool,
     /// Whether to always choose the human-readable form of a value that was written in both compact
     /// and readable form.
     forces_readable_form: bool,
@@ -58,6 +63,7 @@ impl<'de> Reader<'de> {
         Self {
             parser: Parser::new(bytes, levels),
             as_json,
+            has_bare_options: mode == ReadMode::BareOptions,
             forces_readable_form,
             forces_compact_form,
             is_reading_map_key: false,
@@ -373,7 +379,9 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
 
     #[inline]
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-        if self.tag == COMPACT_AND_READABLE {
+        if self.reader.as_json {
+            self.peel()?;
+        } else if self.tag == COMPACT_AND_READABLE {
             self.tag = self.reader.select_form(self.tag, self.reader.forces_readable_form)?;
         }
         let tag = match self.tag {

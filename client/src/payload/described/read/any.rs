@@ -6,7 +6,7 @@
 
 use serde::de::{Deserializer, Error as _, Expected, Unexpected, Visitor};
 
-use super::{Reader, Value, parse_utf8};
+use super::{Ambiguity, Reader, Value, parse_utf8};
 use crate::payload::described::error::{Error, Result};
 use crate::payload::described::parse::{Cursor, NAME_TAG, Parser, ValueHeader};
 use crate::payload::described::{
@@ -140,6 +140,16 @@ impl<'de> Value<'_, 'de> {
             self.tag = self
                 .reader
                 .select_form(self.tag, self.reader.forces_readable_form || !is_compact)?;
+        }
+        if matches!(self.tag, NONE | SOME | CHAR) {
+            self.reader.ambiguity = self.reader.ambiguity.max(Ambiguity::UnlikeJson);
+        }
+        let next = self.reader.parser.rest.0.first().copied().map(Tag::from);
+        if self.reader.has_bare_options
+            && self.tag == SOME
+            && !matches!(next, Some(NONE | SOME | UNIT | COMPACT_AND_READABLE))
+        {
+            self.tag = self.reader.parser.read_tag()?;
         }
         match self.tag {
             UNIT => visitor.visit_unit(),
