@@ -1,5 +1,6 @@
 //! The context of a running task.
 
+use std::cell::Cell;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -33,13 +34,28 @@ use allhands_session::listeners;
 /// # assert!(render(3).is_some());
 /// ```
 pub fn context() -> Context {
-    Context { token: tasks::current_token() }
+    Context { token: tasks::current_token(), item_index: ITEM_INDEX.get() }
+}
+
+thread_local! {
+    static ITEM_INDEX: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
+/// Calls `work`, which must not unwind, as if the item at `index` had a task of its own.
+#[inline]
+pub(crate) fn with_item_index<R>(index: usize, work: impl FnOnce() -> R) -> R {
+    let outer = ITEM_INDEX.replace(Some(index));
+    let result = work();
+    ITEM_INDEX.set(outer);
+    result
 }
 
 /// A running task's view of itself. See [`context`].
 #[derive(Debug, Clone)]
 pub struct Context {
     token: Option<TaskToken>,
+    /// Replaces the index of a task that stands for several calls.
+    item_index: Option<usize>,
 }
 
 impl Context {
@@ -70,7 +86,8 @@ impl Context {
 
     /// The task's id, which is the same in every try, and when a lost result is computed again.
     pub fn task(&self) -> Option<TaskId> {
-        self.token.as_ref().map(|token| token.first_run)
+        let task = self.token.as_ref()?.first_run;
+        Some(self.item_index.map_or(task, |index| TaskId { index: index as u32, ..task }))
     }
 
     /// The current attempt. Later attempts have greater ids.
@@ -132,10 +149,11 @@ impl Context {
     }
 
     /// A key that stays the same each time this task runs, and is unique across all clusters. Pass
-    /// it to services that deduplicate requests.
+    /// it to services that deduplicate requests. In a [loop](crate::iter), the items of a piece
+    /// share one key, so add the item to it.
     pub fn idempotency_key(&self) -> Option<String> {
         let task = self.task()?;
-        Some(format!("{}-{}", task.batch, task.index))
+        Some(format!("{}-{}", task.batch, self.item_index.unwrap_or(task.index as usize)))
     }
 
     /// Cancels the unfinished calls in the group `name` of this task's job, like

@@ -1,12 +1,14 @@
 //! The progress of a running call.
 
 mod display;
+mod items;
 
 pub(crate) use display::{Callback, ProgressDisplay};
+pub(crate) use items::ItemCounter;
 
 use std::time::Duration;
 
-/// The progress of a call.
+/// The progress of a call. In a [loop](crate::iter), `done` and `total` count items, not tasks.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Progress {

@@ -35,6 +35,8 @@ pub(crate) enum RunFailure {
     Argument { index: usize, source: ArgumentError },
     /// The context of `map_with` cannot be encoded.
     Context { source: EncodeError },
+    /// What a loop's closure has captured cannot be sent.
+    Capture(String),
     /// The function cannot be found by other processes.
     Function { index: usize, source: NotInExecutable },
     /// The encoded arguments of one task exceed the size limit of a segment.
@@ -108,6 +110,7 @@ impl RunError {
             RunFailure::Cluster(_)
             | RunFailure::Argument { .. }
             | RunFailure::Context { .. }
+            | RunFailure::Capture(_)
             | RunFailure::Function { .. }
             | RunFailure::TooLarge { .. }
             | RunFailure::SpecTooLarge { .. }
@@ -133,12 +136,18 @@ impl RunError {
             RunFailure::Cluster(error) => error.retry_can_help(),
             RunFailure::Argument { .. }
             | RunFailure::Context { .. }
+            | RunFailure::Capture(_)
             | RunFailure::Function { .. }
             | RunFailure::TooLarge { .. }
             | RunFailure::SpecTooLarge { .. }
             | RunFailure::Initializer(_)
             | RunFailure::InvalidOption(_) => false,
         }
+    }
+
+    pub(crate) fn with_partial(mut self, outcomes: PartialOutcomes) -> Self {
+        self.0.partial_outcomes = outcomes;
+        self
     }
 
     pub(crate) fn set_error_text(&mut self, text: String) {
@@ -197,6 +206,7 @@ impl fmt::Display for RunError {
                  environment values as the context of `map_with`, or in a file that every worker \
                  can read"
             ),
+            RunFailure::Capture(cause) => write!(f, "cannot send a captured variable: {cause}"),
             RunFailure::InvalidOption(text) => f.write_str(text),
             RunFailure::Initializer(text) => f.write_str(text),
         }

@@ -127,6 +127,31 @@ impl TaskError {
         self
     }
 
+    /// The error of the whole run, if that has ended this task. Else the run fails with this task.
+    pub(crate) fn into_run_error(mut self) -> RunError {
+        if let TaskErrorKind::Call(run) = self.0.kind {
+            match Arc::try_unwrap(run) {
+                Ok(run) => return run,
+                Err(shared) => self.0.kind = TaskErrorKind::Call(shared),
+            }
+        }
+        self.into()
+    }
+
+    /// Replaces the index of a task that took several items: by that of the item that the message
+    /// of its panic names, or else by `first_item`.
+    pub(crate) fn for_item(mut self, first_item: usize) -> Self {
+        self.0.index = first_item;
+        if let TaskErrorKind::Ended(Cause::Panicked { message, .. }) = &mut self.0.kind
+            && let Some((item, rest)) = message.split_once(": ")
+            && let Some(Ok(index)) = item.strip_prefix("item ").map(str::parse)
+        {
+            *message = rest.to_owned();
+            self.0.index = index;
+        }
+        self
+    }
+
     /// Sets the text of the function's own error.
     pub(crate) fn set_error_text(&mut self, text: String) {
         if let TaskErrorKind::Failed(error) = &mut self.0.kind {

@@ -264,7 +264,8 @@ impl<R> AsCompleted<R> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     pub fn verbose(mut self, n: u32) -> Self {
-        self.display = ProgressDisplay::new(None, n, None, Some(self.executions.len() as u64));
+        self.display =
+            ProgressDisplay::new(None, n, None, Some(self.executions.len() as u64), None);
         self
     }
 

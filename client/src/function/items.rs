@@ -12,6 +12,7 @@ use std::panic::Location;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::delayed::Delayed;
 use super::entry::{self, Entry, Marker, WrappedFunction};
@@ -130,7 +131,7 @@ impl<I: Iterator<Item: Lendable>> Items for Borrowed<I> {
 }
 
 /// The type in which the user's function receives an item of `I`: a value or a reference.
-pub(crate) type ItemParameter<'a, I> = <<I as Items>::Form as Form>::Lent<'a>;
+pub(crate) type ItemParameter<'a, I> = <<I as Items>::Form as Lend>::Lent<'a>;
 
 /// The owned type into which a task decodes an item of `I`.
 pub(crate) type DecodedItem<I> = <<I as Items>::Form as Form>::Decoded;
@@ -213,55 +214,89 @@ impl<T: Referent + ?Sized, U: Referent + ?Sized> Lendable for (&T, &U) {
     type Form = (ByReference<T>, ByReference<U>);
 }
 
-/// How a task passes a decoded item to the user's function: by value or by reference.
-pub trait Form: 'static {
-    type Decoded: Arg;
+/// Stands for the type in which the user's function receives a value. A reference points into the
+/// task's own copy, so the function must accept any lifetime.
+pub trait Lend {
+    /// The type of the function's parameter.
     type Lent<'a>;
-
-    fn lend<R>(item: Self::Decoded, f: impl for<'a> FnOnce(Self::Lent<'a>) -> R) -> R;
 }
 
+/// Stands for `T`.
 #[derive(Debug)]
 pub struct ByValue<T>(PhantomData<T>);
 
+/// Stands for `&T`.
 #[derive(Debug)]
 pub struct ByReference<T: ?Sized>(PhantomData<T>);
 
+impl<T> Lend for ByValue<T> {
+    type Lent<'a> = T;
+}
+
+impl<T: ?Sized + 'static> Lend for ByReference<T> {
+    type Lent<'a> = &'a T;
+}
+
+impl<A: Lend, B: Lend> Lend for (A, B) {
+    type Lent<'a> = (A::Lent<'a>, B::Lent<'a>);
+}
+
+/// How a task passes decoded items to the user's function: by value or by reference.
+pub trait Form: Lend + 'static {
+    type Decoded: Arg;
+
+    fn lend<R>(item: Self::Decoded, f: impl for<'a> FnOnce(Self::Lent<'a>) -> R) -> R;
+
+    fn lend_all(items: &mut Vec<Self::Decoded>) -> impl Iterator<Item = Self::Lent<'_>>;
+}
+
 impl<T: Arg> Form for ByValue<T> {
     type Decoded = T;
-    type Lent<'a> = T;
 
     #[inline]
     fn lend<R>(item: T, f: impl FnOnce(T) -> R) -> R {
         f(item)
     }
+
+    fn lend_all(items: &mut Vec<T>) -> impl Iterator<Item = Self::Lent<'_>> {
+        items.drain(..)
+    }
 }
 
 impl<T: Referent + ?Sized> Form for ByReference<T> {
     type Decoded = T::Owned;
-    type Lent<'a> = &'a T;
 
     #[inline]
     fn lend<R>(item: T::Owned, f: impl FnOnce(&T) -> R) -> R {
         f(item.borrow())
     }
+
+    fn lend_all(items: &mut Vec<T::Owned>) -> impl Iterator<Item = Self::Lent<'_>> {
+        items.iter().map(Borrow::borrow)
+    }
 }
 
 impl<T: Referent + ?Sized> Form for (ByValue<usize>, ByReference<T>) {
     type Decoded = (usize, T::Owned);
-    type Lent<'a> = (usize, &'a T);
 
     fn lend<R>((index, item): Self::Decoded, f: impl FnOnce((usize, &T)) -> R) -> R {
         f((index, item.borrow()))
+    }
+
+    fn lend_all(items: &mut Vec<Self::Decoded>) -> impl Iterator<Item = Self::Lent<'_>> {
+        items.iter().map(|(index, item)| (*index, item.borrow()))
     }
 }
 
 impl<T: Referent + ?Sized, U: Referent + ?Sized> Form for (ByReference<T>, ByReference<U>) {
     type Decoded = (T::Owned, U::Owned);
-    type Lent<'a> = (&'a T, &'a U);
 
     fn lend<R>((left, right): Self::Decoded, f: impl for<'a> FnOnce((&'a T, &'a U)) -> R) -> R {
         f((left.borrow(), right.borrow()))
+    }
+
+    fn lend_all(items: &mut Vec<Self::Decoded>) -> impl Iterator<Item = Self::Lent<'_>> {
+        items.iter().map(|(left, right)| (left.borrow(), right.borrow()))
     }
 }
 
@@ -318,11 +353,18 @@ where
     R: Ret<K>,
 {
     let entry = wrapper_entry::<W, DecodedItem<I>, _, R, K>(move |item| I::Form::lend(item, f));
-    items.into_items().map(move |item| {
-        let put = |item: &I::Item, writer: &mut ArgWriter<'_>| {
-            writer.set_next_moved(I::GIVES);
-            I::put(item, writer)
-        };
-        Delayed::from_owned(entry, item, put, I::give)
-    })
+    items.into_items().map(move |item| call_for_item::<I, _>(entry, item))
+}
+
+/// Builds the call of `entry` with one item.
+#[inline]
+pub(crate) fn call_for_item<I: Items, R: DeserializeOwned>(
+    entry: &'static Entry,
+    item: I::Item,
+) -> Delayed<R> {
+    let put = |item: &I::Item, writer: &mut ArgWriter<'_>| {
+        writer.set_next_moved(I::GIVES);
+        I::put(item, writer)
+    };
+    Delayed::from_owned(entry, item, put, I::give)
 }

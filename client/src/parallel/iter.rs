@@ -48,12 +48,25 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
         self
     }
 
-    /// Ends the run with `error`. If it is a named run, this process may resume it later.
+    /// Ends the run with `error`.
     pub(super) fn fail(self, error: TaskError) -> RunError {
+        self.mark_failed();
+        error.into()
+    }
+
+    /// Like [`fail`](Self::fail), but an error of the whole run is returned as `run` would return
+    /// it, and not as that of a task.
+    pub(super) fn fail_as_run(self, error: TaskError) -> RunError {
+        self.mark_failed();
+        drop(self);
+        error.into_run_error()
+    }
+
+    /// Records that the run has failed. If it is a named run, this process may resume it later.
+    pub(super) fn mark_failed(&self) {
         if let RunEngine::Cluster(cluster) = &self.reader.engine {
             cluster.run.outcomes.run.mark_failed();
         }
-        error.into()
     }
 
     /// Returns the next outcome. Blocks, unless a `waker` is given.
@@ -255,7 +268,10 @@ impl OutcomeReader {
             }
             None => self.is_finished = true,
         }
-        if self.display.is_some() {
+        if let Some(display) = &self.display {
+            if let Some((index, _)) = &next {
+                display.note_outcome(*index);
+            }
             self.show_progress();
         }
         next

@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use super::filter::result_writer;
 use super::iter::Results;
 use super::run::{MapContext, RunConfig};
 use super::{OnError, Parallel};
@@ -129,7 +130,11 @@ impl Parallel {
         R: Ret<K, Value = Option<T>>,
     {
         let () = F::CHECKED;
-        Ok(self.map(items, f)?.into_iter().flatten().collect())
+        self.run_keeping_some(
+            calls_for_items::<I, ForwardsTo<F>, F, R, K>(items, f),
+            MapContext::default(),
+            result_writer::<R, K>(),
+        )
     }
 
     /// Returns an item for which `f` is true, not always the first, and cancels the other tasks.

@@ -16,6 +16,7 @@ use allhands_calls::context::with_context;
 use allhands_calls::writer::CALL_BYTES_MAX;
 use allhands_common::id::BatchId;
 use bytes::Bytes;
+use serde::Serialize;
 
 use super::run::MapContext;
 use super::{Options, run_error};
@@ -46,7 +47,7 @@ pub(super) fn prepare_context<C: Referent + ?Sized>(
 
 /// Builds the `MapContext` to send. An encoded `context` above `max_nbytes`, or too large for a
 /// message, is stored, and replaced by its handle.
-fn store_if_large(
+pub(super) fn store_if_large(
     options: &Options,
     mut context: Bytes,
     canonical_context: Vec<u8>,
@@ -65,7 +66,7 @@ pub(super) fn with_task_context<C: Referent + ?Sized, R>(f: impl FnOnce(&C) -> R
 }
 
 /// Encodes a context: a codec byte, then the value.
-fn encode_context<C: Referent + ?Sized>(context: &C) -> Result<Bytes, EncodeError> {
+pub(crate) fn encode_context<C: Serialize + ?Sized>(context: &C) -> Result<Bytes, EncodeError> {
     let mut bytes = vec![Codec::Described.byte()];
     handles::recording(|| {
         locks::with_mutability_warning(|| encode(Codec::Described, context, &mut bytes))
@@ -120,11 +121,7 @@ pub fn lend<C: Arg + 'static>() -> Rc<C> {
             Some((Rc::clone(&cached.context).downcast::<C>().ok()?, cached.file_arrays.clone()))
         });
         if let Some((context, in_place)) = cached {
-            if let Err(cause) = task::record_reused_files(&in_place) {
-                let text = cause.to_string();
-                task::force_failure(Some(cause));
-                panic!("cannot use a file-backed array in the context of `map_with`: {text}");
-            }
+            reuse_files(&in_place);
             return context;
         }
         let (context, file_arrays) = task::track_files(|| decode_or_panic::<C>(bytes));
@@ -139,13 +136,23 @@ pub fn lend<C: Arg + 'static>() -> Rc<C> {
     }
 }
 
+/// Records that the running task uses the file-backed arrays of a value that an earlier task has
+/// decoded. Panics if one has changed, which fails the task.
+pub(crate) fn reuse_files(files: &[Arc<Mapping>]) {
+    if let Err(cause) = task::record_reused_files(files) {
+        let text = cause.to_string();
+        task::force_failure(Some(cause));
+        panic!("cannot use a file-backed array that the calls share: {text}");
+    }
+}
+
 /// Drops the context of `batch` with its arrays, if this thread has cached it.
 pub(crate) fn forget_context(batch: BatchId) {
     drop(LAST_CONTEXT.with_borrow_mut(|cached| cached.take_if(|cached| cached.batch == batch)));
 }
 
 /// Decodes the context. Panics if that fails, which fails the task.
-fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
+pub(crate) fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
     match decode_context(bytes) {
         Some(Ok(context)) => context,
         Some(Err(error)) => {
@@ -161,7 +168,7 @@ fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
     }
 }
 
-fn decode_context<C: Arg>(bytes: &[u8]) -> Option<Result<C, DecodeError>> {
+pub(crate) fn decode_context<C: Arg>(bytes: &[u8]) -> Option<Result<C, DecodeError>> {
     let (codec, bytes) = bytes.split_first()?;
     if *codec == STORED_CONTEXT_TAG {
         return match decode_argument::<Shared<[u8]>>(Codec::Described, bytes) {

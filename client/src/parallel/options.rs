@@ -22,7 +22,7 @@ use crate::error::RunFailure;
 use crate::function::call::{
     CallOptions, CallResources, InputsDigest, ceil_millis, check_group_name,
 };
-use crate::progress::{Callback, Progress, ProgressDisplay};
+use crate::progress::{Callback, ItemCounter, Progress, ProgressDisplay};
 
 /// How many tasks an executor gets at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -74,6 +74,8 @@ pub(crate) struct Options {
 
     pub(crate) verbose: u32,
     pub(crate) progress: Option<Callback>,
+    /// Set if progress is shown, and counts the items of pieces.
+    pub(super) item_counter: Option<ItemCounter>,
     pub(crate) cluster: Option<Cluster>,
     /// A number that this run shares with other calls, so that one `n_jobs` limit covers them all.
     pub(crate) call_number: Option<CallNumber>,
@@ -164,6 +166,7 @@ impl Options {
 
             verbose: 0,
             progress: None,
+            item_counter: None,
             cluster: None,
             call_number: None,
         }
@@ -171,12 +174,19 @@ impl Options {
 
     /// The progress display for a call of `total` tasks, if one is wanted.
     pub(super) fn progress_display(&self, total: Option<u64>) -> Option<ProgressDisplay> {
-        ProgressDisplay::new(self.progress.as_ref(), self.verbose, self.name.as_deref(), total)
+        let items = self.item_counter.clone();
+        ProgressDisplay::new(
+            self.progress.as_ref(),
+            self.verbose,
+            self.name.as_deref(),
+            total,
+            items,
+        )
     }
 
     /// Whether these options let tasks run in the caller's thread. A call's own options may still
     /// require a cluster.
-    pub(super) fn runs_inline(&self) -> bool {
+    pub(crate) fn runs_inline(&self) -> bool {
         let is_remote = |cluster: &Cluster| cluster.blobs().data_plane().is_some();
         self.call_options.n_jobs == Some(1)
             && !self.call_options.policy().needs_cluster()
@@ -197,7 +207,7 @@ impl Options {
 
     /// The name of the run, if it can be resumed. A run inside a task cannot, because its calls end
     /// with the task.
-    pub(super) fn run_name(&self) -> Option<&str> {
+    pub(crate) fn run_name(&self) -> Option<&str> {
         self.resume_name.as_deref().filter(|_| !executor::is_executor())
     }
 

@@ -7,14 +7,18 @@
 //!
 //! `tree` schedules the rounds, `level_run` runs the calls of one level, and an `operand` is a
 //! result or its handle. A `group` replaces its lost operands. `merged` handles the calls that must
-//! be submitted one by one.
+//! be submitted one by one. `subtrees` gives many quick items to one task, and `local` is the same
+//! tree in one process.
 
 mod group;
 mod level_run;
+mod local;
 mod merged;
 mod operand;
+pub(super) mod subtrees;
 mod tree;
 
+pub(crate) use local::LocalTree;
 pub(super) use tree::ReductionTree;
 
 use self::operand::Operand;
@@ -57,9 +61,9 @@ impl<M: OnError> Parallel<M> {
     /// at a time on the cluster.
     ///
     /// # Errors
-    /// A call failed, or the cluster is unavailable. A failure does not cancel the other calls,
-    /// unless you set [`fail_after`](Self::fail_after). With [`Collect`](super::Collect), the first
-    /// failure is returned when all calls have ended.
+    /// A call failed, or the cluster is unavailable. No call is read after a failure. Those that
+    /// have been sent are not cancelled, unless you set [`fail_after`](Self::fail_after). With
+    /// [`Collect`](super::Collect), the first failure is returned when all calls have ended.
     #[track_caller]
     pub fn reduce<R: Arg, F: Fn(R, R) -> R + CapturesNothing>(
         &self,
@@ -126,7 +130,7 @@ impl<M: OnError> Parallel<M> {
 /// The entry of the function that combines neighbouring results with `f`. The marker type `W`
 /// identifies the user's function.
 #[track_caller]
-pub(super) fn combiner_entry<W: Marker, R: Arg, F>(f: F) -> &'static Entry
+pub(crate) fn combiner_entry<W: Marker, R: Arg, F>(f: F) -> &'static Entry
 where
     F: Fn(R, R) -> R + CapturesNothing,
 {

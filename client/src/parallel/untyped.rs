@@ -271,11 +271,6 @@ impl UntypedRun {
         Ok(unsent)
     }
 
-    /// Removes the limit on the number of calls in flight. The limit on their bytes remains.
-    pub(super) const fn remove_task_limit(&mut self) {
-        self.window.remove_task_limit();
-    }
-
     /// Checks the byte limit after a call was appended, and seals the run if it has stopped.
     #[inline]
     fn after_append(&mut self, added: AppendStatus) {

@@ -108,11 +108,6 @@ impl ReadAheadWindow {
         }
     }
 
-    /// Limits only the bytes in flight from now on.
-    pub(super) const fn remove_task_limit(&mut self) {
-        self.initial_size = ReadAhead::fixed(usize::MAX);
-    }
-
     /// The number of tasks that take room in the window.
     #[inline]
     pub(super) fn in_flight(&self, outcomes: &OutcomeStream) -> usize {

@@ -1,16 +1,22 @@
 //! Variants of `map` and similar methods whose function receives a shared context. The context
 //! replaces the variables that a closure would capture with rayon.
 
+use std::cell::RefCell;
 use std::iter;
 
+use super::filter::result_writer;
 use super::map::{prepare_context, with_task_context};
-use super::reduce::{ReductionTree, combiner_entry};
+use super::pieces::{PieceRun, exact_len};
+use super::reduce::combiner_entry;
+use super::reduce::subtrees::{self, Subtrees};
 use super::run::MapContext;
 use super::{FailFast, OnError, Parallel};
 use crate::error::{Result, RunError, TryError};
 use crate::function::delayed::Delayed;
+use crate::function::entry::Entry;
 use crate::function::items::{
-    DecodedItem, Form, ItemParameter, Items, Referent, WrapperOf, calls_for_items, wrapper_entry,
+    DecodedItem, Form, ItemParameter, Items, Referent, WrapperOf, call_for_item, calls_for_items,
+    wrapper_entry,
 };
 use crate::function::{Arg, CapturesNothing, Ret, Value};
 
@@ -24,7 +30,8 @@ const FOLD_TASK_ITEMS_MAX: usize = 1024;
 
 impl<M: OnError> Parallel<M> {
     /// Shares `context` with all tasks. Each function that you pass to a method of [`With`]
-    /// receives the context as its first argument. For several values, pass a tuple or a struct.
+    /// receives the context as its first argument. It must own its data: to borrow several
+    /// variables, use the [iterator](crate::iter) with [`capture!`](crate::capture).
     ///
     /// The context is sent once for each method that you call. It may have any size: a context
     /// above [`max_nbytes`](Self::max_nbytes) is stored, and each machine fetches it once.
@@ -114,7 +121,36 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
     {
         let () = F::CHECKED;
         let () = G::CHECKED;
-        self.reduce_calls(calls_with_context::<C, I, F, R, Value>(items, f), combine)
+        let apply = move |context: &C, item| I::Form::lend(item, |item| f(context, item));
+        let single = wrapper_entry::<WrapperOf<F>, DecodedItem<I>, _, R, Value>(move |item| {
+            with_task_context(|context| apply(context, item))
+        });
+        let subtree = wrapper_entry::<WrapperOf<F>, _, _, R, Value>(move |(first, items)| {
+            with_task_context(|context| {
+                let combine = |a, b| combine(context, a, b);
+                subtrees::compute(first, items, |item| apply(context, item), combine)
+            })
+        });
+        let mut items = items.into_items().fuse();
+        if exact_len(&items) == Some(0) {
+            return Ok(None);
+        }
+        let run = self.piece_run(&items)?;
+        let plan = RefCell::new(Subtrees::new(&self.parallel));
+        let calls = iter::from_fn(|| {
+            let (first, len) = plan.borrow_mut().next_piece();
+            if len == 1 {
+                let call = items.next().map(|item| call_for_item::<I, R>(single, item));
+                run.add_piece(call.iter().len());
+                return call.inspect(|it| plan.borrow_mut().note_call(&it.call));
+            }
+            let piece = (first, items.by_ref().take(len).collect::<Vec<_>>());
+            run.add_piece(piece.1.len());
+            (!piece.1.is_empty()).then(|| Delayed::new(subtree, |writer| writer.put(&piece)))
+        });
+        let place = |task| plan.borrow_mut().end_task(task);
+        let reduced = run.tree()?.reduce_subtrees(calls, Self::combiner(combine), &place);
+        reduced.map_err(|error| plan.borrow().name_item(error, &subtree.label()))
     }
 
     /// Folds groups of consecutive items with `f`, each starting from a clone of `identity`, and
@@ -153,29 +189,30 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
                 })
             });
         let mut items = items.into_items().fuse();
+        let run = self.piece_run(&items)?;
         let mut taken = 0;
         let calls = iter::from_fn(|| {
             let size = (taken / FOLD_SIZE_DIVISOR).clamp(1, FOLD_TASK_ITEMS_MAX);
-            let run = (&identity, items.by_ref().take(size).collect::<Vec<_>>());
+            let piece = (&identity, items.by_ref().take(size).collect::<Vec<_>>());
             taken += size;
-            (!run.1.is_empty()).then(|| Delayed::new(entry, |writer| writer.put(&run)))
+            run.add_piece(piece.1.len());
+            (!piece.1.is_empty()).then(|| Delayed::new(entry, |writer| writer.put(&piece)))
         });
-        Ok(self.reduce_calls(calls, combine)?.unwrap_or(identity))
+        Ok(run.tree()?.reduce(calls, Self::combiner(combine))?.unwrap_or(identity))
     }
 
     #[track_caller]
-    fn reduce_calls<R: Arg, G>(
-        &self,
-        calls: impl Iterator<Item = Delayed<R>>,
-        g: G,
-    ) -> Result<Option<R>>
+    fn combiner<R: Arg, G>(g: G) -> &'static Entry
     where
         G: Fn(&C, R, R) -> R + CapturesNothing,
     {
-        let join = combiner_entry::<WrapperOf<G>, R, _>(move |a, b| {
+        combiner_entry::<WrapperOf<G>, R, _>(move |a, b| {
             with_task_context(|context| g(context, a, b))
-        });
-        ReductionTree::new(&self.parallel, self.prepare_context()?)?.reduce(calls, join)
+        })
+    }
+
+    fn piece_run(&self, items: &impl Iterator) -> Result<PieceRun<M>, RunError> {
+        Ok(PieceRun::new(self.parallel.clone(), self.prepare_context()?, exact_len(items)))
     }
 
     fn prepare_context(&self) -> Result<MapContext, RunError> {
@@ -208,7 +245,11 @@ impl<C: Referent + ?Sized> With<'_, C> {
         R: Ret<K, Value = Option<T>>,
     {
         let () = F::CHECKED;
-        Ok(self.map(items, f)?.into_iter().flatten().collect())
+        self.parallel.run_keeping_some(
+            calls_with_context::<C, I, F, R, K>(items, f),
+            self.prepare_context()?,
+            result_writer::<R, K>(),
+        )
     }
 
     /// Like [`Parallel::find_any`], but `f` also receives the context.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use allhands_session::notice::notice;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::Progress;
+use super::{ItemCounter, Progress};
 
 /// The interval for redrawing a bar or calling the callback. Faster updates would not be visible.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,12 +26,14 @@ pub(crate) struct ProgressDisplay {
     interval: Duration,
     /// The total number of tasks, if it is known.
     total: Option<u64>,
+    /// Replaces the counts of tasks, if each task takes several items.
+    items: Option<ItemCounter>,
     output: Output,
 }
 
 enum Output {
     Bar(ProgressBar),
-    Lines,
+    Lines { unit: &'static str },
     Function(Callback),
 }
 
@@ -43,24 +45,33 @@ impl ProgressDisplay {
         verbose: u32,
         name: Option<&str>,
         total: Option<u64>,
+        items: Option<ItemCounter>,
     ) -> Option<Self> {
+        let unit = if items.is_some() { "items" } else { "tasks" };
         let output = match function {
             Some(show) => Output::Function(Arc::clone(show)),
             None if verbose == 0 => return None,
-            None if std::io::stderr().is_terminal() => Output::Bar(new_progress_bar(name)),
-            None => Output::Lines,
+            None if std::io::stderr().is_terminal() => Output::Bar(new_progress_bar(name, unit)),
+            None => Output::Lines { unit },
         };
         let interval = match output {
-            Output::Lines => (LINE_INTERVAL / verbose).max(REDRAW_INTERVAL),
+            Output::Lines { .. } => (LINE_INTERVAL / verbose).max(REDRAW_INTERVAL),
             Output::Bar(_) | Output::Function(_) => REDRAW_INTERVAL,
         };
         let now = Instant::now();
-        Some(Self { started_at: now, last_shown_at: now, interval, total, output })
+        Some(Self { started_at: now, last_shown_at: now, interval, total, items, output })
     }
 
     /// Sets the total, unless it is known already.
     pub(crate) fn learn_total(&mut self, total: Option<u64>) {
         self.total = self.total.or(total);
+    }
+
+    /// Notes that the outcome of the task at `index` has been read.
+    pub(crate) fn note_outcome(&self, index: usize) {
+        if let Some(items) = &self.items {
+            items.end_piece(index);
+        }
     }
 
     /// The time until the next update is due.
@@ -86,7 +97,9 @@ impl ProgressDisplay {
     }
 
     fn draw(&self, done: u64, failed: u64, elapsed: Duration) {
-        let progress = Progress { done, failed, total: self.total, elapsed };
+        let (done, total) =
+            self.items.as_ref().map_or((done, self.total), ItemCounter::done_and_total);
+        let progress = Progress { done, failed, total, elapsed };
         match &self.output {
             Output::Bar(bar) => {
                 if let Some(total) = progress.total {
@@ -97,7 +110,7 @@ impl ProgressDisplay {
                 }
                 bar.set_position(progress.done);
             }
-            Output::Lines => notice(ProgressLine(&progress)),
+            Output::Lines { unit } => notice(ProgressLine(&progress, unit)),
             Output::Function(show) => show(&progress),
         }
     }
@@ -109,11 +122,10 @@ impl fmt::Debug for ProgressDisplay {
     }
 }
 
-fn new_progress_bar(name: Option<&str>) -> ProgressBar {
-    let style = ProgressStyle::with_template(
-        "{prefix}{bar:30} {human_pos}/{human_len} tasks{msg}, {per_sec}, {elapsed} elapsed, {eta} \
-         left",
-    );
+fn new_progress_bar(name: Option<&str>, unit: &str) -> ProgressBar {
+    let counts = "{prefix}{bar:30} {human_pos}/{human_len}";
+    let times = "{msg}, {per_sec}, {elapsed} elapsed, {eta} left";
+    let style = ProgressStyle::with_template(&format!("{counts} {unit}{times}"));
     let bar = ProgressBar::no_length();
     if let Ok(style) = style {
         bar.set_style(style);
@@ -125,20 +137,20 @@ fn new_progress_bar(name: Option<&str>) -> ProgressBar {
 }
 
 /// Formats progress as one line of text, for use when stderr is not a terminal.
-struct ProgressLine<'a>(&'a Progress);
+struct ProgressLine<'a>(&'a Progress, &'a str);
 
 impl fmt::Display for ProgressLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let progress = self.0;
+        let Self(progress, unit) = self;
         write!(f, "{}", progress.done)?;
         if let Some(total) = progress.total {
             write!(f, " of {total}")?;
         }
-        f.write_str(" tasks")?;
+        write!(f, " {unit}")?;
         if progress.failed > 0 {
             write!(f, ", {} failed", progress.failed)?;
         }
-        write!(f, ", {:.1} s, {:.0} tasks/s", progress.elapsed.as_secs_f64(), progress.rate())?;
+        write!(f, ", {:.1} s, {:.0} {unit}/s", progress.elapsed.as_secs_f64(), progress.rate())?;
         match progress.remaining() {
             Some(left) if progress.total != Some(progress.done) => {
                 write!(f, ", {:.0} s left", left.as_secs_f64())
@@ -157,10 +169,13 @@ mod tests {
         let mut progress =
             Progress { done: 30, failed: 0, total: Some(90), elapsed: Duration::from_secs(3) };
         assert_eq!(
-            ProgressLine(&progress).to_string(),
+            ProgressLine(&progress, "tasks").to_string(),
             "30 of 90 tasks, 3.0 s, 10 tasks/s, 6 s left"
         );
         progress = Progress { total: None, failed: 2, ..progress };
-        assert_eq!(ProgressLine(&progress).to_string(), "30 tasks, 2 failed, 3.0 s, 10 tasks/s");
+        assert_eq!(
+            ProgressLine(&progress, "tasks").to_string(),
+            "30 tasks, 2 failed, 3.0 s, 10 tasks/s"
+        );
     }
 }

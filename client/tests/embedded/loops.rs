@@ -144,3 +144,13 @@ fn find_any_does_not_wait_for_a_task_that_never_ends() {
     });
     assert_eq!(found.unwrap(), Some(true));
 }
+
+#[allhands::test]
+fn failed_filter_map_has_partial_results() {
+    let odd = |n: u8| {
+        assert_ne!(n, 3);
+        (n == 1).then_some(n)
+    };
+    let error = Parallel::new().pre_dispatch(1).filter_map(0..4, odd).unwrap_err();
+    assert_eq!(error.partial::<Option<u8>>(), [Some(None), Some(Some(1)), Some(None), None]);
+}

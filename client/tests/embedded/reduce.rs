@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use allhands::Cause;
 use allhands::prelude::*;
 
 use crate::tally::{counted, file, tally};
@@ -114,7 +115,11 @@ fn failing(counts: &Path) -> impl Iterator<Item = Delayed<()>> {
 #[expect(clippy::disallowed_methods, reason = "nothing tells when calls without a reader end")]
 fn failure_cancels_the_other_calls_only_with_fail_after() {
     let (_directory, counts) = file();
-    let error = Parallel::new().reduce(failing(&counts).take(300), |(), ()| ()).unwrap_err();
+    let error = Parallel::new()
+        .pre_dispatch(300)
+        .batch_size(300)
+        .reduce(failing(&counts).take(300), |(), ()| ())
+        .unwrap_err();
     assert!(matches!(error.as_run().unwrap().task().unwrap().index(), 3 | 4), "{error}");
     while counted(&counts) < 300 {
         std::thread::sleep(Duration::from_millis(5));
@@ -125,6 +130,26 @@ fn failure_cancels_the_other_calls_only_with_fail_after() {
     assert!(error.to_string().starts_with("2 tasks failed"), "{error}");
     let error = Parallel::new().reduce((0..40).map(delayed(|n: u8| n)), |_, _| panic!("no sum"));
     assert!(error.unwrap_err().to_string().contains("no sum"));
+}
+
+#[allhands::test]
+fn failure_ends_the_reading_of_calls() {
+    let (_directory, counts) = file();
+    let error = Parallel::new().reduce(failing(&counts), |(), ()| ()).unwrap_err();
+    assert!(matches!(error.as_run().unwrap().task().unwrap().index(), 3 | 4), "{error}");
+}
+
+#[allhands::test]
+fn quick_items_keep_their_tree_and_their_indices() {
+    let with = Parallel::new().with(&());
+    let index = |(): &(), _: u64| u64::from(allhands::context().task().unwrap().index);
+    let mixed = with.reduce(0..100_003, index, |(), a, b| mix(a, b));
+    assert_eq!(mixed.unwrap(), tree((0..100_003).collect()));
+    let error =
+        with.reduce(0.., |(), n: u64| assert!(n != 99_999, "no"), |(), (), ()| ()).unwrap_err();
+    let task = error.as_run().unwrap().task().unwrap();
+    assert_eq!(task.index(), 99_999);
+    assert!(matches!(task.cause(), Some(Cause::Panicked { message, .. }) if message == "no"));
 }
 
 #[allhands::test]

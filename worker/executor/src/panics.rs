@@ -81,13 +81,15 @@ fn record_site(info: &PanicHookInfo<'_>) {
     PANIC_SITE.set(Some(PanicSite { location, backtrace }));
 }
 
+/// The message of a panic with this payload.
+pub fn message(payload: &(dyn Any + Send)) -> &str {
+    let formatted = || payload.downcast_ref::<String>().map(String::as_str);
+    payload.downcast_ref::<&str>().copied().or_else(formatted).unwrap_or(NON_STRING_PAYLOAD)
+}
+
 #[cold]
 fn cause_from_payload(payload: Box<dyn Any + Send>) -> Cause {
-    let text = payload
-        .downcast_ref::<&str>()
-        .map(ToString::to_string)
-        .or_else(|| payload.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| NON_STRING_PAYLOAD.to_owned());
+    let text = message(&*payload).to_owned();
     // The payload's destructor is user code, and may panic too.
     _ = catch_unwind(AssertUnwindSafe(|| drop(payload)));
     abort_message::clear();

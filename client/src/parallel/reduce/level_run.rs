@@ -105,11 +105,12 @@ impl LevelRun {
                     decode(codec, bytes)
                 })
             };
-            match cluster.try_advance(
-                &mut self.calls,
-                &mut (&mut self.mergeable_calls, &mut *source),
-                read,
-            ) {
+            let source = &mut (&mut self.mergeable_calls, &mut *source);
+            let next = cluster.try_advance(&mut self.calls, source, read);
+            if let (Poll::Ready(Some((index, _))), Some(display)) = (&next, &self.display) {
+                display.note_outcome(*index);
+            }
+            match next {
                 Poll::Pending => {
                     cluster.run.outcomes.run.show_progress(&mut self.display);
                     let timeout = self.display.as_ref().map(ProgressDisplay::until_next_update);
@@ -144,20 +145,12 @@ impl LevelRun {
         }
     }
 
-    /// Ends the run after a failure. With `keep_running`, the remaining calls are still sent and
-    /// run, and their results are discarded.
-    pub(super) fn fail(&mut self, source: &mut dyn CallSource, keep_running: bool) {
+    /// Ends the run after a failure. With `keep_running`, the calls that have been sent still run,
+    /// and their results are discarded.
+    pub(super) fn fail(&mut self, keep_running: bool) {
         let Some(mut cluster) = self.engine.take() else { return };
-        let skip = &mut |_: &Run, _: &ArrivedSegment, _, _| Ok(());
-        cluster.run.remove_task_limit();
-        while keep_running && !self.calls.is_closed() && !cluster.run.is_done() {
-            if cluster
-                .try_advance(&mut self.calls, &mut (&mut self.mergeable_calls, &mut *source), skip)
-                .is_pending()
-                && !self.calls.is_closed()
-            {
-                cluster.run.wait(None);
-            }
+        if keep_running && !self.calls.is_closed() {
+            cluster.run.seal();
         }
         let run = &cluster.run.outcomes.run;
         run.mark_failed();

@@ -30,6 +30,13 @@ const RESULTS_PER_ROUND: usize = 16 << 10;
 /// A round also begins when the complete groups hold this many bytes.
 const BYTES_PER_ROUND: usize = 32 << 20;
 
+/// A place in the tree. The results of single items have the height 0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Node {
+    pub(super) height: usize,
+    pub(super) index: usize,
+}
+
 /// The results on one level of the tree that have not been combined yet.
 struct Level<'a, R> {
     /// The groups that are still filling, starting with number `first_open_group`. `None` marks a
@@ -126,7 +133,7 @@ pub(crate) struct ReductionTree {
     options: Options,
     map_context: MapContext,
     failure_limit: Option<u32>,
-    /// Whether the first failure is returned at once, while the other calls go on.
+    /// Whether the first failure is returned at once, while the calls that have been sent go on.
     keeps_running_on_failure: bool,
     started_at: Instant,
 }
@@ -161,7 +168,38 @@ impl ReductionTree {
         calls: impl Iterator<Item = Delayed<R>>,
         join: &'static Entry,
     ) -> Result<Option<R>> {
-        self.fold(calls, &join_call_builder(join), join)
+        self.reduce_subtrees(calls, join, &|index| Node { height: 0, index })
+    }
+
+    /// Like [`reduce`](Self::reduce), for calls that may each compute a whole subtree. `place` gets
+    /// the index of each call that ends, and returns the subtree's root.
+    pub(crate) fn reduce_subtrees<R: Arg>(
+        mut self,
+        calls: impl Iterator<Item = Delayed<R>>,
+        join: &'static Entry,
+        place: &dyn Fn(usize) -> Node,
+    ) -> Result<Option<R>> {
+        let source = &mut TypedCallSource::new(calls);
+        let decoder = source.decoder();
+        if source.size_hint().1 == Some(0) {
+            return Ok(None);
+        }
+        let mut run = self.open_leaf_run(source, submit_and_forward::<R>)?;
+        let join = &join_call_builder(join);
+        let mut all = || {
+            let mut levels = Vec::new();
+            while let Some((call, operand, bytes)) = run.next(source, decoder)? {
+                let Node { height, index } = place(call);
+                levels.resize_with(levels.len().max(height + 1), Level::new);
+                if levels[height].add(Arrival { index, operand, bytes, recombine: None }) {
+                    let mut above = levels.split_off(height + 1);
+                    self.combine_upwards(&mut levels[height], join, &mut above, join)?;
+                    levels.append(&mut above);
+                }
+            }
+            self.finish(levels, join)
+        };
+        all().inspect_err(|_| run.fail(self.keeps_running_on_failure))
     }
 
     /// Runs `calls` and combines the results. `lowest` builds the combining calls for the first
@@ -184,27 +222,28 @@ impl ReductionTree {
             let mut levels = Vec::new();
             while let Some((index, operand, bytes)) = run.next(source, decoder)? {
                 if leaves.add(Arrival { index, operand, bytes, recombine: None }) {
-                    self.combine_upwards(&mut leaves, lowest, &mut levels, 0, join)?;
+                    self.combine_upwards(&mut leaves, lowest, &mut levels, join)?;
                 }
             }
             leaves.close_last_group();
-            self.combine_upwards(&mut leaves, lowest, &mut levels, 0, join)?;
+            self.combine_upwards(&mut leaves, lowest, &mut levels, join)?;
             self.finish(levels, join)
         };
-        all().inspect_err(|_| run.fail(source, self.keeps_running_on_failure))
+        all().inspect_err(|_| run.fail(self.keeps_running_on_failure))
     }
 
-    /// Combines the complete groups of `level`, and adds the results to `levels[to]`. Repeats this
-    /// upwards for each level that fills up in turn.
+    /// Combines the complete groups of `level`, and adds the results to the lowest of `levels`.
+    /// Repeats this upwards for each level that fills up in turn.
     fn combine_upwards<'a, R: Arg, A: Arg>(
         &'a self,
         level: &mut Level<'a, R>,
         combine: CombineCallBuilder<'a, R, A>,
         levels: &mut Vec<Level<'a, A>>,
-        mut to: usize,
+
         join: CombineCallBuilder<'a, A, A>,
     ) -> Result<()> {
         let mut results = self.run_round(level, combine)?;
+        let mut to = 0;
         loop {
             if levels.len() == to {
                 levels.push(Level::new());
@@ -230,7 +269,7 @@ impl ReductionTree {
             if level.result_count <= 1 {
                 return level.complete_groups.pop().map_or(Ok(None), |(_, root)| root.into_root());
             }
-            self.combine_upwards(&mut level, join, &mut levels, 0, join)?;
+            self.combine_upwards(&mut level, join, &mut levels, join)?;
         }
         Ok(None)
     }
