@@ -1,13 +1,34 @@
 //! allhands runs ordinary functions in parallel, with joblib's [`Parallel`] and [`delayed()`]. A
 //! program uses all cores of your machine, or the cluster that `ALLHANDS_CLUSTER` names.
 //!
+//! ```no_run
+//! use allhands::prelude::*;
+//!
+//! fn simulate(seed: u64) -> f64 {
+//!     (seed as f64).sin()
+//! }
+//!
+//! #[allhands::main]
+//! fn main() -> allhands::Result<()> {
+//!     // Calls, as in joblib.
+//!     let results = Parallel::new().run((0..100).map(delayed(simulate)))?;
+//!
+//!     // A loop, as in rayon.
+//!     let limit = results[1];
+//!     let trials = (0..1_000_000).into_dist_iter().map(simulate);
+//!     println!("{}", trials.filter(capture!([limit] |result| *result > limit)).count()?);
+//!     Ok(())
+//! }
+//! ```
+//!
 //! Put [`#[allhands::main]`](macro@crate::main) on `main`: workers run tasks by starting your
-//! executable again. Arguments and results need serde's traits, and closures must not capture.
+//! executable again. Arguments and results need serde's traits.
 //!
 //! | to | use |
 //! |---|---|
 //! | run many calls | [`Parallel`] with [`delayed()`] |
-//! | port a rayon loop | [`Parallel::map`], [`Parallel::with`], [`borrowed()`] |
+//! | port a rayon loop | [`iter`], [`capture!`] |
+//! | use a value that serde cannot send | [`PerProcess`] |
 //! | submit one call, or build a graph of calls | [`Delayed::submit`], [`Execution`] |
 //! | give a function retries, a timeout or a cache | [`#[allhands::task]`](macro@crate::task) |
 //! | share a large array | [`put()`], [`Shared`] |
@@ -35,10 +56,12 @@ mod indices;
 mod init_check;
 #[doc(hidden)]
 pub mod interpreter;
+pub mod iter;
 mod job;
 mod memory;
 mod parallel;
 mod payload;
+mod per_process;
 mod prepare;
 mod progress;
 mod shared;
@@ -54,38 +77,42 @@ pub use allhands_common::resources::Resources;
 pub use allhands_common::wire::client::Placement;
 pub use allhands_common::wire::note::{Level, Line, Note, TaskMessage};
 pub use allhands_macros::{main, task, test};
-pub use cluster::{
-    ADDRESSES_FILE, CLUSTER_VARIABLE, Cluster, EmbeddedBuilder, IDENTITY_FOLDER, IDENTITY_VARIABLE,
-    RemoteBuilder, shutdown,
-};
+pub use cluster::{Cluster, EmbeddedBuilder, RemoteBuilder, shutdown};
 pub use context::{Cancelled, Context, context};
 pub use entry_point::init;
-pub use error::{
-    Error, FunctionError, NotInExecutable, Result, RunError, TaskError, TaskErrorKind, TryError,
-};
+pub use error::{Error, FunctionError, Result, RunError, TaskError, TaskErrorKind, TryError};
 pub use execution::{
     AsCompleted, Buffered, CancelOnDrop, Execution, Outcome, Until, Waited, as_completed, select,
     wait, wait_timeout,
 };
 pub use failure::{Failure, OpaqueError};
 pub use function::delayed::{Delayed, call, delayed};
-pub use function::entry::UnknownFunction;
-pub use function::into_arg::{IntoArg, IntoArgs};
-pub use function::items::{Borrowed, Items, Lendable, Referent, borrowed};
+pub use function::into_arg::IntoArg;
+pub use function::items::{Borrowed, Items, borrowed};
 pub use function::predicate::{Recurs, RetryWhen};
-pub use function::{
-    Arg, Args, Async, CapturesNothing, Function, Holding, NoCapture, Opaque, Ret, Value,
-};
+pub use function::{Arg, CapturesNothing, Ret};
 pub use job::{Detached, Job, JobBatch, Results};
 pub use memory::Memory;
 pub use parallel::batch::{Batch, Collected};
 pub use parallel::{BatchSize, Collect, FailAfter, FailFast, Feed, OnError, Parallel, With};
-pub use payload::{ArgWriter, ArgumentError, DecodeError, EncodeError};
+pub use per_process::PerProcess;
 pub use progress::Progress;
 #[cfg(feature = "npy")]
 pub use shared::Number;
 pub use shared::{ArrayWriter, Element, Shared, SharedMut, put};
 pub use task_ref::{Slice, TaskRef};
+
+// Signatures need these, but programs seldom name them.
+#[doc(hidden)]
+pub use {
+    cluster::{ADDRESSES_FILE, CLUSTER_VARIABLE, IDENTITY_FOLDER, IDENTITY_VARIABLE},
+    error::NotInExecutable,
+    function::entry::UnknownFunction,
+    function::into_arg::IntoArgs,
+    function::items::{Lendable, Referent},
+    function::{Args, Async, Function, Holding, NoCapture, Opaque, Value},
+    payload::{ArgWriter, ArgumentError, DecodeError, EncodeError},
+};
 
 // The compiler names these traits in the errors for a borrowed result and a borrowed argument.
 #[doc(hidden)]
@@ -102,9 +129,12 @@ pub use allhands_common::wire::note::TaskMessage as Said;
 
 /// What most programs need: `use allhands::prelude::*`.
 pub mod prelude {
+    pub use crate::iter::{
+        DistBridge as _, DistSlice as _, DistString as _, IntoDistIterator as _,
+    };
     pub use crate::{
         ArrayWriter, BatchSize, Cluster, Collect, Delayed, Execution, FailAfter, FailFast,
-        Parallel, Prefer, Resources, Shared, TaskError, borrowed, delayed,
+        Parallel, Prefer, Resources, Shared, TaskError, borrowed, capture, delayed,
     };
 }
 
@@ -163,6 +193,11 @@ pub mod __private {
     pub use crate::source::{Digest, Source};
     pub use crate::uncacheable::{Handles, IsHandle};
     pub use allhands_common::policy::{Backoff, EqualCalls};
+    pub use allhands_macros::capture_in;
     pub use linkme;
     pub use std::borrow::Cow;
+
+    pub mod captures {
+        pub use crate::iter::captures::{List, ListCopy, ListOther, ListReference, Variable};
+    }
 }

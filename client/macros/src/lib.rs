@@ -3,12 +3,13 @@
 //!
 //! Start at `task.rs`: it parses the attribute (`attribute.rs`), checks the signature
 //! (`signature.rs`), hashes the source (`digest.rs`) and generates the items. `entry_point.rs` has
-//! `#[main]` and `#[test]`.
+//! `#[main]` and `#[test]`, and `capture.rs` has the expansion of `capture!`.
 //!
 //! On an error, the macros emit the user's original code along with the error, so that editors can
 //! still analyse that code.
 
 mod attribute;
+mod capture;
 mod digest;
 mod entry_point;
 mod signature;
@@ -154,6 +155,13 @@ pub fn main(attribute: TokenStream, item: TokenStream) -> TokenStream {
 #[proc_macro_attribute]
 pub fn test(attribute: TokenStream, item: TokenStream) -> TokenStream {
     expand_entry_point(entry_point::expand_test, attribute.into(), item.into())
+}
+
+/// Expands `allhands::capture!`, which puts the path of its crate first.
+#[doc(hidden)]
+#[proc_macro]
+pub fn capture_in(input: TokenStream) -> TokenStream {
+    syn::parse_macro_input!(input as capture::Capture).expand().into()
 }
 
 fn expand_entry_point(

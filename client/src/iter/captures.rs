@@ -1,0 +1,263 @@
+//! The variables that [`capture!`](crate::capture) lists. They are encoded at once, and each thread
+//! of an executor decodes them when the closure is first called there.
+
+use std::any::{Any, TypeId};
+use std::borrow::Borrow;
+use std::cell::{OnceCell, RefCell};
+use std::marker::PhantomData;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use allhands_calls::arrays::handles::{self, ReferencedArray};
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::arrays::task::track_files;
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::closure::Handle;
+use crate::function::Arg;
+use crate::function::items::{ByReference, ByValue, Lend, Referent};
+use crate::parallel::map::{decode_context, decode_or_panic, encode_context, reuse_files};
+use crate::payload::{Codec, encode};
+
+/// Makes a closure that a [loop](crate::iter) can send to its tasks, with the listed variables.
+///
+/// ```no_run
+/// # use allhands::prelude::*;
+/// let (words, times) = (vec!["all".to_owned(), "hands".to_owned()], 2);
+/// let repeated: Vec<String> = (0..words.len())
+///     .into_dist_iter()
+///     .map(capture!([words, times] |at| words[at].repeat(times)))
+///     .collect()?;
+/// # Ok::<(), allhands::Error>(())
+/// ```
+///
+/// The variables need serde's traits. They are only borrowed, and are sent once for the whole loop.
+/// In the closure, a reference or a `Copy` value has its usual type, and any other variable is a
+/// shared reference.
+///
+/// The list may also have `self`, and `name = expression` for a field or a computed value.
+#[macro_export]
+macro_rules! capture {
+    ($($list_and_closure:tt)*) => {
+        $crate::__private::capture_in!($crate $($list_and_closure)*)
+    };
+}
+
+/// The encoded variables of one closure.
+#[derive(Debug, Default)]
+pub(super) struct Values {
+    /// Set in the process that has captured the variables.
+    origin: Option<Result<Origin, String>>,
+    /// What a task has received. It is freed once it is decoded.
+    received: RefCell<Vec<u8>>,
+    decoded: OnceCell<Decoded>,
+}
+
+#[derive(Debug)]
+pub(super) struct Origin {
+    encoded: Bytes,
+    pub(super) arrays: Vec<ReferencedArray>,
+    to_canonical: fn(&[u8], &mut Vec<u8>) -> Result<(), String>,
+}
+
+#[derive(Debug)]
+struct Decoded {
+    variables: Box<dyn Any>,
+    /// The type of `variables`. Asking the box would cost each item a virtual call.
+    type_id: TypeId,
+    file_arrays: Vec<Arc<Mapping>>,
+}
+
+impl Origin {
+    /// Appends the form that goes into the keys of a named run.
+    pub(super) fn write_canonical(&self, out: &mut Vec<u8>) -> Result<(), String> {
+        (self.to_canonical)(&self.encoded, out)
+    }
+}
+
+fn to_canonical<T: Arg>(encoded: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
+    let decoded = decode_context::<T>(encoded).expect("this process has encoded it");
+    let variables = decoded.map_err(|error| error.to_string())?;
+    encode(Codec::Canonical, &variables, out).map_err(|error| error.to_string())
+}
+
+impl Values {
+    pub(super) fn origin(&self) -> Result<&Origin, &str> {
+        let received = "a task cannot pass on a closure that it has received: list its variables";
+        self.origin.as_ref().ok_or(received)?.as_ref().map_err(String::as_str)
+    }
+
+    pub(super) fn begin_task(&self) {
+        if let Some(decoded) = self.decoded.get() {
+            reuse_files(&decoded.file_arrays);
+        }
+    }
+
+    #[inline]
+    #[expect(unsafe_code, reason = "downcasts without a virtual call")]
+    fn get<T: Arg>(&self) -> &T {
+        let decoded = self.decoded.get_or_init(|| self.decode::<T>());
+        assert!(decoded.type_id == TypeId::of::<T>());
+        // SAFETY: `type_id` is the type of the box's content.
+        unsafe { &*(&raw const *decoded.variables).cast() }
+    }
+
+    #[cold]
+    fn decode<T: Arg>(&self) -> Decoded {
+        let (variables, file_arrays) = match &self.origin {
+            None => track_files(|| decode_or_panic::<T>(&self.received.borrow())),
+            Some(Ok(origin)) => (decode_or_panic(&origin.encoded), Vec::new()),
+            Some(Err(error)) => panic!("cannot copy a captured variable: {error}"),
+        };
+        self.received.take();
+        Decoded { variables: Box::new(variables), type_id: TypeId::of::<T>(), file_arrays }
+    }
+}
+
+impl Serialize for Values {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.origin().map_err(serde::ser::Error::custom)?.encoded[..].serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Values {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Self { received: Vec::deserialize(deserializer)?.into(), ..Self::default() })
+    }
+}
+
+/// Stands for the types of the listed variables, as nested pairs.
+pub trait Variables: Lend {
+    type Decoded: Arg;
+
+    fn lend(decoded: &Self::Decoded) -> Self::Lent<'_>;
+}
+
+impl<T: Arg + Copy> Variables for ByValue<T> {
+    type Decoded = T;
+
+    #[inline]
+    fn lend(decoded: &T) -> T {
+        *decoded
+    }
+}
+
+impl<T: Referent + ?Sized> Variables for ByReference<T> {
+    type Decoded = T::Owned;
+
+    #[inline]
+    fn lend(decoded: &T::Owned) -> &T {
+        decoded.borrow()
+    }
+}
+
+impl<A: Variables, B: Variables> Variables for (A, B) {
+    type Decoded = (A::Decoded, B::Decoded);
+
+    #[inline]
+    fn lend((a, b): &Self::Decoded) -> Self::Lent<'_> {
+        (A::lend(a), B::lend(b))
+    }
+}
+
+/// The references `R` to variables of the types `V`.
+#[derive(Debug)]
+pub struct List<V, R>(R, PhantomData<V>);
+
+impl List<ByValue<()>, ()> {
+    pub const EMPTY: Self = Self((), PhantomData);
+}
+
+impl<V, R> List<V, R> {
+    pub fn and<W, S>(self, next: List<W, S>) -> List<(V, W), (R, S)> {
+        List((self.0, next.0), PhantomData)
+    }
+
+    pub fn encode(self) -> Captures<V>
+    where
+        V: Variables,
+        R: Serialize,
+    {
+        let encoded = encode_context(&self.0).map_err(|error| error.to_string());
+        let arrays = handles::take();
+        let to_canonical = to_canonical::<V::Decoded>;
+        let origin = Some(encoded.map(|encoded| Origin { encoded, arrays, to_canonical }));
+        Captures(Handle(Rc::new(Values { origin, ..Values::default() })), PhantomData)
+    }
+}
+
+/// The only value that a closure from `capture!` holds.
+#[derive(Debug)]
+pub struct Captures<V>(Handle, PhantomData<V>);
+
+impl<V> Clone for Captures<V> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone(), PhantomData)
+    }
+}
+
+impl<V> Captures<V> {
+    #[inline]
+    pub fn call<'a, A, R>(
+        &'a self,
+        arguments: A,
+        body: impl FnOnce(V::Lent<'a>, A) -> R + Body,
+    ) -> R
+    where
+        V: Variables,
+    {
+        body(V::lend(self.0.0.get()), arguments)
+    }
+}
+
+/// Reports a forgotten variable before the compiler complains that it has moved.
+#[diagnostic::on_unimplemented(
+    message = "this closure uses a variable that is not listed",
+    label = "a variable is missing from this list",
+    note = "list every outer variable that it uses: `capture!([a, b] |item| …)`"
+)]
+pub trait Body {}
+
+impl<F: Copy> Body for F {}
+
+/// A listed variable. The macro calls `(&&&Variable(&name)).listed()`, for which the compiler takes
+/// the first of the three traits below that fits.
+#[derive(Debug)]
+pub struct Variable<'v, T: ?Sized>(pub &'v T);
+
+pub trait ListReference<'v, T: ?Sized> {
+    fn listed(self) -> List<ByReference<T>, &'v T>;
+}
+
+pub trait ListCopy<'v, T> {
+    fn listed(self) -> List<ByValue<T>, &'v T>;
+}
+
+pub trait ListOther<'v, T: ?Sized> {
+    fn listed(self) -> List<ByReference<T>, &'v T>;
+}
+
+impl<'v, T: ?Sized> ListReference<'v, T> for &&&Variable<'v, &T> {
+    fn listed(self) -> List<ByReference<T>, &'v T> {
+        List(*self.0, PhantomData)
+    }
+}
+
+impl<'v, T: ?Sized> ListReference<'v, T> for &&&Variable<'v, &mut T> {
+    fn listed(self) -> List<ByReference<T>, &'v T> {
+        List(&**self.0, PhantomData)
+    }
+}
+
+impl<'v, T: Copy> ListCopy<'v, T> for &&Variable<'v, T> {
+    fn listed(self) -> List<ByValue<T>, &'v T> {
+        List(self.0, PhantomData)
+    }
+}
+
+impl<'v, T: ?Sized> ListOther<'v, T> for &Variable<'v, T> {
+    fn listed(self) -> List<ByReference<T>, &'v T> {
+        List(self.0, PhantomData)
+    }
+}

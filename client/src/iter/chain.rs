@@ -1,0 +1,66 @@
+//! A *chain* is a source and its adapters, as a type. A task turns it into an ordinary iterator
+//! over its piece, which the compiler fuses into one loop.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use super::closure::{Closure, ReceivedClosure};
+use super::item::Item;
+use super::source::Source;
+use crate::function::items::Lend;
+use crate::parallel::map::lend;
+
+/// The source and the adapters of a [`DistIter`](super::DistIter).
+///
+/// A function that takes or returns a loop over numbers names it
+/// `DistIter<impl Chain<Item = ByValue<u64>>>`.
+pub trait Chain {
+    /// Stands for the type of the items.
+    type Item: Lend;
+
+    #[doc(hidden)]
+    type Source: Source;
+
+    /// Whether each piece makes an accumulator or another state.
+    #[doc(hidden)]
+    const HAS_STATE: bool = false;
+
+    #[doc(hidden)]
+    fn items<'a>(piece: &'a mut Piece<Self>, task: &Task) -> impl Iterator<Item = Item<'a, Self>>;
+}
+
+/// A chain that yields one item for each item of its source.
+#[diagnostic::on_unimplemented(
+    message = "the items of this loop have no fixed positions",
+    note = "call `enumerate` and `zip` before `filter`, `filter_map`, `flat_map` and `fold`"
+)]
+pub trait Indexed: Chain {}
+
+/// A task's copy of a piece.
+pub(super) type Piece<C> = <<C as Chain>::Source as Source>::Piece;
+
+/// What a running task knows of its loop.
+#[derive(Debug)]
+pub struct Task {
+    /// The position of the piece's first item.
+    pub(super) start: u64,
+    closures: Rc<Vec<ReceivedClosure>>,
+    unpacked_count: Cell<usize>,
+}
+
+impl Task {
+    pub(super) fn new(start: u64) -> Self {
+        Self { start, closures: lend(), unpacked_count: Cell::new(0) }
+    }
+
+    /// Unpacks the closures in the order in which the program has added them.
+    pub(super) fn next_closure<F: Closure>(&self) -> F {
+        let index = self.unpacked_count.replace(self.unpacked_count.get() + 1);
+        self.closures[index].unpack()
+    }
+
+    /// Unpacks the last closure of the running task's loop.
+    pub(super) fn last_closure<F: Closure>() -> F {
+        lend::<Vec<ReceivedClosure>>().last().expect("the loop has added a closure").unpack()
+    }
+}

@@ -1,0 +1,80 @@
+//! The sources of loops. In the program a source cuts its items into pieces, and in a task it is
+//! the start of the chain.
+
+mod bridge;
+mod chunks;
+mod range;
+mod shared;
+mod slice;
+
+use serde::Serialize;
+
+pub use self::bridge::{DistBridge, DistString};
+pub use self::slice::DistSlice;
+use super::{Chain, DistIter};
+use crate::function::Arg;
+
+/// Starts a loop over a range of integers, a vector, an array or a slice. For any other collection
+/// or iterator, use [`dist_bridge`](DistBridge::dist_bridge).
+pub trait IntoDistIterator {
+    /// The chain that consists of this source.
+    type Chain: Chain;
+
+    /// Like rayon's `into_par_iter`.
+    fn into_dist_iter(self) -> DistIter<Self::Chain>;
+}
+
+impl<C: Chain> IntoDistIterator for DistIter<C> {
+    type Chain = C;
+
+    fn into_dist_iter(self) -> Self {
+        self
+    }
+}
+
+pub trait Source {
+    /// A task's copy of a piece.
+    type Piece: Arg;
+
+    /// What a task sends back of its piece: `()` unless the items are mutable.
+    type Changes: Arg + Default;
+
+    /// The number of items that are left, if it is known. It saturates.
+    fn remaining(&self) -> Option<u64>;
+
+    /// Takes the next `len` items, or all that are left. Returns a value that decodes as their
+    /// piece, and their number.
+    fn take(&mut self, len: usize) -> (impl Serialize, usize);
+
+    fn changes(_piece: Self::Piece) -> Self::Changes {
+        Self::Changes::default()
+    }
+
+    /// Stores the changes of the piece that begins at `start`.
+    fn write_back(&mut self, _start: usize, _changes: Self::Changes) {}
+}
+
+/// The sources of a `zip`.
+impl<A: Source, B: Source> Source for (A, B) {
+    type Piece = (usize, A::Piece, B::Piece);
+    type Changes = (A::Changes, B::Changes);
+
+    fn remaining(&self) -> Option<u64> {
+        Some(self.0.remaining()?.min(self.1.remaining()?))
+    }
+
+    fn take(&mut self, len: usize) -> (impl Serialize, usize) {
+        let (left, len) = self.0.take(len);
+        let (right, len) = self.1.take(len);
+        ((len, left, right), len)
+    }
+
+    fn changes((_, left, right): Self::Piece) -> Self::Changes {
+        (A::changes(left), B::changes(right))
+    }
+
+    fn write_back(&mut self, start: usize, (left, right): Self::Changes) {
+        self.0.write_back(start, left);
+        self.1.write_back(start, right);
+    }
+}

@@ -1,0 +1,152 @@
+//! [`PerProcess`]: a value that each process builds for itself, from arguments that travel.
+
+use std::any::Any;
+use std::cell::Cell;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use allhands_common::function::FunctionName;
+use allhands_session::thread::random_id;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+
+use crate::function::entry::Entry;
+use crate::function::items::{WrapperOf, wrapper_entry};
+use crate::function::{Arg, NoCapture, Value};
+use crate::payload::{Codec, canonical, encode};
+
+/// How many values of one function a process keeps for later tasks.
+const KEPT_VALUES_MAX: usize = 4;
+
+type Id = [u8; 16];
+type Slot<T> = Arc<OnceLock<T>>;
+
+/// A value that serde cannot send, such as a scene of trait objects. Only its arguments travel, and
+/// each process builds it when it first dereferences it.
+///
+/// ```no_run
+/// # use allhands::prelude::*;
+/// fn curve(slope: f64) -> Box<dyn Fn(f64) -> f64 + Send + Sync> {
+///     Box::new(move |x| slope * x)
+/// }
+///
+/// let curve = allhands::PerProcess::new(0.5, curve);
+/// let sum: f64 = (0..100).into_dist_iter().map(capture!([curve] |x| curve(x.into()))).sum()?;
+/// # Ok::<(), allhands::Error>(())
+/// ```
+///
+/// It can be captured, passed to a call, or be a field of another value. A process keeps the four
+/// values of each function that it has received last, so later loops do not build them again.
+pub struct PerProcess<T, A> {
+    id: Id,
+    arguments: A,
+    /// A function that leaves a [`Builder`] in [`BUILDER`]. Other processes can find an entry.
+    entry: &'static Entry,
+    value: Slot<T>,
+}
+
+type Builder<T, A> = Box<dyn FnOnce(A) -> T>;
+
+thread_local! {
+    static BUILDER: Cell<Option<Box<dyn Any>>> = const { Cell::new(None) };
+}
+
+impl<T: Send + Sync + 'static, A: Arg + Clone> PerProcess<T, A> {
+    /// Describes the value `build(arguments)`, without building it. For several arguments, pass a
+    /// tuple.
+    ///
+    /// `build` must give the same value in every process, so pass the seed of any random numbers.
+    #[track_caller]
+    pub fn new<F: Fn(A) -> T + NoCapture>(arguments: A, build: F) -> Self {
+        let () = F::CHECKED;
+        let entry = wrapper_entry::<WrapperOf<F>, (), _, (), Value>(move |()| {
+            BUILDER.set(Some(Box::new(Box::new(build) as Builder<T, A>)));
+        });
+        // Equal arguments do not make an equal value: the file at a path may have changed.
+        let id = random_id().expect("the kernel provides random bytes");
+        Self { id, arguments, entry, value: Slot::default() }
+    }
+}
+
+impl<T: 'static, A: Clone + 'static> Deref for PerProcess<T, A> {
+    type Target = T;
+
+    #[inline]
+    fn deref(&self) -> &T {
+        self.value.get_or_init(|| {
+            let build = builder_of(self.entry).and_then(|it| it.downcast::<Builder<T, A>>().ok());
+            build.expect("a `PerProcess` is read with the types that it was made with")(
+                self.arguments.clone(),
+            )
+        })
+    }
+}
+
+fn builder_of(entry: &Entry) -> Option<Box<dyn Any>> {
+    let mut unit = Vec::new();
+    encode(Codec::Described, &(), &mut unit).ok()?;
+    entry.call()(Codec::Described, &[&unit], &mut Vec::new());
+    BUILDER.take()
+}
+
+/// The slot that this process keeps for the value `id`, which the function at `offset` builds.
+fn kept_slot<T: Send + Sync + 'static>(offset: u64, id: Id) -> Slot<T> {
+    type Recent = VecDeque<(Id, Arc<dyn Any + Send + Sync>)>;
+    static KEPT: Mutex<BTreeMap<u64, Recent>> = Mutex::new(BTreeMap::new());
+    let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
+    let recent = kept.entry(offset).or_default();
+    let known = recent.iter().position(|(other, _)| *other == id).and_then(|at| recent.remove(at));
+    let slot: Slot<T> = known.and_then(|(_, slot)| slot.downcast().ok()).unwrap_or_default();
+    recent.push_front((id, slot.clone()));
+    let _evicted = recent.remove(KEPT_VALUES_MAX);
+    // The destructor of the evicted value is the user's code.
+    drop(kept);
+    slot
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "PerProcess")]
+struct Recipe<P, A> {
+    function: P,
+    arguments: A,
+    offset: u64,
+    id: Id,
+}
+
+impl<T, A: Serialize> Serialize for PerProcess<T, A> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let function = self.entry.type_name();
+        let offset = self.entry.name().map_err(ser::Error::custom)?.offset;
+        if canonical::is_encoding_canonical() {
+            // A cache key should outlive this build, but closures differ only in their offsets.
+            let offset = function.contains("{{closure}}").then_some(offset);
+            return (function, offset, &self.arguments).serialize(serializer);
+        }
+        Recipe { function, arguments: &self.arguments, offset, id: self.id }.serialize(serializer)
+    }
+}
+
+impl<'de, T: Send + Sync + 'static, A: Deserialize<'de>> Deserialize<'de> for PerProcess<T, A> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let Recipe { function, arguments, offset, id } =
+            Recipe::<String, A>::deserialize(deserializer)?;
+        let found = Entry::resolve(FunctionName { module: 0, offset }).ok();
+        let entry = found.filter(|entry| entry.type_name() == function).ok_or_else(|| {
+            de::Error::custom(format!("a `PerProcess` of {function} comes from another build"))
+        })?;
+        Ok(Self { id, arguments, entry, value: kept_slot(offset, id) })
+    }
+}
+
+impl<T, A: Clone> Clone for PerProcess<T, A> {
+    fn clone(&self) -> Self {
+        Self { arguments: self.arguments.clone(), value: Arc::clone(&self.value), ..*self }
+    }
+}
+
+impl<T, A: fmt::Debug> fmt::Debug for PerProcess<T, A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "PerProcess({}({:?}))", self.entry.type_name(), self.arguments)
+    }
+}
