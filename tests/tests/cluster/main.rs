@@ -28,6 +28,7 @@ mod firewall;
 mod full_disk;
 mod graphs;
 mod http;
+mod iter;
 mod joining;
 mod laptop;
 mod libraries;
@@ -225,6 +226,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         graphs::parent_tasks_rerun_after_a_worker_is_killed_reuse_their_child_tasks,
         policy::per_task_options_still_apply_after_leader_changes,
         policy::an_operator_cancels_a_group,
+        iter::random_chains_agree_with_std,
         running::program_without_a_cluster_is_seen_while_it_runs_and_afterwards,
         running::operator_sees_the_arguments_resource_usage_and_stack_of_a_running_task,
         record::operator_sees_task_logs_and_progress,
