@@ -28,6 +28,12 @@ enum Workload {
     Submit,
     /// Factorials of 0..N by a product tree, all returned; beside it rayon in one process.
     Factorial,
+    /// A sum over N items of about 10 ns, with the iterator; beside it rayon in one process.
+    Trials,
+    /// The same for N quick items that are followed by 40 of 50 ms.
+    Uneven,
+    /// The same for a picture of N by N pixels, by mutable rows.
+    Mandelbrot,
     /// Calls that sleep a millisecond; beside it two bare threads that sleep as often.
     Sleep,
     /// From nothing to the first result.

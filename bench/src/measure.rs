@@ -57,6 +57,9 @@ pub(crate) struct Line {
     /// The share of the slots' time that calls got.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) busy_ratio: Option<f64>,
+    /// The processor time of the program's own process, over the time of all slots.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) program_cpu_ratio: Option<f64>,
     /// The scheduler's time per range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) per_range_us: Option<f64>,

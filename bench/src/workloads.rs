@@ -9,6 +9,7 @@ mod graph;
 mod key;
 mod kill;
 mod latency;
+mod loops;
 pub(crate) mod many;
 mod memory;
 mod put;
@@ -41,6 +42,9 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Workload::Latency => latency::run(arguments),
         Workload::Submit => submit(arguments),
         Workload::Factorial => factorial::run(arguments),
+        Workload::Trials => loops::trials(arguments),
+        Workload::Uneven => loops::uneven(arguments),
+        Workload::Mandelbrot => loops::mandelbrot(arguments),
         Workload::Sleep => sleep::run(arguments),
         Workload::Startup => startup::run(arguments),
         Workload::Memory => memory::run(arguments),
