@@ -65,8 +65,9 @@ fn main() -> anyhow::Result<()> {
     let points = random_points(&options);
     let mut centres = points[..options.clusters].to_vec();
     for _ in 0..options.rounds {
-        let parts = borrowed(points.chunks(1000));
-        let sums = Parallel::new().with(&centres[..]).reduce(parts, assign, |_, a, b| add(a, b))?;
+        let parts = points.dist_chunks(1000);
+        let sums =
+            parts.map(capture!([centres] | part | assign(centres, part))).reduce_with(add)?;
         for (centre, (sum, count)) in centres.iter_mut().zip(sums.unwrap_or_default()) {
             if count > 0 {
                 *centre = sum.map(|sum| sum / count as f64);

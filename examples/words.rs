@@ -36,9 +36,10 @@ fn main() -> anyhow::Result<()> {
         text.push('\n');
     }
     let ignored = BTreeSet::from(["the", "and", "that", "for", "with"].map(String::from));
-    let parallel = Parallel::new().with(&ignored);
-    let lines = borrowed(text.lines());
-    let counts = parallel.fold(lines, Counts::new(), count, |_, all, more| merge(all, more))?;
+    let counts = text
+        .dist_lines()
+        .fold(Counts::new, capture!([ignored] | counts, line | count(ignored, counts, line)))
+        .reduce(Counts::new, merge)?;
     println!("{} words, {} different", counts.values().sum::<u64>(), counts.len());
     let mut counts = Vec::from_iter(counts);
     counts.sort_by_key(|(_, count)| Reverse(*count));
