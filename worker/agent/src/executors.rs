@@ -324,6 +324,12 @@ impl Agent {
                 self.decay_memory_need(id, attempt);
                 let mut dependencies = dependencies;
                 if let Some(attempt_state) = self.attempts.get(&attempt) {
+                    // A task that has noticed its cancellation may return a partial value. That
+                    // would count if the attempt was cancelled only because another one runs the
+                    // same task.
+                    if attempt_state.cancelled {
+                        return self.end_without_outcome(attempt, range, RangeEnd::Cancelled);
+                    }
                     dependencies.extend(attempt_state.chain_dependencies(range));
                 }
                 self.complete_or_defer(attempt, range, segment, run_us, dependencies);

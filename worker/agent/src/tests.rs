@@ -249,6 +249,26 @@ fn worker_returns_a_task_to_the_leader_if_it_was_assigned_without_its_arguments(
 }
 
 #[test]
+fn value_of_a_cancelled_attempt_is_not_reported() {
+    let (mut agent, _) = owing(&[1]);
+    let mut send = |number, order| {
+        let orders = ToWorker::Orders { term: TERM, number, orders: vec![order] };
+        step(&mut agent, AgentEvent::Leader(orders))
+    };
+    let loaded = send(2, run(1, vec![one(1)])).into_iter().find_map(|action| match action {
+        AgentAction::Load { executor, load } => Some((executor, load)),
+        _ => None,
+    });
+    let (executor, Load { attempt, range, .. }) = loaded.unwrap();
+    send(3, Order::Cancel { attempt });
+    let (segment, dependencies) = (one(1), Vec::new());
+    let value = ExecutorEvent::Outcomes { attempt, range, segment, run_us: 1, dependencies };
+    let reported = reports(step(&mut agent, AgentEvent::Executor(executor, value)));
+    let ends: Vec<&RangeEnd> = reported.iter().flatten().map(|report| &report.end).collect();
+    assert!(matches!(ends[..], [RangeEnd::Cancelled]), "{ends:?}");
+}
+
+#[test]
 fn worker_starts_no_task_while_too_many_of_its_results_are_uncommitted() {
     let (mut agent, reported) = owing(&[MIB; 100]);
     let ran = attempts(&reports(reported));

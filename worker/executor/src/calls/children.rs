@@ -330,7 +330,10 @@ impl State {
     fn cancel(&mut self, part: u32, waiter: usize) {
         let theirs = self.open_batches.extract_if(.., |_, child| child.part == part);
         for (batch, child) in theirs {
-            tasks::cancel(batch, TaskRange::new(0, child.range.len()));
+            // The calls of a cancelled task end with it, unless another attempt still needs them.
+            if !tasks::is_current_cancelled() {
+                tasks::cancel(batch, TaskRange::new(0, child.range.len()));
+            }
             if child.request.is_some() {
                 tasks::unsubscribe(waiter, Awaited::segment(batch, child.next_segment));
             }

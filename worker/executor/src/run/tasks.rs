@@ -325,6 +325,11 @@ pub fn job() -> Option<JobId> {
     with_task(|guard| guard.seat.active_load.load.job()).ok()
 }
 
+/// Whether the task that this thread runs has been cancelled.
+pub(crate) fn is_current_cancelled() -> bool {
+    current().is_some_and(|current| was_cancelled(current.id()))
+}
+
 /// Whether a cancellation of `task` has been received.
 fn was_cancelled(task: StartedTaskRef) -> bool {
     EXECUTOR.get().is_some_and(|executor| executor.waiters.was_cancelled(task))
