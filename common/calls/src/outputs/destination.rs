@@ -2,6 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
+use std::hash::BuildHasher;
 use std::io::{self, BufReader, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -62,12 +63,12 @@ impl Destination {
     ) -> io::Result<()> {
         let is_executable = contents.is_some_and(|contents| contents.is_executable);
         let mode = Mode::from_raw_mode(if is_executable { 0o777 } else { 0o666 });
-        let temporary = format!(".allhands-{}", rustix::thread::gettid().as_raw_pid());
+        let temporary = temporary_name();
         let flags = OFlags::WRONLY | OFlags::CLOEXEC;
         // An unnamed file leaves nothing behind if this process is killed.
         let nameless = openat(&self.directory, ".", flags | OFlags::TMPFILE, mode);
         let is_nameless = nameless.is_ok();
-        let named = flags | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW;
+        let named = flags | OFlags::CREATE | OFlags::EXCL;
         let mut file =
             File::from(nameless.or_else(|_| openat(&self.directory, &temporary, named, mode))?);
         let mut write = || {
@@ -99,6 +100,13 @@ impl Destination {
     }
 }
 
+/// The name is random, because containers and machines that share a directory have equal thread
+/// ids.
+#[expect(clippy::disallowed_types, reason = "its random keys are what is wanted")]
+fn temporary_name() -> String {
+    format!(".allhands-{:016x}", std::hash::RandomState::new().hash_one(std::process::id()))
+}
+
 /// Opens the directory `name` in `directory`, and makes it if need be.
 fn open_or_create_directory(directory: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     let open = || openat(directory, name, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty());
@@ -117,4 +125,21 @@ fn open_or_create_directory(directory: &OwnedFd, name: &OsStr) -> io::Result<Own
         )),
         error => error.into(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn temporary_file_of_another_container_is_left_alone() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("output");
+        let theirs = directory.path().join(temporary_name());
+        fs::write(&path, "old").unwrap();
+        fs::write(&theirs, "theirs").unwrap();
+        let destination = Destination::open(Path::new(""), &path, &path).unwrap();
+        destination.write(&mut &b"ours"[..], None).unwrap();
+        assert_eq!([path, theirs].map(|it| fs::read_to_string(it).unwrap()), ["ours", "theirs"]);
+    }
 }
