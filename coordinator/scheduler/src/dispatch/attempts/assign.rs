@@ -79,7 +79,7 @@ impl AttemptHandler<'_> {
         let other_batches =
             if wanted > 1 { self.backlog.queues().line_len(id) as u32 - 1 } else { 0 };
         let queued_behind = other_batches.saturating_mul(batch.task_count);
-        let is_backed_up = queued_behind >= cluster_slots;
+        let is_backed_up = spread::is_backed_up(queued_behind.max(batch.task_count), cluster_slots);
         let spread_slots = self
             .workers
             .get(&worker)
@@ -452,13 +452,14 @@ fn cut_next_range(
         }
         None => {
             let slots = cluster_slots.max(lanes);
+            // A large cluster takes a whole batch of executions before its first task has ended.
+            let is_taken_at_once = batch.keeps_outcomes && spread_slots > 1;
+            let cost = if is_taken_at_once { active.cost.or(learned_cost) } else { active.cost };
             let tasks = match batch.sealed || batch.keeps_outcomes || active.cost.task_ns.is_none()
             {
-                true => active.cost.range_len(
-                    pending.len().saturating_add(queued_behind),
-                    slots,
-                    learned_cost,
-                ),
+                true => {
+                    cost.range_len(pending.len().saturating_add(queued_behind), slots, learned_cost)
+                }
                 false => active.cost.streamed_range_len(unfinished(), slots, learned_cost),
             };
             tasks.saturating_mul(lanes * spread_slots)

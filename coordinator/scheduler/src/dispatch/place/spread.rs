@@ -16,6 +16,14 @@ use crate::state::Batch;
 /// better placed one by one.
 const SPREAD_TASK_NS_MAX: u64 = 2_000_000_000;
 
+/// This many executions show that a program submits in bulk, even if the cluster has more slots.
+const BULK_TASKS_MIN: u32 = 4096;
+
+/// Whether so many executions wait that their throughput matters more than the latency of each.
+pub(in crate::dispatch) fn is_backed_up(tasks: u32, cluster_slots: u32) -> bool {
+    tasks >= cluster_slots.min(BULK_TASKS_MIN)
+}
+
 /// The most slots that share a range of `batch`, in a cluster of `slots` slots.
 pub(in crate::dispatch) fn slots_max(batch: &Batch, slots: u32, config: &Config) -> u32 {
     let wanted = batch.spec.policy.concurrency_limit(slots).min(slots) / config.ranges_max;
