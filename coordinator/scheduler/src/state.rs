@@ -123,6 +123,9 @@ pub struct State {
     /// The blobs that the coordinators store because all their workers have drained.
     #[serde(skip)]
     pub rescued_blobs: BTreeSet<BlobRef>,
+    /// Set in an embedded cluster, whose state need not agree with that of an earlier release.
+    #[serde(skip)]
+    pub is_unreplicated: bool,
     /// Batches that may have become removable. Checked at the end of each command.
     #[serde(skip)]
     removal_candidates: Vec<BatchId>,

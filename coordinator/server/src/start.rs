@@ -62,6 +62,7 @@ pub fn embedded(
     let (_, members) = watch::channel(Members::default());
     let mut shell =
         Shell::new(CoordinatorId(1), segments, programs, Cache::new(cache), Log::Direct);
+    shell.state.is_unreplicated = true;
     shell.recording.recorder = recorder;
     shell.lead_alone(room / 4);
     let channels =

@@ -107,7 +107,8 @@ impl State {
         let Some(how) = &spec.policy.equal_calls else { return };
         let Ok(segment) = Segment::parse(arguments) else { return };
         // Coordinators of an earlier release must reach the same state, and ignore the settings.
-        let settings = self.supports_lineage().then(|| settings_digest(&spec.options));
+        let settings = (self.is_unreplicated || self.supports_lineage())
+            .then(|| settings_digest(&spec.options));
         for index in range.start..range.end {
             let task = TaskId { batch, index };
             let Some(key) =
