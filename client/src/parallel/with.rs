@@ -136,10 +136,10 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
             return Ok(None);
         }
         let run = self.piece_run(&items)?;
-        let plan = RefCell::new(Subtrees::new(&self.parallel));
+        let plan = RefCell::new(Subtrees::new(&self.parallel, exact_len(&items)));
         let calls = iter::from_fn(|| {
             let (first, len) = plan.borrow_mut().next_piece();
-            if len == 1 {
+            if plan.borrow().is_one_to_one() {
                 let call = items.next().map(|item| call_for_item::<I, R>(single, item));
                 run.add_piece(call.iter().len());
                 return call.inspect(|it| plan.borrow_mut().note_call(&it.call));

@@ -24,14 +24,20 @@ const QUICK_LAP: Duration = Duration::from_secs(1);
 /// At 256 items, a task costs less than its items take to encode.
 const HEIGHT_MAX: usize = 2;
 
+/// A piece has at most this fraction of the items before it, and of those that are left. So slow
+/// items at the end still get a task each.
+const SHARE_DIVISOR: usize = 256;
+
 /// A larger item costs more to encode than its task does.
 const SMALL_ITEM_BYTES_MAX: usize = 1 << 10;
 
 /// Decides the height of each task's subtree.
 pub(crate) struct Subtrees {
-    /// For each height so far, its first task, and the index of that task's root on its level.
-    starts: Vec<(usize, usize)>,
+    /// Each task at which the height changes, with its root.
+    starts: Vec<(usize, Node)>,
     task_count: usize,
+    next_item: usize,
+    total: Option<u64>,
     wanted_height: usize,
     may_grow: bool,
     ended_count: usize,
@@ -39,7 +45,7 @@ pub(crate) struct Subtrees {
 }
 
 impl Subtrees {
-    pub(crate) fn new<M: OnError>(parallel: &Parallel<M>) -> Self {
+    pub(crate) fn new<M: OnError>(parallel: &Parallel<M>, total: Option<u64>) -> Self {
         let options = &parallel.options;
         let CallOptions { retries, timeout_ms, batch_size, idempotent, .. } = options.call_options;
         let counts_tasks = retries.is_some()
@@ -51,8 +57,10 @@ impl Subtrees {
         // A named run, and a task that is tried again, must make the same calls each time.
         let is_repeated = options.resume_name.is_some() || is_executor();
         Self {
-            starts: vec![(0, 0)],
+            starts: vec![(0, Node { height: 0, index: 0 })],
             task_count: 0,
+            next_item: 0,
+            total,
             wanted_height: 0,
             may_grow: !counts_tasks && !is_repeated,
             ended_count: 0,
@@ -62,13 +70,23 @@ impl Subtrees {
 
     /// Plans the next task. Returns the index of its first item, and how many items it takes.
     pub(crate) fn next_piece(&mut self) -> (usize, usize) {
-        let Node { height, index } = self.root_of(self.task_count);
-
-        if height < self.wanted_height && index.is_multiple_of(FAN_IN) {
-            self.starts.push((self.task_count, index / FAN_IN));
+        let first = self.next_item;
+        let remaining =
+            self.total.map_or(usize::MAX, |total| (total as usize).saturating_sub(first));
+        let fits = |len| first.is_multiple_of(len) && len <= first.min(remaining) / SHARE_DIVISOR;
+        let height = (1..=self.wanted_height).rfind(|height| fits(len_of(*height))).unwrap_or(0);
+        let len = len_of(height);
+        if height != self.root_of(self.task_count).height {
+            self.starts.push((self.task_count, Node { height, index: first / len }));
         }
         self.task_count += 1;
-        self.piece_of(self.task_count - 1)
+        self.next_item += len;
+        (first, len)
+    }
+
+    /// Whether each task so far has had the index of its only item.
+    pub(crate) const fn is_one_to_one(&self) -> bool {
+        self.next_item == self.task_count
     }
 
     /// Looks at the call of a single item.
@@ -95,22 +113,27 @@ impl Subtrees {
     pub(crate) fn name_item(&self, error: Error, function: &str) -> Error {
         let task = error.as_run().and_then(RunError::task).filter(|it| it.function() == function);
         match task.map(|task| (task, self.piece_of(task.index()))) {
-            Some((task, (first, 2..))) => task.clone().for_item(first).into(),
+            Some((task, (first, len))) if first > task.index() || len > 1 => {
+                task.clone().for_item(first).into()
+            }
             _ => error,
         }
     }
 
     fn root_of(&self, task: usize) -> Node {
-        let height = self.starts.partition_point(|(first, _)| *first <= task) - 1;
-        let (first_task, first_index) = self.starts[height];
-        Node { height, index: first_index + task - first_task }
+        let after = self.starts.partition_point(|(first, _)| *first <= task);
+        let (first_task, Node { height, index }) = self.starts[after - 1];
+        Node { height, index: index + task - first_task }
     }
 
     fn piece_of(&self, task: usize) -> (usize, usize) {
         let Node { height, index } = self.root_of(task);
-        let len = FAN_IN.pow(height as u32);
-        (index * len, len)
+        (index * len_of(height), len_of(height))
     }
+}
+
+const fn len_of(height: usize) -> usize {
+    FAN_IN.pow(height as u32)
 }
 
 /// In a task, computes the subtree of `items`, the first of which has the index `first`.
@@ -139,16 +162,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_grow_only_at_the_border_of_a_subtree() {
-        let mut subtrees = Subtrees::new(&Parallel::new());
-        let mut next_item = 0;
-        for task in 0..100 {
-            subtrees.wanted_height = if task < 20 { 0 } else { HEIGHT_MAX };
+    fn pieces_are_whole_subtrees_and_shrink_towards_the_end() {
+        let mut subtrees = Subtrees::new(&Parallel::new(), Some(200_003));
+        subtrees.wanted_height = HEIGHT_MAX;
+        while subtrees.next_item < 200_003 {
             let (first, len) = subtrees.next_piece();
-            assert_eq!((first, first % len), (next_item, 0));
-            next_item += len;
+            assert_eq!(first % len, 0);
+            assert_eq!(subtrees.piece_of(subtrees.task_count - 1), (first, len));
         }
-        assert_eq!(subtrees.starts, [(0, 0), (32, 2), (46, 1)]);
+        assert!(subtrees.starts.iter().map(|(_, root)| root.height).eq([0, 1, 2, 1, 0]));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The levels of a reduction: which results are combined, and when.
 
 use std::any::TypeId;
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -39,10 +39,8 @@ pub(crate) struct Node {
 
 /// The results on one level of the tree that have not been combined yet.
 struct Level<'a, R> {
-    /// The groups that are still filling, starting with number `first_open_group`. `None` marks a
-    /// group that has moved to `complete_groups`.
-    open_groups: VecDeque<Option<OpenGroup<'a, R>>>,
-    first_open_group: usize,
+    /// The groups that are still filling, by their numbers.
+    open_groups: BTreeMap<usize, OpenGroup<'a, R>>,
     /// Complete groups, each with its number.
     complete_groups: Vec<(usize, Group<'a, R>)>,
     /// The total size of the complete groups. A result that stays on a worker counts only with a
@@ -78,8 +76,7 @@ struct Arrival<'a, R> {
 impl<'a, R> Level<'a, R> {
     const fn new() -> Self {
         Self {
-            open_groups: VecDeque::new(),
-            first_open_group: 0,
+            open_groups: BTreeMap::new(),
             complete_groups: Vec::new(),
             complete_bytes: 0,
             result_count: 0,
@@ -91,27 +88,21 @@ impl<'a, R> Level<'a, R> {
     fn add(&mut self, Arrival { index, operand, bytes, recombine }: Arrival<'a, R>) -> bool {
         let number = index / FAN_IN;
         let place = index % FAN_IN;
-        while self.first_open_group + self.open_groups.len() <= number {
-            self.open_groups.push_back(Some(OpenGroup {
-                operands: Vec::new(),
-                recombiners: Vec::new(),
-                total_bytes: 0,
-            }));
-        }
-        let open = &mut self.open_groups[number - self.first_open_group];
-        let group = open.as_mut().expect("each result comes once");
+        let group = self.open_groups.entry(number).or_insert_with(|| OpenGroup {
+            operands: Vec::new(),
+            recombiners: Vec::new(),
+            total_bytes: 0,
+        });
         group.operands.resize_with(FAN_IN, || None);
         group.operands[place] = Some(operand);
         group.recombiners.extend(recombine.map(|recombine| (place, recombine)));
         group.total_bytes += bytes;
         self.result_count += 1;
-        if let Some(group) = open.take_if(|group| group.operands.iter().rev().all(Option::is_some))
+        if group.operands.iter().rev().all(Option::is_some)
+            && let Some(group) = self.open_groups.remove(&number)
         {
             self.complete_bytes += group.total_bytes;
             self.complete_groups.push((number, group.close()));
-            while self.open_groups.pop_front_if(|group| group.is_none()).is_some() {
-                self.first_open_group += 1;
-            }
         }
         self.complete_groups.len() * FAN_IN >= RESULTS_PER_ROUND
             || self.complete_bytes >= BYTES_PER_ROUND
@@ -119,12 +110,8 @@ impl<'a, R> Level<'a, R> {
 
     /// Marks the last group as complete, once all results have arrived.
     fn close_last_group(&mut self) {
-        self.complete_groups.extend(
-            self.open_groups
-                .pop_front()
-                .flatten()
-                .map(|group| (self.first_open_group, group.close())),
-        );
+        let last = self.open_groups.pop_last();
+        self.complete_groups.extend(last.map(|(number, group)| (number, group.close())));
     }
 }
 
@@ -266,7 +253,7 @@ impl ReductionTree {
         while !levels.is_empty() {
             let mut level = levels.remove(0);
             level.close_last_group();
-            if level.result_count <= 1 {
+            if level.result_count <= 1 && levels.is_empty() {
                 return level.complete_groups.pop().map_or(Ok(None), |(_, root)| root.into_root());
             }
             self.combine_upwards(&mut level, join, &mut levels, join)?;
