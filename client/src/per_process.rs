@@ -1,6 +1,6 @@
 //! [`PerProcess`]: a value that each process builds for itself, from arguments that travel.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -15,9 +15,6 @@ use crate::function::entry::Entry;
 use crate::function::items::{WrapperOf, wrapper_entry};
 use crate::function::{Arg, NoCapture, Value};
 use crate::payload::{Codec, canonical, encode};
-
-/// How many values of one function a process keeps for later tasks.
-const KEPT_VALUES_MAX: usize = 4;
 
 type Id = [u8; 16];
 type Slot<T> = Arc<OnceLock<T>>;
@@ -36,14 +33,40 @@ type Slot<T> = Arc<OnceLock<T>>;
 /// # Ok::<(), allhands::Error>(())
 /// ```
 ///
-/// It can be captured, passed to a call, or be a field of another value. A process keeps the four
-/// values of each function that it has received last, so later loops do not build them again.
+/// It can be captured, passed to a call, or be a field of another value. For later loops, a process
+/// keeps as many values of one function as the program has at the time.
 pub struct PerProcess<T, A> {
     id: Id,
     arguments: A,
     /// A function that leaves a [`Builder`] in [`BUILDER`]. Other processes can find an entry.
     entry: &'static Entry,
     value: Slot<T>,
+    siblings: Siblings,
+}
+
+/// Counts the values of one function that exist in the process that has made them.
+#[derive(Clone)]
+enum Siblings {
+    /// Each value holds the inner `Arc` once, however often it is cloned.
+    Here(Arc<Token>),
+    Reported(usize),
+}
+
+struct Token(Arc<()>);
+
+impl Siblings {
+    fn join(entry: &'static Entry) -> Self {
+        static TOKENS: Mutex<BTreeMap<TypeId, Arc<()>>> = Mutex::new(BTreeMap::new());
+        let mut tokens = TOKENS.lock().unwrap_or_else(PoisonError::into_inner);
+        Self::Here(Arc::new(Token(Arc::clone(tokens.entry(Entry::type_id(entry)).or_default()))))
+    }
+
+    fn count(&self) -> usize {
+        match self {
+            Self::Here(token) => Arc::strong_count(&token.0) - 1,
+            Self::Reported(count) => *count,
+        }
+    }
 }
 
 type Builder<T, A> = Box<dyn FnOnce(A) -> T>;
@@ -57,6 +80,7 @@ impl<T: Send + Sync + 'static, A: Arg + Clone> PerProcess<T, A> {
     /// tuple.
     ///
     /// `build` must give the same value in every process, so pass the seed of any random numbers.
+    /// What a task changes in it stays in that process.
     #[track_caller]
     pub fn new<F: Fn(A) -> T + NoCapture>(arguments: A, build: F) -> Self {
         let () = F::CHECKED;
@@ -65,7 +89,7 @@ impl<T: Send + Sync + 'static, A: Arg + Clone> PerProcess<T, A> {
         });
         // Equal arguments do not make an equal value: the file at a path may have changed.
         let id = random_id().expect("the kernel provides random bytes");
-        Self { id, arguments, entry, value: Slot::default() }
+        Self { id, arguments, entry, value: Slot::default(), siblings: Siblings::join(entry) }
     }
 }
 
@@ -91,7 +115,7 @@ fn builder_of(entry: &Entry) -> Option<Box<dyn Any>> {
 }
 
 /// The slot that this process keeps for the value `id`, which the function at `offset` builds.
-fn kept_slot<T: Send + Sync + 'static>(offset: u64, id: Id) -> Slot<T> {
+fn kept_slot<T: Send + Sync + 'static>(offset: u64, id: Id, siblings: usize) -> Slot<T> {
     type Recent = VecDeque<(Id, Arc<dyn Any + Send + Sync>)>;
     static KEPT: Mutex<BTreeMap<u64, Recent>> = Mutex::new(BTreeMap::new());
     let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
@@ -99,8 +123,8 @@ fn kept_slot<T: Send + Sync + 'static>(offset: u64, id: Id) -> Slot<T> {
     let known = recent.iter().position(|(other, _)| *other == id).and_then(|at| recent.remove(at));
     let slot: Slot<T> = known.and_then(|(_, slot)| slot.downcast().ok()).unwrap_or_default();
     recent.push_front((id, slot.clone()));
-    let _evicted = recent.remove(KEPT_VALUES_MAX);
-    // The destructor of the evicted value is the user's code.
+    let _evicted = recent.split_off(siblings.clamp(1, recent.len()));
+    // The destructor of an evicted value is the user's code.
     drop(kept);
     slot
 }
@@ -112,6 +136,7 @@ struct Recipe<P, A> {
     arguments: A,
     offset: u64,
     id: Id,
+    siblings: usize,
 }
 
 impl<T, A: Serialize> Serialize for PerProcess<T, A> {
@@ -123,25 +148,33 @@ impl<T, A: Serialize> Serialize for PerProcess<T, A> {
             let offset = function.contains("{{closure}}").then_some(offset);
             return (function, offset, &self.arguments).serialize(serializer);
         }
-        Recipe { function, arguments: &self.arguments, offset, id: self.id }.serialize(serializer)
+        let siblings = self.siblings.count();
+        Recipe { function, arguments: &self.arguments, offset, id: self.id, siblings }
+            .serialize(serializer)
     }
 }
 
 impl<'de, T: Send + Sync + 'static, A: Deserialize<'de>> Deserialize<'de> for PerProcess<T, A> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let Recipe { function, arguments, offset, id } =
+        let Recipe { function, arguments, offset, id, siblings } =
             Recipe::<String, A>::deserialize(deserializer)?;
         let found = Entry::resolve(FunctionName { module: 0, offset }).ok();
         let entry = found.filter(|entry| entry.type_name() == function).ok_or_else(|| {
             de::Error::custom(format!("a `PerProcess` of {function} comes from another build"))
         })?;
-        Ok(Self { id, arguments, entry, value: kept_slot(offset, id) })
+        let value = kept_slot(offset, id, siblings);
+        Ok(Self { id, arguments, entry, value, siblings: Siblings::Reported(siblings) })
     }
 }
 
 impl<T, A: Clone> Clone for PerProcess<T, A> {
     fn clone(&self) -> Self {
-        Self { arguments: self.arguments.clone(), value: Arc::clone(&self.value), ..*self }
+        Self {
+            arguments: self.arguments.clone(),
+            value: Arc::clone(&self.value),
+            siblings: self.siblings.clone(),
+            ..*self
+        }
     }
 }
 

@@ -29,6 +29,16 @@ fn each_value_is_built_once_in_a_process() {
     }
 }
 
+#[allhands::test]
+fn process_keeps_as_many_values_as_the_program() {
+    let (_directory, counts) = file();
+    let cluster = Cluster::embedded().slots(1).start().unwrap();
+    let adders = [(); 9].map(|()| PerProcess::new(counts.clone(), build));
+    let in_turn = borrowed(adders.iter().cycle().take(50)).dist_bridge();
+    in_turn.with_options(Parallel::new().on(&cluster)).for_each(|add| _ = add(0)).unwrap();
+    assert_eq!(counted(&counts), 9);
+}
+
 #[allhands::task(cache)]
 fn read(value: PerProcess<u64, u64>, counts: PathBuf) -> u64 {
     tally(&counts);
