@@ -81,7 +81,7 @@ impl<C: Chain> DistIter<C> {
         Self { source, plan: Plan::default() }
     }
 
-    /// Runs the loop with the options of `parallel`.
+    /// Runs the loop with the options of `parallel`, in place of any that it had.
     ///
     /// Progress counts items. Options that concern a task, such as `retries` and `timeout`, apply
     /// to a piece.

@@ -47,12 +47,17 @@ macro_rules! capture {
 /// The encoded variables of one closure.
 #[derive(Debug, Default)]
 pub(super) struct Values {
-    /// Set in the process that has captured the variables.
-    origin: Option<Result<Origin, String>>,
+    /// Set where the variables were captured, and in a task that passes the closure to its own
+    /// loop.
+    origin: OnceCell<Result<Origin, String>>,
+    /// Encodes received variables again. Only the closure knows their type.
+    reencode: OnceCell<Reencode>,
     /// What a task has received. It is freed once it is decoded.
     received: RefCell<Vec<u8>>,
     decoded: OnceCell<Decoded>,
 }
+
+type Reencode = fn(&Values) -> Result<Origin, String>;
 
 #[derive(Debug)]
 pub(super) struct Origin {
@@ -70,6 +75,13 @@ struct Decoded {
 }
 
 impl Origin {
+    /// Encodes `variables`, which decode as a `T`.
+    fn new<T: Arg>(variables: &impl Serialize) -> Result<Self, String> {
+        let encoded = encode_context(variables).map_err(|error| error.cause);
+        let arrays = handles::take();
+        Ok(Self { encoded: encoded?, arrays, to_canonical: to_canonical::<T> })
+    }
+
     /// Appends the form that goes into the keys of a named run.
     pub(super) fn write_canonical(&self, out: &mut Vec<u8>) -> Result<(), String> {
         (self.to_canonical)(&self.encoded, out)
@@ -84,8 +96,8 @@ fn to_canonical<T: Arg>(encoded: &[u8], out: &mut Vec<u8>) -> Result<(), String>
 
 impl Values {
     pub(super) fn origin(&self) -> Result<&Origin, &str> {
-        let received = "a task cannot pass on a closure that it has received: list its variables";
-        self.origin.as_ref().ok_or(received)?.as_ref().map_err(String::as_str)
+        let reencode = || self.reencode.get().expect("unpacking a closure clones it")(self);
+        self.origin.get_or_init(reencode).as_ref().map_err(String::as_str)
     }
 
     pub(super) fn begin_task(&self) {
@@ -105,7 +117,7 @@ impl Values {
 
     #[cold]
     fn decode<T: Arg>(&self) -> Decoded {
-        let (variables, file_arrays) = match &self.origin {
+        let (variables, file_arrays) = match self.origin.get() {
             None => track_files(|| decode_or_panic::<T>(&self.received.borrow())),
             Some(Ok(origin)) => (decode_or_panic(&origin.encoded), Vec::new()),
             Some(Err(error)) => panic!("cannot copy a captured variable: {error}"),
@@ -179,10 +191,7 @@ impl<V, R> List<V, R> {
         V: Variables,
         R: Serialize,
     {
-        let encoded = encode_context(&self.0).map_err(|error| error.to_string());
-        let arrays = handles::take();
-        let to_canonical = to_canonical::<V::Decoded>;
-        let origin = Some(encoded.map(|encoded| Origin { encoded, arrays, to_canonical }));
+        let origin = Origin::new::<V::Decoded>(&self.0).into();
         Captures(Handle(Rc::new(Values { origin, ..Values::default() })), PhantomData)
     }
 }
@@ -191,8 +200,9 @@ impl<V, R> List<V, R> {
 #[derive(Debug)]
 pub struct Captures<V>(Handle, PhantomData<V>);
 
-impl<V> Clone for Captures<V> {
+impl<V: Variables> Clone for Captures<V> {
     fn clone(&self) -> Self {
+        _ = self.0.0.reencode.set(|values| Origin::new::<V::Decoded>(values.get::<V::Decoded>()));
         Self(self.0.clone(), PhantomData)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::marker::PhantomData;
 use std::panic::Location;
 
 use super::chain::{Chain, Piece, Task};
@@ -10,7 +11,7 @@ use super::source::Source;
 use super::{Closure, DistIter, Plan, closure};
 use crate::error::{PartialOutcomes, Result, RunError, RunFailure};
 use crate::function::delayed::Delayed;
-use crate::function::entry::{self, Entry, Marker, NotATask};
+use crate::function::entry::{self, Entry, Marker, NotATask, WrappedFunction};
 use crate::function::{Arg, CapturesNothing, Value, registry};
 use crate::parallel::Parallel;
 use crate::parallel::pieces::{Flow, PieceRun};
@@ -109,20 +110,23 @@ impl Plan {
             .map_err(|why| RunError::new(RunFailure::Capture(why), PartialOutcomes::default()))?;
         let place = Location::caller();
         let label = format!("{method} ({}:{})", place.file(), place.line());
+        // A range such as `0..` is meant to be endless.
+        let total = total.filter(|total| *total < 1 << 62);
         PieceRun::of_loop(parallel, label, context, total)
     }
 }
 
-/// Names the arguments of a piece's task in messages.
-enum PieceTask {}
+/// Names the task `F` and its arguments in messages.
+struct PieceTask<F>(PhantomData<F>);
 
-impl Marker for PieceTask {
+impl<F> Marker for PieceTask<F> {
     const TASK: Option<&'static registry::Task> = None;
     const PARAMETERS: &'static [&'static str] = &["position", "piece"];
+    const WRAPS: Option<WrappedFunction> = Some((typeid::of::<F>, || "a loop"));
 }
 
-fn entry_of<P: Arg, R: Arg>(task: impl Fn(u64, P) -> R + CapturesNothing) -> &'static Entry {
-    entry::of::<_, (u64, P), Value, PieceTask>(&task)
+fn entry_of<P: Arg, R: Arg, F: Fn(u64, P) -> R + CapturesNothing>(task: F) -> &'static Entry {
+    entry::of::<F, (u64, P), Value, PieceTask<F>>(&task)
 }
 
 /// A call of `entry` for each piece.

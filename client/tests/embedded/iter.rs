@@ -76,6 +76,10 @@ fn loops_nest() {
     let triangle = |n: u64| (0..n).into_dist_iter().map(capture!([n] | m | m * n)).sum::<u64>();
     let sums = (0..4).into_dist_iter().map(move |n| triangle(n).unwrap());
     assert_eq!(sums.collect::<Vec<_>>().unwrap(), [0, 0, 2, 9]);
+    let step = 3;
+    let inner = capture!([step] |m: u64| m * step);
+    let outer = move |n| (0..n).into_dist_iter().map(inner.clone()).sum::<u64>().unwrap();
+    assert_eq!((0..4).into_dist_iter().map(outer).sum::<u64>().unwrap(), 12);
 }
 
 #[allhands::test]

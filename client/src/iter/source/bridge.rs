@@ -2,7 +2,7 @@
 
 use std::iter::Fuse;
 use std::marker::PhantomData;
-use std::str::Lines;
+use std::str::{Lines, SplitWhitespace};
 use std::{array, vec};
 
 use serde::Serialize;
@@ -36,11 +36,18 @@ impl<I> DistBridge for Borrowed<I> {}
 pub trait DistString {
     /// Like rayon's `par_lines`.
     fn dist_lines(&self) -> DistIter<Bridge<Lines<'_>, ByReference<str>>>;
+
+    /// Like rayon's `par_split_whitespace`.
+    fn dist_split_whitespace(&self) -> DistIter<Bridge<SplitWhitespace<'_>, ByReference<str>>>;
 }
 
 impl DistString for str {
     fn dist_lines(&self) -> DistIter<Bridge<Lines<'_>, ByReference<Self>>> {
         Bridge::start(self.lines())
+    }
+
+    fn dist_split_whitespace(&self) -> DistIter<Bridge<SplitWhitespace<'_>, ByReference<Self>>> {
+        Bridge::start(self.split_whitespace())
     }
 }
 
