@@ -8,7 +8,8 @@
 //!   `stream`.
 //! * `inline` implements `n_jobs(1)`, and `reduce` combines results on the workers.
 //! * `loops` has `map` and similar methods. `with` has their variants with a shared context, and
-//!   `map` sends that context. `filter` implements `filter_map`, and `pieces` runs tasks of several items.
+//!   `map` sends that context. `filter` implements `filter_map`, and `pieces` runs tasks of
+//!   several items.
 //! * `intake` reads the calls, and `lookup` sends those that need a cache lookup first. `feed`
 //!   reads calls on another thread, and `gate` signals when one is ready.
 //! * `resume` gives the calls of a named run their cache keys, and `previous_results` finds the
@@ -94,8 +95,8 @@ use crate::parallel::batch::Batch;
 /// # Inside a task
 ///
 /// The calls become children of the task, and run on the same cluster. The task frees its slot
-/// while it waits for them. Options work as in the program, except that arguments are limited to 4
-/// MiB, whatever [`max_nbytes`](Self::max_nbytes) says.
+/// while it waits for them. Options work as in the program, except that arguments are limited to
+/// 4 MiB, whatever [`max_nbytes`](Self::max_nbytes) says.
 ///
 /// The calls are sent in groups of at least sixteen, or fewer with
 /// [`pre_dispatch`](Self::pre_dispatch). A task that runs again makes the same groups, and so

@@ -58,7 +58,7 @@ impl Parse for Capture {
 impl Capture {
     pub(crate) fn expand(self) -> TokenStream {
         let Self { library, variables, closure } = self;
-        let ExprClosure { inputs, output, body, .. } = closure;
+        let ExprClosure { or1_token, inputs, output, body, .. } = closure;
         let private = quote!(#library::__private::captures);
         let values = variables.iter().map(|variable| &variable.value);
         let names =
@@ -67,7 +67,9 @@ impl Capture {
             .map(|at| format_ident!("argument{at}", span = Span::mixed_site()))
             .collect();
         let (patterns, types): (Vec<_>, Vec<_>) = inputs.iter().map(split_type).unzip();
-        let mut inner = quote!(move |#names, (#(#patterns,)*)| #output #body);
+        // Errors about this closure point at the user's.
+        let mut inner =
+            quote_spanned!(or1_token.span=> move |#names, (#(#patterns,)*)| #output #body);
         if variables.iter().any(|variable| variable.name == "self") {
             inner = rename_self(inner);
         }

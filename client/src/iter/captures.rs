@@ -224,11 +224,12 @@ impl<V> Captures<V> {
 /// Reports a forgotten variable before the compiler complains that it has moved.
 #[diagnostic::on_unimplemented(
     message = "this closure uses a variable that is not listed",
-    label = "a variable is missing from this list",
+    label = "uses a variable that is not listed",
     note = "list every outer variable that it uses: `capture!([a, b] |item| …)`"
 )]
 pub trait Body {}
 
+#[diagnostic::do_not_recommend]
 impl<F: Copy> Body for F {}
 
 /// A listed variable. The macro calls `(&&&Variable(&name)).listed()`, for which the compiler takes
