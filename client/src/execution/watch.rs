@@ -129,14 +129,25 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
-
-    use allhands_common::id::{BatchId, TaskId};
+    use allhands_calls::promise::PromiseParams;
+    use allhands_common::id::{BatchId, ClusterId, TaskId};
 
     use super::*;
-    use crate::execution::tests::unknown;
+    use crate::execution::UntypedExecution;
 
     fn add(watch: &Watch, index: u32) {
-        let execution = unknown::<()>(TaskId { batch: BatchId([7; 16]), index });
+        let promise = Promise::new(PromiseParams {
+            awaited: Awaited { task: TaskId { batch: BatchId([7; 16]), index }, follow: false },
+            cluster: ClusterId([1; 16]),
+            source: delivery::sessionless_source(),
+            function: None,
+            return_type: None,
+            parent: None,
+            flattens_parent_result: false,
+            is_ref_counted: false,
+            is_outcome_expected: true,
+        });
+        let execution = Execution::<()>::from_untyped(UntypedExecution::from_promise(&promise));
         watch.add(index.into(), &execution);
     }
 
