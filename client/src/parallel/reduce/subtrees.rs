@@ -53,6 +53,7 @@ impl Subtrees {
             || batch_size.is_some()
             || idempotent == Some(false)
             || options.pre_dispatch.is_some()
+            || options.max_nbytes.is_none()
             || parallel.mode.stop_after() != Some(1);
         // A named run, and a task that is tried again, must make the same calls each time.
         let is_repeated = options.resume_name.is_some() || is_executor();

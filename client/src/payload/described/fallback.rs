@@ -38,6 +38,8 @@ pub enum ReadMode {
     /// Reads as serde_json would: structs are maps, the form is the readable one, and `None` and
     /// `()` are the same.
     Json,
+    /// Like `Json`, and `Some(None)` is the same as `None` too.
+    JsonBareOptions,
     /// Reads as bincode would, matching fields by position.
     Bincode,
 }
@@ -211,6 +213,7 @@ fn try_other_modes(
         ReadMode::Compact,
         ReadMode::BareOptions,
         ReadMode::Json,
+        ReadMode::JsonBareOptions,
         ReadMode::Bincode,
     ];
     let ambiguity = match (all.into_iter().skip(usual.is_err().into()).find(is_right), usual) {

@@ -41,6 +41,7 @@ pub(super) struct Reader<'de> {
     /// Whether to read as serde_json would.
     as_json: bool,
     /// Whether `deserialize_any` presents `Some(x)` as `x`, unless `x` would then pass for `None`.
+    /// With `as_json`, options lose their nesting too.
     has_bare_options: bool,
     /// Whether to always choose the human-readable form of a value that was written in both compact
     /// and readable form.
@@ -57,13 +58,13 @@ pub(super) struct Reader<'de> {
 impl<'de> Reader<'de> {
     #[inline]
     pub(super) fn new(bytes: &'de [u8], levels: DepthBudget, mode: ReadMode) -> Self {
-        let as_json = mode == ReadMode::Json;
+        let as_json = matches!(mode, ReadMode::Json | ReadMode::JsonBareOptions);
         let forces_compact_form = mode == ReadMode::Compact;
         let forces_readable_form = as_json || mode == ReadMode::Readable;
         Self {
             parser: Parser::new(bytes, levels),
             as_json,
-            has_bare_options: mode == ReadMode::BareOptions,
+            has_bare_options: matches!(mode, ReadMode::BareOptions | ReadMode::JsonBareOptions),
             forces_readable_form,
             forces_compact_form,
             is_reading_map_key: false,
@@ -379,7 +380,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
 
     #[inline]
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-        if self.reader.as_json {
+        if self.reader.as_json && self.reader.has_bare_options {
             self.peel()?;
         } else if self.tag == COMPACT_AND_READABLE {
             self.tag = self.reader.select_form(self.tag, self.reader.forces_readable_form)?;
