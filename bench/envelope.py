@@ -94,10 +94,15 @@ def running(command, **options):
             process.terminate()
 
 
+def hiding(directory):
+    """The start of a command line whose rest finds `directory` empty."""
+    return ["unshare", "-m", "sh", "-ec", 'mount -t tmpfs none "$0"; exec "$@"', str(directory)]
+
+
 @contextmanager
 def cluster(home, options):
     """Run a cluster that does not see `home/program`, and yield its process ids by role."""
-    hide = ["unshare", "-m", "sh", "-ec", 'mount -t tmpfs none "$0"; exec "$@"', home / "program"]
+    hide = hiding(home / "program")
     dev = [Path(sys.executable).with_name("allhands"), "dev", "--apart", "--dir", home / "cluster"]
     sizes = ["--coordinators=1", f"--workers={options.workers}", f"--slots={options.slots}"]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}

@@ -87,7 +87,10 @@ def network(round_trip_ms: int) -> Iterator[None]:
 
 
 class Cluster:
-    """Three coordinators, which get `flags`, and the workers. All daemons are killed on exit."""
+    """Three coordinators, which get `flags`, and the workers, which get `worker_flags`.
+
+    Each daemon runs under the command `wrapper`, and is killed on exit.
+    """
 
     def __init__(
         self,
@@ -96,7 +99,11 @@ class Cluster:
         workers: int,
         slots: int,
         flags: Sequence[str] = (),
+        *,
+        worker_flags: Sequence[str] = (),
+        wrapper: Sequence[str] = (),
     ) -> None:
+        self.wrapper = wrapper
         self.home = home
         self.undo = undo
         self.pids: dict[str, int] = {}
@@ -113,9 +120,8 @@ class Cluster:
             own = [f"--id={n}", f"--listen={place}", f"--members={members}"]
             self.start(f"coordinator-{n}", "coordinator", *own, *flags)
         for n in range(1, workers + 1):
-            self.start(
-                f"worker-{n}", "worker", f"--coordinators={at}", f"--slots={slots}", f"--name=w{n}"
-            )
+            own = [f"--coordinators={at}", f"--slots={slots}", f"--name=w{n}"]
+            self.start(f"worker-{n}", "worker", *own, *worker_flags)
         until = time.monotonic() + 120
         while not self.is_ready(workers):
             if time.monotonic() > until:
@@ -127,6 +133,7 @@ class Cluster:
         temporary = self.home / f"tmp-{name}"
         temporary.mkdir()
         command = [
+            *self.wrapper,
             ALLHANDS,
             *arguments,
             f"--identity={self.home}/c/{name}",
