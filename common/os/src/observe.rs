@@ -1,11 +1,12 @@
 //! Intercepts calls to the C library, and tells an observer which files, commands and environment
 //! variables this process uses, on any thread and in any library.
 //!
-//! The observer sees each call before it is made, and cannot change the call. Afterwards it learns
-//! of failures that a full disk may have caused. Other programs, and system calls that bypass the C
-//! library, are not observed.
+//! The observer cannot change a call. It learns of one that may change a file beforehand, and of a
+//! mere query or a failure afterwards. Other programs, and system calls that bypass the C library,
+//! are not observed.
 
 #![expect(unsafe_code, reason = "it stands in for functions of the C library")]
+#![deny(ffi_unwind_calls, reason = "a program could not be linked with `-Cpanic=abort`")]
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int};
@@ -15,7 +16,7 @@ use std::ptr::with_exposed_provenance;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 
-use libc::{AT_FDCWD, O_ACCMODE, O_APPEND, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
+use libc::{AT_FDCWD, O_ACCMODE, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
 use rustix::fs::{CWD, fstat, readlinkat_raw};
 
 use crate::disk::is_full;
@@ -28,7 +29,11 @@ pub enum Call<'a> {
     ChecksExistence(&'a [u8]),
     /// The call depends on this file's contents.
     Reads(&'a [u8]),
+    /// The call has found this file, and has not changed it.
+    Found(&'a [u8]),
     Writes(&'a [u8]),
+    /// The call could not write this path, for lack of its directory or of the permission.
+    FailedToWrite(&'a [u8]),
     Lists(&'a [u8]),
     /// The call searches for this glob pattern.
     Searches(&'a [u8]),
@@ -57,19 +62,25 @@ pub type Observer = fn(Call<'_>);
 /// of interest.
 #[derive(Clone, Copy)]
 enum Shape {
-    Check {
+    /// The function changes nothing, and returns -1 if it fails.
+    Query {
         path: usize,
     },
-    /// Like `Check`, but the argument before the path is a directory descriptor, as in `faccessat`.
-    CheckAt {
+    /// Like `Query`, but the argument before the path is a directory descriptor, as in `faccessat`.
+    QueryAt {
         path: usize,
     },
+    /// The function needs a file at its path.
+    Check,
+    CheckAt,
     /// The arguments are a path and flags, as in `open`.
     Open,
     OpenAt,
     /// The mode string comes after the path, as in `fopen`.
     Fopen,
     Create,
+    MakeDirectory,
+    MakeDirectoryAt,
     /// The file at the first path is linked or renamed to the second.
     Link,
     LinkAt,
@@ -108,13 +119,33 @@ enum Failure {
 }
 
 impl Shape {
+    /// Whether the call changes nothing. Its result then tells for free whether the file exists.
+    const fn is_query(self, arguments: Arguments) -> bool {
+        match self.open_flags(arguments) {
+            Some(flags) => flags & (O_ACCMODE | O_CREAT | O_TRUNC) == 0,
+            None => matches!(self, Self::Query { .. } | Self::QueryAt { .. }),
+        }
+    }
+
+    const fn open_flags(self, arguments: Arguments) -> Option<c_int> {
+        match self {
+            Self::Open => Some(arguments[1] as c_int),
+            Self::OpenAt => Some(arguments[2] as c_int),
+            _ => None,
+        }
+    }
+
     /// How the function reports a failure, if a full disk can cause one.
     const fn failure(self) -> Option<Failure> {
         match self {
             Self::Fallible(failure) => Some(failure),
-            Self::Open | Self::OpenAt | Self::Create | Self::Link | Self::LinkAt => {
-                Some(Failure::Errno)
-            }
+            Self::Open
+            | Self::OpenAt
+            | Self::Create
+            | Self::MakeDirectory
+            | Self::MakeDirectoryAt
+            | Self::Link
+            | Self::LinkAt => Some(Failure::Errno),
             Self::Fopen => Some(Failure::Null),
             Self::System => Some(Failure::Status),
             _ => None,
@@ -125,7 +156,7 @@ impl Shape {
 /// The raw arguments of an intercepted function. Each such function takes at most six integers or
 /// pointers, and returns one. The arguments are passed in registers, even for the variadic `open`.
 type Arguments = [usize; 6];
-type Function = unsafe extern "C-unwind" fn(usize, usize, usize, usize, usize, usize) -> usize;
+type Function = unsafe extern "C" fn(usize, usize, usize, usize, usize, usize) -> usize;
 
 /// The maximum number of a command's arguments that are reported.
 const REPORTED_ARGUMENTS_MAX: usize = 100;
@@ -158,7 +189,7 @@ macro_rules! replacements {
             }
             let entry = Replacement {
                 name: $name,
-                address: replacement as Function as usize,
+                address: replacement as *const () as usize,
                 original: &ORIGINAL,
                 // Other libraries keep the original `dlopen`, whose search path depends on the
                 // calling object. They also keep `getenv`, because they read many environment
@@ -177,15 +208,19 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
     let mut replacements = replacements![
         c"dlopen" => Shape::Load,
         c"getenv" => Shape::Variable,
-        c"access" c"eaccess" c"euidaccess" c"chdir" c"remove" c"unlink" c"realpath" c"__realpath_chk"
-        c"readlink" c"stat" c"stat64" c"lstat" c"lstat64" => Shape::Check { path: 0 },
-        c"__xstat" c"__xstat64" c"__lxstat" c"__lxstat64" => Shape::Check { path: 1 },
-        c"faccessat" c"fstatat" c"fstatat64" c"readlinkat" c"statx" c"unlinkat" => Shape::CheckAt { path: 1 },
-        c"__fxstatat" c"__fxstatat64" => Shape::CheckAt { path: 2 },
+        c"access" c"eaccess" c"euidaccess" c"readlink" c"stat" c"stat64" c"lstat" c"lstat64"
+            => Shape::Query { path: 0 },
+        c"__xstat" c"__xstat64" c"__lxstat" c"__lxstat64" => Shape::Query { path: 1 },
+        c"faccessat" c"fstatat" c"fstatat64" c"readlinkat" c"statx" => Shape::QueryAt { path: 1 },
+        c"__fxstatat" c"__fxstatat64" => Shape::QueryAt { path: 2 },
+        c"chdir" c"remove" c"unlink" c"realpath" c"__realpath_chk" => Shape::Check,
+        c"unlinkat" => Shape::CheckAt,
         c"open" c"open64" c"__open_2" c"__open64_2" => Shape::Open,
         c"openat" c"openat64" c"__openat_2" c"__openat64_2" => Shape::OpenAt,
         c"fopen" c"fopen64" c"freopen" c"freopen64" => Shape::Fopen,
         c"creat" c"creat64" => Shape::Create,
+        c"mkdir" => Shape::MakeDirectory,
+        c"mkdirat" => Shape::MakeDirectoryAt,
         c"link" c"rename" => Shape::Link,
         c"linkat" c"renameat" c"renameat2" => Shape::LinkAt,
         c"opendir" c"scandir" c"scandir64" c"ftw" c"ftw64" c"nftw" c"nftw64" => Shape::List,
@@ -200,7 +235,7 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
             => Shape::Fallible(Failure::Write { file: 0 }),
         c"copy_file_range" c"splice" => Shape::Fallible(Failure::Write { file: 2 }),
         c"posix_fallocate" c"posix_fallocate64" => Shape::Fallible(Failure::Allocate),
-        c"mkdir" c"mkdirat" c"fflush" c"fclose" => Shape::Fallible(Failure::Errno),
+        c"fflush" c"fclose" => Shape::Fallible(Failure::Errno),
         c"fwrite" => Shape::Fallible(Failure::Count),
         c"pclose" => Shape::Fallible(Failure::Status),
         c"waitpid" c"wait4" => Shape::Fallible(Failure::Wait),
@@ -240,23 +275,16 @@ pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
+/// Calls the original function, and reports the call.
+///
+/// `pthread_cancel` unwinds the stack from inside the original, which aborts the process if this
+/// frame has cleanup code. So all other work is in functions that are never inlined.
+///
 /// # Safety
 /// `arguments` must be valid for the original function, and `shape` must describe that function.
 unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> usize {
-    // Signal handlers call `write`, and must not touch a thread-local, which may allocate.
-    let observer = OBSERVER_STATE
-        .get()
-        .filter(|observation| match shape {
-            Shape::Fallible(_) => false,
-            Shape::Load | Shape::Variable => true,
-            _ => observation.with_files,
-        })
-        .filter(|_| !IS_OBSERVATION_PAUSED.get())
-        .map(|observation| observation.observer);
-    if let Some(observer) = observer {
-        // SAFETY: the caller guarantees that `shape` describes the arguments.
-        unobserved(|| unsafe { report_call(shape, arguments, observer) });
-    }
+    // SAFETY: the caller guarantees that `shape` describes the arguments.
+    unsafe { before_call(shape, arguments) };
     let original = with_exposed_provenance::<()>(original.load(Ordering::Acquire));
     // SAFETY: the original function's address was stored before any call was redirected.
     let original = unsafe { std::mem::transmute::<*const (), Function>(original) };
@@ -264,21 +292,82 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
     // SAFETY: the caller guarantees valid arguments. A function with fewer than six ignores the
     // other registers.
     let result = unsafe { original(a, b, c, d, e, f) };
+    // SAFETY: the caller guarantees that `shape` describes the function.
+    unsafe { after_call(shape, arguments, result) };
+    result
+}
+
+/// The observer, if it is to learn the arguments of such a call on this thread.
+fn observer_of(shape: Shape) -> Option<Observer> {
+    let state = OBSERVER_STATE.get()?;
+    let is_wanted = match shape {
+        // Signal handlers call `write`, and must not touch a thread-local, which may allocate.
+        Shape::Fallible(_) => false,
+        Shape::Load | Shape::Variable => true,
+        _ => state.with_files,
+    };
+    (is_wanted && !IS_OBSERVATION_PAUSED.get()).then_some(state.observer)
+}
+
+/// # Safety
+/// The requirements are those of [`call`].
+#[inline(never)]
+unsafe fn before_call(shape: Shape, arguments: Arguments) {
+    let is_reported_later = shape.is_query(arguments)
+        || matches!(shape, Shape::MakeDirectory | Shape::MakeDirectoryAt | Shape::Variable);
+    if !is_reported_later && let Some(observer) = observer_of(shape) {
+        // SAFETY: the caller guarantees that `shape` describes the arguments.
+        unobserved(|| unsafe { report_call(shape, arguments, &observer) });
+    }
+}
+
+/// # Safety
+/// `shape` must describe a function that has just returned `result` for `arguments`.
+#[inline(never)]
+unsafe fn after_call(shape: Shape, arguments: Arguments, result: usize) {
+    // SAFETY: the function has no preconditions.
+    let errno = unsafe { libc::__errno_location() };
+    // SAFETY: the pointer is valid while this thread lives.
+    let error = unsafe { *errno };
     if let Some((failure, observation)) = shape.failure().zip(OBSERVER_STATE.get()) {
         // SAFETY: the caller guarantees that `shape` describes the function.
         unsafe { report_failure(failure, arguments, result, observation.observer) };
     }
-    match (shape, observer) {
-        (Shape::Load, _) if result != 0 => observe_new_libraries(),
-        (Shape::Variable, Some(observer)) if result == 0 => {
-            // SAFETY: the argument is a valid C string, which `getenv` has just read.
-            if let Some(it) = unsafe { c_string(a) } {
-                unobserved(|| observer(Call::ReadsUnsetVariable(it)));
-            }
+    if matches!(shape, Shape::Load) && result != 0 {
+        observe_new_libraries();
+    } else if let Some(observer) = observer_of(shape) {
+        let report = |observer: &dyn Fn(Call<'_>)| {
+            // SAFETY: the caller guarantees that `shape` describes the arguments.
+            unobserved(|| unsafe { report_call(shape, arguments, observer) });
+        };
+        let has_failed = match shape {
+            Shape::Fopen | Shape::Variable => result == 0,
+            _ => result as c_int == -1,
+        };
+        // Databases ask for both kinds of access, and then make do with reading.
+        let may_only_read = shape
+            .open_flags(arguments)
+            .is_some_and(|flags| flags & (O_ACCMODE | O_APPEND | O_EXCL | O_TRUNC) == libc::O_RDWR);
+        let is_refused =
+            error == libc::ENOENT || matches!(error, libc::EACCES | libc::EROFS) && !may_only_read;
+        match (shape.is_query(arguments), has_failed) {
+            (true, false) => report(&|call| {
+                if let Call::ChecksExistence(path) | Call::Reads(path) = call {
+                    observer(Call::Found(path));
+                }
+            }),
+            (true, true) if error != libc::EFAULT => report(&observer),
+            (false, true) if matches!(shape, Shape::Variable) => report(&observer),
+            (false, true) if is_refused => report(&|call| {
+                if let Call::Writes(path) = call {
+                    observer(Call::FailedToWrite(path));
+                }
+            }),
+            _ => {}
         }
-        _ => {}
     }
-    result
+    // SAFETY: the pointer is valid while this thread lives.
+    unsafe { *errno = error };
 }
 
 /// Tells `observer` if a function has failed in a way that a full disk may have caused.
@@ -317,18 +406,19 @@ unsafe fn report_failure(
 /// # Safety
 /// The requirements are those of [`call`].
 #[inline(never)]
-unsafe fn report_call(shape: Shape, arguments: Arguments, observer: Observer) -> Option<()> {
+unsafe fn report_call(
+    shape: Shape,
+    arguments: Arguments,
+    observer: &dyn Fn(Call<'_>),
+) -> Option<()> {
     // SAFETY: the shape says which arguments are strings.
     let string = |at: usize| unsafe { c_string(arguments[at]) };
     let path_at = |at: usize, note: &dyn Fn(&[u8])| {
         resolve_path_at(arguments[at - 1] as c_int, string(at)?, note)
     };
     let open = |path: &[u8], flags: c_int| {
-        if flags & O_EXCL != 0 {
-            observer(Call::ChecksExistence(path));
-        } else if flags & O_TRUNC == 0 {
-            // Appending counts as reading too, since the result depends on the file's earlier
-            // contents.
+        if flags & O_EXCL != 0 || flags & O_TRUNC == 0 {
+            // Unless the file is replaced, the result depends on what was there before.
             observer(Call::Reads(path));
         }
         // With `O_TMPFILE` the path is a directory, and no named file is written.
@@ -337,8 +427,10 @@ unsafe fn report_call(shape: Shape, arguments: Arguments, observer: Observer) ->
         }
     };
     match shape {
-        Shape::Check { path } => observer(Call::ChecksExistence(string(path)?)),
-        Shape::CheckAt { path } => path_at(path, &|path| observer(Call::ChecksExistence(path)))?,
+        Shape::Query { path } => observer(Call::ChecksExistence(string(path)?)),
+        Shape::QueryAt { path } => path_at(path, &|path| observer(Call::ChecksExistence(path)))?,
+        Shape::Check => observer(Call::ChecksExistence(string(0)?)),
+        Shape::CheckAt => path_at(1, &|path| observer(Call::ChecksExistence(path)))?,
         Shape::Open => open(string(0)?, arguments[1] as c_int),
         Shape::OpenAt => path_at(1, &|path| open(path, arguments[2] as c_int))?,
         Shape::Fopen => match string(1)? {
@@ -349,7 +441,8 @@ unsafe fn report_call(shape: Shape, arguments: Arguments, observer: Observer) ->
             }
             _ => open(string(0)?, O_RDONLY),
         },
-        Shape::Create => observer(Call::Writes(string(0)?)),
+        Shape::Create | Shape::MakeDirectory => observer(Call::Writes(string(0)?)),
+        Shape::MakeDirectoryAt => path_at(1, &|path| observer(Call::Writes(path)))?,
         Shape::Link => {
             for call in [Call::ChecksExistence(string(0)?), Call::Writes(string(1)?)] {
                 observer(call);
@@ -388,7 +481,8 @@ unsafe fn report_call(shape: Shape, arguments: Arguments, observer: Observer) ->
             }
         }
         Shape::Load => observer(Call::LoadsLibrary(string(0)?)),
-        Shape::Variable | Shape::Fallible(_) => {}
+        Shape::Variable => observer(Call::ReadsUnsetVariable(string(0)?)),
+        Shape::Fallible(_) => {}
     }
     Some(())
 }
@@ -484,7 +578,9 @@ mod tests {
         fn observer(call: Call<'_>) {
             let (Call::ChecksExistence(what)
             | Call::Reads(what)
+            | Call::Found(what)
             | Call::Writes(what)
+            | Call::FailedToWrite(what)
             | Call::Lists(what)
             | Call::PassesArgument(what)
             | Call::ReadsUnsetVariable(what)) = call
@@ -510,10 +606,12 @@ mod tests {
             File::create_new(path("h")).unwrap();
             let nameless = File::options().write(true).custom_flags(libc::O_TMPFILE).clone();
             assert!(nameless.open(path("i")).is_err());
+            assert!(path("d").exists() && fs::write(path("j/k"), "").is_err());
         };
         std::thread::scope(|scope| _ = scope.spawn(work));
         let all = "Reads a, ChecksExistence b, Lists c, Writes d, Reads e, Writes e, \
-                   PassesArgument f, ReadsUnsetVariable g, ChecksExistence h, Writes h, Reads i";
+                   PassesArgument f, ReadsUnsetVariable g, Reads h, Writes h, Reads i, Found d, \
+                   Writes j/k, FailedToWrite j/k";
         assert_eq!(SEEN.lock().unwrap().join(", "), all);
     }
 }
