@@ -1,13 +1,14 @@
 //! Tells local directories from shared ones, such as those on NFS. Other machines may use a shared
 //! directory without seeing this machine's locks.
 
+use std::fs;
 use std::path::Path;
 
-use rustix::fs::statfs;
+use rustix::fs::{AtFlags, CWD, StatxFlags, link, stat, statfs, statx};
 
 /// The `statfs` magic numbers of network file systems, and of FUSE and VM shares, which may be
 /// backed by a network.
-const SHARED_FILE_SYSTEMS: [u32; 19] = [
+const SHARED_FILE_SYSTEMS: [u32; 20] = [
     0x6969,      // NFS
     0x517b,      // SMB
     0xff53_4d42, // CIFS
@@ -16,6 +17,7 @@ const SHARED_FILE_SYSTEMS: [u32; 19] = [
     0x4750_4653, // GPFS
     0x00c3_6400, // Ceph
     0x1983_0326, // BeeGFS
+    0x1803_1977, // WekaFS
     0x5346_414f, // AFS, OpenAFS's
     0x6b41_4653, // AFS, the kernel's
     0x7375_7245, // Coda
@@ -32,6 +34,25 @@ const SHARED_FILE_SYSTEMS: [u32; 19] = [
 /// Whether other machines may use `directory`. If `statfs` fails, the directory counts as local.
 pub fn is_shared(directory: &Path) -> bool {
     statfs(directory).is_ok_and(|system| SHARED_FILE_SYSTEMS.contains(&(system.f_type as u32)))
+}
+
+/// Whether this machine's NFS server exports a directory of the file system `device`.
+pub fn is_exported(device: u64) -> bool {
+    let exports = fs::read_to_string("/var/lib/nfs/etab").unwrap_or_default();
+    let mut directories = exports.lines().filter_map(|line| line.split_whitespace().next());
+    directories.any(|directory| stat(directory).is_ok_and(|it| it.st_dev == device))
+}
+
+/// Makes the kernel forget what it has cached about `path`, which another machine has written. A
+/// client of NFS otherwise remembers for up to a minute that there is no such file.
+pub fn refresh(path: &Path) {
+    let fetch_attributes =
+        |path| _ = statx(CWD, path, AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS);
+    // NFS drops a directory's cached names when it sees that the directory has changed.
+    fetch_attributes(path.parent().unwrap_or(path));
+    // FUSE looks a name up again before it creates it. Linking a directory always fails after that.
+    _ = link("/", path);
+    fetch_attributes(path);
 }
 
 /// Whether `path` is in a system directory, such as `/etc` or `/usr`. This does not allocate.

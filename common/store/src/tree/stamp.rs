@@ -6,6 +6,8 @@
 //! TREE BOOT           the tree's id, and the boot id of the program's machine
 //! INODE DEVICE PATH   a line for each root
 //! ```
+//!
+//! On a network file system, DEVICE is the word `network`.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
@@ -23,6 +25,13 @@ use super::Selection;
 /// worker compares the listing instead.
 const ROOTS_MAX: usize = 64;
 
+/// Takes the place of a network file system's device number, which means nothing elsewhere.
+const NETWORK_DEVICE: &str = "network";
+
+/// The inode numbers that the roots of unrelated file systems have in common: those of tmpfs and
+/// FUSE, ext4, XFS and Btrfs.
+const ROOT_INODES: [u64; 4] = [1, 2, 128, 256];
+
 /// A Unix user id and group id.
 pub type User = (u32, u32);
 
@@ -31,10 +40,17 @@ pub fn for_tree(tree: TreeId, selection: &Selection) -> String {
     let mut stamp = format!("{tree} {}", boot_id());
     let roots = Some(&selection.roots).filter(|roots| roots.len() <= ROOTS_MAX);
     for (path, _) in roots.into_iter().flatten() {
-        let (inode, device) = fs::metadata(path).map_or((0, 0), |stat| (stat.ino(), stat.dev()));
-        stamp += &format!("\n{inode} {device} {}", path.display());
+        stamp += &format!("\n{} {}", inode_and_device(path.as_ref()), path.display());
     }
     stamp
+}
+
+fn inode_and_device(path: &Path) -> String {
+    let (inode, device) = fs::metadata(path).map_or((0, 0), |stat| (stat.ino(), stat.dev()));
+    match file_system::is_shared(path) {
+        true => format!("{inode} {NETWORK_DEVICE}"),
+        false => format!("{inode} {device}"),
+    }
 }
 
 /// The tree that a stamp names.
@@ -57,8 +73,12 @@ pub fn is_tree_shared(stamp: &str, user: Option<User>) -> bool {
 /// The stamp of one file or directory, such as the working directory: `BOOT INODE DEVICE`.
 pub fn for_path(path: &Path) -> String {
     static BOOT_ID: LazyLock<String> = LazyLock::new(boot_id);
-    let (inode, device) = fs::metadata(path).map_or((0, 0), |stat| (stat.ino(), stat.dev()));
-    format!("{} {inode} {device}", *BOOT_ID)
+    format!("{} {}", *BOOT_ID, inode_and_device(path))
+}
+
+/// Whether the stamp of one file or directory was made on a network file system.
+pub fn is_on_network(stamp: &str) -> bool {
+    stamp.ends_with(NETWORK_DEVICE)
 }
 
 /// Like [`is_tree_shared`], for the stamp of the single file or directory `path`.
@@ -69,9 +89,16 @@ pub fn is_path_shared(stamp: &str, path: &Path, user: Option<User>) -> bool {
 
 fn is_same_file([boot, inode, device]: [&str; 3], path: &Path, user: Option<User>) -> bool {
     fs::metadata(path).is_ok_and(|stat| {
-        let is_local = || !boot.is_empty() && boot == boot_id() && device.parse() == Ok(stat.dev());
+        let is_same_machine = || !boot.is_empty() && boot == boot_id();
+        let is_local = || device.parse() == Ok(stat.dev()) && is_same_machine();
+        // A file server has as a local disk what its clients have as a network file system.
+        let is_server = || {
+            device == NETWORK_DEVICE
+                && !ROOT_INODES.contains(&stat.ino())
+                && (is_same_machine() || file_system::is_exported(stat.dev()))
+        };
         inode.parse() == Ok(stat.ino())
-            && (is_local() || file_system::is_shared(path))
+            && (is_local() || file_system::is_shared(path) || is_server())
             && may_read(user, path)
     })
 }
@@ -101,4 +128,21 @@ fn has_access(user: Option<User>, path: &Path, access: Access) -> bool {
     may(path, access.bits())
         && may_reach(path)
         && fs::canonicalize(path).is_ok_and(|path| may_reach(&path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn local_directory_matches_a_network_stamp_only_on_its_server() {
+        let directory = tempfile::tempdir().unwrap();
+        let stat = directory.path().metadata().unwrap();
+        let matches = |boot: &str, inode: u64| {
+            is_path_shared(&format!("{boot} {inode} network"), directory.path(), None)
+        };
+        assert_eq!(matches(&boot_id(), stat.ino()), !ROOT_INODES.contains(&stat.ino()));
+        assert!(!matches(&boot_id(), stat.ino() + 1));
+        assert!(!matches("other", stat.ino()) || file_system::is_exported(stat.dev()));
+    }
 }
