@@ -14,7 +14,7 @@ from typing import Any, ParamSpec, TypeVar, Unpack
 from allhands import _policy
 from allhands._errors import ClusterError, InitializerError
 from allhands._serialize._globals import Lifetime
-from allhands._submit import _session
+from allhands._submit import _session, _warnings
 from allhands._submit._calls import Call, Caller, name_of
 from allhands._submit._chunking import chunked
 from allhands._submit._executor_map import ExecutorMap
@@ -190,7 +190,7 @@ class Executor(futures.Executor):
                 if self._feeding_maps:
                     # An unfinished `map` may have stored copies of arrays that have since changed.
                     self._pool.caller.arrays.forget()
-                self._pool.caller.check_files()
+                self._pool.caller.check_files(is_single_call=True)
                 return self._pool.submit(name_of(fn), (fn, args, kwargs))
             finally:
                 self._pool.caller.arrays.forget()
@@ -324,6 +324,8 @@ class Executor(futures.Executor):
             self._pool.cancel(running=True)
             raise
         self._pool.release()
+        if wait:
+            _warnings.warn_of_unread(self._pool.token)
 
     def _end(self) -> None:
         self._pool.wait()

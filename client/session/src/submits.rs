@@ -31,17 +31,17 @@ use allhands_common::blob::BlobId;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
 use allhands_common::limit::UNCOMMITTED_SUBMIT_BYTES_MAX;
-use allhands_common::outputs::Outputs;
+use allhands_common::outputs::rows_with_files;
 use allhands_common::policy::{BatchSpec, GROUP_NAME_BYTES_MAX};
 use allhands_common::range::TaskRange;
-use allhands_common::segment::Segment;
+use allhands_common::segment::{ERROR, Segment};
 use allhands_protocol::BatchIdGenerator;
 use allhands_protocol::{Event, KEPT_BATCHES_MAX};
 use batch::KeptBatch;
 use bytes::Bytes;
 
 use self::resident::UnfetchedValues;
-use self::unobserved::UnobservedFailures;
+use self::unobserved::{ReadFlag, UnobservedFailures};
 use super::Session;
 use crate::notice::notice;
 
@@ -375,7 +375,7 @@ impl Session {
         let Ok(segment) = Segment::parse(segment) else { return };
         // Cache hits with output files are not delivered early, because the files are written only
         // when the committed outcomes arrive.
-        if Outputs::of_all_rows(&segment).next().is_some() {
+        if rows_with_files(&segment).next().is_some() {
             return;
         }
         let mut table = self.submits.table();
@@ -395,6 +395,8 @@ impl Session {
         segment: &Segment,
         arrays: Vec<Arc<Mapping>>,
     ) -> u32 {
+        let first = TaskId { batch: id, index: range.start };
+        self.record_faults(first, segment, |_| Some(ReadFlag::default()));
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&id) else { return 0 };
         batch.delivered_segments += 1;
@@ -422,7 +424,25 @@ impl Session {
         delivered
     }
 
-    /// Takes the list of calls that failed after their last handle was dropped.
+    /// Records the failures in `segment` that allhands has caused, in case nobody reads them. See
+    /// [`UnobservedFailures::record_faults`].
+    pub(super) fn record_faults(
+        &self,
+        first: TaskId,
+        segment: &Segment,
+        flag_of: impl Fn(u32) -> Option<ReadFlag>,
+    ) {
+        if segment.tag_ranges().any(|(tag, _)| tag == ERROR) {
+            self.submits.table().unobserved_failures.record_faults(first, segment, flag_of);
+        }
+    }
+
+    /// Notes that the program has read the error of `task`, which then needs no report.
+    pub fn mark_failure_read(&self, task: TaskId) {
+        self.submits.table().unobserved_failures.mark_read(task);
+    }
+
+    /// Takes the list of failed calls that the program has not seen.
     pub(super) fn take_unobserved_failures(&self) -> UnobservedFailures {
         std::mem::take(&mut self.submits.table().unobserved_failures)
     }
@@ -436,6 +456,7 @@ impl Session {
         let without_outcome =
             if first { (batch.task_count - batch.ended_tasks) as usize } else { 0 };
         let ended = batch.end();
+        table.unobserved_failures.record_end(id, without_outcome, end);
         table.unfinished_batches -= usize::from(first);
         table.uncommitted_calls -= ended.committed.call_count;
         table.uncommitted_bytes -= ended.committed.argument_bytes;

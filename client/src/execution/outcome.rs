@@ -452,6 +452,14 @@ impl UntypedExecution {
     }
 
     pub(super) fn task_error(&self, kind: TaskErrorKind) -> TaskError {
+        if let Some(cluster) =
+            self.keep_alive.cluster().filter(|_| self.promise().settled().is_some())
+        {
+            cluster.session().mark_failure_read(self.promise().awaited().task);
+            if let TaskErrorKind::Ended(Cause::DependencyFailed { root, .. }) = kind {
+                cluster.session().mark_failure_read(root);
+            }
+        }
         let label = entry::for_promise(self.promise()).map(Entry::label).unwrap_or_default();
         let arguments = self.arguments_text().unwrap_or_default();
         TaskError::new(0, label, arguments, kind).with_execution(self.promise().awaited().task)

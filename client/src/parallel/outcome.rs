@@ -1,6 +1,8 @@
 //! Decodes outcomes into values and errors. A successful task costs only its decoding: details such
 //! as arguments and worker names are gathered only for failures.
 
+use std::sync::atomic::Ordering;
+
 use allhands_calls::arrays::mapping::map_encoded_reference;
 use allhands_calls::inbox::{ArrivedSegment, PendingSegment};
 use allhands_calls::promise::error_text_of;
@@ -213,6 +215,7 @@ impl Run {
         pending: Option<&PendingSegment>,
         kind: TaskErrorKind,
     ) -> TaskError {
+        self.inbox.has_read_failure.store(true, Ordering::Relaxed);
         let OpenBatch { functions, defaults, .. } = &self.parts[part as usize];
         let found = pending.and_then(|pending| {
             let segment = Segment::parse(pending.arguments.clone()).ok()?;

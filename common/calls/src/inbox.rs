@@ -32,6 +32,9 @@ pub struct Inbox {
     /// task, so this flag is outside the lock.
     has_new_outcomes: AtomicBool,
     defers_large_results: AtomicBool,
+    /// Whether the caller has read the error of any task. It outlives the inbox, for the report at
+    /// the end of the session.
+    pub has_read_failure: Arc<AtomicBool>,
 }
 
 /// Identifies a call by the sequence number of its first batch. All batches with the same call
@@ -111,6 +114,7 @@ impl Inbox {
             call_number,
             has_new_outcomes,
             defers_large_results,
+            has_read_failure: Arc::default(),
         }
     }
 

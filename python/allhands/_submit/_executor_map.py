@@ -13,6 +13,7 @@ from allhands._errors import TaskCancelledError
 from allhands._submit import _warnings
 from allhands._submit._call_encoding import CallEncoder
 from allhands._submit._calls import Call, Caller, decode_outcome
+from allhands._submit._unread import Unread
 
 #: The limit on calls in flight, for `_native.Run`: two per slot at first, raised automatically.
 #: Calls in flight cannot be cancelled, except the spare ones for workers that may yet join.
@@ -25,6 +26,7 @@ class ExecutorMap:
     `is_self_contained`: pickle the function with each call, instead of once for all.
     `changed`: a condition variable that is notified when results arrive.
     `lock`: held while `caller` pickles calls, because other threads use `caller` too.
+    `unread`: records the failures until the program reads one.
     """
 
     def __init__(
@@ -34,7 +36,9 @@ class ExecutorMap:
         is_self_contained: bool,
         changed: threading.Condition,
         lock: AbstractContextManager[Any],
+        unread: Unread,
     ) -> None:
+        self._unread = unread
         self.run = _native.Run(caller.run_options(), None, None, IN_FLIGHT_LIMIT)
         self._encoder = CallEncoder(
             caller,
@@ -113,6 +117,8 @@ class ExecutorMap:
         if end is not None:
             self.run.cancel()
         with self._changed:
+            for piece in *pieces.values(), end:
+                self._unread.add(piece)
             self._fatal_error = self._fatal_error or end
             if not self._is_abandoned:
                 self._outcomes |= pieces
@@ -155,6 +161,9 @@ class ExecutorMap:
             values.reverse()
             while values:
                 yield values.pop()
+        except Exception:
+            self._unread.mark_read()
+            raise
         finally:
             self._is_abandoned = True
             self._outcomes.clear()

@@ -33,6 +33,7 @@ from allhands._submit._calls import (
     native_function,
 )
 from allhands._submit._executor_map import ExecutorMap
+from allhands._submit._unread import Unread
 
 #: How much work is queued per slot, in addition to one network round trip, to keep slots busy.
 AHEAD_SECONDS = 0.01
@@ -74,6 +75,9 @@ def cancel_group(name: str) -> None:
 
 
 class Future(futures.Future[Any]):
+    #: The record of its failure, if it has failed.
+    _unread: Unread | None = None
+
     def __init__(self, pool: "Pool", number: int, name: str) -> None:
         super().__init__()
         self._pool = pool
@@ -101,7 +105,15 @@ class Future(futures.Future[Any]):
         outcome = self._pool.wait_and_complete(self, timeout)
         if outcome is not None and outcome.error is None:
             return outcome.value
-        return super().result(None if timeout is None else timeout - (time.monotonic() - begun))
+        # This waits, and marks a failure as read.
+        self.exception(None if timeout is None else timeout - (time.monotonic() - begun))
+        return super().result()
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        error = super().exception(timeout)
+        if self._unread:
+            self._unread.mark_read()
+        return error
 
 
 def concurrency_limit(running_max: int | None) -> dict[str, Any]:
@@ -116,6 +128,8 @@ class Pool:
 
     def __init__(self, caller: Caller, running_max: int | None) -> None:
         self.caller = caller
+        #: Stands for this pool in the records of unread failures, which must not keep it alive.
+        self.token = object()
         self._running_max = running_max
         self._in_task = _session.in_task()
         self.round_trip = 0.0 if self._in_task else _native.round_trip()
@@ -195,7 +209,9 @@ class Pool:
     ) -> ExecutorMap:
         """Queue an `Executor.map`. Its calls start after all calls that were submitted earlier."""
         self.caller.check_files()
-        mapping = ExecutorMap(self.caller, chunksize, is_self_contained, self._changed, lock)
+        mapping = ExecutorMap(
+            self.caller, chunksize, is_self_contained, self._changed, lock, Unread(self.token)
+        )
         _session.streams[id(self)] = self
         mapping.run.pause(True)
         with self._lock:
@@ -558,6 +574,10 @@ class Pool:
             if error is None:
                 future.set_result(outcome.value)
             else:
+                # joblib's backend has a pool too, but joblib raises the first failure itself.
+                if self in executor_pools:
+                    future._unread = Unread(self.token)
+                    future._unread.add(error)
                 future.set_exception(error)
         finally:
             with self._lock:

@@ -5,6 +5,7 @@ import warnings
 
 from allhands import _native
 from allhands._shipping._sources import is_installed
+from allhands._submit import _unread
 
 _SKIPPED_PACKAGES = "allhands", "joblib"
 
@@ -14,7 +15,14 @@ _warned_subjects: set[str] = set()
 
 def end() -> None:
     warn()
+    warn_of_unread()
     _warned_subjects.clear()
+
+
+def warn_of_unread(owner: object = None) -> None:
+    """Warn of the unread failures that allhands has caused: those of `owner`, or by default all."""
+    if text := _unread.take_report(owner):
+        warn_once(text)
 
 
 def warn() -> None:

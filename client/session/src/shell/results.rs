@@ -192,6 +192,15 @@ impl Shell {
         if self.batches_with_blobs.contains(&batch) {
             self.events.push(Event::BlobsFetched { batch, tasks: range });
         }
+        if let Ok(outcomes) = &outcomes {
+            let outbox_of = |task| match &*opened {
+                ActiveBatch::Parallel(call) => Some(&call.outbox),
+                ActiveBatch::SingleCalls(singles) => singles.outbox_of(task),
+            };
+            self.session.record_faults(TaskId { batch, index: range.start }, outcomes, |task| {
+                Some(Arc::clone(&outbox_of(task)?.inbox.has_read_failure))
+            });
+        }
         match outcomes.and_then(|outcomes| opened.deliver(range, outcomes)) {
             Ok(Some(segments)) => self.events.push(Event::Consumed { batch, segments }),
             Ok(None) => {}

@@ -1,29 +1,112 @@
 //! Failed calls that the program never saw. They are reported when the session ends.
+//!
+//! A task's own failure counts only if no handle was left to receive it. A *fault*, which is a
+//! failure that allhands itself has caused, counts until the program reads it.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use allhands_calls::error::error_of_end;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::id::TaskId;
+use allhands_common::id::{BatchId, TaskId};
 use allhands_common::segment::{ERROR, Segment, is_value};
 
 /// The maximum number of calls that are recorded in detail. Further ones are only counted.
 const EXAMPLES_MAX: usize = 64;
 
-/// Calls that failed after their last handle was dropped.
+/// The maximum number of entries for unread faults. Further faults are not counted.
+const FAULTS_MAX: usize = 10_000;
+
+/// The task index under which the faults of a whole batch are recorded.
+const WHOLE_BATCH: u32 = u32::MAX;
+
 #[derive(Debug, Default, Clone)]
 pub(crate) struct UnobservedFailures {
     /// The first few failed calls, each with a description of the call and its error.
     examples: Vec<(TaskId, String)>,
     omitted_count: usize,
+    faults: BTreeMap<TaskId, Faults>,
 }
+
+/// The faults of one call, or of one batch.
+#[derive(Debug, Clone)]
+struct Faults {
+    count: usize,
+    first: String,
+    is_read: ReadFlag,
+}
+
+/// Set when the caller of a `Parallel` has read any of its failures, and so knows that it has
+/// failed.
+pub(crate) type ReadFlag = Arc<AtomicBool>;
 
 impl UnobservedFailures {
     /// The number of calls, and the description of the first.
     pub(crate) fn count_and_first(&self) -> Option<(usize, &str)> {
-        let (_, first) = self.examples.first()?;
-        Some((self.examples.len() + self.omitted_count, first))
+        let faults = self.faults.values().filter(|it| !it.is_read.load(Ordering::Relaxed));
+        let examples = self.examples.iter().map(|(_, text)| (1, &**text));
+        let mut all = faults.map(|it| (it.count, &*it.first)).chain(examples).peekable();
+        let (_, first) = *all.peek()?;
+        Some((all.map(|(count, _)| count).sum::<usize>() + self.omitted_count, first))
     }
 
-    /// Records the outcome of `task`, in `row` of `segment`, if it is a failure.
+    /// Records the faults in `segment`, whose first row is the task `first`. `flag_of` takes a
+    /// task's index, and returns `None` if the program has cancelled that task.
+    pub(super) fn record_faults(
+        &mut self,
+        first: TaskId,
+        segment: &Segment,
+        flag_of: impl Fn(u32) -> Option<ReadFlag>,
+    ) {
+        if self.faults.len() >= FAULTS_MAX {
+            self.faults.retain(|_, it| !it.is_read.load(Ordering::Relaxed));
+        }
+        let errors = segment.tag_ranges().filter(|(tag, _)| *tag == ERROR);
+        for row in errors.flat_map(|(_, rows)| rows.start..rows.end) {
+            let failed = segment.tag_and_value(row).and_then(|(_, it)| codec::decode(it).ok());
+            let Some(Failed { cause, .. }) = failed.filter(|it: &Failed| is_fault(&it.cause))
+            else {
+                continue;
+            };
+            let call = segment.failure_description(row).and_then(|it| it.lines().next());
+            let text = format!("{}: {cause}", call.unwrap_or("a call"));
+            let index = first.index + row;
+            let Some(is_read) = flag_of(index) else { continue };
+            self.add_faults(TaskId { index, ..first }, Faults { count: 1, first: text, is_read });
+        }
+    }
+
+    /// Records that `batch` has ended without outcomes for `count` calls, if that is a fault.
+    pub(super) fn record_end(&mut self, batch: BatchId, count: usize, end: &BatchEnd) {
+        let why = match end {
+            BatchEnd::Closed => None,
+            BatchEnd::Complete { remaining_tasks_error: Some(Failed { cause, .. }) } => {
+                is_fault(cause).then(|| cause.to_string())
+            }
+            end => error_of_end(end).map(|error| error.to_string()),
+        };
+        if let Some(first) = why.filter(|_| count > 0) {
+            let faults = Faults { count, first, is_read: Arc::default() };
+            self.add_faults(TaskId { batch, index: WHOLE_BATCH }, faults);
+        }
+    }
+
+    fn add_faults(&mut self, task: TaskId, new: Faults) {
+        if self.faults.len() < FAULTS_MAX {
+            self.faults.insert(task, new);
+        }
+    }
+
+    /// Notes that the program has read the error of `task`.
+    pub(super) fn mark_read(&mut self, task: TaskId) {
+        self.faults.remove(&task);
+        self.faults.remove(&TaskId { index: WHOLE_BATCH, ..task });
+    }
+
+    /// Records the outcome of `task`, in `row` of `segment`, if it is the task's own failure.
     pub(super) fn record(&mut self, task: TaskId, segment: &Segment, row: u32) {
         let Some((tag, bytes)) = segment.tag_and_value(row).filter(|(tag, _)| !is_value(*tag))
         else {
@@ -36,6 +119,7 @@ impl UnobservedFailures {
         let why = match (tag, codec::decode::<Failed>(bytes).map(|failed| failed.cause)) {
             // The call was cancelled on purpose, or another call is at fault.
             (ERROR, Ok(Cause::Cancelled { .. } | Cause::DependencyFailed { .. })) => return,
+            (ERROR, Ok(cause)) if is_fault(&cause) => return,
             (ERROR, Ok(cause)) => cause.to_string(),
             _ => format!("returned Err({error})"),
         };
@@ -65,6 +149,19 @@ impl UnobservedFailures {
     }
 }
 
+/// Whether neither the task nor a limit of the program's has caused this failure.
+const fn is_fault(cause: &Cause) -> bool {
+    !cause.is_users()
+        && !matches!(
+            cause,
+            Cause::ExecutorDied { .. }
+                | Cause::QueueTimedOut { .. }
+                | Cause::DeadlinePassed { .. }
+                | Cause::Cancelled { .. }
+                | Cause::DependencyFailed { .. }
+        )
+}
+
 /// The root cause of a `DependencyFailed` outcome. Returns `None` for any other outcome.
 pub(super) fn root_cause(tag: u16, bytes: &[u8]) -> Option<TaskId> {
     match codec::decode::<Failed>(bytes).ok().filter(|_| tag == ERROR)?.cause {
@@ -75,7 +172,6 @@ pub(super) fn root_cause(tag: u16, bytes: &[u8]) -> Option<TaskId> {
 
 #[cfg(test)]
 mod tests {
-    use allhands_common::id::BatchId;
     use allhands_common::segment::{DONE, FAILED, SegmentBuilder};
 
     use super::*;
@@ -104,5 +200,22 @@ mod tests {
         assert_eq!(unobserved.count_and_first(), Some((2, "f(2): returned Err(no such page)")));
         unobserved.mark_observed(&[task(2)]);
         assert_eq!(unobserved.count_and_first().unwrap().0, 1, "a call that needed it has said so");
+    }
+
+    #[test]
+    fn faults_are_reported_until_they_are_read() {
+        let cause = Cause::BadResult { message: "a conflict".into() };
+        let failed = Failed { cause, worker: None, attempt: None, tries: 1 };
+        let segment = Segment::parse(failed.to_outcome()).unwrap();
+        let task = |index| TaskId { batch: BatchId([7; 16]), index };
+        let is_read = ReadFlag::default();
+        let mut unobserved = UnobservedFailures::default();
+        for index in 0..3 {
+            unobserved.record_faults(task(index), &segment, |_| Some(Arc::clone(&is_read)));
+        }
+        unobserved.mark_read(task(0));
+        assert_eq!(unobserved.count_and_first().unwrap().0, 2);
+        is_read.store(true, Ordering::Relaxed);
+        assert_eq!(unobserved.count_and_first(), None);
     }
 }
