@@ -91,7 +91,7 @@ def test_tasks_can_be_submitted_from_daemonic_processes(project):
 @pytest.mark.remote
 def test_airflow_example_warns_of_the_files_that_workers_lack(project):
     warned = run_tasks_of_the_dag(project).stderr
-    assert re.search("looked for inbox/[a-d], .* ALLHANDS_FILES=inbox\n", warned)
+    assert re.search(r"looked for inbox/[a-d], .* ALLHANDS_SHARE=\.\n", warned)
 
 
 @pytest.mark.heavy

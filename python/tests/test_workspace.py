@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -33,9 +34,16 @@ def warnings(laptop):
     return [line.partition("Warning: ")[2] for line in lines if "Warning: " in line]
 
 
-def suggested_paths(laptop):
-    """The paths that the warnings suggest adding to `ALLHANDS_FILES`."""
-    return sorted(warning.rpartition("ALLHANDS_FILES=")[2] for warning in warnings(laptop))
+def advice(laptop):
+    """The values that the warnings suggest for `ALLHANDS_SHARE`."""
+    return [warning.rpartition("ALLHANDS_SHARE=")[2] for warning in warnings(laptop)]
+
+
+def missed(laptop):
+    """The entries of the project in which a task has missed something, by the only warning."""
+    assert advice(laptop) in ([], ["."])
+    lists = re.findall("(?:looked for|cannot have found) (.*?)(?:, which|[;:])", laptop.stderr)
+    return sorted({path.partition("/")[0] for one in lists for path in one.split(", ")})
 
 
 @pytest.mark.gate(each_laptop="dev")
@@ -128,7 +136,8 @@ def test_file_left_outside_the_outputs_gives_one_warning(each_laptop):
         allhands.Parallel()(map(allhands.delayed(save), range(20)))
     """)
     [warning] = warnings(each_laptop)
-    assert 'outputs=["frames"]' in warning
+    assert "has written frames/" in warning
+    assert 'share=["."]' in warning
     assert not (each_laptop.project / "frames").exists()
 
 
@@ -151,7 +160,7 @@ def test_file_or_directory_that_only_the_program_has_gives_a_warning_even_if_han
             list(pathlib.Path("searched").rglob("*.txt"))
         allhands.Parallel()([allhands.delayed(probe)()] * 4)
     """)
-    assert suggested_paths(each_laptop) == sorted(names)
+    assert missed(each_laptop) == sorted(names)
 
 
 @pytest.mark.gate(each_laptop="dev")
@@ -178,7 +187,7 @@ def test_file_that_c_code_a_fork_or_a_command_misses_gives_a_warning(each_laptop
             open("named").close()
         probe()
     """)
-    assert suggested_paths(each_laptop) == names
+    assert missed(each_laptop) == names
 
 
 @needs_compiler
@@ -206,7 +215,7 @@ def test_file_that_is_missed_by_a_descriptor_a_link_or_a_search_in_c_gives_a_war
             list(os.fwalk("walked"))
         probe()
     """)
-    assert suggested_paths(each_laptop) == names
+    assert missed(each_laptop) == names
 
 
 @pytest.mark.parametrize("make", ["touch", "mkdir"])
@@ -225,7 +234,107 @@ def test_what_a_task_renames_into_a_directory_of_its_worker_gives_a_warning(
         save()
     """)
     [warning] = warnings(laptop)
-    assert f"has written {final}, which stays on its worker" in warning
+    assert f"/{final.name}, which stays on its worker" in warning
+
+
+@pytest.mark.gate(each_laptop="dev")
+def test_following_the_advice_once_is_enough(each_laptop):
+    for name in "data/cats/1", "data/dogs/1", "models/a", "job/settings", "job/out/old":
+        each_laptop.write(name, "1")
+    text = """
+        import os, allhands
+        from pathlib import Path
+        def work():
+            names = "../data/cats/1", "../data/dogs/1", "../models/a", "settings"
+            Path("out/new").write_text("".join(Path(name).read_text() for name in names))
+        os.chdir("job")
+        print(allhands.task(work).submit().exception() is None)
+    """
+    assert each_laptop.run(text, ALLHANDS_SHARE="../models") == "False\n"
+    [advised] = advice(each_laptop)
+    assert advised == ".:../data:../models"
+    assert (each_laptop.run(text, ALLHANDS_SHARE=advised), each_laptop.stderr) == ("True\n", "")
+    assert (each_laptop.project / "job/out/new").read_text() == "1111"
+
+
+def test_failed_write_gives_a_warning_unless_the_observer_is_off(each_laptop):
+    each_laptop.write("frames/old", "")
+    text = """
+        import contextlib, allhands
+        def save():
+            for name in "frames/new", "nowhere/new":
+                with contextlib.suppress(OSError):
+                    open(name, "w").close()
+        allhands.task(save)()
+    """
+    each_laptop.run(text)
+    assert advice(each_laptop) == ["."]
+    assert "could not write frames/new:" in each_laptop.stderr
+    each_laptop.run(text, ALLHANDS_OBSERVE="0")
+    assert each_laptop.stderr == ""
+
+
+def test_shared_directory_gives_a_warning_only_for_what_was_left_out(each_laptop):
+    each_laptop.write(".env", "")
+    text = """
+        import os, pathlib, allhands
+        def probe(n):
+            os.listdir(), os.path.exists(str(n - 1))
+            pathlib.Path(str(n)).touch()
+            return os.path.exists(".env")
+        print(*set(allhands.Parallel()(map(allhands.delayed(probe), range(20)))))
+    """
+    assert each_laptop.run(text, ALLHANDS_SHARE=".") == "False\n"
+    assert (advice(each_laptop), "for .env, which" in each_laptop.stderr) == ([".:.env"], True)
+    assert (each_laptop.run(text, ALLHANDS_SHARE=".:.env"), each_laptop.stderr) == ("True\n", "")
+
+
+@pytest.mark.parametrize(
+    ("call", "read"),
+    [
+        ("pool.submit(link)", "made.exception()"),
+        ("pool.map(link, [1, 2])", "next(made)"),
+        ("allhands.task(link).submit()", "made.result()"),
+        ("allhands.Parallel(return_as='generator')([allhands.delayed(link)()])", "next(made)"),
+    ],
+    ids=["submit", "map", "task", "generator"],
+)
+def test_refused_output_is_reported_at_shutdown_unless_its_error_was_read(laptop, call, read):
+    for action, reports in ("pass", 1), (read, 0):
+        laptop.run(f"""
+            import contextlib, os, allhands
+            allhands.init(outputs=["link"])
+            link = lambda *_: os.symlink("elsewhere", "link")
+            with allhands.Executor() as pool, contextlib.suppress(allhands.TaskError):
+                made = {call}
+                allhands.wait_all()
+                {action}
+        """)
+        assert laptop.stderr.count("never awaited") == reports, laptop.stderr
+
+
+@needs_compiler
+def test_thread_can_be_cancelled_in_an_observed_call(laptop):
+    source = """
+        #include <fcntl.h>
+        #include <pthread.h>
+        void *work(void *_) { pthread_cancel(pthread_self()); open("none", O_RDONLY); return 0; }
+        int probe() {
+            pthread_t thread;
+            void *result;
+            pthread_create(&thread, 0, work, 0);
+            pthread_join(thread, &result);
+            return result == PTHREAD_CANCELED;
+        }
+    """
+    build_library(laptop.packages / "native/probe.so", source, "-pthread")
+    laptop.write(laptop.packages / "native/__init__.py", "")
+    printed = laptop.run("""
+        import ctypes, importlib.resources, allhands
+        probe = lambda: ctypes.CDLL(importlib.resources.files("native") / "probe.so").probe()
+        print(allhands.task(probe)())
+    """)
+    assert printed == "1\n"
 
 
 def test_program_that_names_no_files_is_told_once_if_its_tasks_start_commands(laptop):
@@ -237,7 +346,7 @@ def test_program_that_names_no_files_is_told_once_if_its_tasks_start_commands(la
     assert laptop.stderr == ""
     laptop.write("settings.ini", "")
     laptop.run(text)
-    assert suggested_paths(laptop) == ["NAME"]
+    assert advice(laptop) == ["."]
     laptop.run("""
         import multiprocessing, os, allhands
         def spawn():
@@ -245,7 +354,7 @@ def test_program_that_names_no_files_is_told_once_if_its_tasks_start_commands(la
                 return pool.map(os.path.exists, ["settings.ini"])
         allhands.task(spawn)()
     """)
-    assert suggested_paths(laptop) == ["NAME"]
+    assert advice(laptop) == ["."]
 
 
 def test_state_that_tasks_of_an_earlier_round_have_saved_gives_a_warning(laptop):
@@ -257,7 +366,7 @@ def test_state_that_tasks_of_an_earlier_round_have_saved_gives_a_warning(laptop)
             file.write_text((file.read_text() if file.exists() else "") + "step")
         step(), step()
     """)
-    assert suggested_paths(laptop) == ["state"]
+    assert missed(laptop) == ["state"]
 
 
 def test_output_that_a_task_appends_to_or_looks_for_gives_a_warning(each_laptop):
@@ -273,9 +382,7 @@ def test_output_that_a_task_appends_to_or_looks_for_gives_a_warning(each_laptop)
                     file.write("new")
         work()
     """)
-    told = " ".join(warnings(each_laptop))
-    assert 'files=["log.txt"]' in told
-    assert 'files=["frames"]' in told
+    assert missed(each_laptop) == ["frames", "log.txt"]
 
 
 def test_output_that_a_task_creates_only_if_it_is_new_gives_a_warning(laptop):
@@ -286,7 +393,7 @@ def test_output_that_a_task_creates_only_if_it_is_new_gives_a_warning(laptop):
     """
     for advised in [], ["claim"]:
         laptop.run(text)
-        assert suggested_paths(laptop) == advised
+        assert missed(laptop) == advised
 
 
 @pytest.mark.gate(each_laptop="dev")
@@ -302,7 +409,7 @@ def test_no_warning_for_what_libraries_check_or_for_searches_that_find_all(each_
             pathlib.Path("out/resolved").resolve().write_text("new")
             subprocess.run(["sort", "-o", "out/sorted", "data/sub/a.csv"], check=True)
             subprocess.run(["true", "no data/other.csv here"], check=True)
-            return glob.glob("data/*/"), glob.glob("data/**/*.csv"), [*pathlib.Path().rglob("a.*")]
+            return glob.glob("data/sub/*.csv"), [*pathlib.Path("data/sub").rglob("a.*")]
         assert all(work())
     """)
     assert each_laptop.stderr == ""

@@ -1,16 +1,17 @@
-//! Builds warnings when remote tasks have [looked up](allhands_calls::lookups) files or environment
+//! Judges whether remote tasks have [looked up](allhands_calls::lookups) files or environment
 //! variables that only this program has. The checks read the disk, so they run on the thread that
 //! writes output files.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use allhands_calls::lookups::{self, Kind, Lookup};
-use allhands_os::variables;
+use allhands_os::{file_system, variables};
 use allhands_store::tree::stamp;
+use rustix::fs::{Access, access};
 
 use crate::data_plane::trees;
 use crate::libraries;
-use crate::program::SCRIPT;
 
 /// The environment variables that describe a machine, a terminal or a login. Libraries routinely
 /// read them, so reading one causes no warning. `*` matches any text.
@@ -20,77 +21,93 @@ const MACHINE_ENV_PATTERNS: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CO
     RUST_* SHELL SHLVL SSH_* SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP TZ USERNAME UV_* \
     VIRTUAL_ENV* VISUAL VSCODE_* WAYLAND_DISPLAY *_CA_BUNDLE *_PROXY *_proxy";
 
-/// Returns the topic and the text of a warning about a file that a task has accessed, or `None` if
-/// no warning is needed. `is_output` tells whether a path is a declared output.
-pub(crate) fn file_warning(
-    lookup: &Lookup,
-    is_output: impl Fn(&Path) -> bool,
-) -> Option<(String, String)> {
-    let Lookup { kind, path, found_on_worker, detail } = lookup;
-    // On a shared file system, the task has used the same file that the program sees.
-    let is_same = stamp::is_path_shared(found_on_worker, path, None);
-    let has_other = !is_same && path.exists();
-    let near = display_path(path);
-    let whole = path.display();
-    match kind {
-        Kind::Missing if has_other => Some(with_advice(
-            path,
-            format!("a task has looked for {}, which only this machine has", near.display()),
-        )),
-        Kind::WorkerLocalFile if has_other => Some(with_advice(
-            path,
-            format!(
-                "a task has used its worker's own {whole}, which may differ from the program's"
-            ),
-        )),
-        Kind::Searched | Kind::TooManyLookups => {
-            let more = found_on_worker.parse::<usize>().ok()?.saturating_add(1);
-            let all: Vec<_> = lookups::glob_matches(path, detail).take(more).collect();
-            let named = trees::listed_user_files();
-            let is_sent = |one: &&PathBuf| named.iter().any(|named| one.starts_with(named));
-            let last = all.get(more - 1)?;
-            let one = all.iter().find(|one| !is_sent(one)).unwrap_or(last);
-            let what = match kind {
-                Kind::Searched => format!("a task has searched {whole}, and cannot have found"),
-                _ => "tasks have missed too many files to check each. One of them may be".into(),
-            };
-            let what =
-                format!("{what} {}, which only this machine has", display_path(one).display());
-            Some(with_advice(one, what))
+/// What has gone wrong with a file, for which sharing it is the remedy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Problem {
+    Missing,
+    LeftOut,
+    NotListed,
+    PossiblyMissing,
+    WorkersOwn,
+    Library,
+    Unwritable,
+    Lost,
+    OnWorker,
+}
+
+impl Problem {
+    pub(crate) fn describe(self, files: &str) -> String {
+        let (before, after) = match self {
+            Self::Missing => ("has looked for", ", which only this machine has"),
+            Self::LeftOut => ("has looked for", ", which is sent only if it is named itself"),
+            Self::NotListed => ("has searched a directory, and cannot have found", ""),
+            Self::PossiblyMissing => ("has missed too many files to check each, and may lack", ""),
+            Self::WorkersOwn => ("has used its worker's own", ", which may differ from yours"),
+            Self::Library => ("has opened a library by name, and must use the path to get", ""),
+            Self::Unwritable => ("could not write", ""),
+            Self::Lost => ("has written", ", which is lost"),
+            Self::OnWorker => ("has written", ", which stays on its worker"),
+        };
+        format!("a task {before} {files}{after}")
+    }
+}
+
+/// Returns the problem and its file, if `lookup` would have ended differently on this machine.
+pub(crate) fn problem_of(lookup: &Lookup) -> Option<(Problem, PathBuf)> {
+    let Lookup { kind, path, found_on_worker, .. } = lookup;
+    let problem = match kind {
+        Kind::Missing if has_other_file(lookup) => Problem::Missing,
+        // Any other file in a listed directory has appeared after the call was made.
+        Kind::MissingInput if path.exists() && trees::is_left_out(path) => Problem::LeftOut,
+        Kind::WorkerLocalFile if has_other_file(lookup) => Problem::WorkersOwn,
+        Kind::LibraryMismatch if path.exists() && !libraries::non_system().contains(path) => {
+            Problem::Library
         }
-        Kind::Relocated if has_other => Some((
-            "relocated".into(),
-            format!(
-                "a task has used the path {whole}, which does not lead to the program's file: the \
-                 worker gives those other paths, because {detail}. Use a path relative to the \
-                 working directory"
-            ),
-        )),
-        Kind::Written if !is_same => Some((
-            format!("written {}", path.parent()?.display()),
-            format!(
-                "a task has written {whole}, which stays on its worker. To get it back, use {}",
-                option_hint("outputs", path)
-            ),
-        )),
-        Kind::Unobservable => {
-            lookups::glob_matches(path, "*").find(|one| !is_output(one))?;
-            let text = format!(
-                "a worker does not see the program's directory {whole}, and allhands cannot tell \
-                 which files are needed there, because {detail}. If any are, use {}",
-                option_hint("files", "NAME".as_ref())
-            );
-            Some(("directory".into(), text))
+        Kind::Searched | Kind::TooManyLookups => return problem_of_search(lookup),
+        Kind::Unwritable => {
+            let directory = path.parent()?;
+            access(if path.exists() { path } else { directory }, Access::WRITE_OK).ok()?;
+            // Sharing would not help in a directory that the worker sees already.
+            (!stamp::is_path_shared(found_on_worker, directory, None))
+                .then_some(Problem::Unwritable)?
         }
-        Kind::LibraryMismatch if has_other && !libraries::non_system().contains(path) => Some((
-            format!("library {whole}"),
-            format!(
-                "a task has opened a library by its name, and has not got {whole}, to which the \
-                 program's LD_LIBRARY_PATH leads. Open it by its path, and use {}",
-                option_hint("files", &near)
-            ),
-        )),
-        _ => None,
+        Kind::Lost => Problem::Lost,
+        Kind::Written if !stamp::is_path_shared(found_on_worker, path, None) => Problem::OnWorker,
+        _ => return None,
+    };
+    Some((problem, path.clone()))
+}
+
+fn problem_of_search(lookup: &Lookup) -> Option<(Problem, PathBuf)> {
+    let found = lookup.found_on_worker.parse::<usize>().ok()?;
+    let matches = lookups::glob_matches(&lookup.path, &lookup.detail);
+    let all: Vec<_> = matches.take(found.saturating_add(1)).collect();
+    let last = all.get(found)?;
+    let listed = trees::listed_user_files();
+    let unsent = all.iter().find(|one| {
+        !listed.iter().any(|it| one.starts_with(it) || it.starts_with(one))
+            || trees::is_left_out(one)
+    });
+    Some(match lookup.kind {
+        // The files may be listed only for other calls.
+        Kind::Searched => (Problem::NotListed, unsent.unwrap_or(last).clone()),
+        _ => (Problem::PossiblyMissing, unsent?.clone()),
+    })
+}
+
+/// Whether this machine has a file at the path of `lookup` that the task has not seen.
+pub(crate) fn has_other_file(Lookup { path, found_on_worker, .. }: &Lookup) -> bool {
+    path.exists() && !stamp::is_path_shared(found_on_worker, path, None)
+}
+
+/// Makes the outputs that tasks have written on a network file system visible on this machine.
+pub(crate) fn refresh_written(lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
+    let written = lookups.iter().filter(|it| it.kind == Kind::WrittenInPlace);
+    // The set's order puts each directory before its contents.
+    let paths: BTreeSet<_> =
+        written.filter(|it| is_output(&it.path)).flat_map(|it| it.path.ancestors()).collect();
+    for path in paths.into_iter().filter(|it| is_output(it) || !it.exists()) {
+        file_system::refresh(path);
     }
 }
 
@@ -133,30 +150,4 @@ fn is_machine_variable(name: &str) -> bool {
     };
     variables::is_machine_specific(name.as_bytes())
         || MACHINE_ENV_PATTERNS.split(' ').any(matches_name)
-}
-
-/// Makes `path` relative to the working directory, if it is inside it.
-fn display_path(path: &Path) -> PathBuf {
-    let near = std::env::current_dir().ok().and_then(|here| path.strip_prefix(here).ok());
-    near.filter(|near| *near != "").unwrap_or(path).into()
-}
-
-fn option_hint(what: &str, path: &Path) -> String {
-    lookups::option_hint(what, path, SCRIPT.get().is_none())
-}
-
-/// Appends advice on how to send the file at `path` to workers, and returns the warning's topic and
-/// text. For a file under the working directory, the advice names its top-level entry there.
-fn with_advice(path: &Path, what: String) -> (String, String) {
-    let near = display_path(path);
-    // If the user already sends a directory that contains this file, the file was filtered out on
-    // purpose. It is sent only if the user lists the file itself.
-    let is_alone =
-        near.is_absolute() || trees::listed_user_files().iter().any(|it| path.starts_with(it));
-    let name = near.iter().next().filter(|_| !is_alone).map_or(near.as_path(), Path::new);
-    let about = name.parent().filter(|_| name.is_absolute()).unwrap_or(name);
-    let cause =
-        if near.is_relative() { ": its worker does not see the program's directory" } else { "" };
-    let text = format!("{what}{cause}. To send it, use {}", option_hint("files", name));
-    (format!("missing {}", about.display()), text)
 }

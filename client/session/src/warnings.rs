@@ -1,14 +1,16 @@
 //! Warnings about files and environment variables that tasks lack. A Rust program prints the
 //! warnings. Python collects them on a user thread, and reports them itself.
 
-use std::collections::BTreeSet;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use allhands_calls::lookups::{Kind, Lookup};
+use allhands_calls::lookups::{Kind, Lookup, glob_matches};
 
-use crate::lookups::{env_variable_warning, file_warning};
+use crate::advice::Advice;
+use crate::data_plane::trees;
+use crate::lookups::{Problem, env_variable_warning, has_other_file, problem_of};
 use crate::notice::notice;
 use crate::program::SCRIPT;
 
@@ -17,6 +19,12 @@ const WARNINGS_MAX: usize = 16;
 
 /// The maximum number of environment variables that are checked in one session.
 const ENV_VARIABLES_MAX: usize = 4096;
+
+/// The most files that a warning gives as examples of one problem.
+const EXAMPLES_MAX: usize = 8;
+
+/// What this process has advised so far. Later advice includes it, so the last is complete.
+static ADVICE: Mutex<Option<Advice>> = Mutex::new(None);
 
 static PENDING_WARNINGS: Mutex<Vec<PendingWarning>> = Mutex::new(Vec::new());
 static HAS_PENDING_WARNINGS: AtomicBool = AtomicBool::new(false);
@@ -57,14 +65,100 @@ impl Warnings {
         all
     }
 
-    /// Warns about files that tasks tried to read, but that only this program has. `is_output`
-    /// tells whether a path is a declared output. Blocks on the file system.
+    /// Warns about files that tasks have missed or lost. `is_output` tells whether a path is a
+    /// declared output. Blocks on the file system.
     pub(crate) fn warn_about_files(&self, lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
-        let warnings = lookups.iter().filter_map(|lookup| file_warning(lookup, &is_output));
-        for (about, text) in warnings {
-            self.warn(about, text);
+        self.advise(&lookups.iter().filter_map(problem_of).collect());
+        for lookup in lookups {
+            let (path, why) = (lookup.path.display(), &lookup.detail);
+            match lookup.kind {
+                Kind::Relocated if has_other_file(lookup) => {
+                    let text = format!(
+                        "a task has used the path {path}, which does not lead to the program's \
+                         file: the worker gives those other paths, because {why}. Use a path \
+                         relative to the working directory"
+                    );
+                    self.warn("relocated".into(), text);
+                }
+                Kind::Unobservable if glob_matches(&lookup.path, "*").any(|it| !is_output(&it)) => {
+                    let advice = extend_advice(|_| {});
+                    if !lock(&self.warned_subjects).contains(&advice.subject()) {
+                        let text = format!(
+                            "a worker does not see the program's directory {path}, and allhands \
+                             cannot tell whether files are needed there, because {why}. {}",
+                            text_of(&advice)
+                        );
+                        self.warn("directory".into(), text);
+                    }
+                }
+                _ => {}
+            }
         }
     }
+
+    /// Gives one warning for all `problems`, unless an earlier warning's advice solves them too.
+    fn advise(&self, problems: &BTreeSet<(Problem, PathBuf)>) {
+        if problems.is_empty() {
+            return;
+        }
+        // Libraries check each directory on the way to a file.
+        let on_the_way: BTreeSet<_> =
+            problems.iter().flat_map(|(_, path)| path.ancestors().skip(1)).collect();
+        let mut files = BTreeMap::<Problem, Vec<&Path>>::new();
+        let advice = extend_advice(|advice| {
+            for (problem, path) in problems.iter().filter(|(_, it)| !on_the_way.contains(&**it)) {
+                files.entry(*problem).or_default().push(path);
+                match problem {
+                    Problem::LeftOut => advice.add_by_name(path),
+                    _ => advice.cover(path),
+                }
+            }
+        });
+        let describe = |(problem, all): (Problem, Vec<&Path>)| {
+            let some: Vec<_> = all.iter().take(EXAMPLES_MAX).map(|it| advice.spell(it)).collect();
+            let more = if all.len() > some.len() { " and more" } else { "" };
+            problem.describe(&(some.join(", ") + more))
+        };
+        let what = files.into_iter().map(describe).collect::<Vec<_>>().join("; ");
+        let cause = "its worker does not see the program's directory";
+        self.warn(advice.subject(), format!("{what}: {cause}. {}", text_of(&advice)));
+    }
+}
+
+/// Applies `change` to the advice so far, and returns the result. A program that has changed its
+/// directory starts anew.
+fn extend_advice(change: impl FnOnce(&mut Advice)) -> Advice {
+    let here = std::env::current_dir().unwrap_or_else(|_| "/".into());
+    let mut current = lock(&ADVICE);
+    current.take_if(|advice| advice.here != here);
+    let advice = current.get_or_insert_with(|| {
+        // Python may be setting a variable on another thread, so the live ones cannot be read.
+        let home = allhands_os::variables::at_start("HOME").map(PathBuf::from);
+        Advice::new(here, home.and_then(|it| it.canonicalize().ok()).unwrap_or_default())
+    });
+    change(advice);
+    advice.clone()
+}
+
+fn text_of(advice: &Advice) -> String {
+    advice.text(&Vec::from_iter(trees::shared_paths()), SCRIPT.get().is_none())
+}
+
+/// The advice for a task that has failed to read or write `path`, which this machine has. Returns
+/// `None` if the path is listed for that already.
+pub fn advice_for(path: &Path, is_write: bool) -> Option<String> {
+    let covers = |listed: &PathBuf| path.starts_with(listed);
+    let mut advice = extend_advice(|_| {});
+    if trees::is_left_out(path) {
+        advice.add_by_name(path);
+    } else if trees::shared_paths().iter().any(covers)
+        || !is_write && trees::listed_user_files().iter().any(covers)
+    {
+        return None;
+    } else {
+        advice.cover(path);
+    }
+    Some(text_of(&advice))
 }
 
 impl PendingWarning {

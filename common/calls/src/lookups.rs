@@ -47,10 +47,18 @@ pub enum Kind {
     /// Tasks have looked up too many files in this directory to report each one. This is treated as
     /// a search.
     TooManyLookups,
+    /// The task has left a file in its workspace, but outside its outputs.
+    Lost,
+    /// The task could not write this path, for lack of its directory or of the permission.
+    Unwritable,
+    /// Like `Missing`, for a path in the call's `files` or `share`.
+    MissingInput,
+    /// The task has written this output directly, on a network file system.
+    WrittenInPlace,
 }
 
 impl Kind {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 13] = [
         Self::Missing,
         Self::WorkerLocalFile,
         Self::Relocated,
@@ -60,6 +68,10 @@ impl Kind {
         Self::LibraryMismatch,
         Self::UnsetVariable,
         Self::TooManyLookups,
+        Self::Lost,
+        Self::Unwritable,
+        Self::MissingInput,
+        Self::WrittenInPlace,
     ];
 }
 
@@ -138,17 +150,6 @@ fn name_matches(pattern: &str, name: &OsStr) -> bool {
     let both = CString::new(pattern).ok().zip(CString::new(name.as_bytes()).ok());
     (pattern.starts_with('.') || !name.as_bytes().starts_with(b"."))
         && both.is_some_and(|(pattern, name)| observe::name_matches(&pattern, &name))
-}
-
-/// Advice on how to add `path` to the option `what`, which is `files` or `outputs`. `is_native`
-/// selects Rust's syntax instead of Python's.
-pub fn option_hint(what: &str, path: &Path, is_native: bool) -> String {
-    let path = path.to_string_lossy();
-    let variable = what.to_uppercase();
-    match is_native {
-        true => format!("`Parallel::new().{what}([{path:?}])`, or set ALLHANDS_{variable}={path}"),
-        false => format!("allhands.init({what}=[{path:?}]), or set ALLHANDS_{variable}={path}"),
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ them: `/usr/lib/x` becomes `ROOT/usr/lib/x`. The worker's side is in `worker/src
 import functools
 import json
 import os
-import re
 import shlex
 import shutil
 import stat
@@ -40,9 +39,6 @@ relocation_reason = ""
 
 #: The default `PATH` of tasks, which applies unless the program sets its own.
 _STANDARD_PATH = "/usr/local/bin:/usr/bin:/bin"
-
-#: The audit events of the functions that find nothing in a missing directory, without an error.
-_SEARCH_EVENTS = frozenset({"glob.glob", "os.walk", "pathlib.Path.glob", "pathlib.Path.rglob"})
 
 
 def is_on_cluster() -> bool:
@@ -81,8 +77,6 @@ def enter() -> None:
     relocation_reason = os.environ.get("ALLHANDS_RELOCATES", "it runs an earlier release")
     if IS_COPY or files_root or directory:
         _make_copies_writable()
-    if files_root:
-        sys.addaudithook(_guard_searches)
 
 
 def change_directory(path: str) -> None:
@@ -142,16 +136,15 @@ def explain(error: BaseException) -> None:
             error.add_note(f"On worker {os.uname().nodename}, {relocation_hint()}")
 
 
-def _guard_searches(event: str, args: tuple[Any, ...]) -> None:
+def guard_search(start: object) -> None:
     """Raise `FileNotFoundError` if a task searches a directory that this worker has relocated.
 
-    `glob` or `os.walk` would silently find nothing. This is a hook for `sys.addaudithook`.
+    `glob` or `os.walk` would find nothing there, without an error.
     """
-    if event in _SEARCH_EVENTS and isinstance(args[0], str | os.PathLike):
-        path = os.fsdecode(args[0])
-        start = re.split(r"/[^/]*[*?[]", path)[0] if event == "glob.glob" else path
-        if start[:1] == "/" and os.path.isdir(files_root + start) and not os.path.exists(start):
-            raise FileNotFoundError(f"cannot search {start}: {relocation_hint()}")
+    if isinstance(start, str | os.PathLike):
+        path = os.fsdecode(start)
+        if path[:1] == "/" and os.path.isdir(files_root + path) and not os.path.exists(path):
+            raise FileNotFoundError(f"cannot search {path}: {relocation_hint()}")
 
 
 def _make_copies_writable() -> None:

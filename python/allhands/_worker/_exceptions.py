@@ -4,6 +4,7 @@ Plain pickle rebuilds an exception as `cls(*error.args)`, which fails if `__init
 parameters. So this module skips `__init__`, unless the class defines its own pickling.
 """
 
+import errno
 import functools
 import os
 import pickle
@@ -13,6 +14,7 @@ from contextlib import suppress
 from types import MemberDescriptorType
 from typing import Any, NamedTuple
 
+from allhands import _native
 from allhands._errors import RemoteTraceback, TaskError
 from allhands._serialize import _script
 from allhands._serialize._pickling import Reduced, dumps
@@ -54,9 +56,9 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
     if type(error) is ValueError and "read-only" in parts.text:
         trace += (
             "Large arrays, and memmaps on a cluster, are read-only in tasks. Return the new "
-            "values, or have each task write a file of its own into allhands.init(outputs=...)"
+            "values, or have each task write a file of its own into allhands.init(share=...)"
         )
-    if isinstance(error, FileNotFoundError):
+    if isinstance(error, OSError):
         _note_local_file(error)
     if isinstance(error, ModuleNotFoundError) and error.name in withheld:
         error.add_note(
@@ -67,24 +69,22 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
     return error
 
 
-def _note_local_file(error: FileNotFoundError) -> None:
+def _note_local_file(error: OSError) -> None:
     # NumPy sets no `filename`, and gives the path only in the message.
     path = error.filename or str(error).removesuffix(" not found.")
     is_program_of_cluster = "ALLHANDS_CLUSTER" in os.environ
     if not is_program_of_cluster or not isinstance(path, str | os.PathLike):
         return
-    directory = os.path.dirname(os.path.abspath(path))
-    if not os.path.exists(path) and os.path.isdir(directory) and directory != os.getcwd():
-        error.add_note(
-            f"If the task writes that file: this machine has the folder, which comes to tasks with "
-            f"allhands.init(outputs=[{os.path.relpath(directory)!r}])"
-        )
-    elif os.path.exists(path):
-        relative = os.path.relpath(path)
-        error.add_note(
-            f"This machine has {path}, and the worker does not: call "
-            f"allhands.init(files=[{relative!r}]) if tasks read it"
-        )
+    is_write = error.errno in (errno.EACCES, errno.EROFS) and os.access(path, os.W_OK)
+    if not is_write and not isinstance(error, FileNotFoundError):
+        return
+    if not os.path.exists(path):
+        # The task may have tried to write the file.
+        path = os.path.dirname(os.path.abspath(path))
+        if path == os.getcwd() or not os.path.isdir(path):
+            return
+    if advice := _native.advice_for(os.path.abspath(path), is_write):
+        error.add_note(f"This machine has {path}, which is not shared with tasks. {advice}")
 
 
 def _parts(error: BaseException) -> Parts:

@@ -2,23 +2,32 @@
 
 The Rust extension observes this process's calls to the C library
 (`worker/executor/src/workspace/`). The hooks here add what only the interpreter knows, mainly
-whether a call comes from the user's code or from a library.
+whether a call comes from the user's code or from a library. They wrap single functions, because
+an audit hook would slow down unrelated code, such as each call of `id`.
 """
 
 import _imp
 import functools
+import glob
 import os
+import posix
+import re
+import subprocess
 import sys
 import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing import context
+from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 from allhands import _native
 from allhands._shipping import _workspace
 from allhands._shipping._sources import is_installed
 
-#: Directory listings by these packages are ignored. They serve an import, or a search that raises
-#: its own audit event.
-_LISTING_PACKAGES = {"glob", "pathlib", "pkg_resources", "pkgutil"}
+#: Directory listings by these packages are ignored, because they search for modules.
+_LISTING_PACKAGES = {"_frozen_importlib_external", "pkg_resources", "pkgutil"}
 _LISTING_PACKAGES |= {"importlib", "importlib_metadata", "importlib_resources"}
 
 #: File accesses by these packages are attributed to their caller, except for those by the `pathlib`
@@ -29,16 +38,25 @@ _PATHLIB_INTERNALS = {"resolve", "_select_from", "_iterate_directories"}
 #: When one of these packages reads all environment variables, that is attributed to its caller.
 _ENVIRON_COPYING_PACKAGES = {"_collections_abc", "collections", "os", "pydantic_settings"}
 
-#: multiprocessing imports these when it first starts a new interpreter.
-_SPAWN_MODULES = "multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver"
-
 
 def watch() -> None:
     """Install the hooks, if this process runs tasks for a remote cluster."""
+    if _workspace.files_root:
+        _guard_searches()
+    if _workspace.is_on_cluster() and os.environ.get("ALLHANDS_OBSERVE") != "0":
+        _watch_variables()
+        if _workspace.directory or "ALLHANDS_OUTPUT_PATHS" in os.environ:
+            _watch_libraries()
+        if _workspace.directory:
+            _watch_listings()
+            _watch_commands()
+        if _workspace.directory and "ALLHANDS_OUTPUT_PATHS" in os.environ:
+            _watch_checks()
+
+
+def _watch_variables() -> None:
     get = os._Environ.__getitem__
     names = os._Environ.__iter__
-    execute = _imp.exec_dynamic
-    stat = os.stat
 
     def get_item(self: Any, name: Any) -> Any:
         try:
@@ -54,9 +72,44 @@ def watch() -> None:
             _native.note_variable(b"*")
         return names(self)
 
-    def exec_dynamic(module: Any) -> int:
-        _native.follow_loader()
-        return execute(module)
+    os._Environ.__getitem__ = get_item  # type: ignore[method-assign]
+    os._Environ.__iter__ = iterate  # type: ignore[method-assign]
+
+
+def _watch_libraries() -> None:
+    """Extend the observation to each new shared library before its functions are called."""
+    _before(_imp, "exec_dynamic", lambda *_: _native.follow_loader())
+    with suppress(ImportError):
+        import ctypes
+
+        _before(ctypes.CDLL, "__getitem__", lambda *_: _native.follow_loader())
+
+
+def _watch_listings() -> None:
+    def skip_for_import(path: object = None) -> None:
+        if path != "" and _caller()[0] in _LISTING_PACKAGES:
+            _native.skip_listing()
+
+    _before(posix, "listdir", skip_for_import)
+    os.listdir = posix.listdir
+    os.supports_fd.add(os.listdir)
+
+
+def _watch_commands() -> None:
+    def note_own_command(*_: object, **__: object) -> None:
+        # The subprocesses of libraries typically only query the machine.
+        if not is_installed(_caller()[1]):
+            _native.note_command()
+
+    _before(subprocess.Popen, "_execute_child", note_own_command)
+    _before(posix, "system", note_own_command)
+    os.system = posix.system
+    for process in context.SpawnProcess, context.ForkServerProcess:
+        _before(process, "_Popen", lambda _: _native.note_command())
+
+
+def _watch_checks() -> None:
+    stat = os.stat
 
     # Only existence checks by the user's code count, since it may want to read the file. Libraries
     # often check a file only to overwrite it.
@@ -69,40 +122,46 @@ def watch() -> None:
                 _native.note_miss(os.fsdecode(path))
             raise
 
-    if _workspace.is_on_cluster():
-        os._Environ.__getitem__ = get_item  # type: ignore[method-assign]
-        os._Environ.__iter__ = iterate  # type: ignore[method-assign]
-    if _workspace.directory:
-        _imp.exec_dynamic = exec_dynamic
-        sys.addaudithook(_audit)
-    if _workspace.directory and "ALLHANDS_OUTPUT_PATHS" in os.environ:
-        os.stat = watched_stat
-        watched_stat.__module__ = "os"
-        for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
-            functions.add(watched_stat)
+    os.stat = watched_stat
+    watched_stat.__module__ = "os"
+    for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
+        functions.add(watched_stat)
 
 
-def _audit(event: str, args: tuple[Any, ...]) -> None:
-    if event in {"os.listdir", "os.scandir"}:
-        if not isinstance(args[0], int) and _caller()[0] in _LISTING_PACKAGES:
-            _native.skip_listing()
-    elif event == "open" and args[2] & os.O_EXCL and not isinstance(args[0], int):
-        # In Python code, `O_EXCL` means that an existing file matters. In C code it is not
-        # reported, because libraries such as DuckDB also use it to replace files.
-        _native.note_miss(os.fsdecode(args[0]))
-    elif event == "glob.glob/2" and args[3] is None:
-        pattern = os.fsdecode(args[0]).replace("**", "**" if args[1] else "*")
-        _native.note_pattern(os.fsdecode(args[2] or ""), pattern)
-    elif event in {"pathlib.Path.glob", "pathlib.Path.rglob"}:
-        _native.note_pattern(str(args[0]), "**/" * event.endswith("rglob") + str(args[1]))
-    elif event in {"subprocess.Popen", "os.system"}:
-        # Ignore the subprocesses of libraries, which typically only query the machine.
-        if not is_installed(_caller()[1]):
-            _native.note_command()
-    elif event == "import" and args[0] in _SPAWN_MODULES:
-        _native.note_command()
-    elif event == "ctypes.dlsym":
-        _native.follow_loader()
+def _guard_searches() -> None:
+    def guard_pattern(pathname: Any, **_: object) -> None:
+        _workspace.guard_search(re.split(r"/[^/]*[*?[]", os.fsdecode(pathname))[0])
+
+    _before(glob, "iglob", guard_pattern)
+    for owner, name in (os, "walk"), (Path, "glob"), (Path, "rglob"):
+        _before(owner, name, lambda top, *_, **__: _workspace.guard_search(top))
+
+
+class _Unbound:
+    """Stands in for a built-in function, which does not become a method in a class."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._function = function
+        functools.update_wrapper(self, function)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._function(*args, **kwargs)
+
+    def __reduce__(self) -> str:
+        return self._function.__qualname__
+
+
+def _before(owner: object, name: str, hook: Callable[..., None]) -> None:
+    """Make the function `name` of a module or class first call `hook` with its arguments."""
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def hooked(*args: Any, **kwargs: Any) -> Any:
+        hook(*args, **kwargs)
+        return original(*args, **kwargs)
+
+    is_plain = isinstance(vars(owner).get(name, original), FunctionType)
+    setattr(owner, name, hooked if is_plain else _Unbound(hooked))
 
 
 def _caller(skipped: set[str] = _PASS_THROUGH_PACKAGES) -> tuple[str, str]:

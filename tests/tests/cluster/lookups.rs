@@ -24,6 +24,7 @@ pub(crate) const PROGRAMS: &[Program] = &[
     ("leaver", leaver),
     ("returner", returner),
     ("prober", prober),
+    ("neglecter", neglecter),
 ];
 
 /// What the warnings say to name, in alphabetical order.
@@ -33,8 +34,15 @@ fn advice(errors: &str) -> Vec<&str> {
     all.into_iter().map(|(_, advice)| advice).collect()
 }
 
+/// Checks that there is one piece of advice, and that its warning names `file`.
+#[track_caller]
+fn assert_advised(errors: &str, share: &str, file: &str) {
+    assert_eq!(advice(errors), [format!("SHARE={share}")], "{errors}");
+    assert!(errors.contains(file), "{errors}");
+}
+
 fn seeker() {
-    for directory in ["out", "listed", "partly"] {
+    for directory in ["out", "frames", "listed", "partly"] {
         fs::create_dir(directory).unwrap();
     }
     for file in ["config", "threaded", "listed/a", "partly/a", "partly/b", "out/log", "passed"] {
@@ -48,6 +56,7 @@ fn seeker() {
         assert_eq!(fs::read_dir("partly").unwrap().count(), 1);
         File::options().append(true).create(true).open("out/log").unwrap().write_all(b"!").unwrap();
         Command::new("sh").args(["-c", "cat <passed 2>&-"]).output().unwrap();
+        assert!(fs::write("frames/1", "").is_err());
         assert!(std::env::var("DRY_RUN").is_err());
     };
     Parallel::new().files(["partly/a"]).outputs(["out"]).map([()], seek).unwrap();
@@ -81,12 +90,17 @@ fn starter() {
 pub(crate) fn program_is_told_of_each_file_that_tasks_miss_and_of_no_other() {
     with_both_kinds_of_workers(|dev, _| {
         let (_, errors) = Project::new(dev).run("seeker", &[("DRY_RUN", "1")]);
-        let files = ["config", "listed", "out", "partly", "passed", "threaded"];
-        let files = files.map(|name| format!("FILES={name}"));
-        assert_eq!(advice(&errors), [&["ENV=DRY_RUN".to_owned()], &files[..]].concat(), "{errors}");
+        assert_eq!(advice(&errors), ["ENV=DRY_RUN", "SHARE=."], "{errors}");
+        for files in [
+            "looked for config, out/log, passed, threaded, which",
+            "cannot have found listed/a, partly/b;",
+            "could not write frames/1:",
+        ] {
+            assert!(errors.contains(files), "{errors}");
+        }
         assert_eq!(Project::new(dev).run("content", &[("RUST_BACKTRACE", "0")]).1, "");
         let (_, errors) = Project::new(dev).run("starter", &[]);
-        assert!(advice(&errors) == ["FILES=NAME"] && errors.contains("a command"), "{errors}");
+        assert_advised(&errors, ".", "a command");
     });
 }
 
@@ -124,7 +138,8 @@ pub(crate) fn program_is_told_of_the_files_of_a_task_that_ends_during_an_electio
     fs::remove_dir(mark).unwrap();
     let (code, _, errors) = running.join().unwrap();
     assert_eq!(code, Some(0), "{errors}");
-    assert_eq!(advice(&errors), ["FILES=config", "OUTPUTS=left"], "{errors}");
+    assert_advised(&errors, ".", "looked for config, which");
+    assert!(errors.contains("has written left"), "{errors}");
 }
 
 fn has_config() -> bool {
@@ -150,7 +165,7 @@ pub(crate) fn program_that_collects_a_detached_job_is_told_what_its_tasks_have_m
     // By the second time the task has surely ended.
     for _ in 0..2 {
         let (_, errors) = project.run("returner", &[("JOB", &job)]);
-        assert_eq!(advice(&errors), ["FILES=config"], "{errors}");
+        assert_advised(&errors, ".", "config");
     }
 }
 
@@ -169,7 +184,7 @@ fn prober() {
 pub(crate) fn program_is_told_of_a_file_that_tasks_miss_after_thousands_of_others() {
     let Some(dev) = Reused::hidden(1, "") else { return };
     let (_, errors) = Project::new(&dev).run("prober", &[]);
-    assert_eq!(advice(&errors), ["FILES=overrides"], "{errors}");
+    assert_advised(&errors, ".", "overrides/5999");
 }
 
 fn reader() {
@@ -192,7 +207,7 @@ pub(crate) fn program_is_told_if_tasks_use_a_workers_own_file_in_place_of_its_ow
             let project = Project::new(dev);
             let program = project.command("reader");
             let mut command = project.enter(Command::new("unshare"));
-            let own = r#"mount -t tmpfs none "$0" && cd "$0" && exec "$@""#;
+            let own = r#"mount -t tmpfs -o mode=755 none "$0" && cd "$0" && exec "$@""#;
             command.args(["--map-root-user", "--mount", "sh", "-c", own]).arg(directory.path());
             command.arg(program.get_program()).args(program.get_args()).env("NAMES", names);
             let (code, out, errors) = run(&mut command);
@@ -201,7 +216,7 @@ pub(crate) fn program_is_told_if_tasks_use_a_workers_own_file_in_place_of_its_ow
         };
         assert_eq!(read("input only-there"), ("new old".into(), String::new()));
         let (_, errors) = read(".env");
-        assert!(advice(&errors) == ["FILES=.env"] && errors.contains("worker's own"), "{errors}");
+        assert_advised(&errors, ".:.env", "worker's own .env");
     });
 }
 
@@ -230,14 +245,41 @@ pub(crate) fn program_is_told_of_a_library_that_tasks_open_and_of_the_files_of_t
     let build = ["-shared", "-fPIC", "-o", "libsolve.so", "solve.c"];
     output(project.enter(Command::new("cc")).args(build));
     let library_path = ("LD_LIBRARY_PATH", project.directory.to_str().unwrap());
-    for (name, files, solved, advised) in [
-        ("libsolve.so", "", "None", &["FILES=libsolve.so"][..]),
-        ("./libsolve.so", "", "None", &["FILES=libsolve.so"]),
-        ("./libsolve.so", "libsolve.so", "Some(1)", &["FILES=solve.ini"]),
-        ("./libsolve.so", "libsolve.so,solve.ini", "Some(2)", &[]),
+    for (name, files, solved, missed) in [
+        ("libsolve.so", "", "None", Some("libsolve.so")),
+        ("./libsolve.so", "", "None", Some("libsolve.so")),
+        ("./libsolve.so", "libsolve.so", "Some(1)", Some("solve.ini")),
+        ("./libsolve.so", "libsolve.so,solve.ini", "Some(2)", None),
     ] {
         let variables = [library_path, ("NAME", name), ("ALLHANDS_FILES", files)];
         let (out, errors) = project.run("loader", &variables);
-        assert_eq!((&*out, &advice(&errors)[..]), (solved, advised), "{errors}");
+        assert_eq!(out, solved, "{errors}");
+        match missed {
+            Some(file) => assert_advised(&errors, ".", file),
+            None => assert!(advice(&errors).is_empty(), "{errors}"),
+        }
     }
+}
+
+/// A link cannot come back as an output, so allhands fails the task.
+fn make_link() {
+    std::os::unix::fs::symlink("elsewhere", "link").unwrap();
+}
+
+fn neglecter() {
+    let cluster = Cluster::from_env().unwrap();
+    let execution = cluster.submit(delayed(make_link)()).unwrap();
+    cluster.wait_all().unwrap();
+    if std::env::var_os("READS").is_some() {
+        assert!(execution.result().is_err());
+    }
+    allhands::shutdown();
+}
+
+pub(crate) fn program_is_told_of_refused_outputs_unless_it_has_read_their_errors() {
+    let Some(dev) = Reused::hidden(1, "") else { return };
+    let outputs = ("ALLHANDS_OUTPUTS", "link");
+    let (_, errors) = Project::new(&dev).run("neglecter", &[outputs]);
+    assert!(errors.contains("never awaited: 1"), "{errors}");
+    assert_eq!(Project::new(&dev).run("neglecter", &[outputs, ("READS", "1")]).1, "");
 }

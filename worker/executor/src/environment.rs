@@ -29,12 +29,16 @@ use crate::tasks;
 /// The environment variable with the stack size of the program's main thread, in bytes.
 const STACK_VARIABLE: &str = "ALLHANDS_STACK";
 
+/// The user sets this environment variable to `0` to keep executors from observing the C library.
+const OBSERVE_VARIABLE: &str = "ALLHANDS_OBSERVE";
+
 /// The stack size in bytes if `ulimit -s` is unlimited. Only the part that is used takes memory.
 const UNLIMITED_STACK_BYTES: usize = 64 << 20;
 
 /// Environment variables that are always forwarded from the program. Others may hold secrets, so
 /// they are forwarded only if the program sets or lists them.
-const FORWARDED_VARIABLES: [&str; 17] = [
+const FORWARDED_VARIABLES: [&str; 18] = [
+    OBSERVE_VARIABLE,
     "LANG",
     "LANGUAGE",
     "LC_ADDRESS",
@@ -147,6 +151,11 @@ fn assigned_variables() -> impl Iterator<Item = (String, String)> {
 /// Whether this executor was started by a worker of a real cluster.
 pub fn is_remote() -> bool {
     std::env::var_os(STACK_VARIABLE).is_some()
+}
+
+/// Whether this executor may [observe](allhands_os::observe) the C library.
+pub(crate) fn may_observe() -> bool {
+    std::env::var_os(OBSERVE_VARIABLE).is_none_or(|value| value != "0")
 }
 
 /// The most verbose level that the program logs, with `log` or `tracing`.

@@ -39,18 +39,23 @@ impl LookupBudget {
         lookup: Lookup,
         probed: impl FnOnce(&Path) -> Option<Lookup>,
     ) -> Option<Lookup> {
-        self.lookup_count += 1;
+        self.lookup_count += usize::from(lookup.kind != Kind::WrittenInPlace);
         let kind = match lookup.kind {
             _ if self.lookup_count <= LOOKUPS_MAX => return Some(lookup),
             Kind::Unobservable
             | Kind::LibraryMismatch
             | Kind::UnsetVariable
+            | Kind::WrittenInPlace
             | Kind::TooManyLookups => return Some(lookup),
             // The program's outputs fill while tasks run, so their directories always differ from
             // the worker's.
             _ if layout.is_output(&lookup.path) => return None,
-            Kind::Missing | Kind::Searched => Kind::TooManyLookups,
-            kind @ (Kind::WorkerLocalFile | Kind::Relocated | Kind::Written) => kind,
+            Kind::Missing | Kind::MissingInput | Kind::Searched => Kind::TooManyLookups,
+            kind @ (Kind::WorkerLocalFile
+            | Kind::Relocated
+            | Kind::Written
+            | Kind::Lost
+            | Kind::Unwritable) => kind,
         };
         let directory = match lookup.kind {
             _ if self.directories.len() >= DIRECTORIES_MAX => &layout.program_directory,

@@ -5,6 +5,7 @@
 //! The [observer](allhands_os::observe) adds to a journal while a task runs. When the task has
 //! ended, its records become [lookups](allhands_calls::lookups) for the program.
 
+use std::os::unix::fs::MetadataExt;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -13,9 +14,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use allhands_os::view::MOUNT_POINT_MODE;
 use allhands_calls::lookups::{self, Kind, Lookup, has_wildcard, is_code_file};
 use allhands_common::id::BatchId;
-use allhands_common::options::environment::LIBRARY_PATH;
+use allhands_common::options::environment::{DIRECTORY_FINGERPRINT, LIBRARY_PATH};
 use allhands_common::options::variables::{PYTHON_TREE, tree_root_variable};
 use allhands_os::journal::Journal;
 use allhands_os::observe::{self, Call, PATH_BYTES_MAX};
@@ -28,6 +30,9 @@ use super::{CACHE_DIRECTORIES, Layout, lock};
 
 /// The most words of one command argument that are treated as file names.
 const ARGUMENT_WORDS_MAX: usize = 100;
+
+/// The bytes that end a file name in the code of a shell.
+const SHELL_SEPARATORS: &[u8] = b" \t\n'\"=<>|;&";
 
 /// The tag of a journal record about a file that was missing.
 const FILE_MISSING: u8 = 1;
@@ -43,6 +48,8 @@ const VARIABLE_MISSING: u8 = 7;
 /// The tag of a record about a missing file that the task may only have been about to create. Many
 /// libraries and commands check for a file before they write it.
 const EXISTENCE_CHECKED: u8 = 8;
+const WRITE_FAILED: u8 = 9;
+const WRITTEN_IN_PLACE: u8 = 10;
 
 thread_local! {
     static IGNORE_NEXT_LISTING: Cell<bool> = const { Cell::new(false) };
@@ -72,6 +79,9 @@ pub(super) struct LookupRecorder {
     /// The worker's and the interpreter's directories, which contain none of the user's files.
     ignored_directories: Vec<PathBuf>,
     is_native: bool,
+    /// Whether tasks write their outputs directly to a network file system. The program's machine
+    /// must then learn their names, or its cache would hide them for a while.
+    pub(super) reports_writes: bool,
 }
 
 /// A path that a task has used.
@@ -114,6 +124,7 @@ impl LookupRecorder {
                 .filter(|directory| !layout.program_directory.starts_with(directory))
                 .collect(),
             is_native: installation.is_none(),
+            reports_writes: layout.root.is_none() && has_outputs_on_network(layout),
         })
     }
 
@@ -157,11 +168,7 @@ impl LookupRecorder {
         note: impl FnOnce(ResolvedPath<'_>, &dyn Fn() -> bool),
     ) {
         let mut buffer = [0; PATH_BYTES_MAX];
-        let Some(whole) =
-            layout.root.as_ref().and_then(|_| observe::absolute_path(path, &mut buffer))
-        else {
-            return;
-        };
+        let Some(whole) = observe::absolute_path(path, &mut buffer) else { return };
         let place = self.resolve(layout, Path::new(OsStr::from_bytes(whole.to_bytes())));
         let is_hidden = || place.program_path.iter().any(|name| name.as_bytes().starts_with(b"."));
         let is_of_machine = || file_system::is_system_path(place.program_path);
@@ -182,6 +189,11 @@ impl LookupRecorder {
         let add = |tag, place: ResolvedPath<'_>| {
             self.journal.add(tag, &[place.worker_path.as_os_str().as_bytes()]);
         };
+        let note_in_place = |path| {
+            self.with_user_path(layout, path, |place, _| {
+                layout.is_output(place.program_path).then(|| add(WRITTEN_IN_PLACE, place));
+            });
+        };
         let check = |path, tag| {
             self.with_user_path(layout, path, |place, exists| match exists() {
                 false => add(tag, place),
@@ -189,8 +201,37 @@ impl LookupRecorder {
                 true => {}
             });
         };
+        let check_argument = |word, tag| {
+            check(word, tag);
+            // A command that writes the file needs its directory.
+            let directory = Path::new(OsStr::from_bytes(word)).parent().filter(|it| *it != "");
+            if let Some(directory) = directory {
+                check(directory.as_os_str().as_bytes(), EXISTENCE_CHECKED);
+            }
+        };
         let is_data = |path| self.is_native || !is_code_file(Path::new(OsStr::from_bytes(path)));
         match call {
+            Call::LoadsLibrary(name) if !name.contains(&b'/') => {
+                self.journal.add(LIBRARY_LOADED, &[name])
+            }
+            Call::ReadsUnsetVariable(name)
+                if !variables::is_machine_specific(name) && !name.contains(&0) =>
+            {
+                self.journal.add(VARIABLE_MISSING, &[name]);
+            }
+            Call::Writes(path) if self.reports_writes => note_in_place(path),
+            // A command may write any file that it is given.
+            Call::PassesArgument(text) | Call::RunsCode(text) if self.reports_writes => {
+                possible_file_names(text, SHELL_SEPARATORS).for_each(note_in_place);
+            }
+            _ if layout.root.is_none() => {}
+            Call::Found(path) => self.with_user_path(layout, path, |place, _| {
+                (place.shadows_program_file() && is_data(path))
+                    .then(|| add(WORKER_FILE_USED, place));
+            }),
+            Call::FailedToWrite(path) if is_data(path) => {
+                self.with_user_path(layout, path, |place, _| add(WRITE_FAILED, place));
+            }
             // An interpreter reports the checks of the program's own code as reads.
             Call::ChecksExistence(path) if !self.is_native && is_data(path) => {
                 check(path, EXISTENCE_CHECKED);
@@ -216,7 +257,7 @@ impl LookupRecorder {
             Call::StartsCommand if self.is_native => self.note_command(layout),
             Call::PassesArgument(argument) => {
                 for word in possible_file_names(argument, b"=") {
-                    check(word, EXISTENCE_CHECKED);
+                    check_argument(word, EXISTENCE_CHECKED);
                 }
             }
             Call::RunsCode(code) => {
@@ -225,40 +266,26 @@ impl LookupRecorder {
                 } else {
                     EXISTENCE_CHECKED
                 };
-                for word in possible_file_names(code, b" \t\n'\"=<>|;&") {
-                    check(word, tag);
+                for word in possible_file_names(code, SHELL_SEPARATORS) {
+                    check_argument(word, tag);
                 }
             }
-            Call::LoadsLibrary(path) if path.contains(&b'/') => check(path, FILE_MISSING),
-            Call::LoadsLibrary(name) => self.journal.add(LIBRARY_LOADED, &[name]),
-            Call::ReadsUnsetVariable(name)
-                if !variables::is_machine_specific(name) && !name.contains(&0) =>
-            {
-                self.journal.add(VARIABLE_MISSING, &[name]);
-            }
+            Call::LoadsLibrary(path) => check(path, FILE_MISSING),
             _ => {}
         }
     }
 
     fn record_search(&self, layout: &Layout, directory: &[u8], pattern: &[u8]) {
         self.with_user_path(layout, directory, |place, exists| {
-            if place.owner == PathOwner::Workspace || place.shadows_program_file() || !exists() {
+            let may_be_incomplete =
+                || place.owner != PathOwner::Program || !exists();
+            if !place.is_input(layout) && may_be_incomplete() {
                 self.journal.add(
                     PATTERN_SEARCHED,
                     &[place.worker_path.as_os_str().as_bytes(), b"//", pattern],
                 );
             }
         });
-    }
-
-    /// Notes a search for a pattern of `glob`, which begins in `directory` unless it is absolute.
-    pub(super) fn note_pattern(&self, layout: &Layout, directory: &Path, pattern: &Path) {
-        let (start, rest) = split_pattern(pattern.as_os_str().as_bytes());
-        let start = directory.join(OsStr::from_bytes(start));
-        let start = start.as_os_str().as_bytes();
-        if !rest.is_empty() && !start.contains(&0) && !rest.contains(&0) {
-            self.record_search(layout, start, rest);
-        }
     }
 
     pub(super) fn note_command(&self, layout: &Layout) {
@@ -294,6 +321,8 @@ impl LookupRecorder {
                 UNOBSERVABLE | VARIABLE_MISSING if !reported.insert(bytes.clone()) => {}
                 UNOBSERVABLE => all.push(unseen(path.display().to_string())),
                 VARIABLE_MISSING => all.push(lookup(Kind::UnsetVariable, path)),
+                WRITTEN_IN_PLACE => all.push(lookup(Kind::WrittenInPlace, path)),
+                WRITE_FAILED => all.extend(failed_write_lookup(layout, self.resolve(layout, path))),
                 LIBRARY_LOADED => all.extend(
                     skipped_library_paths(path).iter().map(|it| lookup(Kind::LibraryMismatch, it)),
                 ),
@@ -318,7 +347,9 @@ impl LookupRecorder {
             Some(lookup)
         };
         all.extend(
-            self.journal.take_overflow_flag().then(|| probed(&layout.program_directory)).flatten(),
+            (self.journal.take_overflow_flag() && layout.root.is_some())
+                .then(|| probed(&layout.program_directory))
+                .flatten(),
         );
         let mut budget = lock(&self.budget);
         budget.enter_period(self.journal.dedup_period());
@@ -334,7 +365,7 @@ impl LookupRecorder {
     ) -> Option<Lookup> {
         let place = self.resolve(layout, directory);
         if place.owner == PathOwner::Worker
-            && (place.worker_path.exists() || is_relocated(layout, place))
+            && (place.worker_path.exists() && !is_mount_point(place.worker_path) || is_relocated(layout, place))
         {
             return path_lookup(layout, PATTERN_SEARCHED, place);
         }
@@ -354,6 +385,11 @@ impl LookupRecorder {
 }
 
 impl ResolvedPath<'_> {
+    /// Whether this path leads into the call's `files` or `share`.
+    fn is_input(self, layout: &Layout) -> bool {
+        self.owner != PathOwner::Worker && layout.is_input(self.program_path)
+    }
+
     /// Whether this path is in the program's directory, but leads to a file of the worker's
     /// machine.
     fn shadows_program_file(self) -> bool {
@@ -362,7 +398,7 @@ impl ResolvedPath<'_> {
 }
 
 /// Makes this thread's next directory listing go unrecorded. An interpreter calls this if the
-/// listing is part of an import, or of a search that is recorded as a whole.
+/// listing is part of an import.
 pub fn skip_listing() {
     IGNORE_NEXT_LISTING.set(true);
 }
@@ -412,6 +448,7 @@ fn path_lookup(layout: &Layout, tag: u8, place: ResolvedPath<'_>) -> Option<Look
         _ if is_relocated(layout, place) => Kind::Relocated,
         // A command may have written the file, unobserved.
         EXISTENCE_CHECKED | FILE_MISSING | FILE_WRITTEN if is_left => Kind::Written,
+        EXISTENCE_CHECKED | FILE_MISSING if place.is_input(layout) => Kind::MissingInput,
         EXISTENCE_CHECKED | FILE_MISSING => Kind::Missing,
         WORKER_FILE_USED | PATTERN_SEARCHED if place.is_in_program_dir => Kind::WorkerLocalFile,
         _ => return None,
@@ -421,6 +458,43 @@ fn path_lookup(layout: &Layout, tag: u8, place: ResolvedPath<'_>) -> Option<Look
     let detail =
         layout.relocation_reason.clone().filter(|_| kind == Kind::Relocated).unwrap_or_default();
     Some(Lookup { kind, path: place.program_path.into(), found_on_worker, detail })
+}
+
+/// The lookup for a path that a task could not write, unless the task has got around that.
+fn failed_write_lookup(layout: &Layout, place: ResolvedPath<'_>) -> Option<Lookup> {
+    let directory = ResolvedPath {
+        worker_path: place.worker_path.parent()?,
+        program_path: place.program_path.parent()?,
+        ..place
+    };
+    if layout.is_output(place.program_path) || is_relocated(layout, directory) {
+        // Only the directory can be lacking, and the task may have made it since.
+        return path_lookup(layout, FILE_MISSING, directory);
+    }
+    let is_workers = place.owner == PathOwner::Worker;
+    (!place.worker_path.is_dir()).then(|| Lookup {
+        kind: Kind::Unwritable,
+        path: place.program_path.into(),
+        found_on_worker: if is_workers {
+            stamp::for_path(directory.worker_path)
+        } else {
+            String::new()
+        },
+        detail: String::new(),
+    })
+}
+
+/// Whether a worker has made `directory` only to mount some program's files on it.
+fn is_mount_point(directory: &Path) -> bool {
+    directory.metadata().is_ok_and(|stat| stat.mode() & 0o7777 == MOUNT_POINT_MODE)
+}
+
+/// Whether this worker or the program has an output on a network file system.
+fn has_outputs_on_network(layout: &Layout) -> bool {
+    let is_program_on_network =
+        std::env::var(DIRECTORY_FINGERPRINT).is_ok_and(|it| stamp::is_on_network(&it));
+    let mut directories = layout.outputs.iter().flat_map(|it| it.ancestors());
+    directories.any(|it| is_program_on_network || file_system::is_shared(it))
 }
 
 /// The paths on the program's library path that precede the file that the task has loaded. On the

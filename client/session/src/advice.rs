@@ -1,0 +1,214 @@
+//! Chooses the value of `share` that gives tasks the files that they have missed or lost.
+//!
+//! A task often fails at its first missing file, so its other files are unknown. The advice
+//! therefore names whole directories, and always the program's own.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use allhands_store::tree::Kind;
+use allhands_store::tree::scan::is_left_out;
+
+/// The entries that mark the top directory of a project.
+const PROJECT_MARKS: [&str; 3] = [".git", "Cargo.toml", "pyproject.toml"];
+
+/// Directories that hold unrelated things of many programs.
+const COMMON_DIRECTORIES: [&str; 8] =
+    ["/", "/home", "/media", "/mnt", "/opt", "/root", "/srv", "/var"];
+
+/// The mode bit of directories that all users write to, such as `/tmp`.
+const STICKY: u32 = 0o1000;
+
+/// The most single files that the advice names.
+const FILES_MAX: usize = 32;
+
+/// The paths that a program should share.
+#[derive(Debug, Clone)]
+pub(crate) struct Advice {
+    /// The program's working directory.
+    pub(crate) here: PathBuf,
+    home: PathBuf,
+    directories: BTreeSet<PathBuf>,
+    /// The files that no directory would bring along.
+    files: BTreeSet<PathBuf>,
+    /// The directories that tasks have used, but that must not be shared as a whole.
+    refused: BTreeSet<PathBuf>,
+}
+
+impl Advice {
+    pub(crate) fn new(here: PathBuf, home: PathBuf) -> Self {
+        let (directories, files, refused) = Default::default();
+        let mut advice = Self { here, home, directories, files, refused };
+        if !advice.is_too_wide(&advice.here) {
+            advice.directories.insert(advice.here.clone());
+        }
+        advice
+    }
+
+    /// Extends the advice so that it covers `path`. Blocks on the disk.
+    pub(crate) fn cover(&mut self, path: &Path) {
+        let Some(directory) = self.directory_for(path) else {
+            if path.is_dir() {
+                self.refused.insert(path.into());
+            } else {
+                self.refused.extend(path.parent().map(Into::into));
+                self.add_by_name(path);
+            }
+            return;
+        };
+        if path.is_file() && is_left_out(&directory, Kind::Shared, path) {
+            return self.add_by_name(path);
+        }
+        // A symbolic link may lead out of the directory.
+        let real = path.ancestors().find_map(|it| it.canonicalize().ok());
+        let outside =
+            real.filter(|real| directory.canonicalize().is_ok_and(|it| !real.starts_with(it)));
+        self.directories.insert(directory);
+        if let Some(real) = outside {
+            self.cover(&real);
+        }
+    }
+
+    /// Names `path` itself, even if it is inside an advised directory.
+    pub(crate) fn add_by_name(&mut self, path: &Path) {
+        if self.files.len() < FILES_MAX {
+            self.files.insert(path.into());
+        }
+    }
+
+    /// The directory to share for `path`, unless even its own is too wide.
+    fn directory_for(&self, path: &Path) -> Option<PathBuf> {
+        if path.starts_with(&self.here) && self.directories.contains(&self.here) {
+            return Some(self.here.clone());
+        }
+        let around = path.ancestors().skip(usize::from(!path.is_dir()));
+        let around: Vec<_> = around.take_while(|it| !self.is_too_wide(it)).collect();
+        let project = around.iter().find(|it| {
+            self.here.starts_with(it) && PROJECT_MARKS.iter().any(|mark| it.join(mark).exists())
+        });
+        let outermost = || around.iter().take_while(|it| !self.is_collection(it)).last();
+        project.or_else(outermost).or_else(|| around.first()).map(PathBuf::from)
+    }
+
+    /// Whether `directory` must never be advised: it is or contains a home, holds the settings of
+    /// many tools, or belongs to all users.
+    fn is_too_wide(&self, directory: &Path) -> bool {
+        let real = directory.canonicalize().unwrap_or_else(|_| directory.into());
+        let is_hidden = real.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"."));
+        self.home.starts_with(&real)
+            || real.parent().is_some_and(|it| it == "/home" || it == self.home && is_hidden)
+            || real.join(".bashrc").exists()
+            || COMMON_DIRECTORIES.iter().any(|common| directory == *common)
+            || real.metadata().is_ok_and(|it| it.mode() & STICKY != 0)
+    }
+
+    /// Whether the subdirectories of `directory` are probably unrelated, as in `/data`, on a whole
+    /// disk, or beside the program's directory.
+    fn is_collection(&self, directory: &Path) -> bool {
+        let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
+        let is_mounted_in = |parent| device(directory).is_some_and(|it| Some(it) != device(parent));
+        self.here.starts_with(directory)
+            || directory.parent().is_none_or(|parent| parent == "/" || is_mounted_in(parent))
+    }
+
+    fn outermost_directories(&self) -> impl Iterator<Item = &PathBuf> {
+        let all = &self.directories;
+        all.iter().filter(|it| !it.ancestors().skip(1).any(|outer| all.contains(outer)))
+    }
+
+    /// A text that changes when the advice is worth a new warning. New files count only by their
+    /// directory, since each task may write another.
+    pub(crate) fn subject(&self) -> String {
+        let files = self.files.iter().filter(|it| it.exists());
+        let all: Vec<_> = self.outermost_directories().chain(files).chain(&self.refused).collect();
+        format!("share {all:?}")
+    }
+
+    /// The advice in words. It includes the paths that are `shared` already. `is_native` selects
+    /// Rust's syntax instead of Python's.
+    pub(crate) fn text(&self, shared: &[PathBuf], is_native: bool) -> String {
+        let is_covered = |path: &&PathBuf| shared.iter().any(|it| path.starts_with(it));
+        let new = self.outermost_directories().filter(|it| !is_covered(it));
+        let names: BTreeSet<_> =
+            new.chain(&self.files).chain(shared).map(|it| self.spell(it)).collect();
+        let mut names = Vec::from_iter(names);
+        if names.is_empty() {
+            names.push("FOLDER".into());
+        }
+        let refusal = self.refused.first().map(|directory| {
+            let directory = directory.display();
+            format!("{directory} is too wide to share, so better give such files a folder. ")
+        });
+        let option = match is_native {
+            true => format!("`Parallel::new().share({names:?})`"),
+            false => format!("allhands.init(share={names:?})"),
+        };
+        // The variable cannot hold a name with one of its separators.
+        let variable = (!names.iter().any(|name| name.contains([':', ','])))
+            .then(|| format!(", or set ALLHANDS_SHARE={}", quote_for_shell(&names.join(":"))));
+        format!("{}Use {option}{}", refusal.unwrap_or_default(), variable.unwrap_or_default())
+    }
+
+    /// Writes `path` relative to the working directory, if it is in it or near it.
+    pub(crate) fn spell(&self, path: &Path) -> String {
+        let mut starts = self.here.ancestors().zip(["", "..", "../.."]);
+        let near = starts.find_map(|(start, up)| {
+            let rest = path.strip_prefix(start).ok()?;
+            (up.is_empty() || !self.is_too_wide(start))
+                .then(|| Path::new(up).iter().chain(rest).collect::<PathBuf>())
+        });
+        match near.as_deref().unwrap_or(path) {
+            path if path == "" => ".".into(),
+            path => path.display().to_string(),
+        }
+    }
+}
+
+fn quote_for_shell(text: &str) -> String {
+    match text.chars().all(|it| it.is_alphanumeric() || "/.:_-+".contains(it)) {
+        true => text.into(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// The advised variable for a program in `here`. All paths are relative to a home.
+    fn advised(here: &str, missed: &str, shared: &[&str]) -> String {
+        let directory = tempfile::tempdir().unwrap();
+        let home = directory.path().canonicalize().unwrap();
+        for file in [missed, "repo/Cargo.toml"].map(|it| home.join(it)) {
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, "").unwrap();
+        }
+        let mut advice = Advice::new(home.join(here), home.clone());
+        advice.cover(&home.join(missed));
+        let text = advice.text(&shared.iter().map(|it| home.join(it)).collect::<Vec<_>>(), true);
+        text.split_once("ALLHANDS_SHARE=").unwrap().1.replace(home.to_str().unwrap(), "~")
+    }
+
+    #[test]
+    fn advice_names_whole_directories_and_what_is_shared_already() {
+        assert_eq!(advised("a/job", "a/job/data/1", &[]), ".");
+        assert_eq!(advised("a/job", "a/data/cats/1", &["models"]), ".:../data:~/models");
+        assert_eq!(advised("repo/job", "repo/data/1", &[]), "..");
+        assert_eq!(advised("a/job", "a/my data/1", &[]), "'.:../my data'");
+        assert_eq!(advised("job", "job/.env", &[]), ".:.env");
+    }
+
+    #[test]
+    fn advice_never_names_a_home() {
+        assert_eq!(advised("", "data/cats/1", &[]), "data");
+        assert_eq!(advised("", "table", &[]), "table");
+        assert_eq!(advised("job", "table", &[]), ".:~/table");
+        assert_eq!(advised("job", ".cache/models/a/1", &[]), ".:~/.cache/models");
+        let mut advice = Advice::new("/".into(), "/home/ada".into());
+        advice.cover("/".as_ref());
+        assert!(advice.text(&[], false).ends_with("=FOLDER"));
+    }
+}
