@@ -63,6 +63,13 @@ impl BatchOptions {
         }
     }
 
+    /// Whether one executor can serve several versions of the batch's files. That needs a program
+    /// which can be asked for the changes, so it excludes the stored files of a detached job.
+    pub fn has_versioned_files(&self) -> bool {
+        self.env_value(environment::FOLDER_EPOCH).is_some()
+            && self.trees.files.listing_blob.is_none()
+    }
+
     /// How many task ranges an executor may hold, given its thread count. Each singly submitted
     /// call is its own range, so an executor needs as many ranges as threads.
     pub const fn executor_ranges_max(&self, threads: u32) -> usize {

@@ -9,6 +9,7 @@ pub mod client;
 pub mod data;
 pub mod direct;
 pub mod executor;
+pub mod folder;
 pub mod history;
 pub mod measurement;
 pub mod members;

@@ -1,9 +1,11 @@
 //! Reads information about processes and the kernel from `/proc`. Functions return nothing if the
 //! process has ended, or access is denied.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
@@ -111,6 +113,17 @@ pub fn files_open_for_writing() -> Vec<(u64, u64)> {
     let links = links.filter(|link| link.metadata().is_ok_and(|stat| stat.mode() & 0o200 != 0));
     let files = links.filter_map(|link| fs::metadata(link.path()).ok());
     files.map(|stat| (stat.dev(), stat.ino())).collect()
+}
+
+/// The files that this process can change through a memory map.
+pub fn files_mapped_for_writing() -> Vec<PathBuf> {
+    let maps = fs::read("/proc/self/maps").unwrap_or_default();
+    let path = |line: &[u8]| {
+        let mut fields = line.splitn(6, |byte| *byte == b' ');
+        fields.nth(1).filter(|flags| matches!(flags, [_, b'w', _, b's']))?;
+        Some(OsStr::from_bytes(fields.nth(3)?.trim_ascii_start()).into())
+    };
+    maps.split(|byte| *byte == b'\n').filter_map(path).collect()
 }
 
 /// Some fields of `/proc/PID/stat`.

@@ -10,23 +10,30 @@
 //! Users other than root also need a user namespace. The process keeps its user and group ids
 //! there, and gains no rights.
 
-use std::ffi::OsStr;
-use std::fs::{self, Permissions};
+use std::ffi::{CString, OsStr};
+use std::fs::{self, File, Permissions};
 use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::mount::{
-    MountFlags, MountPropagationFlags, UnmountFlags, mount_bind, mount_bind_recursive,
+    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_bind_recursive,
     mount_change, mount_remount, unmount,
 };
 use rustix::process::{chroot, getegid, geteuid, pivot_root};
-use rustix::thread::{CapabilitySet, CapabilitySets, UnshareFlags, set_capabilities};
+use rustix::thread::{
+    CapabilitySet, CapabilitySets, UnshareFlags, move_into_link_name_space, set_capabilities,
+};
+
+/// The mode of a directory that a worker makes in a home to mount on. The sticky bit marks it, so
+/// that it is not taken for the worker's own copy of some data.
+pub const MOUNT_POINT_MODE: u32 = 0o1700;
 
 /// A bind mount of `from` at `to`. The mount point must exist after the earlier mounts, with the
-/// same file type as `from`. The first mount becomes the view's root.
+/// same file type as `from`. The first mount at `/` becomes the view's root.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bind {
     pub kind: Kind,
@@ -41,6 +48,8 @@ pub enum Kind {
     ReadOnly = b'r',
     /// A writable mount that is skipped if its source is missing or inaccessible.
     Optional = b'i',
+    /// A mount that is made before the view is put together, so that later sources lie in it.
+    Source = b's',
 }
 
 /// Writes the list of mounts into `directory`, which must exist, for [`enter`] to read.
@@ -81,7 +90,10 @@ pub fn enter(setup_dir: &Path) -> io::Result<()> {
     let fields: Vec<&[u8]> = binds.split(|byte| *byte == 0).collect();
     for [kind, from, to] in fields.as_chunks().0 {
         let [from, to] = [from, to].map(|path| Path::new(OsStr::from_bytes(path)));
-        let target = root.join(to.strip_prefix("/").unwrap_or(to));
+        let target = match *kind == [Kind::Source as u8] {
+            true => to.to_owned(),
+            false => root.join(to.strip_prefix("/").unwrap_or(to)),
+        };
         match bind(from, &target, *kind == [Kind::ReadOnly as u8]) {
             // Remove the mount point, so that it does not appear as an empty file.
             Err(_) if *kind == [Kind::Optional as u8] => {
@@ -104,6 +116,46 @@ pub fn enter(setup_dir: &Path) -> io::Result<()> {
         )?;
     }
     directory.and_then(std::env::set_current_dir).or_else(|_| std::env::set_current_dir("/"))
+}
+
+/// Mounts a FUSE file system at `mount_point` in a new namespace, and returns the descriptor on
+/// which to serve it. The mount ends with the last process that uses the namespace. This process
+/// must have only one thread.
+///
+/// # Errors
+/// The kernel allows this user no namespace, or no FUSE.
+pub fn mount_fuse(mount_point: &Path) -> io::Result<OwnedFd> {
+    unshare(geteuid().is_root()).map_err(with_context("make a mount namespace".into()))?;
+    mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+    // The kernel wants the device to be opened in the user namespace of the mount.
+    let device = File::options().read(true).write(true).open("/dev/fuse");
+    let device = device.map_err(with_context("open /dev/fuse".into()))?;
+    let options = CString::new(format!(
+        "fd={},rootmode=40000,user_id={},group_id={},default_permissions,allow_other",
+        device.as_raw_fd(),
+        geteuid().as_raw(),
+        getegid().as_raw()
+    ))?;
+    mount("allhands", mount_point, "fuse", MountFlags::NOSUID | MountFlags::NODEV, &*options)
+        .map_err(io::Error::from)
+        .map_err(with_context("mount a FUSE file system".into()))?;
+    Ok(device.into())
+}
+
+/// Joins the namespaces of a process of the same user that has called [`mount_fuse`]. This process
+/// must have only one thread.
+///
+/// # Errors
+/// That process has ended.
+pub fn join(process: &str) -> io::Result<()> {
+    let directory = std::env::current_dir();
+    let kinds: &[&str] = if geteuid().is_root() { &["mnt"] } else { &["user", "mnt"] };
+    for kind in kinds {
+        File::open(format!("/proc/{process}/ns/{kind}"))
+            .and_then(|namespace| Ok(move_into_link_name_space(namespace.as_fd(), None)?))
+            .map_err(with_context("join the namespace of the program's folder".into()))?;
+    }
+    directory.map_or(Ok(()), std::env::set_current_dir)
 }
 
 #[expect(unsafe_code, reason = "rustix marks it for the sake of other flags")]

@@ -99,6 +99,11 @@ pub fn builds_directory() -> PathBuf {
     cache_directory().join("builds")
 }
 
+/// Where programs record what their named runs write into shared folders.
+pub fn run_logs_directory() -> PathBuf {
+    cache_directory().join("run-logs")
+}
+
 /// Parses a list, `HOST:PORT,HOST:PORT,…`, without resolving names. `exec:COMMAND` is run, and may
 /// block.
 ///

@@ -29,6 +29,17 @@ pub const SESSION: &str = "ALLHANDS_SESSION";
 /// directories, so a changed count makes workers start new executors.
 pub const DIRECTORY_REMOVAL_COUNT: &str = "ALLHANDS_REMOVALS";
 
+/// Calls with the same value may share a process although their files differ, because the worker
+/// can show each call its own version of the program's folder.
+pub const FOLDER_EPOCH: &str = "ALLHANDS_FOLDER_EPOCH";
+
+/// The paths of the option `share`, as a hex-encoded list.
+pub const SHARED_PATHS: &str = "ALLHANDS_SHARED_PATHS";
+
+/// The named paths that tasks also find in their worker's home, as a hex-encoded list. Each has two
+/// items: its path relative to the program's home, and its real path.
+pub const HOME_PATHS: &str = "ALLHANDS_HOME_PATHS";
+
 /// The most verbose log level that tasks forward to the program.
 pub const LOG_LEVEL: &str = "ALLHANDS_LOG";
 
@@ -46,6 +57,13 @@ pub const DETACHED_SUFFIX: &str = " detached";
 /// if the worker sees the program's own directory.
 pub const WORKSPACE: &str = "ALLHANDS_WORKSPACE";
 
+/// Set by the worker to a socket for [requests about the folder](crate::wire::folder).
+pub const FOLDER_SOCKET: &str = "ALLHANDS_FOLDER_SOCKET";
+
+/// Set by the worker if the workspace is mounted. The value is the id of the process in whose
+/// namespaces the mount is.
+pub const MOUNT_HOLDER: &str = "ALLHANDS_MOUNT_HOLDER";
+
 /// The subdirectory of the workspace that stands for `/`.
 pub const WORKSPACE_ROOT: &str = "root";
 
@@ -60,6 +78,9 @@ pub const WORKER_FILES_LIST: &str = "foreign";
 /// The name of a file in the workspace. It lists the files and directories that were copied from
 /// the program.
 pub const COPIED_FILES_LIST: &str = "copies";
+
+/// The name of a file in a mounted workspace. It lists the named files and directories.
+pub const MOUNTED_FILES_LIST: &str = "mounted";
 
 /// Set by the worker to a directory with a list of bind mounts. The executor applies the mounts to
 /// see the program's files at their original paths.

@@ -36,6 +36,17 @@ pub enum Measurement {
     Paths(PathMode),
     /// The worker's new number of slots. Only the worker of an embedded cluster changes it.
     Slots(u32),
+    /// How this worker gives tasks the files that programs name. Sent once to each leader.
+    Files(FileMode),
+}
+
+/// How a worker gives tasks the files that a program names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileMode {
+    /// A file is fetched when a task reads it.
+    Mounted,
+    /// All files are fetched before the first task. The text says why.
+    Copied(String),
 }
 
 /// Which paths a worker gives the files of a program.

@@ -80,6 +80,8 @@ pub(crate) struct Executor {
     first_job: JobId,
     /// Whether the executor is dedicated to one job, and that job has ended.
     has_job_ended: bool,
+    /// Whether the worker has killed it so that its tasks get a new workspace.
+    is_outdated: bool,
 }
 
 /// A piece that was given to an executor.
@@ -102,7 +104,7 @@ enum Blame {
     Task(TaskKey),
     /// One of the executor's tasks is at fault, but it is not known which.
     Unknown,
-    /// The executor was evicted to free memory.
+    /// The executor was evicted to free memory, or needed a new workspace.
     Nobody,
 }
 
@@ -173,6 +175,7 @@ impl Executor {
             is_stopping: false,
             first_job,
             has_job_ended: false,
+            is_outdated: false,
         }
     }
 
@@ -384,6 +387,11 @@ impl Agent {
             ExecutorEvent::TakenBack { attempt, range } => {
                 self.handle_tasks_taken_back(now, id, attempt, range);
             }
+            ExecutorEvent::Outdated => {
+                if let Some(executor) = self.executors.get_mut(&id) {
+                    executor.is_outdated = true;
+                }
+            }
             ExecutorEvent::OutOfMemory => {
                 if let Some(executor) = self.executors.get_mut(&id) {
                     // If other executors held memory too, a death during the start does not count
@@ -514,7 +522,7 @@ impl Agent {
             is_for_memory.then(|| self.classify_memory_kill(&executor, running, cause, out));
         let blame = match (culprit.or(stopped), running) {
             (Some(task), _) => Blame::Task(task),
-            _ if verdict == Some(None) => Blame::Nobody,
+            _ if verdict == Some(None) || executor.is_outdated => Blame::Nobody,
             (None, [only]) if !is_late => Blame::Task(*only),
             (None, _) => Blame::Unknown,
         };

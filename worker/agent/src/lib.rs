@@ -203,6 +203,8 @@ pub enum ExecutorEvent {
     Stack { attempt: AttemptId, index: u32, text: String },
     /// The kernel has killed the executor for lack of memory. `Died` follows.
     OutOfMemory,
+    /// Precedes `Died` if the executor was killed only because its tasks need a new workspace.
+    Outdated,
     /// The executor's process has ended.
     Died {
         /// Tasks that it was running.

@@ -224,6 +224,9 @@ impl Agent {
         // Sort the environment variables so that kinds compare equal: nested calls list the same
         // variables in another order.
         options.env.sort_by(|(one, _), (other, _)| one.cmp(other));
+        if options.has_versioned_files() {
+            options.trees.files.id_and_fingerprints = None;
+        }
         let kind = ExecutorKind {
             program: shared.program.id,
             owner: shared.owner.clone(),
@@ -282,6 +285,8 @@ impl Agent {
         let shared = self.batch_data_of(piece)?;
         let program = shared.program.clone();
         let first_job = shared.job;
+        let mut options = kind.options.clone();
+        options.trees.files = shared.spec.options.trees.files.clone();
         if !self.has_room_for_executors() {
             // If no executor can be stopped, the limit may be exceeded in two cases: blocked tasks
             // may be waiting for this piece, or a slowly starting executor has lent its slots.
@@ -306,7 +311,7 @@ impl Agent {
             owner: kind.owner.clone(),
             threads: kind.threads,
             cpus: kind.cpus,
-            options: kind.options.clone(),
+            options,
             gpus: gpus.clone(),
             job: kind.job,
         })));

@@ -9,7 +9,7 @@ use alloc::string::String;
 use super::Demand;
 use crate::id::WorkerId;
 use crate::resources::Resources;
-use crate::wire::measurement::PathMode;
+use crate::wire::measurement::{FileMode, PathMode};
 use crate::wire::named_fields::named_fields;
 
 named_fields! {
@@ -44,6 +44,8 @@ named_fields! {
     pub struct WorkerDetails {
         /// Whether the worker shows programs' files at their original paths.
         pub paths: Option<PathMode>,
+        /// Whether the worker mounts or copies the files that programs name.
+        pub files: Option<FileMode>,
         /// Why the worker cannot write to its disk.
         pub disk_fault: Option<String>,
         /// Why the worker recently failed to run a program.
@@ -104,11 +106,12 @@ mod tests {
         assert_encoding(
             WorkerDetails {
                 paths: Some(PathMode::Same),
+                files: Some(FileMode::Mounted),
                 disk_fault: Some("x".into()),
                 program_failure: Some("y".into()),
                 exclusion: Some("z".into()),
             },
-            b"\x04\x0adisk_fault\x02\x01x\x09exclusion\x02\x01z\x05paths\x01\0\
+            b"\x05\x0adisk_fault\x02\x01x\x09exclusion\x02\x01z\x05files\x01\0\x05paths\x01\0\
               \x0fprogram_failure\x02\x01y",
         );
     }

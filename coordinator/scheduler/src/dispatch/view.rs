@@ -43,6 +43,7 @@ impl Dispatcher {
         let refusal = worker.and_then(|worker| worker.refused_programs.values().next());
         WorkerDetails {
             paths: worker.and_then(|worker| worker.path_mode.clone()),
+            files: worker.and_then(|worker| worker.file_mode.clone()),
             disk_fault: disk_fault.map(|fault| truncate_name(&fault.description)),
             program_failure: refusal.map(|refusal| truncate_name(&refusal.cause.to_string())),
             exclusion: self.health.exclusion_reason(id).map(|why| truncate_name(&why)),

@@ -28,7 +28,7 @@ use allhands_common::resident::Replica;
 use allhands_common::resources::Resources;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
-use allhands_common::wire::measurement::PathMode;
+use allhands_common::wire::measurement::{FileMode, PathMode};
 use allhands_common::wire::worker::{Order, Registration};
 use smallvec::SmallVec;
 
@@ -126,6 +126,7 @@ pub(super) struct Worker {
     pub(super) draining: bool,
     /// The paths under which programs' files appear on this worker, once it has reported them.
     pub(super) path_mode: Option<PathMode>,
+    pub(super) file_mode: Option<FileMode>,
     bad_disk: Option<BadDisk>,
     /// Whether the worker gets no new work because of its disk.
     is_quarantined: bool,
@@ -413,6 +414,7 @@ impl Workers {
                 is_declared_lost: false,
                 draining: new.draining,
                 path_mode: None,
+                file_mode: None,
                 bad_disk: None,
                 is_quarantined: false,
                 last_seen: now,

@@ -411,6 +411,10 @@ impl AttemptHandler<'_> {
                 }
                 Cause::ExecutorDied { signal, exit, stderr_tail, deaths }
             }
+            // The worker could not fetch or write a file that the task had open.
+            Cause::Unlent { .. } if policy.idempotent && deaths < EXECUTOR_DEATHS_MAX => {
+                return self.propose_retry(origin, index, RerunReason::KilledExecutor, 0, out);
+            }
             Cause::Unplaceable { .. } if self.try_larger_worker(origin, index) => {
                 return self.propose_retry(origin, index, RerunReason::ReturnedUnstarted, 0, out);
             }

@@ -93,6 +93,9 @@ impl Dispatcher {
                         Measurement::Paths(paths) => {
                             self.workers.update(id, |worker| worker.path_mode = Some(paths));
                         }
+                        Measurement::Files(files) => {
+                            self.workers.update(id, |worker| worker.file_mode = Some(files));
+                        }
                         Measurement::Slots(slots) => {
                             self.workers
                                 .update_capabilities(id, |it| it.capacity.cpus = slots.max(1));

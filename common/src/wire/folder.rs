@@ -1,0 +1,40 @@
+//! What an executor asks its worker about the program's folder, on a
+//! [socket](crate::options::environment::FOLDER_SOCKET) that only newer workers offer.
+//!
+//! Each message is its length as a u32 LE, and its encoding. Paths are the program's absolute ones.
+
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+use crate::failure::Cause;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    /// Shows this version of the folder from now on. If the workspace is a copy, the reply lists
+    /// what the executor has to change in it.
+    Show { version: u32 },
+    /// Asks which paths of a mounted workspace were changed since the last such request. The reply
+    /// says what the folder has at each.
+    TakeChanges,
+    /// Undoes the changes to these paths of a mounted workspace, apart from making the
+    /// `kept_directories`.
+    Revert { paths: Vec<Vec<u8>>, kept_directories: Vec<Vec<u8>> },
+}
+
+/// A list of paths, with parents before their children.
+pub type Reply = Result<Vec<(Vec<u8>, Item)>, Cause>;
+
+/// What the folder has at a path.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Item {
+    Nothing,
+    Directory,
+    Link {
+        target: Vec<u8>,
+    },
+    /// `original` is the worker's read-only copy. It is empty if the workspace is mounted.
+    File {
+        original: Vec<u8>,
+    },
+}
