@@ -6,7 +6,7 @@
 //! a cache, the [`shelf`], and links the files into a directory in which each has its original
 //! path. A [`stamp`] lets the worker skip all this if it already sees the program's files.
 
-pub mod contents;
+pub(crate) mod kept;
 pub mod libraries;
 pub mod pack;
 pub mod scan;
@@ -52,6 +52,15 @@ pub enum Kind {
     Own,
     /// A directory without its contents.
     Empty,
+    /// Like `Own`, but without virtual environments and Cargo's builds, and it need not exist. It
+    /// is never part of a [`Listing`].
+    Shared,
+}
+
+impl Kind {
+    const fn is_own(self) -> bool {
+        matches!(self, Self::Own | Self::Shared)
+    }
 }
 
 /// The index of a tree: its packs, directories and links. The files themselves are in the packs.
@@ -121,13 +130,16 @@ pub fn digest(value: &impl Serialize) -> [u8; 16] {
     ChunkId::of(&encoded(value)).0.first_chunk().copied().unwrap_or_default()
 }
 
-fn encoded(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encoded(value: &impl Serialize) -> Vec<u8> {
     let mut bytes = Vec::new();
     codec::encode(value, &mut bytes).expect("plain data can be encoded");
     bytes
 }
 
 /// Returns a function that prefixes an error with the failed operation and the file's path.
-fn error_context(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+pub(crate) fn error_context(
+    verb: &'static str,
+    path: &Path,
+) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot {verb} {}: {error}", path.display()))
 }

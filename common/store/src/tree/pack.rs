@@ -22,6 +22,7 @@ use allhands_common::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::kept::VersionReader;
 use super::scan::{PackedFile, ScannedFile, is_unavailable};
 use super::{ListedPack, Listing, encoded, error_context};
 use crate::blobs::{Claim, round_to_blocks};
@@ -137,7 +138,7 @@ fn read_head<T: DeserializeOwned>(stream: &mut impl Read) -> io::Result<T> {
     codec::decode_snapshot(&bytes).map_err(damaged_archive_error)
 }
 
-fn damaged_archive_error(cause: impl std::fmt::Display) -> io::Error {
+pub(crate) fn damaged_archive_error(cause: impl std::fmt::Display) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         format!("an archive of the program's files is damaged: {cause}"),
@@ -147,28 +148,19 @@ fn damaged_archive_error(cause: impl std::fmt::Display) -> io::Error {
 /// The bytes of files, one after the other.
 struct ConcatenatedFiles<'a> {
     entries: VecDeque<&'a ScannedFile>,
-    current_file: Option<io::Take<File>>,
+    current_file: Option<VersionReader<'a>>,
 }
 
 impl Read for ConcatenatedFiles<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while let Some(&entry) = self.entries.front() {
-            let path = Path::new(&entry.file.path);
             let file = match &mut self.current_file {
                 Some(file) => file,
-                None => {
-                    let file = File::open(path).map_err(error_context("read", path))?;
-                    self.current_file.insert(file.take(entry.file.size_bytes))
-                }
+                None => self.current_file.insert(VersionReader::open(entry)?),
             };
-            let read = file.read(into).map_err(error_context("read", path))?;
+            let read = file.read(into)?;
             if read > 0 || into.is_empty() {
                 return Ok(read);
-            }
-            if !entry.is_unchanged(&file.get_ref().metadata()?) {
-                let cause = "the file has changed since the call was submitted: leave it unchanged \
-                     while tasks need it";
-                return Err(error_context("send", path)(io::Error::other(cause)));
             }
             self.entries.pop_front();
             self.current_file = None;
@@ -200,7 +192,7 @@ impl<R: Read> Read for BlockReader<R> {
     }
 }
 
-fn compress_block(source: &mut dyn Read) -> io::Result<Vec<u8>> {
+pub(crate) fn compress_block(source: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut plain = Vec::new();
     if source.take(BLOCK_BYTES as u64).read_to_end(&mut plain)? == 0 {
         return Ok(plain);
@@ -211,7 +203,7 @@ fn compress_block(source: &mut dyn Read) -> io::Result<Vec<u8>> {
     Ok([lengths.as_flattened(), stored].concat())
 }
 
-fn decompress_block(source: &mut dyn Read) -> io::Result<Vec<u8>> {
+pub(crate) fn decompress_block(source: &mut dyn Read) -> io::Result<Vec<u8>> {
     let unreadable = |error: io::Error| match error.kind() {
         io::ErrorKind::UnexpectedEof => damaged_archive_error("the archive is truncated"),
         _ => damaged_archive_error(error),

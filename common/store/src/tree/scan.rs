@@ -43,28 +43,31 @@ pub struct Scan {
 /// A file's metadata at the time of the scan, which identifies that version of the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ScannedFile {
-    pub(super) file: PackedFile,
+    pub(crate) file: PackedFile,
     /// The change time in seconds and nanoseconds. Users can set neither the ctime nor the inode,
     /// so one of the two differs after any change.
-    ctime: (i64, i64),
-    inode: u64,
+    pub(crate) ctime: (i64, i64),
+    pub(super) inode: u64,
     /// Whether the file may change between the scan and packing without causing an error. This is
     /// true for files of editable Python packages, which the program may not even use.
     pub(super) may_change: bool,
+    /// A hash of the contents, if the file was so new that its times do not identify them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) fresh_hash: Option<u64>,
 }
 
 /// The metadata of a file in a pack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PackedFile {
-    pub(super) path: OsString,
-    pub(super) size_bytes: u64,
-    pub(super) is_executable: bool,
+pub(crate) struct PackedFile {
+    pub(crate) path: OsString,
+    pub(crate) size_bytes: u64,
+    pub(crate) is_executable: bool,
     /// Seconds and nanoseconds since 1970.
-    pub(super) mtime: (i64, i64),
+    pub(crate) mtime: (i64, i64),
 }
 
 impl ScannedFile {
-    fn new(path: &Path, stat: &Metadata, may_change: bool) -> Self {
+    pub(super) fn new(path: &Path, stat: &Metadata, may_change: bool) -> Self {
         let is_executable = stat.mode() & 0o100 != 0;
         let mtime = (stat.mtime(), stat.mtime_nsec());
         Self {
@@ -72,14 +75,28 @@ impl ScannedFile {
             ctime: (stat.ctime(), stat.ctime_nsec()),
             inode: stat.ino(),
             may_change,
+            fresh_hash: None,
         }
     }
 
     /// Whether the file is unchanged since the scan. The ctime is ignored, because uv changes it
     /// when it hard-links the file into another venv.
     pub(super) fn is_unchanged(&self, stat: &Metadata) -> bool {
-        Self { ctime: self.ctime, ..Self::new(self.file.path.as_ref(), stat, self.may_change) }
-            == *self
+        let now = Self::new(self.path(), stat, self.may_change);
+        (now.inode, &now.file) == (self.inode, &self.file)
+    }
+
+    pub fn path(&self) -> &Path {
+        self.file.path.as_ref()
+    }
+
+    pub const fn size_bytes(&self) -> u64 {
+        self.file.size_bytes
+    }
+
+    /// Whether two scans have found the same metadata.
+    pub(crate) fn has_metadata_of(&self, other: &Self) -> bool {
+        (self.ctime, self.inode, &self.file) == (other.ctime, other.inode, &other.file)
     }
 
     /// Whether a pack ends after this file. The boundary depends only on the file's path and size,
@@ -91,7 +108,7 @@ impl ScannedFile {
 
     /// The time during which another write could still leave the file's timestamps unchanged. Some
     /// file systems count whole seconds.
-    fn time_until_settled(&self, now: Duration) -> Duration {
+    pub(crate) fn time_until_settled(&self, now: Duration) -> Duration {
         let tick = Duration::from_millis(if self.ctime.1 == 0 { 1020 } else { 20 });
         let changed = Duration::new(self.ctime.0.max(0) as u64, self.ctime.1 as u32);
         tick.saturating_sub(now.abs_diff(changed))
@@ -103,18 +120,29 @@ impl ScannedFile {
 /// # Errors
 /// A root does not exist, or a directory cannot be read.
 pub fn scan(selection: &Selection) -> io::Result<Scan> {
-    let now = clock_gettime(ClockId::Realtime);
-    let now = Duration::new(now.tv_sec.max(0) as u64, now.tv_nsec as u32);
+    let now = wall_clock();
     let walk = TreeWalker::run(selection)?;
-    let unsettled =
-        walk.files_by_package.values().flatten().map(|entry| entry.time_until_settled(now)).max();
+    wait_until_settled(walk.files_by_package.values().flatten(), now);
+    Ok(walk.finish(selection))
+}
+
+/// The time since 1970, to compare with the times of files.
+pub(crate) fn wall_clock() -> Duration {
+    let now = clock_gettime(ClockId::Realtime);
+    Duration::new(now.tv_sec.max(0) as u64, now.tv_nsec as u32)
+}
+
+/// Waits until any further write would change the files' timestamps, so that those identify the
+/// contents that are read later.
+pub(crate) fn wait_until_settled<'a>(
+    files: impl Iterator<Item = &'a ScannedFile>,
+    scanned_at: Duration,
+) {
+    let unsettled = files.map(|file| file.time_until_settled(scanned_at)).max();
     if let Some(time) = unsettled.filter(|time| !time.is_zero()) {
-        // Wait until any further write would change the timestamps, so that they identify the
-        // contents that are read later.
         #[expect(clippy::disallowed_methods, reason = "it waits for the file system's clock")]
         std::thread::sleep(time);
     }
-    Ok(walk.finish(selection))
 }
 
 /// Scans only the shared libraries at `paths`, without following their dependencies. Blocks on the
@@ -139,40 +167,78 @@ pub fn scan_libraries(paths: &[PathBuf]) -> io::Result<Scan> {
     Ok(walk.finish(&selection))
 }
 
-#[derive(Debug, Default)]
-struct TreeWalker {
+/// Follows a walk.
+pub(crate) trait Visitor {
+    /// Called for each path on the way to a root, before it is looked at.
+    fn pass(&mut self, path: &Path);
+    /// Called before a directory is listed.
+    fn enter(&mut self, directory: &Path);
+    /// Whether an earlier walk has included this version of the file, so that it holds no secret.
+    fn knows(&self, file: &ScannedFile) -> bool;
+}
+
+#[derive(Default)]
+pub(crate) struct TreeWalker<'a> {
+    visitor: Option<&'a mut dyn Visitor>,
     /// The resolved roots. `pending_roots` lists those that have not been walked yet.
-    roots: BTreeMap<PathBuf, Kind>,
+    pub(crate) roots: BTreeMap<PathBuf, Kind>,
     pending_roots: VecDeque<PathBuf>,
     /// Files, by the package or root that they belong to.
-    files_by_package: BTreeMap<PathBuf, Vec<ScannedFile>>,
+    pub(crate) files_by_package: BTreeMap<PathBuf, Vec<ScannedFile>>,
     file_count: usize,
     /// Files whose library dependencies are not yet resolved, each with the `RPATH` that it
     /// inherits.
     pending_binaries: VecDeque<(PathBuf, Vec<LibraryLocation>)>,
-    directories: BTreeSet<OsString>,
-    links: BTreeMap<OsString, OsString>,
+    pub(crate) directories: BTreeSet<OsString>,
+    pub(crate) links: BTreeMap<OsString, OsString>,
     /// The symbolic links that were met in directories, whose targets are not resolved yet.
     pending_symlinks: Vec<(PathBuf, Kind)>,
     is_python_environment: bool,
     listing: Listing,
 }
 
-impl TreeWalker {
-    fn run(selection: &Selection) -> io::Result<Self> {
-        let mut walk =
-            Self { is_python_environment: selection.library_path.is_some(), ..Self::default() };
-        for (path, kind) in &selection.roots {
-            let resolved = match walk.resolve(path.as_ref()) {
-                Err(error) if is_unavailable(&error) && walk.is_editable(*kind) => continue,
+impl<'a> TreeWalker<'a> {
+    pub(crate) fn with_visitor(visitor: &'a mut dyn Visitor) -> Self {
+        Self { visitor: Some(visitor), ..Self::default() }
+    }
+
+    /// Adds these roots, and all that is in them.
+    pub(crate) fn walk(&mut self, roots: &[(OsString, Kind)]) -> io::Result<()> {
+        for (path, kind) in roots {
+            let is_optional = *kind == Kind::Shared || self.is_editable(*kind);
+            let resolved = match self.resolve(path.as_ref()) {
+                Err(error) if is_unavailable(&error) && is_optional => continue,
                 resolved => resolved.map_err(error_context("read", path.as_ref()))?,
             };
             match kind {
-                Kind::Empty => _ = walk.directories.insert(resolved.into()),
-                _ => walk.add_root(resolved, *kind),
+                Kind::Empty => _ = self.directories.insert(resolved.into()),
+                _ => self.add_root(resolved, *kind),
             }
         }
-        walk.walk_roots()?;
+        self.walk_roots()
+    }
+
+    /// Adds what is at `path`, in a root of an earlier walk. Returns `false` if there is a symbolic
+    /// link, which may change the roots.
+    pub(crate) fn walk_below_root(&mut self, path: &Path) -> io::Result<bool> {
+        let root = path.ancestors().find_map(|root| Some((root, *self.roots.get(root)?)));
+        let Some((root, kind)) = root else { return Ok(false) };
+        if !self.is_excluded(path.file_name().unwrap_or_default(), kind, false) {
+            self.add_entry(path, path.symlink_metadata(), root, kind)?;
+        }
+        Ok(self.pending_symlinks.is_empty())
+    }
+
+    /// Groups files that were found earlier into packs.
+    pub(crate) fn into_scan(mut self, selection: &Selection) -> Scan {
+        self.listing.digest = self.digest();
+        self.finish(selection)
+    }
+
+    fn run(selection: &Selection) -> io::Result<Self> {
+        let mut walk =
+            Self { is_python_environment: selection.library_path.is_some(), ..Self::default() };
+        walk.walk(&selection.roots)?;
         walk.listing.digest = walk.digest();
         if let Some(library_path) = &selection.library_path {
             walk.add_libraries(LoaderSearchPath::new(library_path))?;
@@ -212,6 +278,9 @@ impl TreeWalker {
             let mut components = rest.components();
             let Some(first) = components.next() else { return Ok(done) };
             let mut after = components.as_path().to_owned();
+            if let (Some(visitor), Component::Normal(name)) = (&mut self.visitor, first) {
+                visitor.pass(&done.join(name));
+            }
             match first {
                 Component::Normal(name) if done.join(name).symlink_metadata()?.is_symlink() => {
                     links += 1;
@@ -250,9 +319,9 @@ impl TreeWalker {
             let Ok(target) = self.resolve(&link) else { continue };
             let is_secret =
                 target.iter().any(|name| secrets::is_secret_name(&name.to_string_lossy()))
-                    || target.metadata().is_ok_and(|stat| is_secret(&target, &stat, Kind::Own));
+                    || target.metadata().is_ok_and(|stat| is_withheld(&target, &stat, Kind::Own));
             if !self.is_under_root(&target) && !is_secret {
-                self.add_root(target, if kind == Kind::Own { kind } else { Kind::Installed });
+                self.add_root(target, if kind.is_own() { kind } else { Kind::Installed });
             }
         }
     }
@@ -265,6 +334,9 @@ impl TreeWalker {
         group: Option<&Path>,
         kind: Kind,
     ) -> io::Result<()> {
+        if let Some(visitor) = &mut self.visitor {
+            visitor.enter(directory);
+        }
         let listed = fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let mut entries = match listed {
             // Skip an unreadable subdirectory, since the program cannot use it either.
@@ -278,20 +350,34 @@ impl TreeWalker {
         }
         for entry in entries {
             let path = entry.path();
-            let stat = match entry.metadata() {
-                Err(error) if is_unavailable(&error) => continue,
-                stat => stat.map_err(error_context("read", &path))?,
-            };
             let group = group.unwrap_or(if kind == Kind::Packages { &path } else { directory });
-            if self.roots.contains_key(&path) || is_secret(&path, &stat, kind) {
-                continue;
-            } else if stat.is_dir() {
-                self.walk_directory(&path, Some(group), kind)?;
-            } else if stat.is_symlink() {
-                self.pending_symlinks.push((path, kind));
-            } else if stat.mode() & 0o004 != 0 || stamp::may_read(None, &path) {
-                self.add_file(&path, group, &stat, kind)?;
-            }
+            self.add_entry(&path, entry.metadata(), group, kind)?;
+        }
+        Ok(())
+    }
+
+    fn add_entry(
+        &mut self,
+        path: &Path,
+        stat: io::Result<Metadata>,
+        group: &Path,
+        kind: Kind,
+    ) -> io::Result<()> {
+        let stat = match stat {
+            Err(error) if is_unavailable(&error) => return Ok(()),
+            stat => stat.map_err(error_context("read", path))?,
+        };
+        let is_known =
+            self.visitor.as_ref().is_some_and(|it| it.knows(&ScannedFile::new(path, &stat, false)));
+        if self.roots.contains_key(path) || !is_known && is_withheld(path, &stat, kind) {
+            return Ok(());
+        }
+        if stat.is_dir() {
+            self.walk_directory(path, Some(group), kind)?;
+        } else if stat.is_symlink() {
+            self.pending_symlinks.push((path.into(), kind));
+        } else if stat.mode() & 0o004 != 0 || stamp::may_read(None, path) {
+            self.add_file(path, group, &stat, kind)?;
         }
         Ok(())
     }
@@ -412,10 +498,26 @@ impl TreeWalker {
     }
 }
 
-fn is_secret(path: &Path, stat: &Metadata, kind: Kind) -> bool {
-    kind == Kind::Own && stat.is_file() && secrets::is_secret_file(path, stat.len())
+fn is_withheld(path: &Path, stat: &Metadata, kind: Kind) -> bool {
+    // The program and its environment reach workers in other ways, and are often far larger than
+    // the data.
+    let is_build =
+        || ["pyvenv.cfg", ".rustc_info.json"].iter().any(|mark| path.join(mark).exists());
+    kind.is_own() && stat.is_file() && secrets::is_secret_file(path, stat.len())
+        || kind == Kind::Shared && stat.is_dir() && is_build()
 }
 
-pub(super) fn is_unavailable(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
+/// Whether a walk of `root` leaves out `path` on purpose.
+pub fn is_left_out(root: &Path, kind: Kind, path: &Path) -> bool {
+    path.ancestors().take_while(|one| *one != root).any(|one| {
+        TreeWalker::default().is_excluded(one.file_name().unwrap_or_default(), kind, false)
+            || one.metadata().is_ok_and(|stat| is_withheld(one, &stat, kind))
+    })
+}
+
+pub(crate) fn is_unavailable(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied | io::ErrorKind::NotADirectory
+    )
 }

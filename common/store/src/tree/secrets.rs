@@ -46,14 +46,20 @@ pub(super) fn is_secret_file(path: &Path, bytes: u64) -> bool {
     // small files.
     let may_be_key = matches!(suffix, "" | "json" | "key" | "p8" | "pem") || stem.ends_with("key");
     match suffix {
+        "" if matches!(stem, "token" | "stored_tokens") && is_in_hugging_face_home(path) => true,
         "env" | "p12" | "pfx" => true,
         "" | "csv" | "ini" | "json" | "toml" | "txt" | "yaml" | "yml" if is_named_so => true,
         _ => may_be_key && bytes <= KEY_FILE_BYTES_MAX && has_private_key(path),
     }
 }
 
+/// `HF_HOME` may have any name, but has the models in `hub`.
+fn is_in_hugging_face_home(path: &Path) -> bool {
+    path.parent().is_some_and(|home| home.ends_with("huggingface") || home.join("hub").is_dir())
+}
+
 fn has_private_key(path: &Path) -> bool {
-    let mut text = Vec::new();
+    let mut text = Vec::with_capacity(KEY_FILE_BYTES_MAX as usize);
     _ = File::open(path).and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut text));
-    String::from_utf8_lossy(&text).contains("PRIVATE KEY-----")
+    memchr::memmem::find(&text, b"PRIVATE KEY-----").is_some()
 }

@@ -1,0 +1,171 @@
+//! Reads a file as it was when it was scanned. Workers may ask for it much later, so the program
+//! keeps the files that are most likely to have changed by then: those that have changed recently,
+//! and those that outputs replace.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use twox_hash::XxHash3_64;
+
+use super::error_context;
+use super::scan::ScannedFile;
+
+/// The largest file that is kept in memory. A larger one is kept open when an output replaces it.
+pub(crate) const COPY_BYTES_MAX: u64 = 1 << 20;
+
+/// Each queue drops its oldest files when they cost more than this.
+const COPIES_BYTES_MAX: u64 = 64 << 20;
+const OPEN_FILES_BYTES_MAX: u64 = 4 << 30;
+
+/// A file costs at least this much, which limits their number.
+const COPY_COST_MIN: u64 = 1 << 10;
+const OPEN_FILE_COST_MIN: u64 = OPEN_FILES_BYTES_MAX / 128;
+
+static COPIES: Mutex<Queue> = Mutex::new(Queue::new(COPIES_BYTES_MAX));
+static OPEN_FILES: Mutex<Queue> = Mutex::new(Queue::new(OPEN_FILES_BYTES_MAX));
+
+/// The path, inode, size, modification time and hash of a version.
+type Key = (OsString, u64, u64, (i64, i64), Option<u64>);
+
+#[derive(Debug, Clone)]
+enum Source {
+    Copy(Arc<[u8]>),
+    File(Arc<File>),
+}
+
+struct Queue {
+    sources: BTreeMap<Key, Source>,
+    oldest_first: VecDeque<(Key, u64)>,
+    cost: u64,
+    cost_max: u64,
+}
+
+impl Queue {
+    const fn new(cost_max: u64) -> Self {
+        Self { sources: BTreeMap::new(), oldest_first: VecDeque::new(), cost: 0, cost_max }
+    }
+
+    fn push(&mut self, key: Key, source: Source, cost: u64) {
+        if self.sources.contains_key(&key) {
+            return;
+        }
+        self.cost += cost;
+        while let Some((oldest, cost)) =
+            self.oldest_first.pop_front_if(|_| self.cost > self.cost_max)
+        {
+            self.sources.remove(&oldest);
+            self.cost -= cost;
+        }
+        self.oldest_first.push_back((key.clone(), cost));
+        self.sources.insert(key, source);
+    }
+}
+
+fn lock(queue: &Mutex<Queue>) -> MutexGuard<'_, Queue> {
+    queue.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn key(file: &ScannedFile, hash: Option<u64>) -> Key {
+    (file.file.path.clone(), file.inode, file.size_bytes(), file.file.mtime, hash)
+}
+
+/// Keeps a copy of a small file that was just scanned. If the file is too new for its times to
+/// identify it, this gives it a hash.
+pub(crate) fn keep_copy(file: &mut ScannedFile, scanned_at: Duration) {
+    let mut bytes = vec![0; file.size_bytes() as usize];
+    if File::open(file.path()).and_then(|mut open| open.read_exact(&mut bytes)).is_ok() {
+        let is_fresh = !file.time_until_settled(scanned_at).is_zero();
+        file.fresh_hash = is_fresh.then(|| XxHash3_64::oneshot(&bytes));
+        let cost = file.size_bytes().max(COPY_COST_MIN);
+        lock(&COPIES).push(key(file, file.fresh_hash), Source::Copy(bytes.into()), cost);
+    }
+}
+
+/// Whether a file with unchanged metadata also has unchanged contents.
+pub(crate) fn has_same_contents(file: &ScannedFile) -> bool {
+    file.fresh_hash.is_none_or(|hash| {
+        std::fs::read(file.path()).is_ok_and(|bytes| XxHash3_64::oneshot(&bytes) == hash)
+    })
+}
+
+/// Keeps the file at `path`, which is about to be replaced or removed.
+pub(crate) fn keep_replaced(path: &Path) {
+    let Some(stat) = path.symlink_metadata().ok().filter(|stat| stat.is_file()) else { return };
+    let mut file = ScannedFile::new(path, &stat, false);
+    if stat.len() <= COPY_BYTES_MAX {
+        keep_copy(&mut file, Duration::ZERO);
+    } else if let Ok(open) = File::open(path) {
+        let cost = stat.len().max(OPEN_FILE_COST_MIN);
+        lock(&OPEN_FILES).push(key(&file, None), Source::File(open.into()), cost);
+    }
+}
+
+fn find(file: &ScannedFile) -> Option<Source> {
+    let get = |queue, hash| lock(queue).sources.get(&key(file, hash)).cloned();
+    get(&COPIES, file.fresh_hash).or_else(|| get(&COPIES, None)).or_else(|| get(&OPEN_FILES, None))
+}
+
+/// Reads one version of a file, and fails rather than return another.
+#[derive(Debug)]
+pub struct VersionReader<'a> {
+    file: &'a ScannedFile,
+    source: Source,
+    position: u64,
+}
+
+impl<'a> VersionReader<'a> {
+    /// # Errors
+    /// The file cannot be read, or has changed and was not kept.
+    pub fn open(file: &'a ScannedFile) -> io::Result<Self> {
+        // The file is opened first, since an output is kept before it is replaced.
+        let opened = File::open(file.path()).map_err(error_context("read", file.path()));
+        let source = find(file).map_or_else(|| opened.map(|it| Source::File(it.into())), Ok)?;
+        let reader = Self { file, source, position: 0 };
+        reader.check_unchanged().map(|()| reader)
+    }
+
+    /// A descriptor of a file that is too large to be kept in memory.
+    ///
+    /// # Errors
+    /// The file is small, or too many files are open.
+    pub fn into_file(self) -> io::Result<File> {
+        match self.source {
+            Source::File(open) => open.try_clone(),
+            Source::Copy(_) => Err(io::ErrorKind::InvalidInput.into()),
+        }
+    }
+
+    fn check_unchanged(&self) -> io::Result<()> {
+        match &self.source {
+            Source::File(open) if !self.file.is_unchanged(&open.metadata()?) => {
+                let cause = "the file has changed since the call was submitted: leave it unchanged \
+                     while tasks need it";
+                Err(error_context("send", self.file.path())(io::Error::other(cause)))
+            }
+            Source::File(_) | Source::Copy(_) => Ok(()),
+        }
+    }
+}
+
+impl Read for VersionReader<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let length = (self.file.size_bytes() - self.position).min(into.len() as u64);
+        let into = &mut into[..length as usize];
+        let read = match &self.source {
+            Source::Copy(bytes) => (&bytes[self.position as usize..]).read(into),
+            Source::File(open) => open.read_at(into, self.position),
+        };
+        let read = read.map_err(error_context("read", self.file.path()))?;
+        self.position += read as u64;
+        if read == 0 {
+            self.check_unchanged()?;
+        }
+        Ok(read)
+    }
+}
