@@ -4,7 +4,7 @@
 //!   ([`map`]). It reaches the file system through [`disk`](allhands_os::disk). [`pieces`] frames
 //!   an array that is streamed while it is written.
 //! * [`in_place`] maps a user's files without copying them, [`program`] stores executables, and
-//!   [`tree`] the files that they need.
+//!   [`tree`] the files that they need. [`folder`] has the versions of the files that a user names.
 //! * [`table`] opens key-value tables, and [`scratch`] makes temporary directories.
 //! * [`frames`] is the record format of the job history's files, and of the [`spool`] files that
 //!   protect recent results from a crash.
@@ -13,6 +13,7 @@
 
 pub mod blobs;
 mod buffer;
+pub mod folder;
 pub mod frames;
 pub mod in_place;
 pub mod map;

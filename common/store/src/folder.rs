@@ -1,0 +1,95 @@
+//! A program's *folder*: the files and directories that it names in `share`, `files` and `outputs`,
+//! in every version that it has had at a call.
+//!
+//! The program's [`Tracker`] adds a version to the folder's [`History`] whenever a call finds
+//! changes. A worker fetches the history, which has only names and sizes, and then the [`pack`]s of
+//! the files that its tasks read. Each version is also a [tree](crate::tree), which a worker can
+//! copy as a whole. [`runs`] tells the outputs of a named run from changes to its inputs.
+
+mod history;
+pub mod pack;
+pub mod runs;
+#[cfg(test)]
+mod tests;
+mod tracker;
+mod watch;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use allhands_common::id::{PackId, TreeId};
+
+pub use crate::tree::kept::VersionReader;
+pub use history::{Entry, FileEntry, History};
+pub use tracker::{Check, Contents, Roots, Tracker};
+
+/// The resolved paths whose files any folder of this process has.
+static INPUT_ROOTS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+/// A random id of a folder.
+pub type FolderId = [u8; 12];
+
+/// The id of the tree that is one version of a folder.
+pub fn tree_id(folder: FolderId, version: u32) -> TreeId {
+    let mut id = [0; 16];
+    id[..12].copy_from_slice(&folder);
+    id[12..].copy_from_slice(&version.to_le_bytes());
+    TreeId(id)
+}
+
+/// The inverse of [`tree_id`].
+pub const fn split_tree_id(TreeId([folder @ .., a, b, c, d]): TreeId) -> (FolderId, u32) {
+    (folder, u32::from_le_bytes([a, b, c, d]))
+}
+
+/// What a worker can ask of a folder. It travels as the id of a pack, so any leader passes it on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Part {
+    /// The changes of at least these versions.
+    Versions(Range<u32>),
+    /// The files with these numbers.
+    Files(Range<u32>),
+}
+
+impl Part {
+    const VERSIONS_TAG: [u8; 8] = *b"versions";
+    const FILES_TAG: [u8; 8] = *b"contents";
+
+    pub fn id(&self) -> PackId {
+        let (tag, range) = match self {
+            Self::Versions(range) => (Self::VERSIONS_TAG, range),
+            Self::Files(range) => (Self::FILES_TAG, range),
+        };
+        let mut id = [0; 16];
+        id.copy_from_slice(
+            &[&tag[..], &range.start.to_le_bytes(), &range.end.to_le_bytes()].concat(),
+        );
+        PackId(id)
+    }
+
+    /// Returns `None` for the id of a tree's pack, which is a hash.
+    pub const fn from_id(PackId([tag @ .., a, b, c, d, e, f, g, h]): PackId) -> Option<Self> {
+        let range = u32::from_le_bytes([a, b, c, d])..u32::from_le_bytes([e, f, g, h]);
+        match tag {
+            Self::VERSIONS_TAG => Some(Self::Versions(range)),
+            Self::FILES_TAG => Some(Self::Files(range)),
+            _ => None,
+        }
+    }
+}
+
+/// Called before a task's output with this `digest` is written to `path`, or with `None` before the
+/// file is removed for a task. Earlier calls may still need the old contents.
+pub fn before_replacing(path: &Path, digest: Option<[u8; 16]>) {
+    let is_input = path.ancestors().any(|directory| lock(&INPUT_ROOTS).contains(directory));
+    if is_input {
+        crate::tree::kept::keep_replaced(path);
+    }
+    runs::note_output(path, digest);
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,191 @@
+//! The names and sizes in all versions of a folder. A version costs only as much as its changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::io::{self, Read};
+use std::ops::Range;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use allhands_common::codec;
+use serde::{Deserialize, Serialize};
+
+use crate::tree::pack::damaged_archive_error;
+use crate::tree::{digest, encoded};
+
+/// The most bytes that encoded versions may unpack to.
+const ENCODED_BYTES_MAX: u64 = 1 << 30;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Entry {
+    /// A directory that is not whole has only what leads to named paths, and no other contents.
+    Directory {
+        is_whole: bool,
+    },
+    Link(OsString),
+    File(FileEntry),
+}
+
+/// One version of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileEntry {
+    /// Files are numbered in the order in which they enter the history.
+    #[serde(skip)]
+    pub number: u32,
+    pub size_bytes: u64,
+    pub is_executable: bool,
+    pub(super) mtime: (i64, i64),
+}
+
+impl FileEntry {
+    /// The modification time that tasks see for a file of this `name`.
+    pub fn modified(&self, name: &OsStr) -> SystemTime {
+        let (seconds, nanoseconds) = self.mtime;
+        SystemTime::UNIX_EPOCH
+            + match name.as_bytes().ends_with(b".py") {
+                // Python compares only whole seconds before it reuses bytecode. So each version of
+                // a module gets a date of its own, between 1980 and 2014.
+                true => Duration::from_secs(
+                    u128::from_le_bytes(digest(self)) as u64 % (1 << 30) + 315_705_600,
+                ),
+                false => Duration::new(
+                    seconds.clamp(0, 1 << 40) as u64,
+                    nanoseconds.clamp(0, 999_999_999) as u32,
+                ),
+            }
+    }
+}
+
+/// What a version has at the paths where it differs from the one before.
+pub(super) type Changes = Vec<(OsString, Option<Entry>)>;
+
+/// The entries that a path has had, each with the version from which it holds.
+type Timeline = Vec<(u32, Option<Entry>)>;
+
+#[derive(Debug, Default)]
+pub struct History {
+    /// The names in each directory. The keys are strings, which compare much faster than paths.
+    directories: BTreeMap<OsString, BTreeMap<OsString, Timeline>>,
+    changed_paths: Vec<Vec<OsString>>,
+    file_sizes: Vec<u64>,
+}
+
+fn at_version(timeline: &Timeline, version: u32) -> Option<&Entry> {
+    timeline[..timeline.partition_point(|(since, _)| *since <= version)].last()?.1.as_ref()
+}
+
+/// Splits an absolute path into its directory and its name.
+fn split(path: &OsStr) -> Option<(&OsStr, &OsStr)> {
+    let bytes = path.as_bytes();
+    let slash = bytes.iter().rposition(|byte| *byte == b'/')?;
+    let name = Some(&bytes[slash + 1..]).filter(|name| !matches!(*name, b"" | b"." | b".."))?;
+    Some((OsStr::from_bytes(&bytes[..slash.max(1)]), OsStr::from_bytes(name)))
+}
+
+impl History {
+    /// Versions are numbered from zero.
+    pub const fn version_count(&self) -> u32 {
+        self.changed_paths.len() as u32
+    }
+
+    /// The size of each file, by its number.
+    pub fn file_sizes(&self) -> &[u64] {
+        &self.file_sizes
+    }
+
+    pub fn get(&self, version: u32, path: &Path) -> Option<&Entry> {
+        let (directory, name) = split(path.as_os_str())?;
+        at_version(self.directories.get(directory)?.get(name)?, version)
+    }
+
+    /// The entries of a directory, sorted by name.
+    pub fn list(
+        &self,
+        version: u32,
+        directory: &Path,
+    ) -> impl Iterator<Item = (&OsStr, &Entry)> + use<'_> {
+        let names = self.directories.get(directory.as_os_str()).into_iter().flatten();
+        names.filter_map(move |(name, timeline)| Some((&**name, at_version(timeline, version)?)))
+    }
+
+    /// All that is below `directory`, depth first.
+    pub fn walk(&self, version: u32, directory: &Path) -> impl Iterator<Item = (PathBuf, &Entry)> {
+        let mut open = vec![(directory.to_owned(), self.list(version, directory))];
+        std::iter::from_fn(move || {
+            loop {
+                let (directory, entries) = open.last_mut()?;
+                let Some((name, entry)) = entries.next() else {
+                    open.pop();
+                    continue;
+                };
+                let path = directory.join(name);
+                if let Entry::Directory { .. } = entry {
+                    open.push((path.clone(), self.list(version, &path)));
+                }
+                return Some((path, entry));
+            }
+        })
+    }
+
+    /// The paths at which two versions differ, with parents before their children.
+    pub fn differences(&self, one: u32, other: u32) -> Vec<PathBuf> {
+        let between = self.changed_paths.get(one.min(other) as usize + 1..=one.max(other) as usize);
+        let paths: BTreeSet<_> = between.into_iter().flatten().flatten().collect();
+        let paths = paths.into_iter().map(PathBuf::from);
+        paths.filter(|path| self.get(one, path) != self.get(other, path)).collect()
+    }
+
+    /// Adds a version, and numbers its files.
+    pub(super) fn push(&mut self, changes: Changes) {
+        let version = self.version_count();
+        let mut paths = Vec::with_capacity(changes.len());
+        for (path, mut entry) in changes {
+            let Some((directory, name)) = split(&path) else { continue };
+            if let Some(Entry::File(file)) = &mut entry {
+                file.number = self.file_sizes.len() as u32;
+                self.file_sizes.push(file.size_bytes);
+            }
+            let names = self.directories.entry(directory.into()).or_default();
+            names
+                .entry(name.into())
+                .or_insert_with(|| Vec::with_capacity(1))
+                .push((version, entry));
+            paths.push(path);
+        }
+        self.changed_paths.push(paths);
+    }
+
+    /// Encodes the changes of these versions for [`Self::extend`].
+    ///
+    /// # Errors
+    /// There are no such versions.
+    pub fn encode(&self, versions: Range<u32>) -> io::Result<Vec<u8>> {
+        let all = self.changed_paths.get(versions.start as usize..versions.end as usize);
+        let all = versions.clone().zip(all.ok_or(io::ErrorKind::NotFound)?);
+        let changes: Vec<Vec<_>> = all
+            .map(|(version, paths)| {
+                paths.iter().map(|it| (it, self.get(version, it.as_ref()))).collect()
+            })
+            .collect();
+        zstd::bulk::compress(&encoded(&(versions.start, changes)), 3)
+    }
+
+    /// Adds the versions that follow the known ones.
+    ///
+    /// # Errors
+    /// The bytes are damaged, or have other versions.
+    pub fn extend(&mut self, compressed: &[u8]) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        zstd::Decoder::new(compressed)?.take(ENCODED_BYTES_MAX).read_to_end(&mut bytes)?;
+        let (first, versions): (u32, Vec<Changes>) =
+            codec::decode_snapshot(&bytes).map_err(damaged_archive_error)?;
+        if first != self.version_count() || versions.is_empty() {
+            return Err(damaged_archive_error("it has other versions of the folder"));
+        }
+        for changes in versions {
+            self.push(changes);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,429 @@
+//! Compares a program's folder with its last version, and adds what has changed to its history.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use allhands_common::id::BlobId;
+
+use super::watch::Watch;
+use super::{Entry, FileEntry, History, INPUT_ROOTS, lock};
+use crate::program::manifest_of;
+use crate::tree::scan::{self, PackedFile, Scan, ScannedFile, TreeWalker, Visitor};
+use crate::tree::{Kind, Selection, digest, error_context, kept};
+
+/// The most subdirectories of outputs that are created for tasks in advance, unless the outputs are
+/// inputs too.
+const OUTPUT_DIRECTORIES_MAX: usize = 1000;
+
+/// How many of a version's newest small files are kept in memory, and how many bytes of them.
+const KEPT_FILES_MAX: usize = 1000;
+const KEPT_BYTES_MAX: u64 = 16 << 20;
+
+/// Stands for the newest version.
+const LATEST: u32 = u32::MAX;
+
+/// The absolute paths that make up a folder.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Roots {
+    /// The paths whose files tasks read, and the working directory as [`Kind::Empty`].
+    pub inputs: Vec<(OsString, Kind)>,
+    /// The outputs as the user has named them.
+    pub outputs: Vec<PathBuf>,
+    pub resolved_outputs: BTreeSet<PathBuf>,
+}
+
+impl Roots {
+    /// The nearest existing directory of each output.
+    pub fn output_directories(&self) -> Vec<(OsString, Kind)> {
+        let all = self.outputs.iter().filter_map(|path| path.ancestors().find(|it| it.is_dir()));
+        BTreeSet::from_iter(all).into_iter().map(|it| (it.into(), Kind::Empty)).collect()
+    }
+
+    pub(super) fn is_output(&self, path: &Path) -> bool {
+        path.ancestors().any(|directory| self.resolved_outputs.contains(directory))
+    }
+}
+
+/// How to find changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Check {
+    /// Looks at every file.
+    Walk,
+    /// Looks only where the kernel has reported a change, if it can report them.
+    Events,
+}
+
+/// The contents of all files in one version.
+#[derive(Debug)]
+pub struct Contents {
+    /// A digest of the paths, contents and links, which does not depend on any file's times.
+    pub digest: [u8; 16],
+    pub(super) files: Vec<(ScannedFile, BlobId)>,
+    pub(super) links_digest: [u8; 16],
+}
+
+#[derive(Debug, Default)]
+pub struct Tracker {
+    roots: Roots,
+    history: History,
+    /// The files of the history, by their numbers.
+    files: Vec<ScannedFile>,
+    epoch: u32,
+    watch: Option<Watch>,
+    /// Where the inputs and their links have led at the last walk, and the paths on the way there.
+    resolved_roots: BTreeMap<PathBuf, Kind>,
+    passed_paths: BTreeSet<PathBuf>,
+    /// The directories and links that lead to the inputs.
+    way_to_inputs: BTreeMap<OsString, Entry>,
+    /// All entries that are not in an input.
+    outline: BTreeMap<OsString, Entry>,
+    hashes: BTreeMap<u32, BlobId>,
+    contents: Option<Arc<Contents>>,
+}
+
+enum Found {
+    File(ScannedFile),
+    Other(Entry),
+}
+
+/// What a walk has found in some directories.
+struct Survey {
+    walked: Vec<PathBuf>,
+    found: BTreeMap<OsString, Found>,
+}
+
+struct Surveyor<'a> {
+    tracker: &'a mut Tracker,
+    entered: Vec<OsString>,
+}
+
+impl Visitor for Surveyor<'_> {
+    fn pass(&mut self, path: &Path) {
+        if self.tracker.passed_paths.insert(path.into())
+            && let Some((watch, parent)) = self.tracker.watch.as_mut().zip(path.parent())
+        {
+            watch.add(parent);
+        }
+    }
+
+    fn enter(&mut self, directory: &Path) {
+        self.entered.push(directory.into());
+        if let Some(watch) = &mut self.tracker.watch {
+            watch.add(directory);
+        }
+    }
+
+    fn knows(&self, file: &ScannedFile) -> bool {
+        self.tracker.latest_like(file).is_some_and(|known| known.fresh_hash.is_none())
+    }
+}
+
+impl Tracker {
+    pub fn new(roots: Roots) -> Self {
+        Self { roots, ..Self::default() }
+    }
+
+    pub const fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Counts the changes after which tasks need new processes: those of read-only files, which a
+    /// process may have loaded, and those of the paths that lead to the folder.
+    pub const fn epoch(&self) -> u32 {
+        self.epoch
+    }
+
+    pub fn files(&self, numbers: Range<u32>) -> Option<&[ScannedFile]> {
+        self.files.get(numbers.start as usize..numbers.end as usize)
+    }
+
+    /// Gives back the kernel's watches, of which a user has only so many.
+    pub fn stop_watching(&mut self) {
+        self.watch = None;
+    }
+
+    /// Returns the version that equals the folder as it is now. Blocks on the disk.
+    ///
+    /// # Errors
+    /// An input does not exist, or cannot be read.
+    pub fn update(&mut self, check: Check) -> io::Result<u32> {
+        // After an error, the events that were taken would be missed.
+        self.add_changes(check).inspect_err(|_| self.stop_watching())?;
+        Ok(self.history.version_count() - 1)
+    }
+
+    fn add_changes(&mut self, check: Check) -> io::Result<()> {
+        let now = scan::wall_clock();
+        let events = self.watch.as_mut().and_then(Watch::take_changes);
+        if check == Check::Events && self.roots.inputs.iter().any(|(_, kind)| *kind != Kind::Empty)
+        {
+            self.watch.get_or_insert_with(Watch::new);
+        }
+        let events = events.filter(|_| check == Check::Events);
+        let survey = events.map(|paths| self.survey_paths(paths)).transpose()?.flatten();
+        let Survey { walked, mut found } = survey.map_or_else(|| self.survey_all(), Ok)?;
+        let outline = self.find_outline()?;
+        for (path, entry) in &outline {
+            found.entry(path.clone()).or_insert_with(|| Found::Other(entry.clone()));
+        }
+        let old_outline = std::mem::replace(&mut self.outline, outline);
+        let below =
+            walked.iter().flat_map(|it| self.history.walk(LATEST, it)).map(|(path, _)| path);
+        let old = below.chain(walked.clone()).map(OsString::from).chain(old_outline.into_keys());
+        let gone =
+            old.filter(|path| !found.contains_key(path) && self.latest(path.as_ref()).is_some());
+        let gone: BTreeSet<_> = gone.collect();
+        found.retain(|path, found| path != "/" && !self.is_known(path.as_ref(), found));
+        if !gone.is_empty() || !found.is_empty() || self.history.version_count() == 0 {
+            self.add_version(gone, found, now);
+        }
+        Ok(())
+    }
+
+    fn latest(&self, path: &Path) -> Option<&Entry> {
+        self.history.get(LATEST, path)
+    }
+
+    /// The newest version of a file, if it has the same metadata.
+    fn latest_like(&self, file: &ScannedFile) -> Option<&ScannedFile> {
+        let Entry::File(entry) = self.latest(file.path())? else { return None };
+        Some(&self.files[entry.number as usize]).filter(|known| known.has_metadata_of(file))
+    }
+
+    fn is_known(&self, path: &Path, found: &Found) -> bool {
+        match found {
+            Found::File(file) => self.latest_like(file).is_some_and(kept::has_same_contents),
+            Found::Other(entry) => self.latest(path) == Some(entry),
+        }
+    }
+
+    fn is_input(&self, path: &Path) -> bool {
+        path.ancestors().any(|directory| self.resolved_roots.contains_key(directory))
+    }
+
+    fn is_in_whole_directory(&self, path: &Path) -> bool {
+        path.parent().and_then(|it| self.latest(it)) == Some(&Entry::Directory { is_whole: true })
+    }
+
+    fn survey_all(&mut self) -> io::Result<Survey> {
+        self.passed_paths.clear();
+        let inputs = self.roots.inputs.clone();
+        let mut surveyor = Surveyor { tracker: self, entered: Vec::new() };
+        let mut walker = TreeWalker::with_visitor(&mut surveyor);
+        walker.walk(&inputs)?;
+        let TreeWalker { roots, files_by_package, directories, links, .. } = walker;
+        let mut found = to_found(files_by_package, surveyor.entered);
+        let parents = roots.keys().filter_map(|root| Some(root.parent()?.into()));
+        let way = with_ancestors(directories.into_iter().chain(parents), links);
+        lock(&INPUT_ROOTS).extend(roots.keys().cloned());
+        self.resolved_roots = roots;
+        self.way_to_inputs.clear();
+        for (path, entry) in way {
+            match self.is_input(path.as_ref()) {
+                true => _ = found.entry(path).or_insert(Found::Other(entry)),
+                false => _ = self.way_to_inputs.insert(path, entry),
+            }
+        }
+        Ok(Survey { walked: vec!["/".into()], found })
+    }
+
+    /// Walks only `paths`. Returns `None` if the roots may have changed.
+    fn survey_paths(&mut self, paths: BTreeSet<PathBuf>) -> io::Result<Option<Survey>> {
+        if !paths.is_disjoint(&self.passed_paths) {
+            return Ok(None);
+        }
+        let mut walked: Vec<_> =
+            paths.into_iter().filter(|it| self.is_in_whole_directory(it)).collect();
+        walked.dedup_by(|path, before| path.starts_with(before));
+        let roots = std::mem::take(&mut self.resolved_roots);
+        let mut surveyor = Surveyor { tracker: self, entered: Vec::new() };
+        let mut walker = TreeWalker::with_visitor(&mut surveyor);
+        walker.roots = roots;
+        for path in &walked {
+            if !walker.walk_below_root(path)? {
+                return Ok(None);
+            }
+        }
+        let TreeWalker { roots, files_by_package, .. } = walker;
+        let found = to_found(files_by_package, surveyor.entered);
+        self.resolved_roots = roots;
+        Ok(Some(Survey { walked, found }))
+    }
+
+    fn find_outline(&self) -> io::Result<BTreeMap<OsString, Entry>> {
+        let mut walker = TreeWalker::default();
+        walker.walk(&self.roots.output_directories())?;
+        let outputs = self.roots.resolved_outputs.iter().filter(|path| !self.is_input(path));
+        let below = subdirectories(outputs.cloned().collect()).map(OsString::from);
+        let mut outline = with_ancestors(walker.directories.into_iter().chain(below), walker.links);
+        outline.retain(|path, _| !self.is_input(path.as_ref()));
+        outline.extend(self.way_to_inputs.clone());
+        Ok(outline)
+    }
+
+    fn add_version(
+        &mut self,
+        gone: BTreeSet<OsString>,
+        mut found: BTreeMap<OsString, Found>,
+        scanned_at: Duration,
+    ) {
+        let mut paths = gone.iter().chain(found.keys());
+        self.epoch += u32::from(paths.any(|path| self.needs_new_processes(path.as_ref())));
+        let files = found.values_mut().filter_map(|found| match found {
+            Found::File(file) => Some(file),
+            Found::Other(_) => None,
+        });
+        keep_newest(files.collect(), scanned_at);
+        let mut changes: Vec<_> = gone.into_iter().map(|path| (path, None)).collect();
+        for (path, found) in found {
+            let entry = match found {
+                Found::Other(entry) => entry,
+                Found::File(file) => {
+                    let PackedFile { size_bytes, is_executable, mtime, .. } = file.file;
+                    self.files.push(file);
+                    Entry::File(FileEntry { number: 0, size_bytes, is_executable, mtime })
+                }
+            };
+            changes.push((path, Some(entry)));
+        }
+        self.history.push(changes);
+        self.contents = None;
+    }
+
+    fn needs_new_processes(&self, changed: &Path) -> bool {
+        let is_expected = || {
+            changed.ancestors().any(|path| self.is_in_whole_directory(path))
+                || self.roots.resolved_outputs.iter().any(|output| output.starts_with(changed))
+        };
+        !(self.roots.is_output(changed) || self.latest(changed).is_none() && is_expected())
+    }
+
+    /// One version as a tree, for workers that copy all of it.
+    pub fn to_tree(&self, version: u32) -> Scan {
+        let mut walker = TreeWalker::default();
+        let inputs = self.roots.inputs.iter().cloned();
+        let roots =
+            inputs.map(|(path, kind)| (path, if kind == Kind::Shared { Kind::Own } else { kind }));
+        let mut selection = Selection { roots: roots.collect(), library_path: None };
+        for (path, entry) in self.history.walk(version, "/".as_ref()) {
+            match entry {
+                Entry::File(file) => {
+                    let root = path.ancestors().find(|it| self.resolved_roots.contains_key(*it));
+                    let group = walker.files_by_package.entry(root.unwrap_or(&path).into());
+                    group.or_default().push(self.files[file.number as usize].clone());
+                }
+                Entry::Link(target) => _ = walker.links.insert(path.into(), target.clone()),
+                Entry::Directory { .. } if self.history.list(version, &path).next().is_some() => {}
+                Entry::Directory { is_whole } => {
+                    selection.roots.extend((!is_whole).then(|| (path.clone().into(), Kind::Empty)));
+                    walker.directories.insert(path.into());
+                }
+            }
+        }
+        walker.into_scan(&selection)
+    }
+
+    /// The contents of the newest version. Blocks while it reads the files that are new to it.
+    ///
+    /// # Errors
+    /// A file cannot be read.
+    pub fn contents(&mut self) -> io::Result<Arc<Contents>> {
+        if let Some(contents) = &self.contents {
+            return Ok(Arc::clone(contents));
+        }
+        let mut files = Vec::new();
+        let mut links = Vec::new();
+        for (path, entry) in self.history.walk(LATEST, "/".as_ref()) {
+            match entry {
+                Entry::File(FileEntry { number, .. }) => {
+                    let read = || File::open(&path).and_then(|file| Ok(manifest_of(&file)?.id()));
+                    let hash = self.hashes.get(number).copied().map_or_else(read, Ok);
+                    let hash = hash.map_err(error_context("read", &path))?;
+                    self.hashes.insert(*number, hash);
+                    files.push((self.files[*number as usize].clone(), hash));
+                }
+                Entry::Link(target) => links.push((OsString::from(path), target)),
+                Entry::Directory { .. } => {}
+            }
+        }
+        // Stored results have this digest in their keys, so its encoding must not change.
+        let mut hashes: Vec<_> = files.iter().map(|(it, hash)| (&it.file.path, hash)).collect();
+        hashes.sort_unstable();
+        links.sort_unstable();
+        let contents =
+            Contents { digest: digest(&(hashes, &links)), links_digest: digest(&links), files };
+        Ok(Arc::clone(self.contents.insert(contents.into())))
+    }
+}
+
+fn to_found(
+    files: BTreeMap<PathBuf, Vec<ScannedFile>>,
+    directories: Vec<OsString>,
+) -> BTreeMap<OsString, Found> {
+    let files = files.into_values().flatten().map(|it| (it.file.path.clone(), Found::File(it)));
+    let whole = |path| (path, Found::Other(Entry::Directory { is_whole: true }));
+    files.chain(directories.into_iter().map(whole)).collect()
+}
+
+/// The entries of these directories and links, and of the directories above them.
+fn with_ancestors(
+    directories: impl Iterator<Item = OsString>,
+    links: BTreeMap<OsString, OsString>,
+) -> BTreeMap<OsString, Entry> {
+    let mut all = BTreeMap::new();
+    let parents = links.keys().filter_map(|link| Some(Path::new(link).parent()?.into()));
+    for directory in directories.chain(parents) {
+        for path in Path::new(&directory).ancestors() {
+            if all.insert(path.into(), Entry::Directory { is_whole: false }).is_some() {
+                break;
+            }
+        }
+    }
+    all.extend(links.into_iter().map(|(link, target)| (link, Entry::Link(target))));
+    all
+}
+
+/// Keeps copies of the newest small files, and waits until the times of the others identify them.
+fn keep_newest(mut files: Vec<&mut ScannedFile>, scanned_at: Duration) {
+    files.sort_by_key(|file| Reverse(file.ctime));
+    let mut bytes = 0;
+    let small = files.iter_mut().filter(|file| file.size_bytes() <= kept::COPY_BYTES_MAX);
+    for file in small.take(KEPT_FILES_MAX) {
+        if bytes + file.size_bytes() <= KEPT_BYTES_MAX {
+            bytes += file.size_bytes();
+            kept::keep_copy(file, scanned_at);
+        }
+    }
+    let others = files.into_iter().map(|file| &*file).filter(|file| file.fresh_hash.is_none());
+    scan::wait_until_settled(others, scanned_at);
+}
+
+/// The subdirectories of `outputs`, in breadth-first order.
+fn subdirectories(outputs: Vec<PathBuf>) -> impl Iterator<Item = PathBuf> {
+    let output_count = outputs.len();
+    let mut all = outputs;
+    let mut next = 0;
+    while let Some(directory) = all.get(next).filter(|_| all.len() < OUTPUT_DIRECTORIES_MAX) {
+        // On most file systems, a directory without subdirectories has a hard-link count of two.
+        // Skip listing such a directory, since it may have many files.
+        let listed =
+            directory.metadata().is_ok_and(|it| it.nlink() != 2).then(|| fs::read_dir(directory));
+        let entries = listed.into_iter().flatten().flatten().flatten();
+        let entries = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        // Tasks do not need hidden directories such as `.git`.
+        let entries = entries.filter(|it| !it.file_name().as_encoded_bytes().starts_with(b"."));
+        let mut directories: Vec<_> = entries.map(|entry| entry.path()).collect();
+        directories.sort();
+        all.extend(directories);
+        next += 1;
+    }
+    all.into_iter().skip(output_count).take(OUTPUT_DIRECTORIES_MAX)
+}

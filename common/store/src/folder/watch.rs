@@ -1,0 +1,72 @@
+//! Learns from the kernel which paths of a folder may have changed, so that it need not be walked.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use allhands_os::{file_system, proc};
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::io::Errno;
+
+/// Closing is the only sign of a write through a memory map.
+const EVENTS: WatchFlags = WatchFlags::CREATE
+    .union(WatchFlags::DELETE)
+    .union(WatchFlags::MOVE)
+    .union(WatchFlags::MODIFY)
+    .union(WatchFlags::ATTRIB)
+    .union(WatchFlags::CLOSE_WRITE);
+
+#[derive(Debug)]
+pub(super) struct Watch {
+    /// `None` once a directory could not be watched.
+    inotify: Option<OwnedFd>,
+    /// All paths that each directory has had. One that it has lost only causes a needless check.
+    directories: BTreeMap<i32, BTreeSet<PathBuf>>,
+}
+
+impl Watch {
+    pub(super) fn new() -> Self {
+        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
+        Self { inotify, directories: BTreeMap::new() }
+    }
+
+    /// Watches the entries of `directory`.
+    pub(super) fn add(&mut self, directory: &Path) {
+        let Some(inotify) = &self.inotify else { return };
+        match inotify::add_watch(inotify, directory, EVENTS) {
+            // The kernel does not hear what other machines write.
+            Ok(watch) if !file_system::is_shared(directory) => {
+                self.directories.entry(watch).or_default().insert(directory.into());
+            }
+            Err(Errno::NOENT | Errno::ACCESS) => {}
+            Ok(_) | Err(_) => self.inotify = None,
+        }
+    }
+
+    /// The paths that may have changed since the last call, or `None` if that is not known.
+    pub(super) fn take_changes(&mut self) -> Option<BTreeSet<PathBuf>> {
+        let mut buffer = [MaybeUninit::uninit(); 16 << 10];
+        let mut events = inotify::Reader::new(self.inotify.as_ref()?, &mut buffer);
+        let mut paths = BTreeSet::from_iter(proc::files_mapped_for_writing());
+        let mut is_complete = true;
+        loop {
+            let event = match events.next() {
+                Ok(event) => event,
+                Err(error) => return (is_complete && error == Errno::AGAIN).then_some(paths),
+            };
+            is_complete &=
+                !event.events().intersects(ReadFlags::QUEUE_OVERFLOW | ReadFlags::UNMOUNT);
+            if let Some((name, directories)) =
+                event.file_name().zip(self.directories.get(&event.wd()))
+            {
+                let name = OsStr::from_bytes(name.to_bytes());
+                paths.extend(directories.iter().map(|directory| directory.join(name)));
+            } else if event.events().contains(ReadFlags::IGNORED) {
+                self.directories.remove(&event.wd());
+            }
+        }
+    }
+}
