@@ -1,0 +1,300 @@
+//! Lets a named run resume although it has changed the folder that it reads.
+//!
+//! The keys of a run's results cover the folder's contents. So the program records the folder as
+//! the run first found it, its *origin*, and logs what tasks write. A later start uses the origin's
+//! digest again if the logs explain every difference.
+//!
+//! ```text
+//! DIR/RUN-NUMBER/origin         the hash of each file
+//! DIR/RUN-NUMBER/own-NUMBER     the log of one start
+//! DIR/RUN-NUMBER/later-NUMBER   the log of a named run that the same program made afterwards
+//! ```
+//!
+//! Tasks that use the folder itself send nothing that could be logged. Their files are recognised
+//! by having appeared while the run was going, which it was until its log's modification time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, SystemTime};
+
+use allhands_common::codec;
+use allhands_common::id::BlobId;
+use allhands_os::hex;
+use serde::{Deserialize, Serialize};
+
+use super::{Contents, Roots, lock};
+use crate::tree::scan::{ScannedFile, wall_clock};
+use crate::tree::{digest, encoded};
+
+/// How often a run's log is marked as still going.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
+
+/// An origin is removed when no run has used it for this long.
+const ORIGIN_AGE_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
+
+/// How many of a program's first named runs get the logs of its later ones.
+const EARLIER_RUNS_MAX: usize = 64;
+
+/// The logs to which arriving outputs are added, and whether each has a [`Record::Remote`]. One
+/// whose run has ended stays until the next call, because outputs may still be on their way to the
+/// disk.
+static LOGS: Mutex<Vec<(Arc<File>, bool)>> = Mutex::new(Vec::new());
+
+/// The origins of this process's runs, except those that have failed. A second run of the same name
+/// may depend on what the first has written, so it needs another origin.
+static USED_ORIGINS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
+type PathKey = [u8; 16];
+
+#[derive(Serialize, Deserialize)]
+struct Origin {
+    digest: [u8; 16],
+    links_digest: [u8; 16],
+    files: BTreeMap<PathKey, BlobId>,
+    /// The files that an earlier run of this name had made.
+    earlier_outputs: BTreeSet<PathKey>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Record {
+    Began(Duration),
+    /// Tasks do not use the folder itself.
+    Remote,
+    /// A task has sent contents with this digest, or has removed the file.
+    Output(PathKey, Option<[u8; 16]>),
+}
+
+/// What some logs say together.
+#[derive(Default)]
+struct Writes {
+    sent: BTreeMap<PathKey, BTreeSet<Option<[u8; 16]>>>,
+    direct_periods: Vec<Range<Duration>>,
+}
+
+/// A named run that is going.
+#[derive(Debug)]
+pub struct RunLog {
+    /// What stands for the folder in the run's keys.
+    pub digest: [u8; 16],
+    /// The new files that are taken for outputs, although the run's tasks have not sent them.
+    pub presumed_outputs: Vec<PathBuf>,
+    origin: PathBuf,
+    file: Arc<File>,
+    heartbeat: Option<(Sender<()>, JoinHandle<()>)>,
+}
+
+impl RunLog {
+    /// Begins the run `name`, whose records are in `directory`. Its tasks may go on for `lease` if
+    /// this process is killed.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn begin(
+        directory: &Path,
+        name: &str,
+        roots: &Roots,
+        contents: &Contents,
+        lease: Duration,
+    ) -> io::Result<Self> {
+        let run = hex::encode(&digest(&(name, &roots.inputs)));
+        let number = format!("{}-{}", wall_clock().as_nanos(), std::process::id());
+        let mut used = lock(&USED_ORIGINS);
+        let mut earlier_outputs = BTreeSet::new();
+        let mut unused = list_origins(directory, &run).into_iter().filter(|it| !used.contains(it));
+        let resumed = unused.find_map(|path| {
+            let (digest, presumed) = compare(&path, roots, contents, &mut earlier_outputs)?;
+            Some((path, digest, presumed))
+        });
+        let (origin, digest, presumed_outputs) = match resumed {
+            Some(resumed) => resumed,
+            None => {
+                let path = directory.join(format!("{run}-{number}"));
+                write_origin(&path, contents, earlier_outputs)?;
+                (path, contents.digest, Vec::new())
+            }
+        };
+        let path = origin.join(format!("own-{number}"));
+        let file = Arc::new(File::options().create_new(true).append(true).open(&path)?);
+        // The clock that dates files lags by a few milliseconds.
+        append(&file, &Record::Began(wall_clock() - HEARTBEAT_INTERVAL));
+        for earlier in used.iter().take(EARLIER_RUNS_MAX) {
+            _ = fs::hard_link(&path, earlier.join(format!("later-{number}")));
+        }
+        let heartbeat = Some(start_heartbeat(Arc::clone(&file), lease)?);
+        used.push(origin.clone());
+        lock(&LOGS).push((Arc::clone(&file), false));
+        Ok(Self { digest, presumed_outputs, origin, file, heartbeat })
+    }
+
+    /// Lets this process resume the run.
+    pub fn fail(&self) {
+        lock(&USED_ORIGINS).retain(|origin| *origin != self.origin);
+    }
+}
+
+impl Drop for RunLog {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.heartbeat.take() {
+            drop(stop);
+            _ = thread.join();
+        }
+        // The tasks of a failed run take a moment to stop.
+        let has_failed = !lock(&USED_ORIGINS).contains(&self.origin);
+        mark_going(&self.file, HEARTBEAT_INTERVAL * u32::from(has_failed));
+    }
+}
+
+fn start_heartbeat(log: Arc<File>, lease: Duration) -> io::Result<(Sender<()>, JoinHandle<()>)> {
+    let (stop, stopped) = channel();
+    let beat = move || loop {
+        mark_going(&log, lease + 2 * HEARTBEAT_INTERVAL);
+        if stopped.recv_timeout(HEARTBEAT_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+            return;
+        }
+    };
+    Ok((stop, thread::Builder::new().name("allhands-run-log".into()).spawn(beat)?))
+}
+
+fn mark_going(log: &File, time: Duration) {
+    _ = log.set_modified(SystemTime::UNIX_EPOCH + wall_clock() + time);
+}
+
+/// A record that is lost only keeps the run from resuming.
+fn append(mut log: &File, record: &Record) {
+    _ = log.write_all(&encoded(record));
+}
+
+/// Closes the logs of the runs that have ended. What later calls write is not theirs.
+pub fn note_call() {
+    lock(&LOGS).retain(|(log, _)| Arc::strong_count(log) > 1);
+}
+
+/// Notes that a worker does not see the folder itself.
+pub fn note_remote_worker() {
+    for (log, is_remote) in lock(&LOGS).iter_mut().filter(|(_, is_remote)| !is_remote) {
+        append(log, &Record::Remote);
+        *is_remote = true;
+    }
+}
+
+pub(super) fn note_output(path: &Path, digest: Option<[u8; 16]>) {
+    for (log, _) in lock(&LOGS).iter() {
+        append(log, &Record::Output(path_key(path), digest));
+    }
+}
+
+fn path_key(path: &Path) -> PathKey {
+    digest(&path.as_os_str())
+}
+
+fn modified(path: &Path) -> Option<Duration> {
+    path.metadata().ok()?.modified().ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()
+}
+
+fn list(directory: &Path, prefix: &str) -> BTreeSet<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let matching =
+        entries.filter(|it| it.file_name().as_encoded_bytes().starts_with(prefix.as_bytes()));
+    matching.map(|entry| entry.path()).collect()
+}
+
+/// The origins of `run`, oldest first. Removes the expired ones of all runs.
+fn list_origins(directory: &Path, run: &str) -> BTreeSet<PathBuf> {
+    for origin in list(directory, "") {
+        if modified(&origin).is_some_and(|time| time + ORIGIN_AGE_MAX < wall_clock()) {
+            _ = fs::remove_dir_all(origin);
+        }
+    }
+    list(directory, run)
+}
+
+fn write_origin(
+    path: &Path,
+    contents: &Contents,
+    earlier_outputs: BTreeSet<PathKey>,
+) -> io::Result<()> {
+    let Contents { digest, links_digest, .. } = *contents;
+    let files = contents.files.iter().map(|(file, hash)| (path_key(file.path()), *hash)).collect();
+    fs::create_dir_all(path)?;
+    fs::write(
+        path.join("origin"),
+        encoded(&Origin { digest, links_digest, files, earlier_outputs }),
+    )
+}
+
+/// If the logs of an origin explain how it has become `contents`, returns its digest and the files
+/// that are only presumed to be outputs. Either way, adds the files that it has made to `outputs`.
+fn compare(
+    path: &Path,
+    roots: &Roots,
+    contents: &Contents,
+    outputs: &mut BTreeSet<PathKey>,
+) -> Option<([u8; 16], Vec<PathBuf>)> {
+    let mut origin: Origin = codec::decode_snapshot(&fs::read(path.join("origin")).ok()?).ok()?;
+    let [own, later] = ["own", "later"].map(|kind| Writes::read(&list(path, kind)));
+    let mut is_explained = origin.links_digest == contents.links_digest;
+    let mut presumed = Vec::new();
+    for (file, hash) in &contents.files {
+        let key = path_key(file.path());
+        let before = origin.files.remove(&key);
+        if before == Some(*hash) || own.has_sent(key, file) {
+            continue;
+        }
+        let is_new = before.is_none() || origin.earlier_outputs.contains(&key);
+        let is_output = is_new
+            && roots.is_output(file.path())
+            && (own.was_going_at(file) || later.was_going_at(file) || later.has_sent(key, file));
+        is_explained &= is_output;
+        if is_output {
+            outputs.insert(key);
+            presumed.push(file.path().into());
+        }
+    }
+    let was_removed = |key| own.sent.get(key).is_some_and(|digests| digests.contains(&None));
+    (is_explained && origin.files.keys().all(was_removed)).then_some((origin.digest, presumed))
+}
+
+impl Writes {
+    fn read(logs: &BTreeSet<PathBuf>) -> Self {
+        let mut writes = Self::default();
+        for log in logs {
+            let bytes = fs::read(log).unwrap_or_default();
+            let mut unread = &bytes[..];
+            let mut direct_since = None;
+            while let Ok((record, rest)) = codec::decode_prefix(unread) {
+                unread = rest;
+                direct_since = None;
+                match record {
+                    Record::Began(time) => direct_since = Some(time),
+                    Record::Remote => {}
+                    Record::Output(key, digest) => {
+                        _ = writes.sent.entry(key).or_default().insert(digest)
+                    }
+                }
+            }
+            writes
+                .direct_periods
+                .extend(direct_since.zip(modified(log)).map(|(from, to)| from..to));
+        }
+        writes
+    }
+
+    fn has_sent(&self, key: PathKey, file: &ScannedFile) -> bool {
+        self.sent.get(&key).is_some_and(|digests| {
+            let mut hasher = blake3::Hasher::new();
+            File::open(file.path()).and_then(|file| hasher.update_reader(file).map(drop)).is_ok()
+                && digests.contains(&hasher.finalize().as_bytes().first_chunk().copied())
+        })
+    }
+
+    fn was_going_at(&self, file: &ScannedFile) -> bool {
+        let changed = Duration::new(file.ctime.0.max(0) as u64, file.ctime.1 as u32);
+        self.direct_periods.iter().any(|period| period.contains(&changed))
+    }
+}
