@@ -1,5 +1,5 @@
-//! Reads `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`. These give tasks input files,
-//! output paths and environment variables, with no change to the program.
+//! Reads `ALLHANDS_SHARE`, `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`. These give
+//! tasks input files, output paths and environment variables, with no change to the program.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -7,9 +7,7 @@ use std::path::{self, PathBuf};
 use std::sync::LazyLock;
 
 use allhands_common::options::BatchOptions;
-use allhands_common::options::environment::DIRECTORY_REMOVAL_COUNT;
-use allhands_os::hex;
-use allhands_session::data_plane::trees;
+use allhands_session::data_plane::trees::{Check, NamedPaths, expand_home};
 
 use crate::cluster::Cluster;
 use crate::function::call::{CallOptions, InputsDigest, ParallelOptions};
@@ -17,10 +15,8 @@ use crate::function::call::{CallOptions, InputsDigest, ParallelOptions};
 /// Settings from environment variables, which apply to every call of the program.
 #[derive(Debug, Default)]
 pub struct EnvSettings {
-    /// `ALLHANDS_FILES`, as absolute paths. They need not exist yet.
-    pub files: Vec<PathBuf>,
-    /// `ALLHANDS_OUTPUTS`, as absolute paths.
-    pub outputs: Vec<PathBuf>,
+    /// The paths, made absolute. They need not exist yet.
+    pub paths: NamedPaths,
     /// The environment variables that `ALLHANDS_ENV` lists, with their values.
     pub env: Vec<(String, String)>,
 }
@@ -28,23 +24,32 @@ pub struct EnvSettings {
 impl EnvSettings {
     /// Reads the environment variables. Relative paths are resolved against the working directory.
     pub fn from_env() -> Self {
-        let paths =
-            |name| split_env_list(name).iter().filter_map(|it| path::absolute(it).ok()).collect();
+        let paths = |name| {
+            split_env_list(name)
+                .into_iter()
+                .filter_map(|it| path::absolute(expand_home(it)).ok())
+                .collect()
+        };
         let variable = |name: &PathBuf| Some((name.to_str()?.into(), std::env::var(name).ok()?));
         Self {
-            files: paths("ALLHANDS_FILES"),
-            outputs: paths("ALLHANDS_OUTPUTS"),
+            paths: NamedPaths {
+                files: paths("ALLHANDS_FILES"),
+                outputs: paths("ALLHANDS_OUTPUTS"),
+                shared: paths("ALLHANDS_SHARE"),
+            },
             env: split_env_list("ALLHANDS_ENV").iter().filter_map(variable).collect(),
         }
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
-        self.files.is_empty() && self.outputs.is_empty() && self.env.is_empty()
+        self.paths.is_empty() && self.env.is_empty()
     }
 
-    /// Returns the files that exist now. The program may create the others later.
-    pub(crate) fn existing_files(&self) -> Vec<PathBuf> {
-        self.files.iter().filter(|path| path.exists()).cloned().collect()
+    /// Returns the paths without the `files` that do not exist. The program may create those later.
+    pub(crate) fn current_paths(&self) -> NamedPaths {
+        let mut paths = self.paths.clone();
+        paths.files.retain(|path| path.exists());
+        paths
     }
 
     /// Returns the options that apply these settings to a single call on `cluster`. `is_cached`
@@ -54,14 +59,14 @@ impl EnvSettings {
         cluster: &Cluster,
         is_cached: bool,
     ) -> crate::Result<ParallelOptions> {
-        let files = self.existing_files();
+        let paths = self.current_paths();
         let mut options = BatchOptions::from(self.env.clone());
         if let Some(plane) = cluster.blobs().data_plane() {
-            add_files_and_outputs(&files, &self.outputs, &mut options)?;
+            paths.add_to(&mut options, Check::Events)?;
             plane.prepare_batch_trees(&mut options.trees)?;
         }
         let settings_digest = match is_cached || InputsDigest::is_needed_by_tasks() {
-            true => InputsDigest::compute(&self.env, &files, &self.outputs, None)?,
+            true => InputsDigest::compute(&self.env, &paths, Check::Events, None)?,
             false => None,
         };
         options.env.extend(settings_digest.as_ref().map(InputsDigest::env_variable));
@@ -91,24 +96,4 @@ pub(crate) fn at_startup() -> &'static EnvSettings {
         }
     });
     &SETTINGS
-}
-
-/// Adds the files that tasks read, and the outputs that they write, to the options of a batch for a
-/// remote cluster.
-pub(crate) fn add_files_and_outputs(
-    files: &[PathBuf],
-    outputs: &[PathBuf],
-    options: &mut BatchOptions,
-) -> crate::Result<()> {
-    if !outputs.is_empty() {
-        options.output_paths_hex = Some(hex::encode_paths(&trees::resolved(outputs)?));
-        options.env.push((
-            DIRECTORY_REMOVAL_COUNT.into(),
-            allhands_calls::outputs::poll_removal_count().to_string(),
-        ));
-    }
-    if !files.is_empty() || !outputs.is_empty() {
-        options.trees.files.id_and_fingerprints = Some(trees::files(files, outputs)?);
-    }
-    Ok(())
 }

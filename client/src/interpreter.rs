@@ -229,9 +229,9 @@ impl Settings {
 ///
 /// # Errors
 /// A file cannot be read.
-pub fn name_files(files: &[PathBuf], outputs: &[PathBuf]) -> Result<Vec<(String, String)>> {
+pub fn name_files(paths: &trees::NamedPaths, check: trees::Check) -> Result<Vec<(String, String)>> {
     let mut options = BatchOptions::default();
-    crate::env_settings::add_files_and_outputs(files, outputs, &mut options)?;
+    paths.add_to(&mut options, check)?;
     Ok(options.into())
 }
 

@@ -337,14 +337,25 @@ def name_environment(
     The first path in `installed` must be the interpreter.
     """
 
-def digest_files(paths: list[str]) -> bytes:
-    """A digest of the paths and contents of files and directories."""
+@final
+class RunFiles:
+    """The files that a named run reads. `paths` are those of `files`, `outputs` and `share`."""
 
-def name_files(files: list[str], outputs: list[str]) -> list[tuple[str, str]]:
+    def __new__(
+        cls, name: str, paths: tuple[list[str], list[str], list[str]], is_remote: bool
+    ) -> RunFiles: ...
+    @property
+    def digest(self) -> bytes:
+        """A digest of their paths and contents, without what the run itself has written."""
+    def end(self, is_complete: bool) -> None: ...
+
+def name_files(
+    paths: tuple[list[str], list[str], list[str]], is_single_call: bool
+) -> list[tuple[str, str]]:
     """Register files for workers. Returns the variables that name their current version."""
 
-def named_by_variables() -> tuple[list[str], list[str], list[tuple[str, str]]]:
-    """Return the values of `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`, parsed."""
+def named_by_variables() -> tuple[list[list[str]], list[tuple[str, str]]]:
+    """Return the paths of `files`, `outputs` and `share`, and the `env`, that variables name."""
 
 def is_of_machine(name: bytes) -> bool:
     """Whether an environment variable is machine-specific, like `HOME`, and so is not sent."""
@@ -358,6 +369,9 @@ def assigned() -> list[str]:
 def take_warnings() -> list[str]:
     """Return and clear the pending warnings about tasks' files and environment variables."""
 
+def advice_for(path: str, is_write: bool) -> str | None:
+    """Say what to share so that tasks can use `path`. Returns None if it is listed already."""
+
 def enter_view() -> None:
     """In a child of the fork server, mount the program's files at their original paths."""
 
@@ -366,9 +380,6 @@ def note_variable(name: bytes) -> None:
 
 def note_miss(path: str) -> None:
     """Record that the user's code has checked whether this file exists."""
-
-def note_pattern(folder: str, pattern: str) -> None:
-    """Note that a task searches `folder` for a pattern of `glob`."""
 
 def note_command() -> None:
     """Record that a task starts a subprocess, whose file accesses cannot be observed."""

@@ -26,6 +26,7 @@ from allhands._submit._call_encoding import CallEncoder
 from allhands._submit._calls import Call, Caller, decode_outcome, name_of, native_function
 from allhands._submit._chunking import chunked
 from allhands._submit._context import own_variables
+from allhands._submit._unread import Unread
 from allhands._units import seconds, size_in_bytes
 from allhands._worker import _nesting
 
@@ -441,16 +442,22 @@ class Parallel:
         """Whether the run can be resumed: it has a name, and was not started by a task."""
         return self._name is not None and _session.entered is None
 
-    def _digests(self, caller: Caller) -> "CallHasher | None":
+    def _run_files(self) -> _native.RunFiles | None:
+        if not (self._is_resumable() and is_usable()):
+            return None
+        files, _, shared = paths = _session.session().files.current()
+        if not files and not shared:
+            return None
+        return _native.RunFiles(str(self._name), paths, not _session.is_embedded())
+
+    def _digests(self, caller: Caller, files: bytes | None) -> "CallHasher | None":
         if not (self._is_resumable() and is_usable()):
             return None
         from allhands._caching._resume import CallHasher
 
         env = caller.current_setup().env
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
-        paths = _session.session().files.read()
         outputs = _session.outputs()
-        files = _native.digest_files(paths) if paths else None
         initializer = self._settings["initializer"], self._settings["initargs"]
         return CallHasher((env, own_variables(), files, initializer, *[outputs] * bool(outputs)))
 
@@ -551,7 +558,8 @@ class Parallel:
         calls = calls if calls_per_task == 1 else map(self._count_chunk, calls)
         size = self._batch_size() if calls_per_task == 1 else 1
         caller = self._caller(is_single=False, size=size)
-        digests = self._digests(caller)
+        files = self._run_files()
+        digests = self._digests(caller, files.digest if files else None)
         name = self._name if digests or not self._is_resumable() else None
         # A resumable run is sent ahead like a list, since only sent calls outlive the program.
         ahead = self._in_flight_limit(is_sequence or bool(digests), size)
@@ -620,6 +628,8 @@ class Parallel:
             if self.return_as == "list" and not is_complete:
                 run.fail()
             run.cancel()
+            if files:
+                files.end(is_complete)
             caller.release()
 
     def _caller(self, *, is_single: bool, size: int | None = None) -> Caller:
@@ -687,6 +697,7 @@ class _OutcomeReader:
         self._calls_per_task = calls_per_task
         self._lock = threading.RLock()
         self._buffered: list[tuple[int, Any]] = []
+        self._unread = Unread()
         _session.streams[id(self)] = self
 
     def has_pending(self) -> bool:
@@ -697,6 +708,9 @@ class _OutcomeReader:
         with self._lock:
             read = self._buffered + self._run.read()
             self._buffered = []
+            if self._unread.count:
+                self._unread.mark_read()
+                self._unread = Unread()
         _warnings.warn()
         pieces = [(index * self._calls_per_task, decode_outcome(piece)) for index, piece in read]
         if self._calls_per_task == 1:
@@ -712,7 +726,9 @@ class _OutcomeReader:
         with self._lock, suppress(ClusterError):
             while self._run.counts()[1]:
                 self._run.wait(None)
-                self._buffered += self._run.read()
+                for index, piece in self._run.read():
+                    self._buffered.append((index, piece))
+                    self._unread.add(piece)
 
 
 def _flatten(chunks: Generator[list[Any], None, None]) -> Generator[Any, None, None]:

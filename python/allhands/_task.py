@@ -280,7 +280,7 @@ class Task(Wrapper, Generic[P, T]):
         policy = (defaults or {}) | self._policy
         if start := self._options.get("start_at"):
             policy = policy | {"delay": max(start.timestamp() - time.time(), policy["delay"])}
-        caller = Caller(**policy)
+        caller = Caller(is_single_call=True, **policy)
         text = caller.text((self.func, args, kwargs))
 
         def packed(function: Callable[..., Any], *first: object) -> PackedCall:

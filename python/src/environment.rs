@@ -7,10 +7,10 @@ use allhands::interpreter::{self, EnvSettings, variables, warnings, workspace};
 use pyo3::prelude::*;
 
 #[pyfunction]
-pub(crate) fn named_by_variables() -> (Vec<OsString>, Vec<OsString>, Vec<(String, String)>) {
-    let EnvSettings { files, outputs, env } = EnvSettings::from_env();
-    let [files, outputs] = [files, outputs].map(|all| all.into_iter().map(Into::into).collect());
-    (files, outputs, env)
+pub(crate) fn named_by_variables() -> ([Vec<OsString>; 3], Vec<(String, String)>) {
+    let EnvSettings { paths, env } = EnvSettings::from_env();
+    let paths = [paths.files, paths.outputs, paths.shared];
+    (paths.map(|all| all.into_iter().map(Into::into).collect()), env)
 }
 
 #[pyfunction]
@@ -34,6 +34,11 @@ pub(crate) fn take_warnings() -> Vec<String> {
 }
 
 #[pyfunction]
+pub(crate) fn advice_for(path: PathBuf, is_write: bool) -> Option<String> {
+    warnings::advice_for(&path, is_write)
+}
+
+#[pyfunction]
 pub(crate) fn enter_view() -> PyResult<()> {
     Ok(workspace::enter_view()?)
 }
@@ -46,11 +51,6 @@ pub(crate) fn note_variable(name: &[u8]) {
 #[pyfunction]
 pub(crate) fn note_miss(path: PathBuf) {
     workspace::note_file_check(&path);
-}
-
-#[pyfunction]
-pub(crate) fn note_pattern(folder: PathBuf, pattern: PathBuf) {
-    workspace::note_pattern(&folder, &pattern);
 }
 
 #[pyfunction]

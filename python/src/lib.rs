@@ -37,9 +37,8 @@ mod _native {
     use crate::delayed::{Delayed, delayed};
     #[pymodule_export]
     use crate::environment::{
-        add_module, assigned, assignments, enter_view, follow_loader, is_of_machine,
-        named_by_variables, note_command, note_miss, note_pattern, note_variable, skip_listing,
-        take_warnings,
+        add_module, advice_for, assigned, assignments, enter_view, follow_loader, is_of_machine,
+        named_by_variables, note_command, note_miss, note_variable, skip_listing, take_warnings,
     };
     #[pymodule_export]
     use crate::execution::{Execution, TentativeRead, Watch};
@@ -64,7 +63,7 @@ mod _native {
     #[pymodule_export]
     use crate::session::{Lines, directory, resize, round_trip, shutdown, slots, start, wait_all};
     #[pymodule_export]
-    use crate::trees::{digest_files, name_environment, name_files};
+    use crate::trees::{RunFiles, name_environment, name_files};
     #[pymodule_export]
     use crate::wait::poll_with;
 

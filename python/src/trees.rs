@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use allhands::interpreter::trees::{Check, NamedPaths, RunLog};
 use allhands::interpreter::{self, RootKind, Selection, trees};
 use pyo3::prelude::*;
 
@@ -30,16 +31,43 @@ pub(crate) fn name_environment(
     Ok(trees::environment(Selection { roots: roots.collect(), library_path: Some(library_path) })?)
 }
 
-#[pyfunction]
-pub(crate) fn name_files(
-    py: Python<'_>,
-    files: Vec<PathBuf>,
-    outputs: Vec<PathBuf>,
-) -> PyResult<Vec<(String, String)>> {
-    py.detach(|| interpreter::name_files(&files, &outputs)).map_err(from_cluster_error)
+/// The paths of `files`, `outputs` and `share`.
+type Paths = (Vec<PathBuf>, Vec<PathBuf>, Vec<PathBuf>);
+
+fn named((files, outputs, shared): Paths) -> NamedPaths {
+    NamedPaths { files, outputs, shared }
 }
 
 #[pyfunction]
-pub(crate) fn digest_files(py: Python<'_>, paths: Vec<PathBuf>) -> PyResult<[u8; 16]> {
-    py.detach(|| trees::digest_files(&paths)).map_err(|error| from_cluster_error(error.into()))
+pub(crate) fn name_files(
+    py: Python<'_>,
+    paths: Paths,
+    is_single_call: bool,
+) -> PyResult<Vec<(String, String)>> {
+    let check = if is_single_call { Check::Events } else { Check::Walk };
+    py.detach(|| interpreter::name_files(&named(paths), check)).map_err(from_cluster_error)
+}
+
+/// The files that a named run reads.
+#[pyclass(module = "allhands._native")]
+pub(crate) struct RunFiles {
+    #[pyo3(get)]
+    digest: [u8; 16],
+    log: Option<RunLog>,
+}
+
+#[pymethods]
+impl RunFiles {
+    #[new]
+    fn new(py: Python<'_>, name: &str, paths: Paths, is_remote: bool) -> PyResult<Self> {
+        let begun = py.detach(|| named(paths).begin_run(name, is_remote));
+        let (digest, log) = begun.map_err(|error| from_cluster_error(error.into()))?;
+        Ok(Self { digest, log })
+    }
+
+    fn end(&mut self, is_complete: bool) {
+        if let Some(log) = self.log.take().filter(|_| !is_complete) {
+            log.fail();
+        }
+    }
 }

@@ -2,13 +2,13 @@
 //! into each cache key, and recomputes stale results.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::inbox::{ArrivedSegment, Inbox};
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, STORED};
+use allhands_session::data_plane::trees::{Check, NamedPaths};
 
 use super::Options;
 use super::run::Run;
@@ -22,8 +22,7 @@ use crate::payload::{Codec, DecodeFn};
 #[derive(Debug)]
 pub(super) struct CachedCalls {
     env: Vec<(String, String)>,
-    files: Vec<PathBuf>,
-    outputs: Vec<PathBuf>,
+    paths: NamedPaths,
     initializer_digest: Option<[u8; 32]>,
     /// The digest of the settings above. It is computed on first use, because the files may be
     /// large.
@@ -44,12 +43,10 @@ enum StaleCheck {
 impl CachedCalls {
     pub(super) fn new(options: &Options) -> Self {
         let env = options.env.clone();
-        let files = options.files.clone();
         let initializer_digest = options.initializer_digest().copied();
         Self {
             env,
-            files,
-            outputs: options.outputs.clone(),
+            paths: options.paths.clone(),
             initializer_digest,
             settings_digest: None,
             has_stale_checks: false,
@@ -62,8 +59,8 @@ impl CachedCalls {
             Some(digest) => Ok(digest),
             None => Ok(*self.settings_digest.insert(InputsDigest::compute(
                 &self.env,
-                &self.files,
-                &self.outputs,
+                &self.paths,
+                Check::Walk,
                 self.initializer_digest.as_ref(),
             )?)),
         }

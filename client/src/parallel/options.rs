@@ -13,6 +13,7 @@ use allhands_common::options::BatchOptions;
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
 use allhands_executor as executor;
+use allhands_session::data_plane::trees::{Check, NamedPaths, expand_home};
 
 use super::initializer::Initializer;
 use super::{Collect, FailAfter, OnError, Parallel};
@@ -54,8 +55,7 @@ pub(crate) struct Options {
     /// The default options for each call. Options on the `#[task]` or on the call take precedence.
     pub(crate) call_options: CallOptions,
     pub(crate) env: Vec<(String, String)>,
-    pub(crate) files: Vec<PathBuf>,
-    pub(crate) outputs: Vec<PathBuf>,
+    pub(crate) paths: NamedPaths,
     /// The call that each executor process makes before its first task, or the reason why that call
     /// cannot be sent.
     pub(super) initializer: Option<Result<Arc<Initializer>, String>>,
@@ -103,23 +103,17 @@ impl Options {
         }
     }
 
-    /// Options with the settings from `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`.
+    /// Options with the settings from environment variables such as `ALLHANDS_SHARE`.
     fn with_env_settings(call_options: CallOptions) -> Self {
         let settings = env_settings::at_startup();
         let env = settings.env.clone();
-        let outputs = settings.outputs.clone();
-        Self {
-            env,
-            files: settings.existing_files(),
-            outputs,
-            ..Self::from_call_options(call_options)
-        }
+        Self { env, paths: settings.current_paths(), ..Self::from_call_options(call_options) }
     }
 
     /// The digest of the settings that go into the keys of cached calls. Computing it reads the
     /// files.
     pub(super) fn settings_digest(&self) -> crate::Result<Option<InputsDigest>> {
-        InputsDigest::compute(&self.env, &self.files, &self.outputs, self.initializer_digest())
+        InputsDigest::compute(&self.env, &self.paths, Check::Walk, self.initializer_digest())
     }
 
     /// Builds the batch options for `cluster`: the environment, the files and the initializer.
@@ -132,7 +126,7 @@ impl Options {
     ) -> crate::Result<BatchOptions> {
         let mut options = BatchOptions::from(self.env.clone());
         if let Some(plane) = cluster.and_then(|cluster| cluster.blobs().data_plane()) {
-            env_settings::add_files_and_outputs(&self.files, &self.outputs, &mut options)?;
+            self.paths.add_to(&mut options, Check::Walk)?;
             plane.prepare_batch_trees(&mut options.trees)?;
         }
         if let Some(Ok(initializer)) = &self.initializer {
@@ -153,8 +147,7 @@ impl Options {
             is_n_jobs_invalid: false,
             call_options,
             env: Vec::new(),
-            files: Vec::new(),
-            outputs: Vec::new(),
+            paths: NamedPaths { files: Vec::new(), outputs: Vec::new(), shared: Vec::new() },
             initializer: None,
             raises_thread_limit: false,
             name: None,
@@ -191,7 +184,7 @@ impl Options {
         self.call_options.n_jobs == Some(1)
             && !self.call_options.policy().needs_cluster()
             && self.env.is_empty()
-            && self.files.is_empty()
+            && !self.paths.has_inputs()
             && self.initializer.is_none()
             && self.call_options.replicas.is_none()
             && self.run_name().is_none()
@@ -284,12 +277,11 @@ impl Options {
                 );
             });
         }
-        let names_files = !self.files.is_empty() || !self.outputs.is_empty();
-        if names_files && executor::environment::is_remote() {
+        if !self.paths.is_empty() && executor::environment::is_remote() {
             WARNED[1].call_once(|| {
                 executor::tasks::print_notice(
-                    "`files` and `outputs` have no effect inside a task, whose calls get those of \
-                     the task: name them in the program's own `Parallel`",
+                    "`share`, `files` and `outputs` have no effect inside a task, whose calls get \
+                     those of the task: name them in the program's own `Parallel`",
                 );
             });
         }
@@ -301,8 +293,7 @@ impl fmt::Debug for Options {
         f.debug_struct("Options")
             .field("policy", &self.call_options.policy())
             .field("env", &self.env)
-            .field("files", &self.files)
-            .field("outputs", &self.outputs)
+            .field("paths", &self.paths)
             .field("name", &self.name)
             .field("resume", &self.resume_name)
             .field("pre_dispatch", &self.pre_dispatch)
@@ -470,14 +461,32 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Adds files or directories that the tasks read. At the start of each run on a cluster, their
-    /// current contents are sent to the workers that lack them. Tasks open the files by their usual
-    /// paths.
+    /// Shares files or directories with the tasks. On any worker, tasks see them as they were when
+    /// the run began, and what they write there comes back before their results. A file travels
+    /// only when a task reads it.
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// let convert = |n: u32| std::fs::copy(format!("raw/{n}.csv"), format!("clean/{n}.csv"));
+    /// Parallel::new().share(["."]).try_run((0..100).map(delayed(convert)))?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// This is [`files`](Self::files) and [`outputs`](Self::outputs) together. Credentials, `.git`,
+    /// Cargo's `target` and virtual environments inside a directory are left out. Two tasks must
+    /// not write different contents to one path.
+    pub fn share(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
+        self.options.paths.shared.extend(paths.into_iter().map(|path| expand_home(path.into())));
+        self
+    }
+
+    /// Adds files or directories that the tasks only read. Tasks open them by their usual paths,
+    /// and find the contents that they had when the run began.
     ///
     /// The copies on workers are read-only. Credentials, `.env` and `.git` inside a directory are
     /// not sent.
     pub fn files(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
-        self.options.files.extend(paths.into_iter().map(Into::into));
+        self.options.paths.files.extend(paths.into_iter().map(|path| expand_home(path.into())));
         self
     }
 
@@ -497,7 +506,7 @@ impl<M: OnError> Parallel<M> {
     /// the files that are also listed in [`files`](Self::files). Two tasks must not write different
     /// contents to one path.
     pub fn outputs(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
-        self.options.outputs.extend(paths.into_iter().map(Into::into));
+        self.options.paths.outputs.extend(paths.into_iter().map(|path| expand_home(path.into())));
         self
     }
 

@@ -15,8 +15,9 @@ use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::caching::CacheKey;
+use allhands_common::net::host_port::CLUSTER_VARIABLE;
 use allhands_os::variables;
-use allhands_session::data_plane::trees::digest_files;
+use allhands_session::data_plane::trees::RunLog;
 use allhands_session::program;
 
 use super::Options;
@@ -74,6 +75,8 @@ pub(super) struct NamedRunKeys {
     /// the settings.
     last_settings: Option<(&'static Entry, Option<String>, Arc<CacheSettings>)>,
     occurrences: Vec<Occurrence>,
+    /// Records what the run writes among its own inputs.
+    log: Option<RunLog>,
     pub(super) previous_results: PreviousResults,
 }
 
@@ -90,11 +93,19 @@ impl NamedRunKeys {
         if let Some(digest) = options.initializer_digest() {
             shared.update(digest);
         }
-        if !options.files.is_empty() {
-            shared.update(&digest_files(&options.files)?);
+        let mut log = None;
+        if options.paths.has_inputs() {
+            let is_remote = match &options.cluster {
+                Some(cluster) => cluster.blobs().data_plane().is_some(),
+                None => std::env::var_os(CLUSTER_VARIABLE).is_some(),
+            };
+            let (digest, its_log) = options.paths.begin_run(&name, is_remote)?;
+            shared.update(&digest);
+            log = its_log;
         }
-        if !options.outputs.is_empty() {
-            shared.update(format!("{:?}", options.outputs).as_bytes());
+        let outputs = options.paths.writable();
+        if !outputs.is_empty() {
+            shared.update(format!("{outputs:?}").as_bytes());
         }
         // Include the environment variables that the program has set. Python includes them in its
         // own keys already.
@@ -112,6 +123,7 @@ impl NamedRunKeys {
             shared_inputs_digest,
             last_settings: None,
             occurrences: Vec::new(),
+            log,
             previous_results,
         }))
     }
@@ -190,6 +202,9 @@ impl NamedRunKeys {
 
     /// Releases the keys of a failed run, so that this process can resume it.
     pub(super) fn release(&self) {
+        if let Some(log) = &self.log {
+            log.fail();
+        }
         let mut taken = lock_occurrences();
         for turn in &self.occurrences {
             taken.remove(turn);

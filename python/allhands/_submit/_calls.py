@@ -103,6 +103,7 @@ class Caller:
         may_share: bool = False,
         has_own_processes: bool = False,
         is_like_fork: bool = False,
+        is_single_call: bool = False,
         workers: int = 0,
         retry_when: Callable[[BaseException], bool] | None = None,
         lifetime: Lifetime = Lifetime.UNTIL_CHANGE,
@@ -124,7 +125,7 @@ class Caller:
         self._has_history = os.environ.get("ALLHANDS_HISTORY") != "0" or not _session.is_embedded()
         self._inherited = _session.thread.inherited
         self._session = None if self._inherited else _session.session()
-        self.check_files()
+        self.check_files(is_single_call=is_single_call)
         self._env = (_nesting.SHARED_ENV if may_share else _nesting.EXCLUSIVE_ENV) | dict(env or {})
         self.group: str | None = options.get("group")
         self.deadline: float | None = options.get("deadline")
@@ -182,9 +183,9 @@ class Caller:
     def ancestry(self) -> _nesting.Ancestry | None:
         return _nesting.ancestry(self._inherited_options)
 
-    def check_files(self) -> None:
+    def check_files(self, *, is_single_call: bool = False) -> None:
         if self._session:
-            self._session.check_files()
+            self._session.check_files(is_single_call)
 
     def current_setup(self) -> "Setup":
         """Return the options and context to send with a call, rebuilding them after a change."""

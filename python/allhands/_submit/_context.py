@@ -88,9 +88,11 @@ class Files(NamedTuple):
     given: list[str]
     by_variable: list[str]
     outputs: list[str]
+    shared: list[str]
 
-    def read(self) -> list[str]:
-        return [*self.given, *filter(os.path.exists, self.by_variable)]
+    def current(self) -> tuple[list[str], list[str], list[str]]:
+        """The paths of `files` that count now, and those of `outputs` and `share`."""
+        return [*self.given, *filter(os.path.exists, self.by_variable)], self.outputs, self.shared
 
 
 class ContextObserver:
@@ -113,7 +115,7 @@ class ContextObserver:
         self._seen: tuple[object, ...] = ()
         self._last: CallEnvironment | None = None
 
-    def check_files(self) -> None:
+    def check_files(self, is_single_call: bool) -> None:
         """Check the program's packages, and the files given to `init`, for changes.
 
         This reads the disk, so it runs only once per `Parallel`, `map` or single call.
@@ -121,7 +123,7 @@ class ContextObserver:
         if self._environment and self._environment.is_stale(self._reloads()):
             self._last = None
         if any(self._files):
-            named = dict(_native.name_files(self._files.read(), self._files.outputs))
+            named = dict(_native.name_files(self._files.current(), is_single_call))
             if not named.items() <= self._env.items():
                 self._env = self._env | named
                 self._last = None

@@ -105,11 +105,11 @@ class Session:
                 self._uploads.pop(key, None)
         return self._uploads
 
-    def check_files(self) -> None:
-        """Check packages and `init(files=...)` for changes, so later calls get the new files."""
+    def check_files(self, is_single_call: bool) -> None:
+        """Check packages and named files for changes, so later calls get the new files."""
         if not self.is_embedded:
             with _lock:
-                self._observer.check_files()
+                self._observer.check_files(is_single_call)
 
     def call_environment(self) -> CallEnvironment:
         """Return the program's current directory, import path and variables, to send to tasks."""
@@ -148,6 +148,7 @@ def init(
     slots: int | None = None,
     env: Mapping[str, str] | None = None,
     name: str | None = None,
+    share: os.PathLike[str] | Iterable[str | os.PathLike[str]] = (),
     files: Iterable[str | os.PathLike[str]] = (),
     outputs: Iterable[str | os.PathLike[str]] = (),
     lease: float | timedelta | None = None,
@@ -163,8 +164,11 @@ def init(
         Environment variables for all tasks.
     name : str, optional
         The job's name in the dashboard. By default the script's.
+    share : path or iterable of paths
+        Folders and files that tasks read and write, such as `"."`. On any worker, tasks see them
+        as they were when the call was made, and what they write there comes back.
     files : iterable of paths
-        Files and folders that tasks read. Workers that lack them get a read-only copy.
+        Files and folders that tasks only read.
     outputs : iterable of paths
         Files and folders that tasks write. What a task writes there is in this program's
         directory before its result is, also if its worker does not see that directory.
@@ -195,11 +199,12 @@ def init(
         lease = seconds("lease", lease)
         if not LEASE_SECONDS_MIN <= lease <= LEASE_SECONDS_MAX:
             raise ValueError(f"lease must be between 2 seconds and 49 days, not {lease} seconds")
-    paths, (by_variable, more_outputs, more_env) = _absolute(files), _native.named_by_variables()
+    paths = _absolute(files)
+    (by_variable, more_outputs, more_shared), more_env = _native.named_by_variables()
     for path in paths:
         # Raise for a missing file even without a cluster, where the files are not sent.
         os.stat(path)
-    named = Files(paths, by_variable, _absolute(outputs) + more_outputs)
+    named = Files(paths, by_variable, _absolute(outputs) + more_outputs, _absolute(share) + more_shared)
     with _lock:
         if entered is not None:
             raise ClusterError(
@@ -218,15 +223,16 @@ def init(
             Finalize(None, shutdown, exitpriority=0)
 
 
-def _absolute(paths: Iterable[str | os.PathLike[str]]) -> list[str]:
-    return list(map(os.path.abspath, [paths] if isinstance(paths, str | os.PathLike) else paths))
+def _absolute(paths: os.PathLike[str] | Iterable[str | os.PathLike[str]]) -> list[str]:
+    listed = [paths] if isinstance(paths, str | os.PathLike) else paths
+    return [os.path.abspath(os.path.expanduser(path)) for path in listed]
 
 
 def outputs() -> str:
-    """Encode the paths of `init(outputs=...)` for use in cache keys. Empty if there are none."""
+    """Encode the paths that tasks write to, for use in cache keys. Empty if there are none."""
     if entered is not None:
         return posix.environ.get(b"ALLHANDS_OUTPUT_PATHS", b"").decode()
-    paths = [] if session().is_embedded else session().files.outputs
+    paths = [] if session().is_embedded else session().files.outputs + session().files.shared
     return os.fsencode("\0".join(map(os.path.realpath, paths))).hex()
 
 

@@ -4,7 +4,12 @@
 //! Files are scanned and packed only when a worker requests them. A detached job is the exception,
 //! because its program may exit first. Such a program uploads the whole tree in advance, unless all
 //! workers share its file system.
+//!
+//! The files that the user names are [`folders`]. Each version of one is a tree, but most workers
+//! ask only for the [`parts`] that their tasks read.
 
+mod folders;
+mod parts;
 mod progress;
 mod sources;
 
@@ -21,14 +26,19 @@ use allhands_common::id::{PackId, TreeId, WorkerId};
 use allhands_common::options;
 use allhands_common::wire::tree::{FromProgram, LISTING_PACK_ID, ToProgram};
 use allhands_os::machine;
+pub use allhands_store::folder::Check;
+pub use allhands_store::folder::runs::RunLog;
+use allhands_store::folder::{Part, runs, split_tree_id};
 use allhands_store::tree::{pack, stamp};
 
 use super::DataPlane;
 use crate::holdings::{HoldError, LocalPutError, OfferGuard};
+pub use folders::{NamedPaths, expand_home, resolved};
+pub(crate) use folders::{is_left_out, listed_user_files, shared_paths};
+use parts::Parts;
 use progress::Progress;
 use sources::TreeSource;
-pub(crate) use sources::listed_user_files;
-pub use sources::{digest_files, environment, files, resolved};
+pub use sources::environment;
 
 /// The maximum number of trees whose blobs a session keeps. An older tree is packed again if a
 /// worker asks for it.
@@ -40,11 +50,15 @@ const PACK_THREADS_MAX: usize = 4;
 /// How long to wait for each worker to report whether it sees the program's files.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+const FORGOTTEN_CAUSE: &str =
+    "the program has named too many other files since the call was made; run the call again";
+
 /// The trees that a session serves.
 #[derive(Debug, Default)]
 pub(super) struct Trees {
     /// The trees in order of use, with the most recently used last.
     served: Mutex<VecDeque<Arc<ServedTree>>>,
+    parts: Parts,
 }
 
 #[derive(Debug)]
@@ -89,6 +103,7 @@ impl Trees {
 
     /// Stops packing, and withdraws the blobs.
     pub(super) fn shut_down(&self) {
+        self.parts.shut_down();
         for served in self.served.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             let mut state = served.state();
             state.to_pack.clear();
@@ -117,15 +132,18 @@ impl DataPlane {
                 return None;
             }
         };
+        if folders::Folder::get(split_tree_id(tree).0).is_some() {
+            runs::note_remote_worker();
+        }
+        if let Some(part) = packs.first().and_then(|id| Part::from_id(*id)) {
+            return self.trees.parts.request(self, tree, part);
+        }
         let Some(served) = self.trees.get(tree) else {
-            let cause =
-                "the program's files have changed since the call was made; run the call again"
-                    .to_owned();
-            return Some(FromProgram::Failed { tree, cause });
+            return Some(FromProgram::Failed { tree, cause: FORGOTTEN_CAUSE.into() });
         };
         let mut state = served.state();
         if packs != [LISTING_PACK_ID] {
-            state.progress.update(served.source.display_name(), worker, missing_bytes);
+            state.progress.update(&served.source, worker, missing_bytes);
         }
         for pack in &packs {
             if state.requested_packs.insert(*pack) {
@@ -224,6 +242,9 @@ impl ServedTree {
     /// Packs all files, and persists the blobs on workers. Returns the blob of the listing.
     fn persist(&self, plane: &DataPlane) -> Result<BlobRef, String> {
         let scan = self.source.scan()?;
+        if self.source.is_folder() {
+            progress::announce_upload(scan.listing.disk_bytes());
+        }
         let mut state = self.state();
         let new: Vec<_> =
             scan.packs.keys().filter(|id| !state.packed_blobs.contains_key(id)).collect();

@@ -3,13 +3,12 @@
 //! argument whose canonical form loses information.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use allhands_common::caching::CacheKey;
 use allhands_common::options::environment::INPUTS_DIGEST;
 use allhands_executor as executor;
-use allhands_session::data_plane::trees::{digest_files, resolved};
+use allhands_session::data_plane::trees::{Check, NamedPaths, resolved};
 
 use super::{EncodeArguments, argument_error};
 use crate::function::entry::Entry;
@@ -29,16 +28,16 @@ pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
 }
 
 impl InputsDigest {
-    /// Computes the digest, reading the contents of `files`. Returns `None` if all inputs are empty
-    /// and no digest is inherited.
+    /// Computes the digest, reading the contents of the input files. Returns `None` if all inputs
+    /// are empty and no digest is inherited.
     pub(crate) fn compute(
         env: &[(String, String)],
-        files: &[PathBuf],
-        outputs: &[PathBuf],
+        paths: &NamedPaths,
+        check: Check,
         initializer: Option<&[u8; 32]>,
     ) -> crate::Result<Option<Self>> {
         let inherited = inherited_inputs();
-        if env.is_empty() && files.is_empty() && outputs.is_empty() && initializer.is_none() {
+        if env.is_empty() && paths.is_empty() && initializer.is_none() {
             return Ok(inherited);
         }
         // The map sorts the environment variables, so their order does not affect the digest. For a
@@ -47,14 +46,14 @@ impl InputsDigest {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 given to a call");
         let mut add = |bytes: &[u8]| _ = hasher.update(&bytes.len().to_le_bytes()).update(bytes);
         add(inherited.as_ref().map_or(&[], |given| given.0.as_bytes()));
-        add(&if files.is_empty() { [0; 16] } else { digest_files(files)? });
+        add(&if paths.has_inputs() { paths.digest(check)? } else { [0; 16] });
         add(initializer.map_or(&[], |digest| digest));
         for text in env.iter().flat_map(|(name, value)| [name, value]) {
             add(text.as_bytes());
         }
         // The outputs are part of the key, because a result that was cached without its output
         // files is of no use.
-        for path in &resolved(outputs)? {
+        for path in &resolved(&paths.writable())? {
             add(path.as_os_str().as_encoded_bytes());
         }
         Ok(Some(Self(hasher.finalize())))

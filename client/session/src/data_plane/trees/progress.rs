@@ -6,6 +6,7 @@ use std::io::IsTerminal;
 use allhands_common::id::WorkerId;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 
+use super::sources::TreeSource;
 use crate::notice::notice;
 
 /// Transfers up to this size are too quick to be worth reporting.
@@ -17,10 +18,10 @@ const PROGRESS_THRESHOLD_BYTES: u64 = 32 << 20;
 pub(super) struct Progress(Option<(WorkerId, ProgressBar)>);
 
 impl Progress {
-    pub(super) fn update(&mut self, name: &str, worker: WorkerId, missing_bytes: u64) {
+    pub(super) fn update(&mut self, tree: &TreeSource, worker: WorkerId, missing_bytes: u64) {
         match &self.0 {
             None if missing_bytes > PROGRESS_THRESHOLD_BYTES => {
-                self.0 = Some((worker, start_bar(name, missing_bytes)));
+                self.0 = Some((worker, start_bar(tree, missing_bytes)));
             }
             Some((followed, bar)) if *followed == worker && !bar.is_finished() => {
                 bar.set_position(bar.length().unwrap_or(0).saturating_sub(missing_bytes));
@@ -39,8 +40,27 @@ impl Progress {
     }
 }
 
-fn start_bar(name: &str, bytes: u64) -> ProgressBar {
-    if !std::io::stderr().is_terminal() {
+/// Says that a detached job's files are about to be sent, if they are large.
+pub(super) fn announce_upload(bytes: u64) {
+    if bytes > PROGRESS_THRESHOLD_BYTES {
+        notice(format_args!(
+            "sending all named files to the cluster, because a detached job outlives its program: \
+             {}. To send less, name only the folders that tasks need",
+            HumanBytes(bytes)
+        ));
+    }
+}
+
+fn start_bar(tree: &TreeSource, bytes: u64) -> ProgressBar {
+    let name = tree.display_name();
+    if tree.is_folder() {
+        notice(format_args!(
+            "sending the files to the workers (once for each): {}. A worker that can mount them \
+         fetches only what tasks read, and `allhands status` says why one cannot. Or name only \
+         the folders that tasks need",
+            HumanBytes(bytes)
+        ));
+    } else if !std::io::stderr().is_terminal() {
         notice(format_args!(
             "sending {name} to the workers (once for each): {}",
             HumanBytes(bytes)

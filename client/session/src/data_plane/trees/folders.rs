@@ -1,0 +1,287 @@
+//! The process-wide registry of [folders](allhands_store::folder): one for each set of paths that
+//! calls have named.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::path::{self, Component, Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use allhands_calls::error::Error;
+use allhands_calls::outputs::poll_removal_count;
+use allhands_common::limit::CLIENT_LEASE_MS;
+use allhands_common::net::host_port::run_logs_directory;
+use allhands_common::net::random;
+use allhands_common::options::BatchOptions;
+use allhands_common::options::environment::{
+    DIRECTORY_REMOVAL_COUNT, FOLDER_EPOCH, HOME_PATHS, SHARED_PATHS,
+};
+use allhands_os::hex;
+use allhands_store::folder::runs::{self, RunLog};
+use allhands_store::folder::{Check, Contents, FolderId, Roots, Tracker, tree_id};
+use allhands_store::tree::{Kind, Selection, scan, stamp};
+
+use crate::notice::notice;
+
+/// Calls fail if this many other sets of paths are named before workers have their files.
+const FOLDERS_MAX: usize = 256;
+
+/// How many of the most recently used folders are watched for changes.
+const WATCHED_FOLDERS_MAX: usize = 4;
+
+/// The most paths that tasks also find in their worker's home.
+const HOME_PATHS_MAX: usize = 64;
+
+/// The folders, with the most recently used first.
+static FOLDERS: Mutex<VecDeque<Arc<Folder>>> = Mutex::new(VecDeque::new());
+
+/// The paths that a user has named for a call.
+#[derive(Debug, Clone, Default)]
+pub struct NamedPaths {
+    pub files: Vec<PathBuf>,
+    pub outputs: Vec<PathBuf>,
+    pub shared: Vec<PathBuf>,
+}
+
+#[derive(Debug)]
+pub(super) struct Folder {
+    id: FolderId,
+    /// A forked child must not read its parent's events.
+    process: u32,
+    roots: Roots,
+    tracker: Mutex<Tracker>,
+}
+
+impl Folder {
+    pub(super) fn tracker(&self) -> MutexGuard<'_, Tracker> {
+        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn get(id: FolderId) -> Option<Arc<Self>> {
+        folders().iter().find(|folder| folder.id == id).cloned()
+    }
+
+    fn for_roots(roots: Roots) -> io::Result<Arc<Self>> {
+        runs::note_call();
+        let process = std::process::id();
+        let mut all = folders();
+        all.retain(|folder| folder.process == process);
+        let position = all.iter().position(|folder| folder.roots == roots);
+        let folder = match position.and_then(|at| all.remove(at)) {
+            Some(folder) => folder,
+            None => {
+                let tracker = Tracker::new(roots.clone()).into();
+                Arc::new(Self { id: random::bytes()?, process, roots, tracker })
+            }
+        };
+        all.push_front(Arc::clone(&folder));
+        all.truncate(FOLDERS_MAX);
+        let idle = all.get(WATCHED_FOLDERS_MAX).cloned();
+        drop(all);
+        if let Some(idle) = idle {
+            idle.tracker().stop_watching();
+        }
+        Ok(folder)
+    }
+}
+
+fn folders() -> MutexGuard<'static, VecDeque<Arc<Folder>>> {
+    FOLDERS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn to_error(error: io::Error) -> Error {
+    Error::files(error.to_string())
+}
+
+impl NamedPaths {
+    pub const fn is_empty(&self) -> bool {
+        !self.has_inputs() && self.outputs.is_empty()
+    }
+
+    pub const fn has_inputs(&self) -> bool {
+        !self.files.is_empty() || !self.shared.is_empty()
+    }
+
+    /// The paths that tasks write to.
+    pub fn writable(&self) -> Vec<PathBuf> {
+        [&self.outputs[..], &self.shared].concat()
+    }
+
+    /// Takes a snapshot of the paths, and names it in the options of a batch for a remote cluster.
+    ///
+    /// # Errors
+    /// A file or directory cannot be read, or a path cannot be an output.
+    pub fn add_to(&self, options: &mut BatchOptions, check: Check) -> Result<(), Error> {
+        if self.is_empty() {
+            return Ok(());
+        }
+        let started_at = std::time::Instant::now();
+        let outputs = resolved(&self.writable())?;
+        let folder = self.roots(&outputs).and_then(Folder::for_roots).map_err(to_error)?;
+        let mut tracker = folder.tracker();
+        let version = tracker.update(check).map_err(to_error)?;
+        let epoch = format!("{} {}", hex::encode(&folder.id), tracker.epoch());
+        options.env.push((FOLDER_EPOCH.into(), epoch));
+        // A worker that sees these paths needs no copy.
+        let inputs = folder.roots.inputs.iter().filter(|(path, _)| Path::new(path).exists());
+        let roots = inputs.cloned().chain(folder.roots.output_directories()).collect();
+        let stamp =
+            stamp::for_tree(tree_id(folder.id, version), &Selection { roots, library_path: None });
+        options.trees.files.id_and_fingerprints = Some(stamp);
+        crate::scans::record_scan(options, started_at);
+        if !outputs.is_empty() {
+            options.output_paths_hex = Some(hex::encode_paths(&outputs));
+            options.env.push((DIRECTORY_REMOVAL_COUNT.into(), poll_removal_count().to_string()));
+        }
+        for (name, paths) in
+            [(SHARED_PATHS, &outputs[self.outputs.len()..]), (HOME_PATHS, &self.in_home())]
+        {
+            options
+                .env
+                .extend((!paths.is_empty()).then(|| (name.into(), hex::encode_paths(paths))));
+        }
+        Ok(())
+    }
+
+    /// A digest of the paths and contents of the files that tasks read. Blocks while it reads them.
+    ///
+    /// # Errors
+    /// A file or directory cannot be read.
+    pub fn digest(&self, check: Check) -> Result<[u8; 16], Error> {
+        Ok(self.contents(check).map_err(to_error)?.digest)
+    }
+
+    /// Like [`Self::digest`], but without what earlier starts of the run `name` have written. The
+    /// log must be kept until the run ends.
+    ///
+    /// # Errors
+    /// A file or directory cannot be read.
+    pub fn begin_run(
+        &self,
+        name: &str,
+        is_remote: bool,
+    ) -> Result<([u8; 16], Option<RunLog>), Error> {
+        let contents = self.contents(Check::Walk).map_err(to_error)?;
+        if self.writable().is_empty() {
+            return Ok((contents.digest, None));
+        }
+        let roots = self.roots(&resolved(&self.writable())?).map_err(to_error)?;
+        let lease = Duration::from_millis(if is_remote { CLIENT_LEASE_MS } else { 0 });
+        let directory = run_logs_directory();
+        let log = RunLog::begin(&directory, name, &roots, &contents, lease).inspect_err(|error| {
+            notice(format_args!(
+                "the run {name:?} cannot resume once its outputs have changed its files, because {} \
+                 cannot be written: {error}. Set ALLHANDS_CACHE to another directory",
+                directory.display()
+            ));
+        });
+        if let Ok(RunLog { presumed_outputs, .. }) = &log
+            && let Some(first) = presumed_outputs.first()
+        {
+            notice(format_args!(
+                "the run {name:?} ignores the files that have appeared while it ran ({}, such as {}). \
+                 If tasks must read one of them, give the run a new name",
+                presumed_outputs.len(),
+                first.display()
+            ));
+        }
+        Ok(log.map_or((contents.digest, None), |log| (log.digest, Some(log))))
+    }
+
+    fn contents(&self, check: Check) -> io::Result<Arc<Contents>> {
+        let folder = Folder::for_roots(Roots { outputs: Vec::new(), ..self.roots(&[])? })?;
+        let mut tracker = folder.tracker();
+        tracker.update(check)?;
+        tracker.contents()
+    }
+
+    fn roots(&self, resolved_outputs: &[PathBuf]) -> io::Result<Roots> {
+        let here = std::env::current_dir();
+        let files = self.files.iter().map(|path| (path, Kind::Own));
+        let shared = self.shared.iter().map(|path| (path, Kind::Shared));
+        let inputs = files.chain(shared).chain(here.iter().map(|here| (here, Kind::Empty)));
+        Ok(Roots {
+            inputs: inputs
+                .map(|(path, kind)| Ok((path::absolute(path)?.into(), kind)))
+                .collect::<io::Result<_>>()?,
+            outputs: self.writable().iter().map(path::absolute).collect::<io::Result<_>>()?,
+            resolved_outputs: resolved_outputs.iter().cloned().collect(),
+        })
+    }
+
+    /// The value of [`HOME_PATHS`]. It leaves out a project in the home, whose files tasks reach
+    /// from the working directory.
+    fn in_home(&self) -> Vec<PathBuf> {
+        let Some((home, here)) = std::env::home_dir().zip(std::env::current_dir().ok()) else {
+            return Vec::new();
+        };
+        let pair = |path: &PathBuf| {
+            let relative = path.strip_prefix(&home).ok().filter(|it| *it != "" && is_plain(it))?;
+            let real = path.canonicalize().ok()?;
+            (!real.starts_with(&here) || home.starts_with(&here)).then(|| [relative.into(), real])
+        };
+        self.files
+            .iter()
+            .chain(&self.shared)
+            .filter_map(pair)
+            .take(HOME_PATHS_MAX)
+            .flatten()
+            .collect()
+    }
+}
+
+/// Replaces a leading `~` by the user's home.
+pub fn expand_home(path: PathBuf) -> PathBuf {
+    let expanded =
+        path.strip_prefix("~").ok().and_then(|rest| Some(std::env::home_dir()?.join(rest)));
+    expanded.unwrap_or(path)
+}
+
+fn is_plain(relative: &Path) -> bool {
+    relative.components().all(|one| matches!(one, Component::Normal(_)))
+}
+
+/// Returns the absolute paths of `outputs`, with symbolic links resolved. The paths need not exist.
+///
+/// # Errors
+/// An output is the root directory, or has `..` after a directory that does not exist.
+pub fn resolved(outputs: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
+    let resolve = |output: &Path| {
+        let path = path::absolute(output).ok()?;
+        let (real, rest) = path
+            .ancestors()
+            .find_map(|one| Some((one.canonicalize().ok()?, path.strip_prefix(one).ok()?)))?;
+        let real: PathBuf = real.iter().chain(rest).collect();
+        (is_plain(rest) && real.parent().is_some()).then_some(real)
+    };
+    let refuse = |output: &Path| {
+        Error::files(format!("{output:?} cannot be an output: name a file, or a folder below `/`"))
+    };
+    outputs.iter().map(|output| resolve(output).ok_or_else(|| refuse(output))).collect()
+}
+
+/// The inputs of all folders, without `..` in their paths.
+fn inputs() -> impl Iterator<Item = (PathBuf, Kind)> {
+    let all: Vec<_> = folders().iter().flat_map(|folder| folder.roots.inputs.clone()).collect();
+    all.into_iter().filter(|(_, kind)| *kind != Kind::Empty).map(|(path, kind)| {
+        let path = PathBuf::from(path);
+        let climbs = path.components().any(|one| one == Component::ParentDir);
+        (if climbs { path.canonicalize().unwrap_or(path) } else { path }, kind)
+    })
+}
+
+/// The files and directories that the user has listed to be sent to tasks.
+pub(crate) fn listed_user_files() -> BTreeSet<PathBuf> {
+    inputs().map(|(path, _)| path).collect()
+}
+
+pub(crate) fn shared_paths() -> BTreeSet<PathBuf> {
+    inputs().filter(|(_, kind)| *kind == Kind::Shared).map(|(path, _)| path).collect()
+}
+
+/// Whether `path` is in a listed directory, but is left out on purpose.
+pub(crate) fn is_left_out(path: &Path) -> bool {
+    let above = inputs().filter(|(root, _)| path.starts_with(root));
+    let nearest = above.max_by_key(|(root, _)| root.as_os_str().len());
+    nearest.is_some_and(|(root, kind)| scan::is_left_out(&root, kind, path))
+}
