@@ -84,6 +84,8 @@ pub struct Fetcher {
     programs: Arc<ProgramOverlay>,
     requests: HolderRequests,
     reporter: BlobReporter,
+    /// The runtime that transfers chunks.
+    runtime: Handle,
 }
 
 /// The worker loop's end of the [`Fetcher`]: it carries messages to and from the leader.
@@ -91,8 +93,6 @@ pub struct Fetcher {
 pub struct DataPlane {
     fetcher: Fetcher,
     endpoint: Endpoint,
-    /// The runtime that transfers chunks.
-    runtime: Handle,
     /// Connections to nodes that could not dial this worker, by name. `None` while dialling.
     reverse_connections: Arc<Mutex<BTreeMap<String, Option<Connection>>>>,
     addresses: Vec<SocketAddr>,
@@ -136,23 +136,15 @@ pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
         programs,
         requests,
         reporter: reporter.clone(),
+        runtime: Handle::current(),
     };
     let mut tasks = JoinSet::new();
     tasks.spawn(reporter.run(store, to_leader));
     tasks.spawn(handle_reports(fetcher.clone(), reports));
-    let runtime = Handle::current();
     let reverse_connections = Arc::default();
     (
         fetcher.clone(),
-        DataPlane {
-            fetcher,
-            endpoint,
-            runtime,
-            reverse_connections,
-            addresses,
-            messages,
-            _tasks: tasks,
-        },
+        DataPlane { fetcher, endpoint, reverse_connections, addresses, messages, _tasks: tasks },
     )
 }
 
@@ -222,6 +214,10 @@ impl Fetcher {
         &self.store
     }
 
+    pub(crate) const fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
     /// Tells the leader at once that a blob is here.
     pub(crate) fn announce(&self, blob: BlobId) {
         self.reporter.report_now(blob);
@@ -260,7 +256,7 @@ impl DataPlane {
 
     /// Starts accepting direct links on the bulk endpoint.
     pub(crate) fn direct_links(&self) -> DirectLinks {
-        let _entered = self.runtime.enter();
+        let _entered = self.fetcher.runtime.enter();
         DirectLinks::start(self.fetcher.transfer.clone(), self.endpoint.clone())
     }
 
@@ -308,7 +304,7 @@ impl DataPlane {
         let endpoint = self.endpoint.clone();
         let transfer = self.fetcher.transfer.clone();
         let dialled = Arc::clone(&self.reverse_connections);
-        self.runtime.spawn(async move {
+        self.fetcher.runtime.spawn(async move {
             let connection = transfer.dial(&endpoint, &by).await;
             let mut dialled = dialled.lock().unwrap_or_else(PoisonError::into_inner);
             match connection {

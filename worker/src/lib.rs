@@ -11,12 +11,15 @@
 //! links and a program store; the embedded cluster passes a channel and the program itself.
 //!
 //! Invariants: no user code runs in this process; no executor outlives it; only the pool's spawner
-//! thread starts processes.
+//! thread starts executors.
 
 pub mod blobs;
+mod blocking;
 mod direct;
+mod directories;
 mod disk;
 pub mod fetch;
+pub mod folder;
 pub mod helper;
 mod idle;
 mod output_forwarder;

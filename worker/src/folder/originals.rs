@@ -1,0 +1,83 @@
+//! Read-only copies of the files that a folder has gained since an executor's workspace was copied.
+//! Executors link or copy them into their workspaces.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt, fchown};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use allhands_store::folder::FileEntry;
+use allhands_store::tree::stamp::User;
+
+use super::Contents;
+use crate::blocking::run_blocking;
+
+/// Locked while its file is written.
+type Slot = Arc<tokio::sync::Mutex<Weak<Original>>>;
+
+#[derive(Debug)]
+pub(super) struct Originals {
+    directory: PathBuf,
+    user: Option<User>,
+    by_number: Mutex<BTreeMap<u32, Slot>>,
+    created_count: AtomicU64,
+}
+
+/// A file that is removed when no executor shows it any more.
+#[derive(Debug)]
+pub(super) struct Original(pub(super) PathBuf);
+
+impl Drop for Original {
+    fn drop(&mut self) {
+        _ = fs::remove_file(&self.0);
+    }
+}
+
+impl Originals {
+    pub(super) fn new(directory: PathBuf, user: Option<User>) -> Self {
+        Self { directory, user, by_number: Mutex::default(), created_count: AtomicU64::new(0) }
+    }
+
+    pub(super) async fn get(
+        &self,
+        contents: &Arc<Contents>,
+        name: &OsStr,
+        file: FileEntry,
+    ) -> io::Result<Arc<Original>> {
+        let slot = Arc::clone(
+            self.by_number
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .entry(file.number)
+                .or_default(),
+        );
+        let mut slot = slot.lock().await;
+        if let Some(original) = slot.upgrade() {
+            return Ok(original);
+        }
+        let path =
+            self.directory.join(self.created_count.fetch_add(1, Ordering::Relaxed).to_string());
+        let original = Arc::new(Original(path.clone()));
+        let copy = Arc::new(run_blocking(|| File::create_new(path)).await?);
+        contents.copy(file, file.size_bytes, &copy).await.map_err(io::Error::other)?;
+        let modified = file.modified(name);
+        let (user, group) = self.user.unzip();
+        run_blocking(move || {
+            copy.set_modified(modified)?;
+            copy.set_permissions(Permissions::from_mode(if file.is_executable {
+                0o555
+            } else {
+                0o444
+            }))?;
+            // Only its owner may link to a read-only file.
+            fchown(&copy, user, group)
+        })
+        .await?;
+        *slot = Arc::downgrade(&original);
+        Ok(original)
+    }
+}

@@ -1,0 +1,175 @@
+//! Answers an executor's [requests about its folder](allhands_common::wire::folder).
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use allhands_common::codec;
+use allhands_common::failure::Cause;
+use allhands_common::wire::folder::{Item, Reply, Request};
+use allhands_store::folder::Entry;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use super::mount::{Alarm, Fault, Layer};
+use super::originals::Original;
+use super::{FolderAccess, Way};
+use crate::blocking::run_blocking;
+
+const REQUEST_BYTES_MAX: u32 = 256 << 20;
+
+/// The most files that are fetched at once for a copied workspace.
+const FETCHES_MAX: usize = 16;
+
+struct Server {
+    access: FolderAccess,
+    layer: Option<Arc<dyn Layer>>,
+    alarm: Alarm,
+    /// The originals of the files that a copied workspace has now.
+    originals: BTreeMap<PathBuf, Arc<Original>>,
+}
+
+/// Serves the executor that connects to `socket`, until it is killed. The returned channel gets a
+/// fault if the executor must be killed.
+pub(crate) fn serve(
+    socket: PathBuf,
+    access: FolderAccess,
+    layer: Option<Arc<dyn Layer>>,
+    alarm: Alarm,
+) -> io::Result<oneshot::Receiver<Fault>> {
+    let runtime = access.folder.contents.runtime().clone();
+    let _entered = runtime.enter();
+    let listener = UnixListener::bind(&socket)?;
+    // The directory's permissions restrict who can connect.
+    std::fs::set_permissions(&socket, PermissionsExt::from_mode(0o666))?;
+    let mut faults = alarm.fault.subscribe();
+    let mut server = Server { access, layer, alarm: alarm.clone(), originals: BTreeMap::new() };
+    let (report, reported) = oneshot::channel();
+    runtime.spawn(async move {
+        let mut connection = None;
+        let answer = async {
+            if let Ok((stream, _)) = listener.accept().await {
+                _ = std::fs::remove_file(socket);
+                _ = server.run(connection.insert(stream)).await;
+                connection = None;
+            }
+            // An executor that has closed the socket may still use its files.
+            std::future::pending().await
+        };
+        let fault = tokio::select! {
+            () = answer => None,
+            () = alarm.killed() => None,
+            fault = faults.wait_for(Option::is_some) => fault.ok().and_then(|it| it.clone()),
+        };
+        if let Some(fault) = fault {
+            _ = report.send(fault);
+            // The socket stays open until then, so that the executor reports no failure of its own.
+            alarm.killed().await;
+        }
+        // Removing files takes time.
+        tokio::task::spawn_blocking(|| drop(server));
+    });
+    Ok(reported)
+}
+
+impl Server {
+    async fn run(&mut self, stream: &mut UnixStream) -> io::Result<()> {
+        loop {
+            let length = stream.read_u32_le().await?.min(REQUEST_BYTES_MAX);
+            let mut bytes = Vec::new();
+            (&mut *stream).take(length.into()).read_to_end(&mut bytes).await?;
+            let request = codec::decode_snapshot(&bytes).map_err(io::Error::other)?;
+            let reply: Reply = match self.handle(request).await {
+                Ok(paths) => Ok(self.describe(paths)),
+                Err(error) => Err(Cause::Unlent { message: error.to_string() }),
+            };
+            bytes.clear();
+            codec::encode(&reply, &mut bytes).map_err(io::Error::other)?;
+            stream.write_all(&[&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat()).await?;
+        }
+    }
+
+    /// Returns the paths for the reply.
+    async fn handle(&mut self, request: Request) -> io::Result<Vec<PathBuf>> {
+        match (request, self.layer.clone()) {
+            (Request::Show { version }, _) => self.show(version).await,
+            (Request::TakeChanges, Some(layer)) => {
+                Ok(Vec::from_iter(run_blocking(move || layer.take_changes()).await))
+            }
+            (Request::Revert { paths, kept_directories }, Some(layer)) => {
+                let [paths, kept] = [paths, kept_directories]
+                    .map(|all| all.into_iter().map(|it| OsString::from_vec(it).into()).collect());
+                run_blocking(move || layer.revert(paths, kept)).await;
+                Ok(Vec::new())
+            }
+            (_, None) => Err(io::Error::other("the workspace is not mounted")),
+        }
+    }
+
+    async fn show(&mut self, version: u32) -> io::Result<Vec<PathBuf>> {
+        let folder = Arc::clone(&self.access.folder);
+        if let Way::InPlace = self.access.way {
+            folder.has_diverged.store(true, Ordering::Relaxed);
+            self.alarm.raise(Fault::Outdated).await;
+        }
+        folder.contents.fetch_history(version).await.map_err(io::Error::other)?;
+        let updates = match self.layer.clone() {
+            Some(layer) => {
+                run_blocking(move || layer.show(version)).await;
+                Vec::new()
+            }
+            None => self.fetch_originals(version).await?,
+        };
+        self.access.version = version;
+        Ok(updates)
+    }
+
+    /// Fetches the files in which `version` differs. Returns the paths of all differences.
+    async fn fetch_originals(&mut self, version: u32) -> io::Result<Vec<PathBuf>> {
+        let contents = &self.access.folder.contents;
+        let paths = contents.history().differences(self.access.version, version);
+        let mut fetches = JoinSet::new();
+        let mut fetched = Vec::new();
+        for path in paths.iter().cloned() {
+            let entry = contents.history().get(version, &path).cloned();
+            let Some(Entry::File(file)) = entry else { continue };
+            if fetches.len() == FETCHES_MAX {
+                fetched.extend(fetches.join_next().await.transpose()?.transpose()?);
+            }
+            let folder = Arc::clone(&self.access.folder);
+            fetches.spawn(async move {
+                let original = folder.originals.get(&folder.contents, path.as_os_str(), file).await;
+                original.map(|original| (path, original))
+            });
+        }
+        while let Some(one) = fetches.join_next().await {
+            fetched.push(one??);
+        }
+        for path in &paths {
+            self.originals.remove(path);
+        }
+        self.originals.extend(fetched);
+        Ok(paths)
+    }
+
+    fn describe(&self, paths: Vec<PathBuf>) -> Vec<(Vec<u8>, Item)> {
+        let history = self.access.folder.contents.history();
+        let item = |path: &Path| match history.get(self.access.version, path) {
+            None => Item::Nothing,
+            Some(Entry::Directory { .. }) => Item::Directory,
+            Some(Entry::Link(target)) => Item::Link { target: target.as_bytes().into() },
+            Some(Entry::File(_)) => {
+                let original = self.originals.get(path).map(|it| it.0.as_os_str().as_bytes());
+                Item::File { original: original.unwrap_or_default().into() }
+            }
+        };
+        paths.iter().map(|path| (path.as_os_str().as_bytes().into(), item(path))).collect()
+    }
+}
