@@ -1,0 +1,405 @@
+//! Translates the kernel's requests into operations on the [tree](crate::tree). The kernel handles
+//! locks itself, and does without the operations that are missing here.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use fuser::{
+    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
+    INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, Owner,
+    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
+    ReplyIoctl, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+};
+
+use crate::files::Change;
+use crate::node::{Body, Directory, NodeId, lock, now};
+use crate::tree::{Result, SharedTree, Tree};
+
+const CACHE_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The inode number in a listing for a name that has no node yet, as libfuse has it.
+const UNKNOWN_INODE: u64 = u32::MAX as u64;
+
+/// How many reads and writes the kernel may have open. It lowers this for users other than root.
+const BACKGROUND_REQUESTS_MAX: u16 = 1024;
+
+type Listing = Vec<(OsString, FileType, Option<NodeId>)>;
+
+#[derive(Debug)]
+pub(crate) struct Requests {
+    tree: SharedTree,
+    /// What each open directory had when it was read from the start.
+    listings: Mutex<BTreeMap<u64, Listing>>,
+}
+
+impl Requests {
+    pub(crate) fn new(tree: SharedTree) -> Self {
+        Self { tree, listings: Mutex::default() }
+    }
+
+    fn reply_with_node(
+        &self,
+        request: &Request,
+        reply: ReplyEntry,
+        find: impl FnOnce(&mut Tree) -> Result<NodeId>,
+    ) {
+        match self.tree.with(|tree| find(tree).and_then(|id| tree.hand_out(request.pid(), id))) {
+            Ok((attributes, may_cache)) => {
+                let name_time = if may_cache { CACHE_TIME } else { Duration::ZERO };
+                reply.entry_with_ttls(&CACHE_TIME, &name_time, &attributes, Generation(0));
+            }
+            Err(errno) => reply.error(errno),
+        }
+    }
+}
+
+fn reply_with_attributes(reply: ReplyAttr, attributes: Result<FileAttr>) {
+    match attributes {
+        Ok(attributes) => reply.attr(&CACHE_TIME, &attributes),
+        Err(errno) => reply.error(errno),
+    }
+}
+
+fn reply_with_bytes(reply: ReplyData, bytes: Result<&[u8]>) {
+    match bytes {
+        Ok(bytes) => reply.data(bytes),
+        Err(errno) => reply.error(errno),
+    }
+}
+
+fn confirm(reply: ReplyEmpty, done: Result<()>) {
+    match done {
+        Ok(()) => reply.ok(),
+        Err(errno) => reply.error(errno),
+    }
+}
+
+impl Filesystem for Requests {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
+        // The kernel then gathers small writes, and dates the files itself.
+        config
+            .add_capabilities(InitFlags::FUSE_WRITEBACK_CACHE)
+            .map_err(|_| io::Error::other("the kernel's FUSE cannot cache writes"))
+    }
+
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        self.reply_with_node(request, reply, |tree| tree.look_up((parent.0, name)));
+    }
+
+    fn forget(&self, _: &Request, inode: INodeNo, references: u64) {
+        self.tree.with(|tree| tree.forget(inode.0, references));
+    }
+
+    fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        reply_with_attributes(reply, self.tree.with(|tree| tree.attributes(inode.0)));
+    }
+
+    fn setattr(
+        &self,
+        request: &Request,
+        INodeNo(inode): INodeNo,
+        mode: Option<u32>,
+        _user: Option<u32>,
+        _group: Option<u32>,
+        size: Option<u64>,
+        _accessed: Option<TimeOrNow>,
+        modified: Option<TimeOrNow>,
+        _: Option<SystemTime>,
+        _: Option<FileHandle>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<BsdFileFlags>,
+        _: bool,
+        reply: ReplyAttr,
+    ) {
+        let set = self.tree.with(|tree| {
+            let before = tree.attributes(inode)?;
+            let mode = mode.map_or(before.perm, |mode| mode as u16 & 0o7777);
+            let modified = match modified {
+                Some(TimeOrNow::SpecificTime(time)) => time,
+                Some(TimeOrNow::Now) => now(),
+                None => before.mtime,
+            };
+            // The kernel sends the times of each file that is renamed or linked.
+            if size.is_some() || (mode, modified) != (before.perm, before.mtime) {
+                let node = tree.writable_node(request.pid(), inode)?;
+                node.mode = mode;
+                node.modified = modified;
+                tree.note_change(inode);
+            }
+            Ok(())
+        });
+        let tree = self.tree.clone();
+        let finish = move |done: Result<()>| {
+            reply_with_attributes(
+                reply,
+                done.and_then(|()| tree.with(|tree| tree.attributes(inode))),
+            )
+        };
+        match (set, size) {
+            (Ok(()), Some(bytes)) => self.tree.change(inode, Change::Resize(bytes), finish),
+            (set, _) => finish(set),
+        }
+    }
+
+    fn readlink(&self, _: &Request, inode: INodeNo, reply: ReplyData) {
+        self.tree.with(|tree| match tree.node(inode.0).map(|node| &node.body) {
+            Ok(Body::Link(target)) => reply.data(target.as_bytes()),
+            _ => reply.error(Errno::EINVAL),
+        });
+    }
+
+    fn mknod(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _umask: u32,
+        _device: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        let body = match rustix::fs::FileType::from_raw_mode(mode) {
+            rustix::fs::FileType::RegularFile => None,
+            rustix::fs::FileType::Fifo => Some(Body::Special(FileType::NamedPipe)),
+            rustix::fs::FileType::Socket => Some(Body::Special(FileType::Socket)),
+            _ => return reply.error(Errno::EPERM),
+        };
+        self.reply_with_node(request, reply, |tree| tree.create((parent.0, name), body, mode));
+    }
+
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _umask: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        let body = Some(Body::Directory(Directory::default()));
+        self.reply_with_node(request, reply, |tree| tree.create((parent.0, name), body, mode));
+    }
+
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        let body = Some(Body::Link(target.into()));
+        self.reply_with_node(request, reply, |tree| tree.create((parent.0, name), body, 0o777));
+    }
+
+    fn link(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        parent: INodeNo,
+        name: &OsStr,
+        reply: ReplyEntry,
+    ) {
+        self.reply_with_node(request, reply, |tree| {
+            tree.link(request.pid(), inode.0, (parent.0, name))
+        });
+    }
+
+    fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        confirm(reply, self.tree.with(|tree| tree.remove((parent.0, name))));
+    }
+
+    fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.unlink(request, parent, name, reply);
+    }
+
+    fn rename(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        new_parent: INodeNo,
+        new_name: &OsStr,
+        flags: RenameFlags,
+        _: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        // The kernel has made sure that nothing is replaced if that is asked for.
+        if !RenameFlags::RENAME_NOREPLACE.contains(flags) {
+            return reply.error(Errno::EINVAL);
+        }
+        confirm(
+            reply,
+            self.tree.with(|tree| tree.rename((parent.0, name), (new_parent.0, new_name))),
+        );
+    }
+
+    fn create(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _umask: u32,
+        _flags: i32,
+        _: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
+        let created = self.tree.with(|tree| {
+            let id = tree.create((parent.0, name), None, mode)?;
+            Ok((tree.hand_out(request.pid(), id)?.0, tree.open(request.pid(), id, true)?))
+        });
+        match created {
+            Ok((attributes, handle)) => reply.created(
+                &CACHE_TIME,
+                &attributes,
+                Generation(0),
+                FileHandle(handle),
+                FopenFlags::FOPEN_KEEP_CACHE,
+            ),
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
+        let writes = flags.acc_mode() != OpenAccMode::O_RDONLY;
+        match self.tree.with(|tree| tree.open(request.pid(), inode.0, writes)) {
+            Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::FOPEN_KEEP_CACHE),
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    fn read(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        size: u32,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        self.tree.read((inode.0, handle.0), offset, size, |bytes| reply_with_bytes(reply, bytes));
+    }
+
+    fn write(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        bytes: &[u8],
+        _: WriteFlags,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let length = bytes.len() as u32;
+        self.tree.change(inode.0, Change::Write { offset, bytes }, move |done| match done {
+            Ok(()) => reply.written(length),
+            Err(errno) => reply.error(errno),
+        });
+    }
+
+    fn release(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.tree.with(|tree| tree.close(inode.0, handle.0));
+        reply.ok();
+    }
+
+    fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        reply.opened(FileHandle(self.tree.with(Tree::next_number)), FopenFlags::empty());
+    }
+
+    fn readdir(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
+        let known = lock(&self.listings).remove(&handle.0).filter(|_| offset > 0);
+        let listing = known.unwrap_or_else(|| {
+            let dots = [".", ".."].map(|name| (name.into(), FileType::Directory, None));
+            dots.into_iter().chain(self.tree.with(|tree| tree.list(inode.0))).collect()
+        });
+        let rest = listing.get(offset as usize..).unwrap_or_default();
+        for (next, (name, kind, node)) in (offset + 1..).zip(rest) {
+            if reply.add(INodeNo(node.unwrap_or(UNKNOWN_INODE)), next, *kind, name) {
+                break;
+            }
+        }
+        lock(&self.listings).insert(handle.0, listing);
+        reply.ok();
+    }
+
+    fn releasedir(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        reply: ReplyEmpty,
+    ) {
+        lock(&self.listings).remove(&handle.0);
+        reply.ok();
+    }
+
+    /// Describes the disk to which tasks write.
+    fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
+        let layer = self.tree.with(|tree| Some(Arc::clone(&tree.nodes.values().next()?.layer)));
+        let disk = layer.and_then(|layer| {
+            layer.config.storage.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())
+        });
+        let Some(disk) = disk else { return reply.error(Errno::ENOENT) };
+        let [block, name, fragment] =
+            [disk.f_bsize, disk.f_namemax, disk.f_frsize].map(|it| it as u32);
+        reply.statfs(
+            disk.f_blocks,
+            disk.f_bfree,
+            disk.f_bavail,
+            disk.f_files,
+            disk.f_ffree,
+            block,
+            name,
+            fragment,
+        );
+    }
+
+    /// Python asks each file that it opens whether it is a terminal.
+    fn ioctl(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        _: IoctlFlags,
+        _: u32,
+        _: &[u8],
+        _: u32,
+        reply: ReplyIoctl,
+    ) {
+        reply.error(Errno::ENOTTY);
+    }
+}
