@@ -326,6 +326,10 @@ pub(crate) struct WorkerArgs {
     /// paths in its tasks
     #[arg(long)]
     pub(crate) relocate: bool,
+    /// Copy all files that a program names before its first task, instead of mounting them and
+    /// fetching those that tasks read
+    #[arg(long)]
+    pub(crate) copy_files: bool,
     /// How many tasks run at once [default: the cores that the worker may use]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
@@ -394,6 +398,9 @@ pub(crate) struct DevArgs {
     /// Workers use no mount namespace, as on machines that allow none
     #[arg(long)]
     pub(crate) relocate: bool,
+    /// Workers copy the files of programs, as on machines that allow no FUSE
+    #[arg(long)]
+    pub(crate) copy_files: bool,
     /// How coordinators save the cluster's state: `disk` syncs each change to disk; `process`
     /// leaves it in the page cache, which survives a process crash but not a power cut
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]

@@ -15,12 +15,12 @@ use tracing_subscriber::EnvFilter;
 const DAEMON_FILTER: &str = "info,raft_log=warn,chunked_wal=warn,openraft=warn,openraft::core::heartbeat=error,\
                       openraft::core::raft_core=error,openraft::replication=error,\
                       openraft::engine::handler::replication_handler=error,\
-                      openraft::replication::snapshot_transmitter=warn";
+                      openraft::replication::snapshot_transmitter=warn,fuser=error";
 const COMMAND_FILTER: &str = "warn";
 
 /// Applies to the modules that the user's filter does not name, unless that filter sets a general
 /// level.
-const FALLBACK_FILTER: &str = "warn,openraft=error";
+const FALLBACK_FILTER: &str = "warn,openraft=error,fuser=error";
 
 /// Starts logging with `filter`. An invalid filter only causes a warning, because `RUST_LOG` may be
 /// meant for another program.

@@ -42,6 +42,7 @@ use allhands_worker::{Config, Coordinators, WorkerStatus, platform};
 use anyhow::{Context, ensure};
 use rustix::system::uname;
 use tokio::sync::{mpsc, oneshot};
+use uzers::os::unix::UserExt as _;
 
 use crate::args::{User, WorkerArgs};
 use crate::directory::{self, PRIVATE_MODE, TRAVERSABLE_MODE};
@@ -158,11 +159,14 @@ fn build_config(
         resources: worker_resources(command),
         platform: platform::of_this_machine(),
     };
+    let users = task_users(command)?;
     let mut daemon_launch = DaemonLaunch {
+        mounter: Err("it was started with --copy-files".into()),
+        home: home_of(&users),
         path_mode: PathMode::Relocated("it was started with --relocate".into()),
         programs_dir: command.dir.join("programs"),
         helper: helper_executable(runs_tasks_as_other_user(command))?,
-        users: task_users(command)?,
+        users,
         variables: std::env::current_exe()
             .map(|path| (EXECUTABLE_PATH_VARIABLE.into(), path.into()))
             .into_iter()
@@ -172,6 +176,12 @@ fn build_config(
     _ = fs::remove_dir_all(daemon_launch.workspaces_dir());
     if !command.relocate {
         daemon_launch.path_mode = daemon_launch.probe_path_mode();
+    }
+    if !command.copy_files {
+        daemon_launch.mounter = daemon_launch.probe_mounter(allhands_mount::serve);
+    }
+    if let Err(why) = &daemon_launch.mounter {
+        tracing::info!("the files of programs are copied to this worker as a whole, because {why}");
     }
     if let PathMode::Relocated(why) = &daemon_launch.path_mode {
         tracing::info!("the files of programs get other paths on this worker, because {why}");
@@ -220,6 +230,16 @@ fn task_users(command: &WorkerArgs) -> anyhow::Result<Users> {
         |id| uzers::get_user_by_uid(id).is_some() || uzers::get_group_by_gid(id).is_some();
     Users::per_identity(range, file.clone(), is_in_use)
         .with_context(|| format!("cannot read {}", file.display()))
+}
+
+/// The home of the tasks' user, if there is one such user and it has a home.
+fn home_of(users: &Users) -> Option<PathBuf> {
+    let home = match users {
+        Users::Single(None) => std::env::home_dir()?,
+        Users::Single(Some((user, _))) => uzers::get_user_by_uid(*user)?.home_dir().into(),
+        Users::PerIdentity(_) => return None,
+    };
+    home.canonicalize().ok().filter(|home| home.parent().is_some())
 }
 
 /// Resolves `user` to a user id and a group id, using the system's user database for a name.

@@ -61,6 +61,8 @@ async fn stored_programs_run_as_they_should() {
         helper,
         users: allhands_worker::users::Users::Single(user),
         path_mode: allhands_common::wire::measurement::PathMode::Same,
+        mounter: Err("it is a test".into()),
+        home: None,
         variables: Vec::new(),
     });
     let (output, _printed) = tokio::sync::mpsc::channel(4);

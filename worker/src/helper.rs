@@ -10,19 +10,25 @@
 //! isolation is its Unix user, if the worker is root and has one configured.
 
 use std::ffi::OsString;
+use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use allhands_common::options::environment::MOUNT_SETUP_DIRECTORY;
+use allhands_common::options::environment::{MOUNT_HOLDER, MOUNT_SETUP_DIRECTORY};
 use allhands_common::options::variables::{LIBRARIES_TREE, tree_libraries_variable};
-use allhands_os::view;
+use allhands_os::{fd_passing, view};
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getppid, set_parent_process_death_signal, setrlimit,
 };
 
 /// The hidden subcommand's name.
 pub const SUBCOMMAND: &str = "__executor";
+
+/// The argument, followed by a mount point, that makes the helper [hold a
+/// mount](crate::folder::mount).
+pub(crate) const HOLD_MOUNT: &str = "hold-mount";
 
 /// Exit code of a helper that could not start its program.
 pub(crate) const EXIT_HELPER_FAILED: i32 = 72;
@@ -43,15 +49,34 @@ pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
 #[expect(clippy::print_stderr, reason = "the worker reads its last words there")]
 pub fn executor_helper(args: impl IntoIterator<Item = OsString>) -> ! {
     let mut args = args.into_iter().peekable();
-    let error = match std::env::var_os(MOUNT_SETUP_DIRECTORY)
-        .map(|directory| view::enter(directory.as_ref()))
-    {
+    let prepared = match args.next_if(|first| first == HOLD_MOUNT) {
+        Some(_) => Some(hold_mount(args.next().unwrap_or_default().as_ref())),
+        None => std::env::var_os(MOUNT_SETUP_DIRECTORY).map(|it| enter_view(it.as_ref())),
+    };
+    let error = match prepared {
         Some(Err(error)) => error.to_string(),
         Some(Ok(())) if args.peek().is_none() => std::process::exit(0),
         Some(Ok(())) | None => exec_program(args),
     };
     eprintln!("allhands: {error}");
     std::process::exit(EXIT_HELPER_FAILED)
+}
+
+/// Sends the worker the descriptor of a new mount, and waits until the worker closes the socket.
+fn hold_mount(point: &Path) -> io::Result<()> {
+    let device = view::mount_fuse(point)?;
+    fd_passing::send(io::stdin(), &[0], &[device.as_fd()])?;
+    // The kernel fails all waiting operations when the last descriptor is closed, so only the
+    // worker may have one.
+    drop(device);
+    fd_passing::receive(io::stdin(), 1).map(drop)
+}
+
+fn enter_view(setup_dir: &Path) -> io::Result<()> {
+    if let Ok(holder) = std::env::var(MOUNT_HOLDER) {
+        view::join(&holder)?;
+    }
+    view::enter(setup_dir)
 }
 
 fn exec_program(mut args: impl Iterator<Item = OsString>) -> String {

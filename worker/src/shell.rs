@@ -17,7 +17,7 @@ use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent}
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
 use allhands_common::limit::{DRAIN_TRANSFER_TIMEOUT_MS, PIN_GRACE_MS, WORKER_RESULT_BATCHES_MAX};
 use allhands_common::time::Instant;
-use allhands_common::wire::measurement::{DiskFault, Measurement, PathMode};
+use allhands_common::wire::measurement::{DiskFault, FileMode, Measurement};
 use allhands_common::wire::resident::ToReader;
 use allhands_common::wire::tree::FromProgram;
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
@@ -38,7 +38,7 @@ use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
 use crate::programs::{Holders, LeaderMessage, ProgramStep, Programs};
 use crate::session::{Coordinators, Session, SessionEvent};
 use crate::status::WorkerStatus;
-use crate::trees::Trees;
+use crate::trees::{Folders, Trees};
 
 /// The most events handled in one step of the loop. Events of one step share a report to the leader
 /// and a write to each executor.
@@ -151,16 +151,20 @@ pub async fn run(
                 data_plane.fetcher(),
                 stored.users.clone(),
                 stored.path_mode.clone(),
+                Folders::new(stored.workspaces_dir(), stored.mounter.clone().ok()),
                 &agent,
             );
             Some(Rc::new(trees.map_err(RunError::Programs)?))
         }
         (Launch::Embedded(_), _) | (_, None) => None,
     };
-    let (store, path_mode) = match &launch {
-        Launch::Embedded(_) => (None, None),
+    let (store, modes) = match &launch {
+        Launch::Embedded(_) => (None, Vec::new()),
         Launch::Daemon(stored) => {
-            (Some(stored.programs_dir.clone()), Some(stored.path_mode.clone()))
+            let files = stored.mounter.clone().map_or_else(FileMode::Copied, |_| FileMode::Mounted);
+            let modes =
+                vec![Measurement::Paths(stored.path_mode.clone()), Measurement::Files(files)];
+            (Some(stored.programs_dir.clone()), modes)
         }
     };
     let forwarder = Rc::new(match &data_plane {
@@ -183,7 +187,7 @@ pub async fn run(
     let shell = Shell {
         trees,
         forwarder,
-        path_mode,
+        modes,
         agent: Agent::new(agent, Instant::default()),
         session: Session::start(coordinators),
         pool,
@@ -240,8 +244,8 @@ struct Shell {
     programs: Programs,
     /// The copies of programs' files. `None` in an embedded cluster.
     trees: Option<Rc<Trees>>,
-    /// Whether the files of programs keep their original paths. `None` in an embedded cluster.
-    path_mode: Option<PathMode>,
+    /// How this worker provides programs' files. Empty in an embedded cluster.
+    modes: Vec<Measurement>,
     forwarder: Rc<OutputForwarder>,
     blobs: Blobs,
     data_plane: Option<DataPlane>,
@@ -649,11 +653,11 @@ impl Shell {
                             links.mark_disconnected(*job);
                         }
                     }
-                    // Report the path mode now: this message comes once, and only from leaders that
+                    // Report the modes now: this message comes once, and only from leaders that
                     // understand measurements.
                     ToWorker::AllowDirect => {
-                        let paths = self.path_mode.clone().map(Measurement::Paths);
-                        self.session.send(FromWorker::Measured(paths.into_iter().collect()));
+                        self.session
+                            .send(FromWorker::Measured(self.modes.iter().cloned().collect()));
                     }
                     // Report the batches again, because the registration may not have had room for
                     // all.

@@ -5,6 +5,7 @@
 //! | if | the tree is |
 //! |---|---|
 //! | the stamp shows the program's own files | used in place, without a message |
+//! | it is a [folder](crate::folder), and the worker may mount | mounted ([`folders`]) |
 //! | it is on the shelf | used from there |
 //! | this machine has equal files at the same paths | used in place |
 //! | else | linked from packs, of which the missing ones are fetched ([`download`]) |
@@ -13,6 +14,7 @@
 //! slots to other executors.
 
 mod download;
+mod folders;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -46,12 +48,15 @@ use allhands_store::tree::{Listing, PathStyle, digest, scan, under_root};
 use tokio::sync::{Mutex, broadcast};
 use tokio::time::Instant;
 
+use crate::blocking::run_blocking;
 use crate::fetch::Fetcher;
+use crate::folder::{FolderAccess, Way};
 use crate::users::Users;
 use download::Download;
+pub(crate) use folders::Folders;
 
 /// The most responses that may wait for the downloads. A dropped one is requested again.
-const RESPONSES_MAX: usize = 64;
+const RESPONSES_MAX: usize = 256;
 
 /// How long the worker remembers that it cannot use a job's tree. Finding that out may take longer
 /// than the leader remembers a refusal, so without this a task could move between workers for ever.
@@ -65,6 +70,7 @@ pub(crate) struct Trees {
     fetcher: Fetcher,
     users: Users,
     path_mode: PathMode,
+    folders: Folders,
     worker_name: String,
     glibc: Option<Version>,
     responses: broadcast::Sender<(JobId, FromProgram)>,
@@ -96,6 +102,9 @@ pub(crate) struct ProvidedFiles {
     /// The trees that were copied to this worker, each with the name of the environment variable
     /// that identifies it.
     pub(crate) copies: Vec<(&'static str, TreeCopy)>,
+    /// Set if the executor serves several versions of the named files, and does not see the
+    /// originals.
+    pub(crate) folder: Option<FolderAccess>,
     _leases: Vec<Lease>,
 }
 
@@ -105,6 +114,7 @@ pub(crate) struct ProgramDirectory {
     pub(crate) path: PathBuf,
     /// Whether this worker sees the same directory, through a shared file system.
     pub(crate) is_shared: bool,
+    pub(crate) path_mode: PathMode,
 }
 
 /// Why a tree cannot be provided.
@@ -139,6 +149,7 @@ impl Trees {
         fetcher: Fetcher,
         users: Users,
         path_mode: PathMode,
+        folders: Folders,
         agent: &AgentConfig,
     ) -> io::Result<Self> {
         let store = fetcher.store().clone();
@@ -153,6 +164,7 @@ impl Trees {
             fetcher,
             users,
             path_mode,
+            folders,
             worker_name,
             glibc,
             responses,
@@ -197,18 +209,33 @@ impl Trees {
         for (options::Tree { id_and_fingerprints, listing_blob }, variable, what) in all {
             let Some(stamp) = id_and_fingerprints else { continue };
             let tree = stamp::tree_id(&stamp).unwrap_or_default();
-            let is_laid_out = variable == FILES_TREE || self.path_mode == PathMode::Same;
-            let style = match provided.directory {
-                Some(_) if is_laid_out => PathStyle::Original,
+            let style = match &provided.directory {
+                Some(directory)
+                    if variable == FILES_TREE || directory.path_mode == PathMode::Same =>
+                {
+                    PathStyle::Original
+                }
                 Some(_) | None => PathStyle::Relocated,
             };
-            // With outputs, an equal local copy will not do: what tasks write there would not reach
-            // the program.
-            let may_be_equal = variable != FILES_TREE || spawn.options.output_paths_hex.is_none();
-            let lease = self.lease(digest(&(&spawn.owner, tree, style, may_be_equal)));
-            let find = self.locate(spawn, listing_blob, stamp, style, may_be_equal);
-            let place = self.locate_once(&lease, (spawn.first_job, tree), find).await;
-            provided._leases.push(lease);
+            let place = async {
+                if variable == FILES_TREE {
+                    provided.folder =
+                        self.open_folder(spawn, provided.directory.as_ref(), &stamp).await?;
+                }
+                // With outputs, an equal local copy will not do: what tasks write there would not
+                // reach the program.
+                let may_be_equal = match provided.folder.as_ref().filter(|_| variable == FILES_TREE)
+                {
+                    Some(FolderAccess { way: Way::Copied, .. }) => false,
+                    Some(_) => return Ok(None),
+                    None => variable != FILES_TREE || spawn.options.output_paths_hex.is_none(),
+                };
+                let lease = self.lease(digest(&(&spawn.owner, tree, style, may_be_equal)));
+                provided._leases.push(Rc::clone(&lease));
+                let find = self.locate(spawn, listing_blob, stamp, style, may_be_equal);
+                self.locate_once(&lease, (spawn.first_job, tree), find).await
+            };
+            let place = place.await;
             let program = &spawn.program.name;
             let worker = &self.worker_name;
             let say =
@@ -241,8 +268,18 @@ impl Trees {
         let path = variable(WORKING_DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
         let stamp = variable(DIRECTORY_FINGERPRINT)?.to_owned();
         let user = self.users.for_owner(&spawn.owner).ok()?;
+        let path_mode = self.path_mode.clone();
         let check = move || ProgramDirectory {
             is_shared: stamp::is_path_shared(&stamp, &path, user),
+            path_mode: match unlistable_ancestor(&path, user)
+                .filter(|_| path_mode == PathMode::Same)
+            {
+                Some(above) => PathMode::Relocated(format!(
+                    "it cannot list {}, so adding the program's directory would hide what is there",
+                    above.display()
+                )),
+                None => path_mode,
+            },
             path,
         };
         Some(run_blocking(check).await)
@@ -366,6 +403,17 @@ impl Trees {
     }
 }
 
+/// The directory in which the missing `path` would have to be added, if tasks can reach entries of
+/// it that the worker cannot list.
+fn unlistable_ancestor(path: &Path, user: Option<User>) -> Option<&Path> {
+    const AUTOFS: u32 = 0x0187;
+    let above = path.ancestors().find(|one| one.exists()).filter(|above| *above != path)?;
+    let is_automounted =
+        rustix::fs::statfs(above).is_ok_and(|system| system.f_type as u32 == AUTOFS);
+    (stamp::may_enter(user, above) && (is_automounted || !stamp::may_read(None, above)))
+        .then_some(above)
+}
+
 /// The environment variables that tell an executor where a tree is. `in_place` is the library path
 /// to use if the tree was not copied.
 fn location_variables(
@@ -391,15 +439,4 @@ fn location_variables(
         (tree_copy_variable(tree), copy),
         (tree_libraries_variable(tree), libraries),
     ]
-}
-
-pub(crate) async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> T {
-    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
-        Ok(done) => done,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime is shutting down.
-        Err(Err(_)) => std::future::pending().await,
-    }
 }

@@ -8,6 +8,9 @@
 //! DIR/work/NAME/private      lists those in which a new file would be lost
 //! DIR/work/NAME/foreign      lists what the worker itself has in those
 //! DIR/work/NAME/copies       lists the copies of the program's files and directories
+//! DIR/work/NAME/mounted      lists those that are mounted instead
+//! DIR/work/NAME/written/     what tasks write, if `root` is mounted
+//! DIR/work/NAME/crowded/     the worker's directories that have too many files to mount each
 //! DIR/work/NAME/binds        the mounts of its view
 //! DIR/work/NAME/libraries/   links to the system libraries of the program that this machine lacks
 //! DIR/work/NAME/covered/     the worker's own Python packages,
@@ -16,31 +19,41 @@
 //!
 //! Without a mount namespace the worker *relocates*: tasks run inside `root`, where only relative
 //! paths are right. [`requirements`] says what must be at which path, and [`layout`] puts it there.
+//! If the program's [folder](crate::folder) is mounted, a layer of it takes the place of `root`.
 
+mod home;
 mod layout;
 mod requirements;
 
-use std::fs::{self, DirBuilder, Permissions};
+use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown, symlink};
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use allhands_agent::SpawnParams;
 use allhands_common::options::environment::{
-    COPIED_FILES_LIST, MODULE_DIRECTORIES, MOUNT_SETUP_DIRECTORY, PRIVATE_DIRECTORIES_LIST,
-    RELOCATION_REASON, SHADOWED_PACKAGES, SUBPROCESS_LIBRARY_PATH, WORKER_FILES_LIST, WORKSPACE,
+    COPIED_FILES_LIST, FOLDER_SOCKET, HOME_PATHS, MODULE_DIRECTORIES, MOUNT_HOLDER,
+    MOUNT_SETUP_DIRECTORY, MOUNTED_FILES_LIST, PRIVATE_DIRECTORIES_LIST, RELOCATION_REASON,
+    SHADOWED_PACKAGES, SHARED_PATHS, SUBPROCESS_LIBRARY_PATH, WORKER_FILES_LIST, WORKSPACE,
     WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, Variables, tree_root_variable};
 use allhands_common::wire::measurement::PathMode;
 use allhands_os::hex;
 use allhands_os::view::{self, Bind, Kind};
+use allhands_store::folder::Entry;
 use allhands_store::scratch::Directory;
 use allhands_store::tree::stamp::User;
 use allhands_store::tree::{PathStyle, is_system_path, under_root};
+use tokio::sync::oneshot;
 
-use crate::trees::{ProvidedFiles, TreeCopy, run_blocking};
+use crate::blocking::run_blocking;
+use crate::directories;
+use crate::folder::mount::{Alarm, Fault, Layer, LayerConfig, Mount};
+use crate::folder::{FolderAccess, Way, socket};
+use crate::trees::{ProvidedFiles, TreeCopy};
 use layout::Layout;
 use requirements::{Requirement, Requirements};
 
@@ -49,6 +62,17 @@ use requirements::{Requirement, Requirements};
 pub(crate) struct Workspace {
     directory: Option<Directory>,
     variables: Variables,
+    folder: Option<FolderAccess>,
+    layer: Option<Arc<dyn Layer>>,
+    alarm: Alarm,
+}
+
+/// What a workspace takes from its worker.
+pub(crate) struct Host {
+    /// Directories of the worker that the executor needs.
+    pub(crate) worker_directories: [PathBuf; 2],
+    pub(crate) user: Option<User>,
+    pub(crate) home: Option<PathBuf>,
 }
 
 /// What a workspace is made of.
@@ -57,49 +81,63 @@ struct Plan {
     /// not private.
     private_directories: Vec<PathBuf>,
     outputs: Vec<PathBuf>,
+    shared: Vec<PathBuf>,
+    /// The places in the worker's home at which named paths appear too, each with its path.
+    home_aliases: Vec<(PathBuf, PathBuf)>,
+    /// The copies of the program's environment and libraries, and that of its named files.
     copies: Vec<TreeCopy>,
-    /// Directories of the worker that the executor needs.
-    worker_directories: [PathBuf; 2],
-    user: Option<User>,
+    files: Option<TreeCopy>,
+    host: Host,
     relocates: bool,
 }
 
 impl Workspace {
-    /// Makes the workspace of an executor in `workspace_dir`, if it needs one. The
-    /// `worker_directories` must stay visible.
+    /// Makes the workspace of an executor in `workspace_dir`, if it needs one.
     pub(crate) async fn make(
         workspace_dir: PathBuf,
         spawn: &SpawnParams,
-        ProvidedFiles { directory, copies, .. }: &ProvidedFiles,
-        user: Option<User>,
-        paths: &PathMode,
-        worker_directories: [PathBuf; 2],
+        ProvidedFiles { directory, copies, folder, .. }: &ProvidedFiles,
+        host: Host,
+        alarm: Alarm,
     ) -> io::Result<Self> {
         let Some(directory) = directory else { return Ok(Self::default()) };
-        // Tasks reach copied files by paths relative to the working directory, so that directory
-        // must be private whenever files are copied.
-        let is_private = !directory.is_shared || copies.iter().any(|(tree, _)| *tree == FILES_TREE);
-        let mut workspace = Self::default();
-        workspace.variables.push((WORKSPACE.into(), String::new()));
-        if !is_private && copies.is_empty() {
+        let variables = vec![(WORKSPACE.into(), String::new())];
+        let mut workspace =
+            Self { directory: None, variables, folder: folder.clone(), layer: None, alarm };
+        let files = copies.iter().find(|(tree, _)| *tree == FILES_TREE).map(|(_, it)| it.clone());
+        // Tasks reach the named files by paths relative to the working directory, so that directory
+        // must be private whenever files are copied or mounted.
+        let is_private = !directory.is_shared || files.is_some() || workspace.mount().is_some();
+        let variable = |name| spawn.options.env_value(name);
+        let home_aliases = match (&host.home, variable(HOME_PATHS), variable("HOME")) {
+            (Some(home), Some(paths), None) => home::aliases(home, &hex::decode_paths(paths)),
+            _ => Vec::new(),
+        };
+        if !is_private
+            && copies.is_empty()
+            && home_aliases.iter().all(|(alias, path)| alias == path)
+        {
             return Ok(workspace);
         }
         let list = |digits: Option<&str>| {
             hex::decode_paths(digits.filter(|_| is_private).unwrap_or_default())
         };
-        let directory = is_private.then(|| directory.path.clone());
+        let own = is_private.then(|| directory.path.clone());
+        let others = copies.iter().filter(|(tree, _)| *tree != FILES_TREE);
         let plan = Plan {
-            private_directories: directory
+            private_directories: own
                 .into_iter()
-                .chain(list(spawn.options.env_value(MODULE_DIRECTORIES)))
+                .chain(list(variable(MODULE_DIRECTORIES)))
                 .collect(),
             outputs: list(spawn.options.output_paths_hex.as_deref()),
-            copies: copies.iter().map(|(_, copied)| copied.clone()).collect(),
-            worker_directories,
-            user,
-            relocates: *paths != PathMode::Same,
+            shared: list(variable(SHARED_PATHS)),
+            home_aliases,
+            copies: others.map(|(_, copied)| copied.clone()).collect(),
+            files,
+            host,
+            relocates: directory.path_mode != PathMode::Same,
         };
-        if let PathMode::Relocated(why) = paths {
+        if let PathMode::Relocated(why) = &directory.path_mode {
             workspace.variables.push((RELOCATION_REASON.into(), why.clone()));
         }
         let made =
@@ -108,6 +146,31 @@ impl Workspace {
         made.map_err(|error| {
             io::Error::new(error.kind(), format!("cannot set up the folder for its tasks: {error}"))
         })
+    }
+
+    /// Answers the executor's requests for other versions of the folder on `socket`, if it needs
+    /// that. The returned channel gets a fault if the executor must be killed.
+    pub(crate) fn serve_folder(
+        &mut self,
+        socket: PathBuf,
+    ) -> io::Result<Option<oneshot::Receiver<Fault>>> {
+        let Some(access) = self.folder.clone() else { return Ok(None) };
+        self.set_path_variable(FOLDER_SOCKET, std::slice::from_ref(&socket));
+        socket::serve(socket, access, self.layer.clone(), self.alarm.clone()).map(Some)
+    }
+
+    /// Whether both workspaces get the folder in the same way, and from the same mount.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        match [self, other].map(|workspace| workspace.folder.as_ref().map(|access| &access.way)) {
+            [Some(Way::Mounted(one)), Some(Way::Mounted(other))] => Arc::ptr_eq(one, other),
+            [one, other] => one.map(std::mem::discriminant) == other.map(std::mem::discriminant),
+        }
+    }
+
+    fn mount(&self) -> Option<(&FolderAccess, &Mount)> {
+        let access = self.folder.as_ref()?;
+        let Way::Mounted(mount) = &access.way else { return None };
+        Some((access, mount))
     }
 
     /// The environment variables that describe this workspace to its executor.
@@ -120,34 +183,110 @@ impl Workspace {
         self.variables.push((name.into(), paths.join(":")));
     }
 
-    fn populate(&mut self, directory: PathBuf, plan: &Plan) -> io::Result<()> {
-        let Plan { private_directories, outputs, copies, worker_directories, user, relocates } =
-            plan;
-        create_parent(&directory)?;
-        self.directory = Some(Directory::create(directory.clone())?);
-        let root = directory.join(WORKSPACE_ROOT);
-        let mut requirements = Requirements::default();
-        let laid_out = || copies.iter().filter(|copied| copied.style == PathStyle::Original);
-        laid_out().try_for_each(|copied| requirements.add_tree(copied))?;
+    /// Whether the named files have `path`, and if so, whether it is a directory.
+    fn find_named(&self, plan: &Plan, path: &Path) -> Option<bool> {
+        match (self.mount(), &plan.files) {
+            (Some((access, _)), _) => {
+                let history = access.folder.contents.history();
+                Some(matches!(history.get(access.version, path)?, Entry::Directory { .. }))
+            }
+            (None, files) => Some(
+                under_root(&files.as_ref()?.item.root(), path).symlink_metadata().ok()?.is_dir(),
+            ),
+        }
+    }
+
+    fn requirements(&self, root: &Path, plan: &Plan) -> io::Result<Requirements> {
+        let Plan { private_directories, outputs, host, .. } = plan;
+        let mut requirements = Requirements::new(outputs);
+        let mut laid_out = plan.copies.iter().filter(|copied| copied.style == PathStyle::Original);
+        laid_out.try_for_each(|copied| requirements.add_tree(copied))?;
+        // An editable package in a shared folder is a part of that folder.
+        requirements.remove_outputs(|path| self.find_named(plan, path).is_some());
+        if let Some((access, _)) = self.mount() {
+            requirements.add_mounted(access.folder.outline(access.version))?;
+        } else if let Some(files) = &plan.files {
+            requirements.add_tree(files)?;
+            requirements.changing_tree = self.folder.is_some().then(|| files.item.root());
+        }
         private_directories.iter().try_for_each(|path| requirements.add_private(path))?;
-        outputs.iter().try_for_each(|path| requirements.add_output(path))?;
-        if !relocates {
+        for path in outputs {
+            // A private parent lets a task remove its output and create it again. But it also takes
+            // in what the task writes beside the output, which should stay in the worker's home.
+            let is_in_home = host.home.as_ref().is_some_and(|home| path.starts_with(home));
+            let stays = private_directories.first().is_some_and(|own| own.starts_with(path))
+                || is_in_home
+                    && plan.shared.contains(path)
+                    && self.find_named(plan, path) == Some(true);
+            requirements.add_output(path, !stays)?;
+        }
+        for (alias, path) in &plan.home_aliases {
+            let directory = match self.find_named(plan, path) {
+                Some(is_directory) => {
+                    (is_directory && self.folder.is_some()).then(|| under_root(root, path))
+                }
+                None => path.is_dir().then(|| path.clone()),
+            };
+            requirements
+                .add_alias(alias, Requirement::Alias { target: path.clone(), directory })?;
+        }
+        if !plan.relocates {
             // The store of blobs, the trees and this workspace are beside the programs.
-            let own = [
-                worker_directories[0].parent().unwrap_or(&worker_directories[0]),
-                &worker_directories[1],
-            ];
-            own.iter().try_for_each(|path| {
-                requirements.add(&path.canonicalize()?, Requirement::WorkerDirectory)
-            })?;
+            let [programs, scratch] = &host.worker_directories;
+            for path in [programs.parent().unwrap_or(programs), scratch] {
+                requirements.add(&path.canonicalize()?, Requirement::WorkerDirectory)?;
+            }
+        }
+        Ok(requirements)
+    }
+
+    /// Adds a layer for this workspace if the folder is mounted. Returns the mount that puts the
+    /// layer in the place of the root.
+    fn add_layer(&mut self, directory: &Path, plan: &Plan) -> io::Result<Option<Bind>> {
+        let Some((access, mount)) = self.mount() else { return Ok(None) };
+        let config = LayerConfig {
+            name: directory.file_name().unwrap_or_default().to_string_lossy().into(),
+            version: access.version,
+            skeleton: directory.join(WORKSPACE_ROOT),
+            storage: directory.join("written"),
+            outputs: plan.outputs.iter().cloned().collect(),
+            alarm: self.alarm.clone(),
+        };
+        make_directories(&config.storage)?;
+        let bind = Bind {
+            kind: Kind::Source,
+            from: mount.point.join(&config.name),
+            to: config.skeleton.clone(),
+        };
+        let holder = mount.holder.id.to_string();
+        self.layer = Some(mount.file_system.add_layer(config)?);
+        self.variables.push((MOUNT_HOLDER.into(), holder));
+        Ok(Some(bind))
+    }
+
+    fn populate(&mut self, directory: PathBuf, plan: &Plan) -> io::Result<()> {
+        let Plan { private_directories, copies, host: Host { user, home, .. }, relocates, .. } =
+            plan;
+        self.directory = Some(directories::create(directory.clone())?);
+        let root = directory.join(WORKSPACE_ROOT);
+        let requirements = self.requirements(&root, plan)?;
+        if let Some(home) = home.as_ref().filter(|_| !relocates) {
+            home::make_mount_points(home, &requirements, *user);
         }
         let mut layout = Layout::new(&root, &requirements, *user, *relocates);
-        if !relocates || !private_directories.is_empty() {
+        if !relocates || !private_directories.is_empty() || !plan.home_aliases.is_empty() {
             layout.lay_out()?;
         }
+        if let Some(home) = home.as_ref().filter(|_| !plan.home_aliases.is_empty()) {
+            self.set_path_variable(
+                "HOME",
+                &[if *relocates { under_root(&root, home) } else { home.clone() }],
+            );
+        }
         let Layout { mut binds, private_directories: lost_in, worker_entries, .. } = layout;
+        binds.splice(..0, self.add_layer(&directory, plan)?);
         if binds.iter().any(|bind| bind.from != bind.to) {
-            let covered = laid_out().flat_map(shadowed_package_directories).enumerate().map(
+            let covered = copies.iter().flat_map(shadowed_package_directories).enumerate().map(
                 |(number, from)| {
                     let to = directory.join(format!("covered/{number}"));
                     make_directories(&to)?;
@@ -164,6 +303,7 @@ impl Workspace {
             write_paths(&directory.join(PRIVATE_DIRECTORIES_LIST), lost_in.iter())?;
             write_paths(&directory.join(WORKER_FILES_LIST), worker_entries.iter())?;
             write_paths(&directory.join(COPIED_FILES_LIST), requirements.copies())?;
+            write_paths(&directory.join(MOUNTED_FILES_LIST), requirements.mounted())?;
             self.set_path_variable(WORKSPACE, std::slice::from_ref(&directory));
             self.set_path_variable(
                 &tree_root_variable(FILES_TREE),
@@ -176,21 +316,17 @@ impl Workspace {
         }
         // Grant the tasks' user access only now, so that root cannot have followed a link that this
         // user has planted.
-        if let Some((_, group)) = user {
-            chown(&directory, None, Some(*group))?;
-            fs::set_permissions(&directory, Permissions::from_mode(0o710))?;
-        }
-        Ok(())
+        directories::admit(&directory, *user)
     }
 }
 
 impl Drop for Workspace {
     fn drop(&mut self) {
+        self.alarm.killed.cancel();
         if let Some(directory) = self.directory.take() {
+            let parts = (self.layer.take(), directory, self.folder.take());
             // Removing it takes time, and the runtime may be shutting down.
-            _ = std::thread::Builder::new()
-                .name("allhands-remove".into())
-                .spawn(|| drop(directory));
+            _ = std::thread::Builder::new().name("allhands-remove".into()).spawn(|| drop(parts));
         }
     }
 }
@@ -204,19 +340,10 @@ fn write_paths<'a>(file: &Path, paths: impl Iterator<Item = &'a PathBuf>) -> io:
 /// Writes the description of a mount namespace that leaves all paths as they are, for testing
 /// whether namespaces work.
 pub(crate) fn write_identity_mounts(directory: &Path) -> io::Result<()> {
-    create_parent(directory)?;
-    make_directories(directory)?;
     view::write_mount_list(
         directory,
         &[Bind { kind: Kind::Writable, from: "/".into(), to: "/".into() }],
     )
-}
-
-/// Creates the parent directory of a workspace, which other users may traverse but not list.
-fn create_parent(directory: &Path) -> io::Result<()> {
-    let all = directory.parent().unwrap_or(directory);
-    DirBuilder::new().recursive(true).mode(0o711).create(all)?;
-    fs::set_permissions(all, Permissions::from_mode(0o711))
 }
 
 /// Makes `path` and the directories above it, readable for all whatever the umask is.

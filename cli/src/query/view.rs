@@ -6,7 +6,7 @@ use std::fmt::{self, Display};
 
 use allhands_common::id::{ClusterId, CoordinatorId, JobId, TaskId, WorkerId};
 use allhands_common::wire::admin::{self, NodeStatusView, WorkerDetails};
-use allhands_common::wire::measurement::PathMode;
+use allhands_common::wire::measurement::{FileMode, PathMode};
 use serde::Serialize;
 
 use super::history::FinishedJobsView;
@@ -69,6 +69,11 @@ struct WorkerView {
     /// Why programs' files get different paths on this worker.
     #[serde(skip_serializing_if = "Option::is_none")]
     relocates_because: Option<String>,
+    /// How this worker gets the files that programs name: `mounted` or `copied`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    files: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    copies_because: Option<String>,
     /// How long ago the leader lost contact with the worker.
     #[serde(skip_serializing_if = "Option::is_none")]
     lost_ms: Option<u64>,
@@ -124,6 +129,11 @@ impl StatusView {
 
 impl WorkerView {
     fn new(worker: admin::WorkerView, details: WorkerDetails) -> Self {
+        let (files, copies_because) = match details.files {
+            Some(FileMode::Mounted) => (Some("mounted"), None),
+            Some(FileMode::Copied(why)) => (Some("copied"), Some(why)),
+            None => (None, None),
+        };
         let (paths, relocates_because) = match details.paths {
             Some(PathMode::Same) => (Some("same"), None),
             Some(PathMode::Relocated(why)) => (Some("relocated"), Some(why)),
@@ -143,6 +153,8 @@ impl WorkerView {
             exclusion: details.exclusion,
             paths,
             relocates_because,
+            files,
+            copies_because,
             lost_ms: worker.lost.as_ref().map(|lost| lost.ago_ms),
             why: worker.lost.map(|lost| match lost.silent {
                 true => Self::UNRESPONSIVE_REASON,
@@ -163,7 +175,8 @@ impl WorkerView {
         let memory = (self.memory_bytes > 0).then(|| format_memory(self.memory_bytes));
         let custom = self.resources.iter().map(|(name, count)| format!("{name}={count}"));
         let paths = self.paths.map(|paths| format!("paths={paths}"));
-        memory.into_iter().chain(custom).chain(paths).collect::<Vec<_>>().join(" ")
+        let files = self.files.map(|files| format!("files={files}"));
+        memory.into_iter().chain(custom).chain(paths).chain(files).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -225,14 +238,14 @@ impl Display for StatusView {
             ]);
         }
         write!(f, "{table}")?;
-        let causes = self
-            .workers
-            .iter()
-            .filter_map(|one| Some((one.relocates_because.as_ref()?, &one.name)));
-        for (why, name) in causes.rev().collect::<BTreeMap<_, _>>() {
+        let causes = self.workers.iter().filter_map(|one| {
+            let relocates = one.relocates_because.as_ref().map(|why| ("relocates", why));
+            Some((relocates.or_else(|| Some(("copies", one.copies_because.as_ref()?)))?, &one.name))
+        });
+        for ((does, why), name) in causes.rev().collect::<BTreeMap<_, _>>() {
             writeln!(
                 f,
-                "\nworker {name} relocates the files of programs, because {}",
+                "\nworker {name} {does} the files of programs, because {}",
                 printable(why)
             )?;
         }

@@ -128,6 +128,8 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::DataPlane) -> Config {
             helper: PathBuf::from("/proc/self/exe"),
             users: allhands_worker::users::Users::Single(None),
             path_mode: allhands_common::wire::measurement::PathMode::Same,
+            mounter: Err("it is a test".into()),
+            home: None,
             variables: Vec::new(),
         }),
         scratch: dir.join("scratch").join("x"),

@@ -15,9 +15,12 @@ use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
 use allhands_common::wire::measurement::PathMode;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::{env_snapshot, open_files};
+use allhands_store::scratch::Directory;
 use allhands_store::spool;
 
 use super::{PoolConfig, gpus};
+use crate::directories;
+use crate::folder::mount::{Mounter, Serve};
 use crate::helper;
 use crate::users::{NOBODY, Users};
 use crate::workspace::{self, Workspace};
@@ -125,6 +128,11 @@ pub struct DaemonLaunch {
     /// Whether the files of programs keep their original paths. See
     /// [`DaemonLaunch::probe_path_mode`].
     pub path_mode: PathMode,
+    /// How to mount the files of programs, or why they are copied. See
+    /// [`DaemonLaunch::probe_mounter`].
+    pub mounter: Result<Mounter, String>,
+    /// The home of the tasks' user, if that has one.
+    pub home: Option<PathBuf>,
     /// Environment variables that every executor gets.
     pub variables: Vec<(OsString, OsString)>,
 }
@@ -213,6 +221,7 @@ impl DaemonLaunch {
     pub fn probe_path_mode(&self) -> PathMode {
         let directory = self.workspaces_dir().join("probe");
         let probe = || {
+            let _removed_on_drop = self.probe_directory(&directory)?;
             workspace::write_identity_mounts(&directory)?;
             let mut command = Command::new(&self.helper);
             command
@@ -225,9 +234,7 @@ impl DaemonLaunch {
             }
             command.output()
         };
-        let ended = probe();
-        _ = std::fs::remove_dir_all(&directory);
-        match ended {
+        match probe() {
             Ok(ended) if ended.status.success() => PathMode::Same,
             Ok(ended) => {
                 let said = String::from_utf8_lossy(&ended.stderr);
@@ -235,6 +242,30 @@ impl DaemonLaunch {
             }
             Err(error) => PathMode::Relocated(format!("it cannot try a mount namespace: {error}")),
         }
+    }
+
+    /// Finds out whether the tasks' user may mount a file system, by starting a process that does.
+    /// Blocks.
+    ///
+    /// # Errors
+    /// Returns why not.
+    pub fn probe_mounter(&self, serve: Serve) -> Result<Mounter, String> {
+        if let PathMode::Relocated(why) = &self.path_mode {
+            return Err(why.clone());
+        }
+        let mounter = Mounter { helper: self.helper.clone(), serve };
+        let probed =
+            self.probe_directory(&self.workspaces_dir().join("probe")).and_then(|directory| {
+                mounter
+                    .start_holder(&directory.path().join("mount"), self.users.least_privileged())
+                    .map(drop)
+            });
+        probed.map(|()| mounter).map_err(|error| format!("it {error}"))
+    }
+
+    fn probe_directory(&self, path: &Path) -> std::io::Result<Directory> {
+        let directory = directories::create(path.into())?;
+        directories::admit(path, self.users.least_privileged()).map(|()| directory)
     }
 
     fn command(

@@ -17,6 +17,7 @@ use allhands_os::cell::CellError;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::blob_socket::LentFiles;
 use super::outbox::Outbox;
@@ -37,6 +38,8 @@ pub(super) struct ExecutorHandle {
     /// Wakes the supervisor to recompute its deadlines.
     pub(super) changed: Notify,
     pub(super) kill_reason: RefCell<Option<KillReason>>,
+    /// Cancelled when the process has been sent its signal.
+    pub(super) killed: CancellationToken,
     pub(super) loads: RefCell<Vec<OutstandingLoad>>,
     /// Unfinished tasks that have blocked at least once. They are tracked here because their load
     /// may already have finished.
@@ -105,6 +108,7 @@ impl ExecutorHandle {
             exit_deadline: Cell::default(),
             changed: Notify::new(),
             kill_reason: RefCell::default(),
+            killed: CancellationToken::new(),
             loads: RefCell::default(),
             once_blocked: RefCell::default(),
             lent_files: LentFiles::default(),
@@ -278,6 +282,7 @@ impl ExecutorHandle {
     pub(super) fn kill_group(&self) {
         if let Some(process) = self.pid.get() {
             _ = kill_process_group(process, Signal::KILL);
+            self.killed.cancel();
         }
     }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use allhands_agent::{ExecutorEvent, SpawnParams};
 use allhands_common::chain::chain;
+use allhands_common::failure::Cause;
 use allhands_common::id::ExecutorId;
 use allhands_common::wire::executor::{
     FromExecutor, StartedTaskRef, ToExecutor, VERSION, write_frame,
@@ -28,7 +29,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::unix::{OwnedReadHalf, pipe};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -42,9 +43,10 @@ use super::spawner::Spawner;
 use super::template::{ForkedProcess, TemplateRef, template_params};
 use super::timeouts::{self, TimeoutCheck};
 use super::{Launch, PoolConfig, escaped, postmortem, stacks, temporary};
+use crate::folder::mount::{Alarm, Fault};
 use crate::output_forwarder::OutputForwarder;
 use crate::trees::{ProvidedFiles, Trees};
-use crate::workspace::Workspace;
+use crate::workspace::{Host, Workspace};
 
 /// The name of an executor's socket in its scratch directory.
 const SOCKET_FILE_NAME: &str = "socket";
@@ -229,7 +231,11 @@ impl Supervisor {
         socket: &Path,
         tmpdir: Option<&Path>,
     ) -> io::Result<(UnixListener, Process)> {
-        let workspace = self.create_workspace(spawn, provided, "x").await?;
+        let alarm = Alarm::new(self.handle.killed.child_token());
+        let mut workspace = self.create_workspace(spawn, provided, "x", tmpdir, alarm).await?;
+        if let Some(fault) = workspace.serve_folder(socket.with_file_name("folder"))? {
+            self.kill_on_fault(fault);
+        }
         let listener = UnixListener::bind(socket)?;
         // The directory's permissions restrict who can connect, and the peer's process id decides
         // who is accepted.
@@ -271,12 +277,35 @@ impl Supervisor {
         spawn: &SpawnParams,
         provided: &ProvidedFiles,
         letter: &str,
+        tmpdir: Option<&Path>,
+        alarm: Alarm,
     ) -> io::Result<Workspace> {
         let Launch::Daemon(stored) = &self.config.launch else { return Ok(Workspace::default()) };
         let directory = stored.workspaces_dir().join(format!("{letter}{}", self.handle.executor));
-        let own = [&stored.programs_dir, &self.config.directory].map(Clone::clone);
-        let user = stored.users.for_owner(&spawn.owner)?;
-        Workspace::make(directory, spawn, provided, user, &stored.path_mode, own).await
+        let host = Host {
+            worker_directories: [&stored.programs_dir, &self.config.directory].map(Clone::clone),
+            user: stored.users.for_owner(&spawn.owner)?,
+            home: stored.home.as_deref().or(tmpdir).map(Path::to_owned),
+        };
+        Workspace::make(directory, spawn, provided, host, alarm).await
+    }
+
+    /// Kills the executor if its folder reports a fault.
+    fn kill_on_fault(&self, fault: oneshot::Receiver<Fault>) {
+        let handle = Rc::clone(&self.handle);
+        let events = self.events.clone();
+        tokio::task::spawn_local(async move {
+            match fault.await {
+                Ok(Fault::Failed(message)) => {
+                    handle.kill(KillReason::Refused(Cause::Unlent { message }))
+                }
+                Ok(Fault::Outdated) => {
+                    _ = events.send((handle.executor, ExecutorEvent::Outdated)).await;
+                    handle.kill(KillReason::Requested);
+                }
+                Err(_) => {}
+            }
+        });
     }
 
     /// Forks the executor from a template, a preloaded interpreter process. Returns `None` if a
@@ -291,7 +320,8 @@ impl Supervisor {
     ) -> Option<ForkedProcess> {
         let TemplateRef { template, .. } = self.template.as_ref().filter(|kin| kin.should_fork)?;
         let command = async |mark: &Path| {
-            let workspace = self.create_workspace(spawn, provided, "t").await?;
+            let workspace =
+                self.create_workspace(spawn, provided, "t", tmpdir, Alarm::default()).await?;
             Ok((self.config.command(&template_params(spawn), &workspace, mark, tmpdir), workspace))
         };
         let ready =

@@ -79,7 +79,7 @@ struct TemplateProcess {
     marker_socket: PathBuf,
     /// The private directory through which the template sees the program's Python environment. Each
     /// fork gets a directory of its own.
-    _workspace: Workspace,
+    workspace: Box<Workspace>,
 }
 
 /// A process that a template has forked, with its standard output and error.
@@ -146,6 +146,10 @@ impl Template {
         workspace: &Workspace,
         socket: &Path,
     ) -> Option<ForkedProcess> {
+        // A fork stays in its template's namespace, and so reaches no other mount.
+        if !matches!(&*self.0.lock().await, State::Running(it) if it.workspace.is_like(workspace)) {
+            return None;
+        }
         let (out, their_out) = io::pipe().ok()?;
         let (err, their_err) = io::pipe().ok()?;
         let mut request = [b"f", socket.as_os_str().as_bytes()].concat();
@@ -188,7 +192,7 @@ impl Template {
 impl TemplateProcess {
     async fn start(
         spawner: &Spawner,
-        (mut command, _workspace): (Command, Workspace),
+        (mut command, workspace): (Command, Workspace),
         marker_socket: PathBuf,
     ) -> io::Result<Self> {
         let (socket, theirs) = fd_passing::pair()?;
@@ -205,7 +209,7 @@ impl TemplateProcess {
             socket,
             is_ready: false,
             marker_socket,
-            _workspace,
+            workspace: workspace.into(),
         })
     }
 

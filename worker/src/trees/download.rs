@@ -19,7 +19,8 @@ use tokio::sync::broadcast;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::{TreeError, Trees, run_blocking};
+use super::{TreeError, Trees};
+use crate::blocking::run_blocking;
 use crate::fetch::Fetcher;
 
 /// The first and the longest pause between requests.

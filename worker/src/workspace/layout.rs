@@ -8,12 +8,13 @@
 //!
 //! | in an opened directory | with mounts | relocated |
 //! |---|---|---|
-//! | an entry of the worker | mounted | a symbolic link |
-//! | a directory of a tree | mounted read-only | opened |
+//! | an entry of the worker | mounted; one of very many files is a symbolic link | a symbolic link |
+//! | a directory of a tree | mounted read-only, unless the tree may change | opened |
 //! | a file of a tree | a hard link; for root, mounted read-only | a hard link; for root, a copy |
 //! | a file of a tree, in an output | a writable copy | the same |
+//! | an entry of a mounted folder | nothing, since its layer adds it | |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
@@ -28,6 +29,12 @@ use rustix::process::geteuid;
 use super::make_directories;
 use super::requirements::{Requirement, Requirements};
 
+/// If a directory of the worker has more entries than this, its files are not mounted one by one.
+const MOUNTED_ENTRIES_MAX: usize = 500;
+
+/// For root, a file of a changing tree is copied up to this size, and mounted above it.
+const COPIED_BYTES_MAX: u64 = 1 << 20;
+
 /// Fills the root of a workspace.
 pub(super) struct Layout<'a> {
     root: &'a Path,
@@ -40,6 +47,8 @@ pub(super) struct Layout<'a> {
     pub(super) private_directories: Vec<PathBuf>,
     /// The worker's own entries in the private directories.
     pub(super) worker_entries: Vec<PathBuf>,
+    /// The worker's directories with very many entries, and where each is mounted as a whole.
+    crowded: BTreeMap<PathBuf, PathBuf>,
 }
 
 /// The file or directory that is visible at a path.
@@ -77,11 +86,17 @@ impl<'a> Layout<'a> {
             binds: Vec::new(),
             private_directories: Vec::new(),
             worker_entries: Vec::new(),
+            crowded: BTreeMap::new(),
         }
     }
 
     pub(super) fn lay_out(&mut self) -> io::Result<()> {
-        self.expose("/".as_ref(), Source::at("/".into(), true), self.relocates)
+        self.expose("/".as_ref(), Source::at("/".into(), true), self.relocates)?;
+        for (from, to) in std::mem::take(&mut self.crowded) {
+            make_directories(&to)?;
+            self.binds.push(Bind { kind: Kind::Writable, from, to });
+        }
+        Ok(())
     }
 
     /// Makes the required entry visible at `path`. `below` is the entry that the parent directory
@@ -94,6 +109,23 @@ impl<'a> Layout<'a> {
         let (source, is_shown) = match want {
             Some(Requirement::Link(target)) if is_in_opened => return self.link(path, target),
             Some(Requirement::Link(_)) => return Ok(()),
+            Some(Requirement::Alias { directory: Some(from), .. }) if !is_in_opened => {
+                self.binds.push(Bind { kind: Kind::Writable, from: from.clone(), to: path.into() });
+                return Ok(());
+            }
+            Some(Requirement::Alias { target, .. }) => return self.link(path, target),
+            Some(Requirement::Mounted { is_directory: true }) => {
+                return self.recreate_directory(path, None, is_in_opened);
+            }
+            Some(Requirement::Mounted { is_directory: false }) => {
+                let bind = Bind {
+                    kind: Kind::Writable,
+                    from: under_root(self.root, path),
+                    to: path.into(),
+                };
+                self.binds.extend((!is_in_opened).then_some(bind));
+                return Ok(());
+            }
             Some(Requirement::Copy(from)) => (Source::at(from.clone(), false), false),
             Some(Requirement::WorkerDirectory) => (
                 Source::at(path.into(), true),
@@ -112,6 +144,7 @@ impl<'a> Layout<'a> {
         let fits = |name: &&OsStr| self.can_mount_on(&source.path.join(name), &path.join(name));
         let is_passable = || !source.is_from_worker || may_enter(self.user, &source.path);
         let opens = is_private
+            || self.may_change(&source)
             || self.relocates && (is_needed || !source.is_from_worker)
             || is_needed && !(source.stat.is_dir() && is_passable() && names.iter().all(fits));
         if opens && (is_needed || source.stat.is_dir()) {
@@ -129,14 +162,18 @@ impl<'a> Layout<'a> {
         })
     }
 
+    fn may_change(&self, source: &Source) -> bool {
+        self.requirements.changing_tree.as_ref().is_some_and(|tree| source.path.starts_with(tree))
+    }
+
     /// Whether the entry required at `path` can be mounted on `mount_point`, or is already there.
     fn can_mount_on(&self, mount_point: &Path, path: &Path) -> bool {
         mount_point.symlink_metadata().is_ok_and(|stat| match self.requirements.get(path) {
             Some(Requirement::Link(target)) => {
                 mount_point.read_link().is_ok_and(|its| its == *target)
             }
-            Some(Requirement::Copy(from)) => !stat.is_symlink() && stat.is_dir() == from.is_dir(),
-            _ => stat.is_dir(),
+            Some(Requirement::Alias { directory: None, .. }) => false,
+            _ => !stat.is_symlink() && stat.is_dir() == self.requirements.needs_directory(path),
         })
     }
 
@@ -162,7 +199,16 @@ impl<'a> Layout<'a> {
         let entries = source.iter().filter_map(|source| fs::read_dir(&source.path).ok());
         let had = entries.flatten().flatten().map(|entry| entry.file_name());
         let wanted = self.requirements.required_names_in(path).into_iter().map(OsString::from);
-        had.chain(wanted).collect::<BTreeSet<_>>().into_iter().try_for_each(|name| {
+        let names: BTreeSet<_> = had.chain(wanted).collect();
+        if let Some(source) = &source
+            && source.is_from_worker
+            && !self.relocates
+            && names.len() > MOUNTED_ENTRIES_MAX
+        {
+            let whole = self.root.with_file_name("crowded").join(self.crowded.len().to_string());
+            self.crowded.insert(source.path.clone(), whole);
+        }
+        names.into_iter().try_for_each(|name| {
             let below =
                 source.as_ref().and_then(|it| Source::at(it.path.join(&name), it.is_from_worker));
             let entry = path.join(name);
@@ -184,6 +230,10 @@ impl<'a> Layout<'a> {
             let is_copied = !is_from_worker && stat.is_file();
             if *is_from_worker && self.relocates {
                 return symlink(from, place);
+            } else if let Some(whole) = from.parent().and_then(|it| self.crowded.get(it))
+                && stat.is_file()
+            {
+                return symlink(whole.join(from.file_name().unwrap_or_default()), place);
             } else if stat.is_symlink() {
                 // A link of the worker may have been removed meanwhile.
                 return from.read_link().map_or(Ok(()), |target| self.link(path, &target));
@@ -191,7 +241,9 @@ impl<'a> Layout<'a> {
                 return self.copy(source, &place, 0o200);
             } else if is_copied && !is_root && fs::hard_link(from, &place).is_ok() {
                 return Ok(());
-            } else if is_copied && self.relocates {
+            } else if is_copied
+                && (self.relocates || self.may_change(source) && stat.len() <= COPIED_BYTES_MAX)
+            {
                 return self.copy(source, &place, 0);
             } else if stat.is_dir() {
                 make_directories(&place)?;

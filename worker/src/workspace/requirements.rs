@@ -9,6 +9,7 @@ use std::fs;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
+use allhands_store::folder::Entry;
 use allhands_store::tree::{Kind, is_system_path, under_root};
 
 use crate::trees::TreeCopy;
@@ -24,6 +25,11 @@ pub(super) enum Requirement {
     /// This copy of one of the program's files or directories, which hides whatever the worker has
     /// at the path.
     Copy(PathBuf),
+    /// A named file or directory of the mounted folder, which hides whatever the worker has at the
+    /// path.
+    Mounted { is_directory: bool },
+    /// Another way to `target`. If that is a directory, it can be mounted from `directory`.
+    Alias { target: PathBuf, directory: Option<PathBuf> },
     /// A symbolic link with this target.
     Link(PathBuf),
     /// Any directory.
@@ -40,9 +46,17 @@ pub(super) struct Requirements {
     /// The directories that must be private to the executor, because tasks create files in them.
     private_directories: BTreeSet<PathBuf>,
     outputs: BTreeSet<PathBuf>,
+    /// The installed parts of the program's environment, which are read-only even in an output.
+    installed: BTreeSet<PathBuf>,
+    /// The root of the tree whose directories the executor updates for other versions.
+    pub(super) changing_tree: Option<PathBuf>,
 }
 
 impl Requirements {
+    pub(super) fn new(outputs: &[PathBuf]) -> Self {
+        Self { outputs: outputs.iter().cloned().collect(), ..Self::default() }
+    }
+
     pub(super) fn get(&self, path: &Path) -> Option<&Requirement> {
         self.by_path.get(path)
     }
@@ -61,13 +75,44 @@ impl Requirements {
         })
     }
 
+    pub(super) fn mounted(&self) -> impl Iterator<Item = &PathBuf> {
+        let all = self.by_path.iter();
+        all.filter(|(_, it)| matches!(it, Requirement::Mounted { .. })).map(|(path, _)| path)
+    }
+
+    /// Whether what is required at or below `path` can be mounted on a directory there.
+    pub(super) fn needs_directory(&self, path: &Path) -> bool {
+        match self.get(path) {
+            Some(Requirement::Copy(from)) => from.is_dir(),
+            Some(Requirement::Mounted { is_directory }) => *is_directory,
+            Some(Requirement::Alias { directory, .. }) => directory.is_some(),
+            Some(Requirement::Link(_)) => false,
+            Some(Requirement::Directory | Requirement::WorkerDirectory | Requirement::Output)
+            | None => true,
+        }
+    }
+
+    /// Whether tasks may use the worker's own directory at `path`.
+    pub(super) fn shows_worker_directory(&self, path: &Path) -> bool {
+        !self.is_private(path) && matches!(self.get(path), None | Some(Requirement::Directory))
+    }
+
     pub(super) fn is_private(&self, path: &Path) -> bool {
         self.private_directories.contains(path)
     }
 
     /// Whether `path` is an output, or lies in one.
     pub(super) fn is_output(&self, path: &Path) -> bool {
-        path.ancestors().any(|directory| self.outputs.contains(directory))
+        let nearest =
+            path.ancestors().find(|it| self.outputs.contains(*it) || self.installed.contains(*it));
+        nearest.is_some_and(|directory| self.outputs.contains(directory))
+    }
+
+    /// Drops the requirements in outputs for whose paths `is_replaced` holds.
+    pub(super) fn remove_outputs(&mut self, is_replaced: impl Fn(&Path) -> bool) {
+        let mut all = std::mem::take(&mut self.by_path);
+        all.retain(|path, _| !(self.is_output(path) && is_replaced(path)));
+        self.by_path = all;
     }
 
     /// Adds a requirement. An existing requirement for the path is kept, unless it is
@@ -91,11 +136,43 @@ impl Requirements {
         self.add(directory, Requirement::Directory)
     }
 
-    pub(super) fn add_output(&mut self, path: &Path) -> io::Result<()> {
-        self.outputs.insert(path.to_owned());
-        // The parent must be private too, because a task may remove its output and create it again.
-        self.add_private(path.parent().ok_or(io::ErrorKind::InvalidFilename)?)?;
+    pub(super) fn add_output(&mut self, path: &Path, has_private_parent: bool) -> io::Result<()> {
+        let parent = path.parent().ok_or(io::ErrorKind::InvalidFilename)?;
+        if has_private_parent {
+            self.add_private(parent)?;
+        }
         if self.by_path.contains_key(path) { Ok(()) } else { self.add(path, Requirement::Output) }
+    }
+
+    /// Adds an alias, unless something of the program is at its path already.
+    pub(super) fn add_alias(&mut self, path: &Path, alias: Requirement) -> io::Result<()> {
+        let is_free =
+            path.ancestors().all(|it| matches!(self.get(it), None | Some(Requirement::Directory)))
+                && self.required_names_in(path).is_empty()
+                && !matches!(&alias, Requirement::Alias { target, .. } if target == path);
+        if is_free { self.add(path, alias) } else { Ok(()) }
+    }
+
+    /// Requires the [outline](crate::folder::Folder::outline) of a mounted folder.
+    pub(super) fn add_mounted(&mut self, outline: Vec<(PathBuf, Entry)>) -> io::Result<()> {
+        outline.into_iter().try_for_each(|(path, entry)| match entry {
+            Entry::File(_) => self.add(&path, Requirement::Mounted { is_directory: false }),
+            Entry::Directory { is_whole: true } => {
+                self.add(&path, Requirement::Mounted { is_directory: true })
+            }
+            // All of an output is in the layer, which shows these by itself.
+            _ if self.is_output(&path) => Ok(()),
+            Entry::Directory { is_whole: false } => self.add(&path, Requirement::Directory),
+            Entry::Link(target) => self.add_link(&path, target.into()),
+        })
+    }
+
+    fn add_link(&mut self, link: &Path, target: PathBuf) -> io::Result<()> {
+        // The worker's own `/bin` may be a directory.
+        if is_system_path(link) && link.components().count() <= 2 && link.exists() {
+            return Ok(());
+        }
+        self.add(link, Requirement::Link(target))
     }
 
     /// Requires the roots of a tree, the targets of their links, and its libraries except those of
@@ -116,6 +193,7 @@ impl Requirements {
             } else if copy.canonicalize().is_ok_and(|real| real == copy)
                 && copied_roots.insert(path.clone())
             {
+                self.installed.extend((kind != Kind::Own).then(|| path.clone()));
                 let inside =
                     links.range(path.clone()..).take_while(|(it, _)| it.starts_with(&path));
                 let followed = inside.filter(|(link, to)| !listing.must_link_into_copy(link, to));
@@ -128,10 +206,7 @@ impl Requirements {
             self.add(whole, Requirement::Copy(under_root(&root, whole)))?;
         }
         for link in passed_links.into_iter().filter(|link| !is_inside(link)) {
-            // The worker's own `/bin` may be a directory.
-            if !is_system_path(link) || link.components().count() > 2 || !link.exists() {
-                self.add(link, Requirement::Link(links[link].clone()))?;
-            }
+            self.add_link(link, links[link].clone())?;
         }
         self.add_remaining_entries(&root, "/".as_ref(), &copied_roots)
     }

@@ -45,6 +45,7 @@ pub(crate) struct DevDir {
     slots_per_worker: u32,
     disable_file_sharing: bool,
     disable_mount_namespace: bool,
+    copies_files: bool,
     durability: DurabilityName,
     /// The coordinators that serve HTTP.
     http_addresses: Vec<SocketAddr>,
@@ -117,6 +118,7 @@ impl DevDir {
             slots_per_worker: command.slots.unwrap_or(share).max(1),
             disable_file_sharing: command.apart,
             disable_mount_namespace: command.relocate,
+            copies_files: command.copy_files,
             saved,
             durability: command.durability,
             http_addresses,
@@ -185,6 +187,7 @@ impl DevDir {
             );
             daemon.arguments.extend(self.disable_file_sharing.then(|| "--apart".into()));
             daemon.arguments.extend(self.disable_mount_namespace.then(|| "--relocate".into()));
+            daemon.arguments.extend(self.copies_files.then(|| "--copy-files".into()));
             daemon
         });
         coordinators.chain(workers).collect()

@@ -302,6 +302,8 @@ fn config(
             users: allhands_worker::users::Users::Single(None),
             variables: Vec::new(),
             path_mode: allhands_common::wire::measurement::PathMode::Same,
+            mounter: Err("it is a test".into()),
+            home: None,
         }),
         scratch: dir.join("scratch").join("x"),
         output: tokio::sync::mpsc::channel(1).0,
