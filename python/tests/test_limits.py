@@ -35,7 +35,7 @@ ROWS = {
     "variable": (lambda n: submit(env={"V": "x" * n}), 131_069, 131_070, "limit is 131070"),
     "variables": (lambda n: submit(**variables(n)), 1_990_000, 2_000_000, "limit is 2000000"),
     "Executor": (lambda n: execute(**variables(n)), 0, 7_000_000, "limit is 2000000"),
-    "Parallel": (lambda n: parallel(**variables(n)), 45_000, 49_152, "limit is 49152"),
+    "Parallel": (lambda n: parallel(**variables(n)), 1_990_000, 2_000_000, "limit is 2000000"),
     "resource": (lambda n: submit(resources={"x" * n: 0}), 1_990_000, 2_000_000, "is 2000000"),
     "group": (lambda n: submit(group="x" * n), 128, 129, "1 to 128 bytes"),
     "replicas": (lambda n: submit(replicas=n), 8, 9, "from 1 to 8"),

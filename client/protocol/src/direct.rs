@@ -266,14 +266,19 @@ impl Client {
                 && (!keeps_outcomes
                     || self.resident_values.is_allowed && spec.policy.equal_calls.is_none())
         };
-        let Some(Batch { outbox, .. }) = self.batches.get_mut(&id).filter(may_bypass) else {
+        let Some(Batch { outbox, spec, .. }) = self.batches.get_mut(&id).filter(may_bypass) else {
             return true;
         };
         // Use the minimum, because a link that is set up while others are busy overestimates the
         // round trip.
         let round_trip = direct.links.values().map(|(round_trip, _)| *round_trip).min();
         for pending in outbox.uncommitted.iter_mut().skip(outbox.sent_segments) {
-            if !direct.should_bypass_log(pending, round_trip.unwrap_or_default()) {
+            // A rerun needs to know whose files it inherits, and the program's own copy of the
+            // arguments does not say.
+            let inherits_files =
+                spec.options.output_paths_hex.is_some() && !pending.dependencies.is_empty();
+            if inherits_files || !direct.should_bypass_log(pending, round_trip.unwrap_or_default())
+            {
                 continue;
             }
             if round_trip.is_some() {

@@ -2,20 +2,23 @@
 //! directory. Outcomes pass through this thread on their way to the caller. So a task's files, and
 //! any warnings about missing files, arrive before the task's result.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
+use std::time::SystemTime;
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::lookups::Lookup;
 use allhands_calls::outputs::OutputReceiver;
+use allhands_calls::outputs::ancestry::Ancestry;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, BlobId, TaskId};
-use allhands_common::outputs::Outputs;
+use allhands_common::outputs::{Outputs, rows_with_files};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
 
@@ -48,11 +51,36 @@ pub(super) enum Arrival {
     Lookups(Vec<Lookup>),
 }
 
+impl Arrival {
+    /// The batch whose other arrivals this one must stay in order with.
+    pub(super) const fn batch(&self) -> Option<BatchId> {
+        match self {
+            Self::Outcomes { batch, .. } | Self::End(batch, _) => Some(*batch),
+            Self::AwaitedOutcome(..) | Self::Replacement { .. } | Self::Lookups(_) => None,
+        }
+    }
+
+    /// The outcomes, and the task of their first row.
+    pub(super) fn outcomes(&self) -> Option<(TaskId, Segment)> {
+        match self {
+            Self::Outcomes { batch, range, segment, .. } => {
+                Some((TaskId { batch: *batch, index: range.start }, segment.clone()))
+            }
+            Self::AwaitedOutcome(given, _) => {
+                Some((given.awaited.task, Segment::parse(given.outcome.bytes.clone()).ok()?))
+            }
+            Self::Replacement { task, segment, .. } => Some((*task, segment.clone())),
+            Self::End(..) | Self::Lookups(_) => None,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) enum WriterCommand {
     /// Tasks may write to these paths.
     AllowPaths(Vec<PathBuf>),
-    OpenBatch(BatchId),
+    /// A batch opens, whose tasks see the folder as it was at this time.
+    OpenBatch(BatchId, SystemTime),
     CloseBatch(BatchId),
     Write(Arrival),
 }
@@ -70,7 +98,7 @@ pub(super) fn start(
         for order in ordered {
             match order {
                 WriterCommand::AllowPaths(outputs) => receiver.allow(outputs),
-                WriterCommand::OpenBatch(batch) => receiver.on_batch_opened(batch),
+                WriterCommand::OpenBatch(batch, at) => receiver.on_batch_opened(batch, at),
                 WriterCommand::CloseBatch(batch) => receiver.on_batch_ended(batch),
                 WriterCommand::Write(arrival) => {
                     done(process_arrival(&mut receiver, &warnings, arrival))
@@ -111,8 +139,17 @@ fn process_arrival(
         }
         Arrival::End(..) => {}
         Arrival::Lookups(lookups) => {
+            crate::lookups::refresh_written(lookups, |path| receiver.is_output(path));
             warnings.warn_about_files(lookups, |path| receiver.is_output(path))
         }
+    }
+    if let Some(path) = receiver.spared_file.take() {
+        let path = path.display();
+        let text = format!(
+            "a task has removed {path}, but the program's file has changed since the call, and so \
+             it stays: remove it in the program if you do not need it"
+        );
+        warnings.warn("spared".into(), text);
     }
     arrival
 }
@@ -126,10 +163,15 @@ fn write_output_files(
     arrays: &mut Vec<Arc<Mapping>>,
 ) -> Result<Segment, String> {
     let outcomes = fetch_archives(outcomes, arrays).map_err(|error| error.to_string())?;
-    let is_archive = |array: &mut Arc<Mapping>| {
-        let is_it = |(_, outputs)| matches!(outputs, Outputs::Stored(it) if it.content() == array.content());
-        Outputs::of_all_rows(&outcomes).any(is_it)
-    };
+    let mut blobs = BTreeSet::new();
+    for row in rows_with_files(&outcomes) {
+        let ancestry = Ancestry::of_row(&outcomes, row, first);
+        blobs.extend(ancestry.iter().flat_map(Ancestry::blobs).map(BlobRef::content));
+        if let Some(Outputs::Stored(own)) = Outputs::of_row(&outcomes, row) {
+            blobs.insert(own.content());
+        }
+    }
+    let is_archive = |array: &mut Arc<Mapping>| blobs.contains(&array.content());
     let archives: Vec<_> = arrays.extract_if(.., is_archive).collect();
     let find = |blob: BlobRef| {
         let archive = archives.iter().find(|archive| archive.content() == blob.content());

@@ -41,8 +41,6 @@ pub(crate) enum RunFailure {
     Function { index: usize, source: NotInExecutable },
     /// The encoded arguments of one task exceed the size limit of a segment.
     TooLarge { what: String, bytes: usize, limit: usize },
-    /// The batch's spec (name, environment and functions) is too large.
-    SpecTooLarge { bytes: usize, limit: usize },
     /// An option is invalid.
     InvalidOption(&'static str),
     /// The initializer cannot be sent.
@@ -113,7 +111,6 @@ impl RunError {
             | RunFailure::Capture(_)
             | RunFailure::Function { .. }
             | RunFailure::TooLarge { .. }
-            | RunFailure::SpecTooLarge { .. }
             | RunFailure::Initializer(_)
             | RunFailure::InvalidOption(_) => None,
         }
@@ -139,7 +136,6 @@ impl RunError {
             | RunFailure::Capture(_)
             | RunFailure::Function { .. }
             | RunFailure::TooLarge { .. }
-            | RunFailure::SpecTooLarge { .. }
             | RunFailure::Initializer(_)
             | RunFailure::InvalidOption(_) => false,
         }
@@ -198,13 +194,6 @@ impl fmt::Display for RunError {
                      context of `map_with`",
                     "`allhands.put` and pass what that returns"
                 )
-            ),
-            RunFailure::SpecTooLarge { bytes, limit } => write!(
-                f,
-                "cannot send the tasks: their shared settings (name, environment variables, \
-                 list of functions) take {bytes} bytes, the limit is {limit}; pass large \
-                 environment values as the context of `map_with`, or in a file that every worker \
-                 can read"
             ),
             RunFailure::Capture(cause) => write!(f, "cannot send a captured variable: {cause}"),
             RunFailure::InvalidOption(text) => f.write_str(text),

@@ -13,7 +13,7 @@ use allhands_calls::arrays::handles;
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::arrays::task;
 use allhands_calls::context::with_context;
-use allhands_calls::writer::CALL_BYTES_MAX;
+use allhands_calls::outbox::CONTEXT_BYTES_MAX;
 use allhands_common::id::BatchId;
 use bytes::Bytes;
 use serde::Serialize;
@@ -52,7 +52,7 @@ pub(super) fn store_if_large(
     mut context: Bytes,
     canonical_context: Vec<u8>,
 ) -> Result<MapContext, RunError> {
-    let inline_bytes_max = options.max_nbytes.unwrap_or(usize::MAX).min(CALL_BYTES_MAX);
+    let inline_bytes_max = options.max_nbytes.unwrap_or(usize::MAX).min(CONTEXT_BYTES_MAX);
     if context.len() > inline_bytes_max && !options.runs_inline() {
         context = store_context(&context, options.cluster.as_ref())?;
     }

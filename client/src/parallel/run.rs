@@ -12,8 +12,9 @@ use allhands_calls::arrays::handles;
 use allhands_calls::error::Error as ClusterError;
 use allhands_calls::inbox::{ArrivedSegment, Inbox, OutcomeRules};
 use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
+use allhands_calls::limits::check_spec;
 use allhands_calls::needs::ChunkNeeds;
-use allhands_calls::outbox::{Notify, Outbox, SPEC_BYTES_MAX, spec_bytes};
+use allhands_calls::outbox::{Notify, Outbox};
 use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_calls::writer::{CALL_BYTES_MAX, STORED_WEIGHT_DIVISOR};
 use allhands_common::id::WorkerId;
@@ -31,7 +32,7 @@ use super::cached::CachedCalls;
 use super::groups::CallGroups;
 use super::growth::Growth;
 use super::resume::NamedRunKeys;
-use crate::error::{PartialOutcomes, RunError, RunFailure};
+use crate::error::{PartialOutcomes, RunError, RunFailure, batch_end_error};
 use crate::function::call::{Call, CallOptions, CallOverrides};
 use crate::function::entry::Entry;
 use crate::function::registry::function_spec;
@@ -510,9 +511,8 @@ impl Run {
             policy,
             options,
         };
-        let bytes = spec_bytes(&spec);
-        if bytes > SPEC_BYTES_MAX {
-            return Err(RunFailure::SpecTooLarge { bytes, limit: SPEC_BYTES_MAX });
+        if let Some(refusal) = check_spec(&spec).err().and_then(|end| batch_end_error(&end)) {
+            return Err(RunFailure::Cluster(refusal));
         }
         let place = self.parts.len();
         let number = u32::try_from(place).unwrap_or(u32::MAX);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use allhands_calls::arrays::handles;
 use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
-use allhands_calls::writer::CALL_BYTES_MAX;
+use allhands_calls::outbox::CONTEXT_BYTES_MAX;
 use allhands_common::caching::CacheKey;
 use allhands_session::blobs::SessionBlobs;
 use serde::Serialize;
@@ -108,7 +108,7 @@ impl UntypedRun {
         let written = handles::recording(|| encode(Codec::Bincode, context, &mut bytes));
         let context = match written {
             Err(source) => Err(run_error(RunFailure::Context { source })),
-            Ok(()) if bytes.len() <= CALL_BYTES_MAX => Ok(bytes.into()),
+            Ok(()) if bytes.len() <= CONTEXT_BYTES_MAX => Ok(bytes.into()),
             Ok(()) => {
                 store_context(&bytes, self.outcomes.run.backend.cluster()).map_err(Into::into)
             }

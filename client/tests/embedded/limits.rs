@@ -35,8 +35,8 @@ const ROWS: &[Row] = &[
     (|n| submit(call(0).group("x".repeat(n))), 128, 129, "1 to 128 bytes"),
     (|n| run(Parallel::new().group("x".repeat(n)), call(0)), 128, 129, "1 to 128 bytes"),
     (|n| submit(with_resource_name(call(0), n)), 1_998_000, 2_000_000, "limit is 2000000"),
-    (|n| run(Parallel::new().name("x".repeat(n)), call(0)), 48_000, 49_152, "limit is 49152"),
-    (|n| run(Parallel::new().env("V", "x".repeat(n)), call(0)), 48_000, 49_152, "limit is 49152"),
+    (|n| run(Parallel::new().name("x".repeat(n)), call(0)), 1_990_000, 2_000_000, "is 2000000"),
+    (|n| run(Parallel::new().env("V", "x".repeat(n)), call(0)), 131_069, 131_070, "is 131070"),
     (|n| run(Parallel::new().env("V", "\0".repeat(n)), call(0)), 0, 1, "NUL"),
     (|n| run(Parallel::new().max_nbytes(None), call(n)), 4_063_220, 4_063_232, "limit is 4063232"),
 ];

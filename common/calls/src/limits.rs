@@ -3,10 +3,13 @@
 
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::limit::{CANCEL_REASON_BYTES_MAX, SETTINGS_BYTES_MAX, VARIABLE_BYTES_MAX};
-use allhands_common::options::variables::Variables;
+use allhands_common::options::variables::{OUTPUT_PATHS, Variables};
 use allhands_common::policy::BatchSpec;
 
 use crate::error::{Error, ErrorKind};
+
+/// The output paths reach an executor in one variable, in hexadecimal.
+const OUTPUT_PATHS_BYTES_MAX: usize = (VARIABLE_BYTES_MAX - OUTPUT_PATHS.len()) / 2;
 
 /// Checks the settings of a batch.
 ///
@@ -22,10 +25,17 @@ pub fn check_spec(spec: &BatchSpec) -> Result<(), BatchEnd> {
     if bytes <= VARIABLE_BYTES_MAX {
         return Ok(());
     }
+    let outputs = spec.options.output_paths_hex.as_ref().map_or(0, |hex| hex.len() / 2);
+    if outputs > OUTPUT_PATHS_BYTES_MAX {
+        return Err(BatchEnd::Refused(format!(
+            "the absolute paths of its outputs take {outputs} bytes, the limit is \
+             {OUTPUT_PATHS_BYTES_MAX}; name their folder instead"
+        )));
+    }
     if bytes > SETTINGS_BYTES_MAX {
         return refusal("its environment variables and names take", bytes, SETTINGS_BYTES_MAX);
     }
-    // Options such as the output paths reach an executor as variables too.
+    // Other options reach an executor as variables too.
     for (name, value) in Variables::from(spec.options.clone()) {
         let bytes = name.len() + value.len();
         if bytes > VARIABLE_BYTES_MAX {

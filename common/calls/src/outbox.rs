@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::id::BatchId;
-use allhands_common::limit::{ENTRY_BYTES_MAX, SEGMENT_BYTES_MAX, UNACKED_OUTCOME_BYTES_MAX};
+use allhands_common::limit::{SEGMENT_BYTES_MAX, SETTINGS_BYTES_MAX, UNACKED_OUTCOME_BYTES_MAX};
 use allhands_common::policy::{BatchSpec, Function};
 use allhands_common::range::TaskRange;
 use bytes::Bytes;
@@ -182,7 +182,7 @@ impl Outbox {
         let (spec, _) = state.spec.as_mut()?;
         let tag = u8::try_from(spec.functions.len()).ok()?;
         spec.functions.push(function);
-        if spec_bytes(spec) > SPEC_BYTES_MAX {
+        if functions_bytes(spec) > FUNCTIONS_BYTES_MAX {
             spec.functions.pop();
             return None;
         }
@@ -378,15 +378,15 @@ impl Outbox {
 /// the leader may deliver without acknowledgement.
 const NOTIFY_CONSUMED_BYTES: usize = UNACKED_OUTCOME_BYTES_MAX / 8;
 
-/// The maximum encoded size of a batch's specification. It shares one log entry with the context
-/// and the first segment, so the limit is the entry size minus the largest segment, minus 16 KiB
-/// for the entry's own fields.
-pub const SPEC_BYTES_MAX: usize = ENTRY_BYTES_MAX - SEGMENT_BYTES_MAX - (16 << 10);
+/// The maximum encoded size of the functions of a batch that has several.
+const FUNCTIONS_BYTES_MAX: usize = 48 << 10;
 
-/// The encoded length of `spec`.
-pub fn spec_bytes(spec: &BatchSpec) -> usize {
+/// The largest context that fits into one log entry with any valid settings and functions.
+pub const CONTEXT_BYTES_MAX: usize = SEGMENT_BYTES_MAX - SETTINGS_BYTES_MAX;
+
+fn functions_bytes(spec: &BatchSpec) -> usize {
     // Encoding strings and numbers cannot fail.
-    codec::encoded_bytes(spec).unwrap_or_default()
+    codec::encoded_bytes(&spec.functions).unwrap_or_default()
 }
 
 impl OutboxState {

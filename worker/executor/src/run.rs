@@ -1,7 +1,8 @@
 //! Runs tasks: assigns them to threads, and suspends those that wait.
 //!
 //! * `threads` is the main loop; `lanes` decides which threads may run tasks.
-//! * `load` and `call` run tasks; `stand_ins` resolves arguments that are stored elsewhere.
+//! * `load` and `call` run tasks; `stand_ins` resolves arguments that are stored elsewhere;
+//!   `inherited` gathers the files that a task starts with.
 //! * `tasks` is a running task's interface to the cluster; `waiters` tracks what tasks wait for;
 //!   `futures` lets `async` tasks wait without a thread.
 //! * `seats` has the state that a task's threads share; `stalls` frees the slot of a task that is
@@ -11,6 +12,7 @@
 
 pub(crate) mod call;
 mod futures;
+mod inherited;
 mod lanes;
 mod load;
 mod notes;

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
+use allhands_calls::outputs::change::file_clock;
+use allhands_calls::outputs::placement::Placements;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, SessionId};
 use allhands_common::options::environment::{DETACHED_SUFFIX, SESSION};
-use allhands_common::outputs::Outputs;
-use allhands_common::segment::Segment;
+use allhands_common::outputs::rows_with_files;
 use allhands_common::wire::note::{LOOKUPS_FIELD, Note, TaskMessage, WARNING_TOPIC_FIELD};
 use allhands_os::hex;
 use allhands_protocol::{Event, JobKind};
@@ -17,6 +18,8 @@ use allhands_protocol::{Event, JobKind};
 use super::Shell;
 use crate::outputs::{self, Arrival, WriterCommand};
 
+use crate::data_plane::trees::scan_time;
+use crate::pipelines::Pipelines;
 use crate::warnings::Warnings;
 
 /// The loop's handle on the thread that writes outputs.
@@ -28,6 +31,10 @@ pub(super) struct OutputWriter {
     /// The channel to the writer thread, or `None` until that thread is first needed.
     commands: Option<Sender<WriterCommand>>,
     has_outputs: bool,
+    /// Whether the session's job is detached, so that another program may read its outcomes.
+    is_detached: bool,
+    pipelines: Pipelines,
+    placements: Placements,
     /// For each batch, how many outcome segments and ends the writer thread is still processing.
     pending_arrivals: BTreeMap<BatchId, usize>,
     /// How many lists of lookups (files that tasks tried to access) the writer thread is still
@@ -45,6 +52,9 @@ impl OutputWriter {
             session_tag: format!("{session}{end}"),
             commands: None,
             has_outputs: false,
+            is_detached: purpose != JobKind::Ordinary,
+            pipelines: Pipelines::default(),
+            placements: Placements::default(),
             pending_arrivals: BTreeMap::new(),
             pending_lookups: 0,
             next_lookup_numbers: BTreeMap::new(),
@@ -52,7 +62,8 @@ impl OutputWriter {
         }
     }
 
-    pub(super) fn close_batch(&self, batch: BatchId) {
+    pub(super) fn close_batch(&mut self, batch: BatchId) {
+        self.pipelines.close(batch);
         if let Some(commands) = &self.commands {
             _ = commands.send(WriterCommand::CloseBatch(batch));
         }
@@ -75,22 +86,44 @@ impl OutputWriter {
 
 impl Shell {
     /// Adds the session's environment variable to each batch that is about to open on a remote
-    /// cluster, and registers the batch's output paths.
+    /// cluster, and registers the batch's output paths. Tells calls whose files they inherit.
     pub(super) fn prepare_batches(&mut self) {
         if self.blobs.data_plane().is_none() {
             return;
         }
         for at in 0..self.events.len() {
-            let Event::OpenBatch { batch, spec, .. } = &mut self.events[at] else { continue };
-            // A resubmitted batch already has the [`SESSION`] environment variable.
-            if spec.options.env_value(SESSION).is_none() {
-                let spec = Arc::make_mut(spec);
-                spec.options.env.push((SESSION.into(), self.output_writer.session_tag.clone()));
-                spec.isolate_tasks_if_outputs();
-            }
-            if let (batch, Some(outputs)) = (*batch, spec.options.output_paths_hex.clone()) {
-                self.allow_outputs(&outputs);
-                self.send_to_writer(WriterCommand::OpenBatch(batch));
+            let pipelines = &mut self.output_writer.pipelines;
+            match &mut self.events[at] {
+                Event::OpenBatch { batch, spec, keeps_outcomes, .. } => {
+                    // A resubmitted batch already has the [`SESSION`] environment variable.
+                    if spec.options.env_value(SESSION).is_none() {
+                        let spec = Arc::make_mut(spec);
+                        spec.options
+                            .env
+                            .push((SESSION.into(), self.output_writer.session_tag.clone()));
+                        spec.isolate_tasks_if_outputs();
+                    }
+                    let Some(outputs) = spec.options.output_paths_hex.clone() else { continue };
+                    pipelines.open(
+                        *batch,
+                        spec,
+                        *keeps_outcomes && !self.output_writer.is_detached,
+                    );
+                    let age = scan_time(&spec.options).map(|at| at.elapsed()).unwrap_or_default();
+                    let opened = WriterCommand::OpenBatch(*batch, file_clock() - age);
+                    self.allow_outputs(&outputs);
+                    self.send_to_writer(opened);
+                }
+                Event::Append { batch, tasks, segment, dependencies, .. } => {
+                    let batch = *batch;
+                    if let Err(reason) = pipelines.add_sources(batch, *tasks, segment, dependencies)
+                    {
+                        self.end_batch(batch, BatchEnd::Refused(reason.clone()));
+                        self.events.push(Event::Cancel { batch, reason });
+                    }
+                }
+                Event::Seal { batch } => pipelines.seal(*batch),
+                _ => {}
             }
         }
     }
@@ -121,37 +154,52 @@ impl Shell {
     /// Handles tasks' log lines and progress reports. Notes about missing files or environment
     /// variables become warnings, and do not reach the user's callbacks.
     pub(super) fn on_notes(&mut self, mut notes: Vec<Note>) {
+        // Lists that arrive together are judged together, so that they give one warning.
+        let mut all_lookups = Vec::new();
         notes.retain(|note| {
             let TaskMessage::Line(line) = &note.said else { return true };
             if let Some(about) = note.field(WARNING_TOPIC_FIELD).next() {
-                self.output_writer.warnings.warn(about.into(), line.text.clone());
+                if let Some((about, text)) = self.output_writer.placements.filter(about, &line.text)
+                {
+                    self.output_writer.warnings.warn(about.into(), text.into());
+                }
             } else if let Some(list) = note.field(LOOKUPS_FIELD).next() {
                 let lookups = self.output_writer.warnings.split_lookups(&line.text);
                 if !lookups.is_empty() && !self.output_writer.is_duplicate_lookup_list(list) {
-                    self.output_writer.pending_lookups += 1;
-                    self.send_to_writer(WriterCommand::Write(Arrival::Lookups(lookups)));
+                    all_lookups.extend(lookups);
                 }
             } else {
                 return true;
             }
             false
         });
+        if !all_lookups.is_empty() {
+            self.output_writer.pending_lookups += 1;
+            self.send_to_writer(WriterCommand::Write(Arrival::Lookups(all_lookups)));
+        }
         self.session.listeners.dispatch(notes);
     }
 
     /// Delivers `arrival` to the caller, after its output files and those of earlier outcomes have
     /// been written.
     pub(super) fn route_arrival(&mut self, arrival: Arrival) {
-        let has_files = |segment: &Segment| Outputs::of_all_rows(segment).next().is_some();
-        let (batch, has_files) = match &arrival {
-            Arrival::Outcomes { batch, segment, .. } => (Some(*batch), has_files(segment)),
-            Arrival::End(batch, _) => (Some(*batch), false),
-            Arrival::Replacement { segment, .. } => (None, has_files(segment)),
-            Arrival::Lookups(_) => (None, false),
-            Arrival::AwaitedOutcome(given, _) => {
-                (None, Segment::parse(given.outcome.bytes.clone()).is_ok_and(|it| has_files(&it)))
-            }
-        };
+        if self.output_writer.pipelines.is_idle() {
+            return self.write_or_deliver(arrival);
+        }
+        self.output_writer.pipelines.hold(arrival);
+        self.release_held_arrivals();
+    }
+
+    fn release_held_arrivals(&mut self) {
+        while let Some(arrival) = self.output_writer.pipelines.take_ready() {
+            self.write_or_deliver(arrival);
+        }
+    }
+
+    fn write_or_deliver(&mut self, arrival: Arrival) {
+        let batch = arrival.batch();
+        let has_files =
+            arrival.outcomes().is_some_and(|(_, it)| rows_with_files(&it).next().is_some());
         let is_behind = batch.is_some_and(|batch| self.output_writer.has_pending_arrivals(&batch));
         if !has_files && !is_behind && self.output_writer.pending_lookups == 0 {
             return self.deliver_arrival(arrival);
@@ -170,6 +218,11 @@ impl Shell {
             self.session.seal_open_batches();
         }
         for arrival in written {
+            if self.output_writer.has_outputs && !self.output_writer.is_detached {
+                self.output_writer
+                    .pipelines
+                    .on_written(&arrival, |it| self.session.is_kept_batch(it));
+            }
             if let Arrival::Outcomes { batch, .. } | Arrival::End(batch, _) = &arrival
                 && let Some(count) =
                     self.output_writer.pending_arrivals.remove(batch).filter(|count| *count > 1)
@@ -178,6 +231,7 @@ impl Shell {
             }
             self.deliver_arrival(arrival);
         }
+        self.release_held_arrivals();
     }
 
     fn deliver_arrival(&mut self, arrival: Arrival) {

@@ -476,12 +476,9 @@ fn oversized_call_is_reported_with_its_size() {
     for parallel in [parallel.clone().env("X", &text), parallel.clone().name(&text)] {
         let error = parallel.run([delayed(square)(1)]).unwrap_err();
         let message = error.to_string();
+        assert!(message.contains("environment variables and names take 209"), "{message}");
         assert!(
-            message.contains("(name, environment variables, list of functions) take 20972"),
-            "{message}"
-        );
-        assert!(
-            message.contains("bytes, the limit is 49152") && !error.retry_can_help(),
+            message.contains("bytes, the limit is 2000000") && !error.retry_can_help(),
             "{message}"
         );
     }

@@ -138,13 +138,15 @@ fn batch_refuses_another_function_if_its_metadata_would_exceed_the_size_limit() 
     let name = allhands_common::function::FunctionName { module: 0, offset: 8 };
     let function = || Function {
         name,
-        label: "f".repeat(SPEC_BYTES_MAX / 3),
+        label: "f".repeat(FUNCTIONS_BYTES_MAX / 3),
         return_type_name: String::new(),
         return_type_hash: 0,
     };
     let tags = [(); 4].map(|()| outbox.add_function(function()));
     assert_eq!(tags, [Some(0), Some(1), None, None]);
-    assert!(spec_bytes(&outbox.take_changes().batch_to_open.unwrap().0) <= SPEC_BYTES_MAX);
+    assert!(
+        functions_bytes(&outbox.take_changes().batch_to_open.unwrap().0) <= FUNCTIONS_BYTES_MAX
+    );
 }
 
 #[test]

@@ -2,16 +2,15 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use allhands_common::codec;
-use allhands_common::outputs::{Entry, OutputFileInfo};
+use allhands_common::outputs::Entry;
 use allhands_store::map::Map;
 use allhands_store::tree::under_root;
 
+use super::change::Change;
 use crate::arrays::mapping::Mapping;
 
 /// How many bytes of a large archive are fetched at a time.
@@ -28,20 +27,19 @@ pub struct ArchivePlan {
 }
 
 impl ArchivePlan {
-    /// Plans an archive of `paths`, which are resolved below `root`. Reads each file to hash it.
+    /// Plans an archive of `changes`, whose paths are resolved below `root`.
     ///
     /// # Errors
-    /// A path cannot be read, or is neither a file nor a directory.
-    pub fn scan<'a>(root: &Path, paths: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
+    /// The list cannot be encoded.
+    pub fn new<'a>(
+        root: &Path,
+        changes: impl Iterator<Item = (&'a Path, Change)>,
+    ) -> io::Result<Self> {
         let mut entries = Vec::new();
         let mut files = Vec::new();
-        for path in paths {
-            let place = under_root(root, path);
-            let file = describe_file(&place).map_err(|error| {
-                io::Error::new(error.kind(), format!("cannot send {}: {error}", path.display()))
-            })?;
-            files.extend(file.map(|contents| (place, contents.bytes)));
-            entries.push(Entry { path: path.as_os_str().as_bytes().into(), file });
+        for (path, change) in changes {
+            files.extend(change.contents().map(|it| (under_root(root, path), it.bytes)));
+            entries.push(change.to_entry(path));
         }
         let mut list = Vec::new();
         codec::encode(&entries, &mut list).map_err(io::Error::other)?;
@@ -60,36 +58,10 @@ impl ArchivePlan {
         self.files.iter().try_for_each(|(place, bytes)| {
             match io::copy(&mut File::open(place)?.take(*bytes), out)? == *bytes {
                 true => Ok(()),
-                false => Err(io::Error::other("a file was changed after its task had ended")),
+                false => Err(io::Error::other("a file has become shorter while it was sent")),
             }
         })
     }
-}
-
-fn describe_file(place: &Path) -> io::Result<Option<OutputFileInfo>> {
-    let stat = place.symlink_metadata()?;
-    if stat.is_dir() {
-        return Ok(None);
-    }
-    if !stat.is_file() {
-        return Err(io::Error::other(
-            "only files and folders come back from a task, and no links, pipes or sockets: write \
-             a copy",
-        ));
-    }
-    let (bytes, digest) = length_and_digest(&File::open(place)?)?;
-    Ok(Some(OutputFileInfo { bytes, digest, is_executable: stat.mode() & 0o100 != 0 }))
-}
-
-/// The length and the digest of a file.
-pub(super) fn length_and_digest(file: &File) -> io::Result<(u64, [u8; 16])> {
-    let mut hasher = blake3::Hasher::new();
-    hasher.update_reader(file)?;
-    Ok((hasher.count(), truncate_hash(hasher.finalize())))
-}
-
-pub(super) fn truncate_hash(hash: blake3::Hash) -> [u8; 16] {
-    std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
 /// Reads the list of entries at the start of an archive. The files' contents follow in the same

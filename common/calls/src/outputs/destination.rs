@@ -1,13 +1,12 @@
-//! Writes one output file atomically, without following symbolic links.
+//! Writes or removes one output file atomically, without following symbolic links.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::hash::BuildHasher;
 use std::io::{self, BufReader, Read};
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
+use std::path::{Iter, Path, PathBuf};
 
-use allhands_common::outputs::OutputFileInfo;
 use allhands_os::proc;
 use allhands_store::tree::under_root;
 use rustix::fs::{
@@ -28,20 +27,47 @@ impl Destination {
     /// Opens the parent directory of `path`, creating it if necessary. `output` is the declared
     /// output that contains `path`. Unless `root` is empty, both paths are resolved below `root`.
     pub(super) fn open(root: &Path, output: &Path, path: &Path) -> io::Result<Self> {
-        let above = output.parent().ok_or(io::ErrorKind::InvalidFilename)?;
-        let start =
-            if root.as_os_str().is_empty() { above.into() } else { under_root(root, above) };
+        let (start, mut names) = split(root, output, path)?;
         let open = || rustix::fs::open(&start, DIRECTORY_FLAGS, Mode::empty());
         let mut directory = match open() {
             Err(Errno::NOENT) => fs::create_dir_all(&start).and_then(|()| Ok(open()?))?,
             directory => directory?,
         };
-        let mut names = path.strip_prefix(above).map_err(io::Error::other)?.iter();
         let name = names.next_back().ok_or(io::ErrorKind::InvalidFilename)?.to_owned();
         for name in names {
             directory = open_or_create_directory(&directory, name)?;
         }
         Ok(Self { directory, name })
+    }
+
+    /// Like [`Self::open`], but creates nothing. Returns `None` if nothing is at `path`.
+    pub(super) fn find(
+        root: &Path,
+        output: &Path,
+        path: &Path,
+    ) -> io::Result<Option<(Self, Metadata)>> {
+        let (start, mut names) = split(root, output, path)?;
+        let name = names.next_back().ok_or(io::ErrorKind::InvalidFilename)?.to_owned();
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let found = rustix::fs::open(start, DIRECTORY_FLAGS, Mode::empty())
+            .and_then(|top| names.try_fold(top, |at, name| openat(at, name, flags, Mode::empty())))
+            .and_then(|at| Ok((openat(&at, &name, flags, Mode::empty())?, at)));
+        match found {
+            Ok((it, directory)) => Ok(Some((Self { directory, name }, File::from(it).metadata()?))),
+            Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    pub(super) fn remove_file(&self) -> io::Result<()> {
+        Ok(unlinkat(&self.directory, &self.name, AtFlags::empty())?)
+    }
+
+    pub(super) fn remove_directory_if_empty(&self) -> io::Result<()> {
+        match unlinkat(&self.directory, &self.name, AtFlags::REMOVEDIR) {
+            Ok(()) | Err(Errno::NOTEMPTY | Errno::EXIST) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     pub(super) fn make_directory(&self) -> io::Result<()> {
@@ -54,15 +80,15 @@ impl Destination {
         openat(&self.directory, &self.name, flags, Mode::empty()).ok().map(File::from)
     }
 
-    /// Atomically writes the file from `bytes`, and checks its length against `contents`. If a file
-    /// is replaced, its permissions are preserved.
+    /// Atomically writes the file from `bytes`, and checks its `length`. A new file gets `mode`,
+    /// less the umask. If a file is replaced, its permissions are preserved.
     pub(super) fn write(
         &self,
         bytes: &mut dyn Read,
-        contents: Option<OutputFileInfo>,
+        length: Option<u64>,
+        mode: u32,
     ) -> io::Result<()> {
-        let is_executable = contents.is_some_and(|contents| contents.is_executable);
-        let mode = Mode::from_raw_mode(if is_executable { 0o777 } else { 0o666 });
+        let mode = Mode::from_raw_mode(mode);
         let temporary = temporary_name();
         let flags = OFlags::WRONLY | OFlags::CLOEXEC;
         // An unnamed file leaves nothing behind if this process is killed.
@@ -74,7 +100,7 @@ impl Destination {
         let mut write = || {
             let written =
                 io::copy(&mut BufReader::with_capacity(128 << 10, &mut *bytes), &mut file)?;
-            if contents.is_some_and(|contents| contents.bytes != written) {
+            if length.is_some_and(|length| length != written) {
                 return Err(io::Error::other("the task's archive is truncated"));
             }
             let before = statat(&self.directory, &self.name, AtFlags::SYMLINK_NOFOLLOW);
@@ -98,6 +124,13 @@ impl Destination {
         };
         write().inspect_err(|_| _ = unlinkat(&self.directory, &temporary, AtFlags::empty()))
     }
+}
+
+/// The directory above `output`, and the names that lead from there to `path`.
+fn split<'a>(root: &Path, output: &Path, path: &'a Path) -> io::Result<(PathBuf, Iter<'a>)> {
+    let above = output.parent().ok_or(io::ErrorKind::InvalidFilename)?;
+    let start = if root.as_os_str().is_empty() { above.into() } else { under_root(root, above) };
+    Ok((start, path.strip_prefix(above).map_err(io::Error::other)?.iter()))
 }
 
 /// The name is random, because containers and machines that share a directory have equal thread
@@ -139,7 +172,7 @@ mod tests {
         fs::write(&path, "old").unwrap();
         fs::write(&theirs, "theirs").unwrap();
         let destination = Destination::open(Path::new(""), &path, &path).unwrap();
-        destination.write(&mut &b"ours"[..], None).unwrap();
+        destination.write(&mut &b"ours"[..], None, 0o666).unwrap();
         assert_eq!([path, theirs].map(|it| fs::read_to_string(it).unwrap()), ["ours", "theirs"]);
     }
 }

@@ -12,7 +12,7 @@ use allhands_common::execution::DependencyKind;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::limit::SEGMENT_BYTES_MAX;
-use allhands_common::outputs::Outputs;
+use allhands_common::outputs::append_ancestry;
 use allhands_common::result_refs::{RESULT_REFS_MAX, ResultRefs};
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RUN_AGAIN, STORED,
@@ -24,7 +24,7 @@ use super::stand_ins::{InputOutcomes, ResolvedArguments};
 use super::tasks;
 use crate::full_disk::{self, DiskWatch};
 use crate::program::{self, CallFn, CallStatus, Callable, Codec, FutureConstructor};
-use crate::workspace::OutputArchive;
+use crate::workspace::OutcomeFiles;
 use crate::{last_error, panics, predicates};
 
 /// The largest encoded result, in bytes, that can go through the replicated log: one task's outcome
@@ -398,23 +398,24 @@ fn write_result_refs(
 #[cold]
 pub(super) fn add_outputs(
     identity: AttemptIdentity,
-    collected: &OutputArchive,
+    OutcomeFiles { own, ancestry }: &OutcomeFiles,
     array_refs: &mut Vec<u8>,
 ) {
     let mut contents = ResultRefs::decode(array_refs)
         .map(|array_refs| array_refs.referenced_data)
         .unwrap_or_default();
-    let outputs = match collected {
-        OutputArchive::Inline(archive) => Outputs::Inline(archive),
-        OutputArchive::Stored(blob) => {
-            contents.push((blob.content(), true));
-            Outputs::Stored(*blob)
-        }
-    };
+    contents.extend(own.iter().filter_map(|it| it.blob()).map(|blob| (blob.content(), true)));
+    // The worker has the inherited archives too, and keeps them for this outcome.
+    contents.extend(ancestry.iter().flat_map(|it| it.blobs()).map(|blob| (blob.content(), true)));
     array_refs.clear();
     // Encoding plain numbers cannot fail.
     _ = write_result_refs(identity, contents, array_refs);
-    outputs.append_to(array_refs);
+    if let Some(ancestry) = ancestry {
+        append_ancestry(&ancestry.encode(), array_refs);
+    }
+    if let Some(own) = own {
+        own.as_outputs().append_to(array_refs);
+    }
 }
 
 /// Stores a large result with the worker and replaces it with a reference.

@@ -4,16 +4,17 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::context;
+use allhands_calls::outputs::sources::{FileSources, take_sources};
 use allhands_common::caching::{CacheKey, key_of};
 use allhands_common::execution::EarlierTries;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::lineage::first_run_of;
-use allhands_common::options::variables::FIRST_RUN;
+use allhands_common::options::variables::{FIRST_RUN, OUTPUT_PATHS};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RUN_AGAIN, Segment,
@@ -26,13 +27,14 @@ use bytes::Bytes;
 
 use super::call::{self, AttemptIdentity, Completion, Functions};
 use super::futures::{self, FutureTask};
+use super::inherited;
 use super::lanes::ActiveLoad;
 use super::stand_ins::InputOutcomes;
 use super::tasks::CurrentTask;
 use super::threads::Executor;
 use crate::collect::{Outcome, OutcomeCollector, Urgency};
 use crate::full_disk::DiskWatch;
-use crate::workspace::{self, TaskEnd, Workspace};
+use crate::workspace::{self, TaskEnd, VersionGuard, Workspace};
 use crate::{initializer, last_error, program, watch};
 
 /// The most errors of a load that are formatted as text, if only the job's history would show them.
@@ -102,6 +104,8 @@ pub(super) struct Load {
     /// The argument segments, each with its range of tasks, counted from the load's first task.
     segments: Vec<(TaskRange, Segment)>,
     inputs: InputOutcomes,
+    /// Whose files its tasks inherit, by their places in the load.
+    file_sources: BTreeMap<u32, FileSources>,
     /// Information about earlier tries of its tasks.
     earlier_tries: Vec<EarlierTries>,
     /// Deadlines, in task order. Each applies from the given task index on.
@@ -110,6 +114,8 @@ pub(super) struct Load {
     error_count: AtomicU32,
     /// The watch for tasks that are suspended as futures.
     disk: DiskWatch,
+    /// Set once the workspace shows the folder as this load must see it.
+    folder_version: OnceLock<VersionGuard>,
 }
 
 /// Why a thread stopped working on a load.
@@ -145,9 +151,15 @@ impl Load {
         })?;
         let mut segments = Vec::with_capacity(load.segments.len());
         let mut end = 0;
+        let mut file_sources = BTreeMap::new();
+        let has_outputs = batch.env.iter().any(|(name, _)| name == OUTPUT_PATHS);
         for segment in load.segments {
-            let segment = Segment::parse(segment.bytes).map_err(io::Error::other)?;
+            let mut segment = Segment::parse(segment.bytes).map_err(io::Error::other)?;
             let start = end;
+            if has_outputs {
+                let sources = take_sources(&mut segment).ok_or(io::ErrorKind::InvalidData)?;
+                file_sources.extend(sources.into_iter().map(|(row, it)| (start + row, it)));
+            }
             end += segment.task_count();
             segments.push((TaskRange::new(start, end), segment));
         }
@@ -167,6 +179,7 @@ impl Load {
             batch: Arc::clone(batch),
             segments,
             inputs: InputOutcomes::new(load.input_outcomes),
+            file_sources,
             earlier_tries: load.previous_tries,
             deadlines: load
                 .deadlines
@@ -175,6 +188,7 @@ impl Load {
                 .collect(),
             error_count: AtomicU32::new(0),
             disk: DiskWatch::start(),
+            folder_version: OnceLock::new(),
         })
     }
 
@@ -331,7 +345,8 @@ impl Load {
         let mut array_refs = Vec::new();
         let mut describes = self.batch.records_history;
         let workspace = workspace::current();
-        let mut is_prepared = executor.is_initialized.load(Ordering::Acquire);
+        let mut is_prepared = executor.is_initialized.load(Ordering::Acquire)
+            && !workspace.is_some_and(Workspace::has_versions);
         loop {
             let Some(index) = executor.cell.take_next_task(self.sequence, lane, self.is_timed)
             else {
@@ -347,9 +362,15 @@ impl Load {
             current.begin(index);
             let disk = DiskWatch::start();
             let started = several.then(Instant::now);
-            let unprepared =
-                if is_prepared { None } else { self.run_initializer(current, executor) };
+            let with_outputs = workspace.filter(|it| it.has_outputs());
+            if let Some(workspace) = with_outputs {
+                let sources = self.file_sources.get(&index).cloned().unwrap_or_default();
+                workspace.begin_task(self.first_run(index), sources);
+            }
+            let unprepared = if is_prepared { None } else { self.prepare(current, executor) };
             is_prepared = unprepared.is_none();
+            let unprepared =
+                unprepared.or_else(|| self.inherit_files(with_outputs?, current, executor));
             let row = index - tasks.start;
             let codec = segment.codec();
             let functions = &self.batch.functions;
@@ -376,7 +397,11 @@ impl Load {
                         }
                     }
                 }
-                Some(cause) => call::fail(identity, *cause, out, &mut array_refs),
+                Some(cause) => {
+                    let failed = call::fail(identity, *cause, out, &mut array_refs);
+                    call::mark_unstarted(out);
+                    failed
+                }
             };
             let is_due = executor.subprocesses.is_check_due();
             if let Some(workspace) = workspace {
@@ -435,6 +460,19 @@ impl Load {
         }
     }
 
+    /// Gives a task the files of the tasks before it. Returns the cause if that fails.
+    #[cold]
+    fn inherit_files(
+        &self,
+        workspace: &Workspace,
+        current: &CurrentTask,
+        executor: &Arc<Executor>,
+    ) -> Option<Box<Cause>> {
+        let sources = self.file_sources.get(&current.id().position)?;
+        let unpack = || inherited::unpack(workspace, sources, &self.inputs);
+        current.run_without_timeout(executor, unpack).err().map(Box::new)
+    }
+
     /// Adds the output files of a task to its outcome, and warns the program of files that would be
     /// lost. `is_last` means that no task of this load follows.
     #[inline(never)]
@@ -465,9 +503,9 @@ impl Load {
             has_value,
             recurs,
             forwards,
+            is_execution: self.batch.keeps_outcomes,
             executions: &ended.executions,
             is_last,
-            is_native,
         };
         if workspace.needs_end_task() {
             super::tasks::stop_timeout();
@@ -489,6 +527,22 @@ impl Load {
             allhands_os::c_output::flush();
             // An interpreter flushes its own streams.
             is_native.then(crate::stdout::flush);
+        }
+    }
+
+    /// Readies the workspace and the process for this load, as a part of its first task. Returns
+    /// the cause if that fails.
+    fn prepare(&self, current: &CurrentTask, executor: &Arc<Executor>) -> Option<Box<Cause>> {
+        if let Some(workspace) = workspace::current().filter(|it| it.has_versions()) {
+            match current.run_without_timeout(executor, || workspace.show_folder(self.env())) {
+                Ok(guard) => _ = self.folder_version.set(guard),
+                Err(cause) => return Some(Box::new(cause)),
+            }
+        }
+        if executor.is_initialized.load(Ordering::Acquire) {
+            None
+        } else {
+            self.run_initializer(current, executor)
         }
     }
 

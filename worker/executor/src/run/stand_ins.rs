@@ -74,6 +74,12 @@ impl InputOutcomes {
             .map(|outcome| outcome.bytes().clone())
     }
 
+    /// The outcome of `task`, whether the load's tasks take its value or have only waited for it.
+    pub(super) fn find_any(&self, task: TaskId) -> Option<Segment> {
+        self.find(task)
+            .or_else(|| self.sent_with_load.get(&Awaited { task, follow: false }).cloned())
+    }
+
     fn find(&self, task: TaskId) -> Option<Segment> {
         if let Some(segment) = self.sent_with_load.get(&Awaited { task, follow: true }) {
             return Some(segment.clone());

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use allhands_common::execution::Awaited;
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
@@ -30,9 +30,10 @@ use super::seats::{Seat, TaskGuard};
 use super::threads::Executor;
 use super::waiters::{OnOutcome, OnTaskEnd, WaitId, WaiterId, WakeFn};
 
+pub use crate::call_batch::CallBatch;
 pub(crate) use calls::record_request;
-pub use calls::{CallBatch, requeue_unfinished, submit, take_calls_to_check};
 pub(super) use calls::{TaskCalls, has_only_submitted};
+pub use calls::{requeue_unfinished, submit, take_calls_to_check};
 pub(crate) use waits::yielding;
 pub use waits::{block, block_while};
 
@@ -200,6 +201,13 @@ impl CurrentTask {
     }
 }
 
+/// A variable of the call for which this thread acts. That of the process may be another call's.
+pub fn call_variable(name: &str) -> Option<String> {
+    let task = TaskHandle::of_thread().ok()?;
+    let env = task.seat.active_load.load.env();
+    env.iter().rfind(|(other, _)| other == name).map(|(_, value)| value.clone())
+}
+
 impl TaskHandle {
     /// The task that this thread runs, or whose context it has entered.
     fn current_or_entered() -> Option<Self> {
@@ -337,7 +345,13 @@ fn was_cancelled(task: StartedTaskRef) -> bool {
 
 /// Returns the outcome of `task`, if the worker sent it along with the current task's arguments.
 pub fn outcome_sent_with_load(task: TaskId) -> Option<Bytes> {
-    TaskHandle::current_or_entered()?.seat.active_load.load.inputs().awaited_outcome(task)
+    let outcome =
+        TaskHandle::current_or_entered()?.seat.active_load.load.inputs().awaited_outcome(task)?;
+    // It may have been sent for another task of the load, so that this one lacks its files.
+    let awaited = Awaited { task, follow: false };
+    let given = OutcomeReply { awaited, first_task_index: task.index, outcome: outcome.into() };
+    let received = crate::workspace::current().and_then(|it| it.receive_outputs(&given));
+    Some(received.unwrap_or(given).outcome.bytes)
 }
 
 /// Registers a callback for an outcome. The outcome arrives only while a task of this process waits

@@ -71,8 +71,7 @@ pub(super) struct Executor {
     /// Task threads beside the first, blocked or not.
     spawned_threads: AtomicU32,
     has_several_lanes: bool,
-    /// Whether only the main thread runs tasks. While its task is blocked, other threads give their
-    /// loads back.
+    /// Whether a task has the process to itself. While it is blocked, further loads are given back.
     is_exclusive: bool,
     worker: WorkerId,
 }
@@ -131,7 +130,7 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
         has_reader_thread: AtomicBool::new(lanes > 1),
         spawned_threads: AtomicU32::new(0),
         has_several_lanes: lanes > 1,
-        is_exclusive: is_exclusive && main.is_some(),
+        is_exclusive: is_exclusive && lanes == 1,
         worker,
     });
     tasks::set_executor(&executor);
@@ -226,7 +225,11 @@ impl Executor {
     /// Works on a load that this thread has entered, in `lane`.
     fn work_on_load(self: &Arc<Self>, active: &Arc<ActiveLoad>, lane: u32, out: &mut Vec<u8>) {
         let give_back_rest = || self.cell.lower_limit(active.load.sequence, |next, _| next);
-        if self.is_exclusive && !self.lanes.is_main_thread() || self.seats.refuses_load() {
+        let is_occupied = || match self.lanes.has_main_thread() {
+            true => !self.lanes.is_main_thread(),
+            false => crate::workspace::current().is_some_and(|it| it.has_task_with_outputs()),
+        };
+        if self.is_exclusive && is_occupied() || self.seats.refuses_load() {
             give_back_rest();
         }
         let (mut worked, lane) = active.load.run_tasks(active, lane, out, self);

@@ -6,20 +6,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_calls::language::rust_or_python;
-use allhands_calls::limits::check_spec;
-use allhands_calls::writer::{ARRAY_REF_BYTES, CallSegment};
+use allhands_calls::writer::CallSegment;
 use allhands_common::batch_end::BatchEnd;
-use allhands_common::blob::BlobRef;
-use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::limit::{BLOCKED_ON_OUTCOMES_MAX, ENTRY_BYTES_MAX};
+use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
 use allhands_common::options::variables::Variables;
-use allhands_common::policy::BatchSpec;
 use allhands_common::wire::executor::{FromExecutor, SubmittedBatch};
-use bytes::Bytes;
 
 use super::{TaskCallError, with_task};
+use crate::call_batch::CallBatch;
 use crate::run::seats::TaskGuard;
 use crate::{initializer, workspace};
 
@@ -30,10 +25,6 @@ pub(super) const CALLS_MAX: u32 = 1 << 21;
 
 /// Roughly how many calls may be unfinished. Each costs a kilobyte.
 const UNFINISHED_CALLS_MAX: usize = 1 << 16;
-
-/// The maximum size of a batch. It must fit into one log entry, with the entry's own fields and the
-/// options that are set after the check.
-const BATCH_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;
 
 /// Whether a thread that belongs to no known task has asked for an outcome.
 static HAS_ANONYMOUS_REQUEST: AtomicBool = AtomicBool::new(false);
@@ -96,58 +87,6 @@ pub(in crate::run) fn has_only_submitted() -> bool {
         && with_task(|guard| is_unread(&guard.state.calls)).unwrap_or(false)
 }
 
-/// A batch of calls that a task submits.
-#[derive(Debug)]
-pub struct CallBatch {
-    /// Groups the batches that share one `n_jobs` limit. It is `None` for the first batch, and
-    /// afterwards the number that [`submit`] returned for that batch.
-    pub call_number: Option<u32>,
-    pub spec: BatchSpec,
-    /// The context of `map_with`, or empty.
-    pub context: Bytes,
-    pub arguments: CallSegment,
-    /// Arrays that the arguments and the context refer to.
-    pub arrays: Vec<BlobRef>,
-}
-
-impl CallBatch {
-    /// Refuses a batch that the leader could not log, and that the worker would resend for ever.
-    fn check_size(&self) -> Result<(), BatchEnd> {
-        check_spec(&self.spec)?;
-        let CallSegment { task_count, segment, dependencies, .. } = &self.arguments;
-        let references = dependencies.len() * Dependency::ENCODED_BYTES_MAX
-            + self.arrays.len() * ARRAY_REF_BYTES;
-        let bytes = self.spec.encoded_bytes_max() + self.context.len() + segment.len() + references;
-        if bytes > BATCH_BYTES_MAX {
-            return Err(BatchEnd::Refused(format!(
-                "cannot submit calls from inside a task ({task_count} at once): their arguments, \
-                 environment variables and any shared context take {bytes} bytes, the limit is \
-                 {BATCH_BYTES_MAX}; store large values with `{}`",
-                rust_or_python("allhands::put", "allhands.put")
-            )));
-        }
-        Ok(())
-    }
-
-    /// Hashes the functions and arguments. If threads may make calls in any order, `with_variables`
-    /// must be set, so that calls that differ only in their environment variables keep their ids.
-    fn content_hash(&self, with_variables: bool) -> [u8; 32] {
-        let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a task");
-        for function in &self.spec.functions {
-            hasher.update(&function.name.module.to_le_bytes());
-            hasher.update(&function.name.offset.to_le_bytes());
-        }
-        // A segment encodes its own length.
-        hasher.update(&self.arguments.segment);
-        hasher.update(&self.context);
-        let options = with_variables.then(|| self.spec.options.clone());
-        for (name, value) in options.into_iter().flat_map(Variables::from) {
-            hasher.update(name.as_bytes()).update(b"=").update(value.as_bytes()).update(&[0]);
-        }
-        *hasher.finalize().as_bytes()
-    }
-}
-
 impl From<TaskCallError> for BatchEnd {
     fn from(error: TaskCallError) -> Self {
         Self::TaskCannotWait(error.to_string())
@@ -186,6 +125,14 @@ fn submit_for(
     let theirs =
         load.env().iter().filter(|(name, _)| !is_set(name) && initializer::is_inherited(name));
     called.spec.options.extend(theirs.cloned());
+    let workspace = workspace::current();
+    let written =
+        workspace.map_or(Ok(None), |it| it.hand_over(parent, &mut called, executor.is_native));
+    let refuse = |error| BatchEnd::Refused(format!("cannot give it the task's files: {error}"));
+    // A retry that has written other files must not find the calls that have read the old ones.
+    if let Some(files) = written.map_err(refuse)? {
+        hash = *blake3::keyed_hash(&hash, &files.to_bytes()).as_bytes();
+    }
     called.check_size()?;
     let number = guard.state.calls.add(hash)?;
     let mut batch = BatchId::of_task(task, &hash, number);
@@ -198,8 +145,10 @@ fn submit_for(
         executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
         executor.waiters.wait_for_room(bytes);
     }
-    let is_single = called.arguments.task_count == 1;
-    if is_single {
+    if let Some(workspace) = workspace {
+        workspace.record_calls(batch, &called, executor.is_native);
+    }
+    if called.arguments.task_count == 1 {
         guard.state.calls.unchecked.push_back(batch);
     }
     let CallBatch { call_number: call, mut spec, context, arguments, arrays } = called;
@@ -209,9 +158,6 @@ fn submit_for(
     spec.options.first_run = (first_run != task)
         .then(|| TaskId { batch: BatchId::of_task(first_run, &hash, number), index: 0 });
     spec.isolate_tasks_if_outputs();
-    if let Some(workspace) = workspace::current() {
-        workspace.record_calls(batch, is_single && spec.cache_step().is_none());
-    }
     let context = context.into();
     let segment = segment.into();
     let submitted = SubmittedBatch {

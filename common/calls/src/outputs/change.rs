@@ -1,0 +1,122 @@
+//! What a task has done to one path, and how an archive's [`Entry`] says so.
+//!
+//! The fields of an entry were released, so its path has the rest. A private file has a second
+//! leading slash, which earlier releases ignore. A removal is followed by a zero byte and its time,
+//! which they refuse.
+
+use std::ffi::OsStr;
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::time::{Duration, SystemTime};
+
+use allhands_common::outputs::{Entry, OutputFileInfo};
+
+/// The permissions of the group and of other users.
+const NON_OWNER_BITS: u32 = 0o077;
+
+/// Whether the worker's umask makes every file private, so that a task has not chosen that.
+static IS_UMASK_PRIVATE: LazyLock<bool> = LazyLock::new(|| {
+    let status = allhands_os::proc::open_status_file(std::process::id().cast_signed());
+    let status = status.and_then(|file| io::read_to_string(file).ok()).unwrap_or_default();
+    status.lines().any(|line| line.starts_with("Umask:") && line.ends_with("77"))
+});
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    Directory,
+    File {
+        contents: OutputFileInfo,
+        /// Whether only the owner has access.
+        is_private: bool,
+    },
+    /// The file or directory was gone at this time of the worker's clock.
+    Removal(SystemTime),
+}
+
+impl Change {
+    /// Describes what is at `place`. Reads a file to hash it.
+    ///
+    /// # Errors
+    /// It cannot be read, or is neither a file nor a directory.
+    pub fn read(place: &Path, stat: &Metadata) -> io::Result<Self> {
+        if stat.is_dir() {
+            return Ok(Self::Directory);
+        }
+        if !stat.is_file() {
+            return Err(io::Error::other(
+                "only files and folders come back from a task, and no links, pipes or sockets: \
+                 write a copy",
+            ));
+        }
+        let (bytes, digest) = length_and_digest(&File::open(place)?)?;
+        Ok(Self::File {
+            contents: OutputFileInfo { bytes, digest, is_executable: stat.mode() & 0o100 != 0 },
+            is_private: stat.mode() & NON_OWNER_BITS == 0 && !*IS_UMASK_PRIVATE,
+        })
+    }
+
+    pub const fn contents(self) -> Option<OutputFileInfo> {
+        match self {
+            Self::File { contents, .. } => Some(contents),
+            Self::Directory | Self::Removal(_) => None,
+        }
+    }
+
+    /// It is equal for two changes that have the same result.
+    pub const fn digest(self) -> [u8; 16] {
+        match self {
+            Self::Removal(_) => [0; 16],
+            Self::Directory => [1; 16],
+            Self::File { contents, .. } => contents.digest,
+        }
+    }
+
+    pub(super) fn to_entry(self, path: &Path) -> Entry {
+        let mut path = path.as_os_str().as_bytes().to_vec();
+        match self {
+            Self::File { is_private: true, .. } => path.insert(0, b'/'),
+            Self::Removal(at) => {
+                let since_1970 = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+                path.push(0);
+                path.extend((since_1970.as_nanos() as u64).to_le_bytes());
+            }
+            Self::File { .. } | Self::Directory => {}
+        }
+        Entry { path, file: self.contents() }
+    }
+
+    pub(super) fn from_entry(Entry { path, file }: &Entry) -> (PathBuf, Self) {
+        let (path, change) = match (*file, path.split_last_chunk()) {
+            (Some(contents), _) => {
+                let is_private = path.starts_with(b"//");
+                (&path[usize::from(is_private)..], Self::File { contents, is_private })
+            }
+            (None, Some(([path @ .., 0], time))) => {
+                let since_1970 = Duration::from_nanos(u64::from_le_bytes(*time));
+                (path, Self::Removal(SystemTime::UNIX_EPOCH + since_1970))
+            }
+            (None, _) => (&path[..], Self::Directory),
+        };
+        (OsStr::from_bytes(path).into(), change)
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "files are dated by this clock")]
+pub fn file_clock() -> SystemTime {
+    SystemTime::now()
+}
+
+/// The length and the digest of a file.
+pub(super) fn length_and_digest(file: &File) -> io::Result<(u64, [u8; 16])> {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update_reader(file)?;
+    Ok((hasher.count(), truncate_hash(hasher.finalize())))
+}
+
+pub fn truncate_hash(hash: blake3::Hash) -> [u8; 16] {
+    std::array::from_fn(|at| hash.as_bytes()[at])
+}
