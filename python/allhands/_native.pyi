@@ -342,7 +342,7 @@ class RunFiles:
     """The files that a named run reads. `paths` are those of `files`, `outputs` and `share`."""
 
     def __new__(
-        cls, name: str, paths: tuple[list[str], list[str], list[str]], is_remote: bool
+        cls, name: str, paths: tuple[list[str], list[str], list[str]], script: str, is_remote: bool
     ) -> RunFiles: ...
     @property
     def digest(self) -> bytes:

@@ -21,6 +21,7 @@ from allhands._caching._cache import is_usable
 from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._serialize._arrays import ArrayDirectory
 from allhands._serialize._globals import Lifetime
+from allhands._shipping import _launcher
 from allhands._submit import _coroutines, _reduce, _session, _warnings
 from allhands._submit._call_encoding import CallEncoder
 from allhands._submit._calls import Call, Caller, decode_outcome, name_of, native_function
@@ -448,7 +449,9 @@ class Parallel:
         files, _, shared = paths = _session.session().files.current()
         if not files and not shared:
             return None
-        return _native.RunFiles(str(self._name), paths, not _session.is_embedded())
+        return _native.RunFiles(
+            str(self._name), paths, _launcher.script_path(), not _session.is_embedded()
+        )
 
     def _digests(self, caller: Caller, files: bytes | None) -> "CallHasher | None":
         if not (self._is_resumable() and is_usable()):

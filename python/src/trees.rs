@@ -59,8 +59,14 @@ pub(crate) struct RunFiles {
 #[pymethods]
 impl RunFiles {
     #[new]
-    fn new(py: Python<'_>, name: &str, paths: Paths, is_remote: bool) -> PyResult<Self> {
-        let begun = py.detach(|| named(paths).begin_run(name, is_remote));
+    fn new(
+        py: Python<'_>,
+        name: &str,
+        paths: Paths,
+        script: PathBuf,
+        is_remote: bool,
+    ) -> PyResult<Self> {
+        let begun = py.detach(|| named(paths).begin_run(name, Some(&script), is_remote));
         let (digest, log) = begun.map_err(|error| from_cluster_error(error.into()))?;
         Ok(Self { digest, log })
     }

@@ -11,6 +11,7 @@
 //! Nothing here survives the process. The cluster drops a disconnected program's state when the
 //! program's lease expires.
 
+mod advice;
 mod append;
 pub mod blobs;
 mod cache_requests;
@@ -30,6 +31,7 @@ pub mod listeners;
 mod lookups;
 pub mod notice;
 mod outputs;
+mod pipelines;
 pub mod plan;
 pub mod program;
 pub mod remote;

@@ -13,6 +13,7 @@ use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::lookups::Lookup;
 use allhands_calls::outputs::OutputReceiver;
 use allhands_calls::outputs::ancestry::Ancestry;
+use allhands_calls::outputs::edits::SharedFolder;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::OutcomeReply;
@@ -80,7 +81,7 @@ pub(super) enum WriterCommand {
     /// Tasks may write to these paths.
     AllowPaths(Vec<PathBuf>),
     /// A batch opens, whose tasks see the folder as it was at this time.
-    OpenBatch(BatchId, SystemTime),
+    OpenBatch(BatchId, SystemTime, Option<Box<dyn SharedFolder>>),
     CloseBatch(BatchId),
     Write(Arrival),
 }
@@ -98,7 +99,9 @@ pub(super) fn start(
         for order in ordered {
             match order {
                 WriterCommand::AllowPaths(outputs) => receiver.allow(outputs),
-                WriterCommand::OpenBatch(batch, at) => receiver.on_batch_opened(batch, at),
+                WriterCommand::OpenBatch(batch, at, folder) => {
+                    receiver.on_batch_opened(batch, at, folder)
+                }
                 WriterCommand::CloseBatch(batch) => receiver.on_batch_ended(batch),
                 WriterCommand::Write(arrival) => {
                     done(process_arrival(&mut receiver, &warnings, arrival))
@@ -146,8 +149,9 @@ fn process_arrival(
     if let Some(path) = receiver.spared_file.take() {
         let path = path.display();
         let text = format!(
-            "a task has removed {path}, but the program's file has changed since the call, and so \
-             it stays: remove it in the program if you do not need it"
+            "a task has written or removed {path}, but the program's file has changed since the \
+             call or was left out, and so it stays: if you do not need it, remove it and get the \
+             task's result again"
         );
         warnings.warn("spared".into(), text);
     }

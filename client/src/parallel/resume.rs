@@ -99,7 +99,7 @@ impl NamedRunKeys {
                 Some(cluster) => cluster.blobs().data_plane().is_some(),
                 None => std::env::var_os(CLUSTER_VARIABLE).is_some(),
             };
-            let (digest, its_log) = options.paths.begin_run(&name, is_remote)?;
+            let (digest, its_log) = options.paths.begin_run(&name, None, is_remote)?;
             shared.update(&digest);
             log = its_log;
         }

@@ -10,6 +10,8 @@ pub mod ancestry;
 pub mod archive;
 pub mod change;
 mod destination;
+
+pub mod edits;
 pub mod placement;
 pub mod sources;
 pub mod task_set;
@@ -23,7 +25,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
@@ -36,8 +38,10 @@ use allhands_common::segment::{Segment, SegmentError};
 use crate::arrays::mapping::Mapping;
 use crate::outcomes::rewrite_rows;
 use ancestry::{Ancestry, Predecessors};
-use change::{Change, length_and_digest, truncate_hash};
+use change::{Change, truncate_hash};
 use destination::Destination;
+
+use edits::SharedFolder;
 
 /// The maximum number of replaced files that are kept open, to be restored after a conflict.
 /// Conflicts nearly always occur among the first tasks.
@@ -89,16 +93,17 @@ pub struct OutputReceiver {
     /// The writers that this receiver has heard of. No file is written twice, by whichever routes
     /// it arrives.
     pub known: Predecessors,
-    /// A file that was not removed because it is newer than the call, until the user is told.
+    /// A file that was left alone because its task has not seen it, until the user is told.
     pub spared_file: Option<PathBuf>,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct OpenBatch {
     /// The logical time at which it was opened.
     opened_at: u64,
     /// When the files that its tasks see were scanned.
     scanned_at: SystemTime,
+    folder: Option<Box<dyn SharedFolder>>,
 }
 
 #[derive(Debug)]
@@ -179,12 +184,18 @@ impl OutputReceiver {
 
     /// Records the logical time at which `batch` starts. Its tasks may overwrite files that arrived
     /// earlier, and see the folder as it was at `scanned_at`.
-    pub fn on_batch_opened(&mut self, batch: BatchId, scanned_at: SystemTime) {
+    pub fn on_batch_opened(
+        &mut self,
+        batch: BatchId,
+        scanned_at: SystemTime,
+        folder: Option<Box<dyn SharedFolder>>,
+    ) {
         if self.open_batches.is_empty() && self.writes_real_paths() && !self.has_written_inputs {
             self.written_files.clear();
         }
         self.last_opened_at = self.logical_clock;
-        self.open_batches.insert(batch, OpenBatch { opened_at: self.logical_clock, scanned_at });
+        self.open_batches
+            .insert(batch, OpenBatch { opened_at: self.logical_clock, scanned_at, folder });
     }
 
     /// Notes that `batch` has ended.
@@ -299,6 +310,8 @@ impl OutputReceiver {
             self.declared_output_of(&received.path)?;
             self.check_conflict(task, predecessors, received)?;
         }
+        self.check_edits(task, archives.iter().flat_map(|(_, changes)| changes))?;
+
         let explain = |verb: &str, path: &Path, error: io::Error| {
             io::Error::other(format!("cannot {verb} {}: {error}", path.display()))
         };
@@ -315,8 +328,8 @@ impl OutputReceiver {
         // after its contents.
         all.sort_unstable_by(|one, other| other.path.cmp(&one.path));
         for received in &all {
-            if let Change::Removal(at) = received.change {
-                self.remove_entry(task, received, at)
+            if let Change::Removal(_) = received.change {
+                self.remove_entry(task, received)
                     .map_err(|error| explain("remove", &received.path, error))?;
             }
         }
@@ -406,7 +419,11 @@ impl OutputReceiver {
                 directories
                     .extend((directories.len() < WATCHED_DIRECTORIES_MAX).then(|| path.clone()));
             }
-            Change::File { contents, is_private } => {
+            Change::File { contents, .. } if self.hits_unseen_file(task, received) => {
+                io::copy(&mut archive.take(contents.bytes), &mut io::sink())?;
+                self.spared_file = Some(path.clone());
+            }
+            Change::File { contents, is_private, .. } => {
                 let destination = open()?;
                 let original = destination.existing_file();
                 let mode = if contents.is_executable { 0o777 } else { 0o666 };
@@ -420,12 +437,7 @@ impl OutputReceiver {
     }
 
     /// Removes an empty directory, or a file that the task has seen.
-    fn remove_entry(
-        &mut self,
-        task: TaskId,
-        received: &ReceivedChange,
-        removed_at: SystemTime,
-    ) -> io::Result<()> {
+    fn remove_entry(&mut self, task: TaskId, received: &ReceivedChange) -> io::Result<()> {
         let path = &received.path;
         let found = Destination::find(&self.root, self.declared_output_of(path)?, path)?;
         let Some((destination, stat)) = found else { return Ok(()) };
@@ -433,18 +445,7 @@ impl OutputReceiver {
             return destination.remove_directory_if_empty();
         }
         let original = destination.existing_file().filter(|_| stat.is_file());
-        // A stored result may be much older than the call that finds it.
-        let scanned_at = self.open_batches.get(&task.batch).map(|batch| batch.scanned_at);
-        let seen_at = scanned_at.map_or(removed_at, |at| at.min(removed_at));
-        let changed_at = Duration::new(stat.ctime().max(0) as u64, stat.ctime_nsec() as u32);
-        let is_from_earlier_stage = || {
-            let written = self.written_files.get(&hash_path(path));
-            written.zip(original.as_ref()).is_some_and(|(written, file)| {
-                length_and_digest(file).is_ok_and(|(_, digest)| digest == written.digest)
-            })
-        };
-        if self.writes_real_paths() && UNIX_EPOCH + changed_at > seen_at && !is_from_earlier_stage()
-        {
+        if self.hits_unseen_file(task, received) {
             self.spared_file = Some(path.clone());
             return Ok(());
         }

@@ -46,9 +46,19 @@ pub const LOG_LEVEL: &str = "ALLHANDS_LOG";
 /// A digest of a call's variables, files and initializer, for the cache keys of its own calls.
 pub const INPUTS_DIGEST: &str = "ALLHANDS_GIVEN";
 
+/// When a detached job's shared folder had last changed, in nanoseconds since 1970. The program
+/// that collects the job's files spares newer ones.
+pub const FOLDER_TIME: &str = "ALLHANDS_FOLDER_TIME";
+
 /// The variables that may differ between two calls that compute the same.
-pub const INCIDENTAL: [&str; 5] =
-    [DIRECTORY_FINGERPRINT, DIRECTORY_REMOVAL_COUNT, INPUTS_DIGEST, LOG_LEVEL, SESSION];
+pub const INCIDENTAL: [&str; 6] = [
+    DIRECTORY_FINGERPRINT,
+    DIRECTORY_REMOVAL_COUNT,
+    FOLDER_TIME,
+    INPUTS_DIGEST,
+    LOG_LEVEL,
+    SESSION,
+];
 
 /// Appended to the value of [`SESSION`] for a detached job, which outlives its program.
 pub const DETACHED_SUFFIX: &str = " detached";

@@ -80,11 +80,16 @@ impl Part {
     }
 }
 
+/// Whether any call of this process has named `path`, or a directory above it, for tasks to read.
+pub fn is_input(path: &Path) -> bool {
+    let roots = lock(&INPUT_ROOTS);
+    path.ancestors().any(|directory| roots.contains(directory))
+}
+
 /// Called before a task's output with this `digest` is written to `path`, or with `None` before the
 /// file is removed for a task. Earlier calls may still need the old contents.
 pub fn before_replacing(path: &Path, digest: Option<[u8; 16]>) {
-    let is_input = path.ancestors().any(|directory| lock(&INPUT_ROOTS).contains(directory));
-    if is_input {
+    if is_input(path) {
         crate::tree::kept::keep_replaced(path);
     }
     runs::note_output(path, digest);

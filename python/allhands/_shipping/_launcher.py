@@ -64,6 +64,12 @@ def name() -> str:
     return program or Path(getattr(sys.modules["__main__"], "__file__", None) or "python").name
 
 
+def script_path() -> str:
+    """Return the real path of the program's script or notebook, or "" if it has none."""
+    file = getattr(sys.modules["__main__"], "__file__", None) or os.environ.get("JPY_SESSION_NAME")
+    return os.path.realpath(file) if file else ""
+
+
 def arguments() -> list[str]:
     """Return the interpreter arguments that start a process for tasks when there is no cluster."""
     path = ascii([str(directory) for directory in sys.path])

@@ -204,7 +204,9 @@ def init(
     for path in paths:
         # Raise for a missing file even without a cluster, where the files are not sent.
         os.stat(path)
-    named = Files(paths, by_variable, _absolute(outputs) + more_outputs, _absolute(share) + more_shared)
+    named = Files(
+        paths, by_variable, _absolute(outputs) + more_outputs, _absolute(share) + more_shared
+    )
     with _lock:
         if entered is not None:
             raise ClusterError(

@@ -6,6 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, ExecutorId};
+use allhands_common::options::environment::{FOLDER_TIME, INPUTS_DIGEST};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_common::resources::{Resources, is_saving_after};
 use allhands_common::time::Instant;
@@ -224,8 +225,10 @@ impl Agent {
         // Sort the environment variables so that kinds compare equal: nested calls list the same
         // variables in another order.
         options.env.sort_by(|(one, _), (other, _)| one.cmp(other));
+        // These differ between versions, and executors take them from each batch.
         if options.has_versioned_files() {
             options.trees.files.id_and_fingerprints = None;
+            options.env.retain(|(name, _)| name != INPUTS_DIGEST && name != FOLDER_TIME);
         }
         let kind = ExecutorKind {
             program: shared.program.id,

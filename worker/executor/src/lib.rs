@@ -25,6 +25,7 @@
 //! If an executor crashes, its unsent results are lost unless they were written to a spool file.
 //! The worker reads from the cell, their shared memory, which tasks the executor had started.
 
+mod call_batch;
 pub mod calls;
 mod collect;
 mod driver;

@@ -1,8 +1,11 @@
 //! Manages the files of tasks that run on a different machine from their program. If the worker
 //! cannot see the program's directory, the tasks run in a private directory, the *workspace*.
 //!
+//! * `folder` gets the workspace to show each call its version of the program's files.
 //! * `outputs` collects what a task has written to the program's declared output paths, and
-//!   attaches it to the task's outcome.
+//!   attaches it to the task's outcome. `baseline` finds those changes, and undoes them.
+//! * `inheritance` passes files from task to task. `ledger` records who has written each, and
+//!   `packing` stores the archives.
 //! * `strays` finds files that tasks have left elsewhere, and `lookups` finds files that they have
 //!   searched for without success. Both become warnings in the program. `budget` limits how many
 //!   lookups are sent, and `lists` joins them.
@@ -10,12 +13,18 @@
 //! Paths here are as the program sees them. Each file is stored at that path below the workspace's
 //! root. If the worker can use a mount namespace, the file also appears at the path itself.
 
+mod baseline;
 mod budget;
+mod folder;
+mod inheritance;
+mod ledger;
 mod lists;
 mod lookups;
 mod outputs;
+mod packing;
 mod strays;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -25,29 +34,36 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use allhands_calls::lookups::Lookup;
+use allhands_calls::lookups::{Kind, Lookup};
+use allhands_calls::outputs::sources::FileSources;
 use allhands_common::execution::DependencyKind;
 use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::environment::{
-    COPIED_FILES_LIST, MOUNT_SETUP_DIRECTORY, PRIVATE_DIRECTORIES_LIST, RELOCATION_REASON,
-    WORKER_FILES_LIST, WORKSPACE, WORKSPACE_ROOT,
+    COPIED_FILES_LIST, FOLDER_TIME, MOUNT_HOLDER, MOUNT_SETUP_DIRECTORY, MOUNTED_FILES_LIST,
+    PRIVATE_DIRECTORIES_LIST, RELOCATION_REASON, SHARED_PATHS, WORKER_FILES_LIST, WORKSPACE,
+    WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, OUTPUT_PATHS, tree_copy_variable};
+use allhands_common::segment::Segment;
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_common::wire::note::{Level, Line, WARNING_TOPIC_FIELD};
 use allhands_os::observe::{self, Call, unobserved};
 use allhands_os::{hex, view};
 use allhands_store::tree::under_root;
 
+use crate::call_batch::CallBatch;
 use crate::environment;
 use crate::full_disk::{self, DiskWatch};
 use crate::program::Program;
+use folder::FolderLink;
+pub(crate) use folder::VersionGuard;
+use inheritance::Inheritance;
+pub(crate) use inheritance::OutcomeFiles;
 pub(crate) use lists::LookupLists;
 pub use lookups::skip_listing;
 use lookups::{LookupRecorder, PathOwner};
-pub(crate) use outputs::OutputArchive;
 use outputs::OutputTracker;
 use strays::StrayScanner;
 
@@ -75,7 +91,11 @@ struct Layout {
     /// The program's working directory.
     program_directory: PathBuf,
     has_shipped_files: bool,
+    /// The paths of `files` and `share`, and those of `share` alone.
+    inputs: BTreeSet<PathBuf>,
+    shared: BTreeSet<PathBuf>,
     outputs: Vec<PathBuf>,
+    folder: Option<FolderLink>,
     /// Why the worker cannot show the program's files at their original paths. `None` if it can.
     relocation_reason: Option<String>,
 }
@@ -116,20 +136,42 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
         |name| workspace_dir.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
     let private = list(PRIVATE_DIRECTORIES_LIST)?;
     let copies = list(COPIED_FILES_LIST)?;
+    let shared =
+        BTreeSet::from_iter(hex::decode_paths(&std::env::var(SHARED_PATHS).unwrap_or_default()));
     let tree = std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
-    let has_shipped_files =
-        tree.is_some_and(|tree| copies.iter().any(|path| under_root(tree.as_ref(), path).exists()));
+    let is_in_tree = |path: &&PathBuf| {
+        tree.as_ref().is_some_and(|tree| under_root(tree.as_ref(), path).exists())
+    };
+    let mounted = if std::env::var_os(MOUNT_HOLDER).is_some() {
+        list(MOUNTED_FILES_LIST)?
+    } else {
+        Vec::new()
+    };
+    let copied = copies.iter().filter(is_in_tree);
+    let inputs: BTreeSet<_> = copied.chain(&mounted).chain(&shared).cloned().collect();
+    let has_shipped_files = !inputs.is_empty();
     // If a path is in several lists, the later one decides its owner.
     let owners = [
         (list(WORKER_FILES_LIST)?, PathOwner::Worker),
         (copies, PathOwner::Program),
+        (mounted, PathOwner::Program),
         (private.clone(), PathOwner::Workspace),
     ];
     let owners =
         owners.into_iter().flat_map(|(all, owner)| all.into_iter().map(move |it| (it, owner)));
     let root = workspace_dir.map(|it| it.join(WORKSPACE_ROOT));
     let relocation_reason = std::env::var(RELOCATION_REASON).ok();
-    let layout = Layout { root, program_directory, has_shipped_files, outputs, relocation_reason };
+    let folder = FolderLink::connect()?;
+    let layout = Layout {
+        root,
+        program_directory,
+        has_shipped_files,
+        inputs,
+        shared,
+        folder,
+        outputs,
+        relocation_reason,
+    };
     let outputs = (!layout.outputs.is_empty()).then(|| OutputTracker::new(&layout).map(Mutex::new));
     let outputs = outputs.transpose()?;
     let stray_scanner = Mutex::new(StrayScanner::new(&layout, private));
@@ -137,7 +179,8 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
         LookupRecorder::new(&layout, owners.collect(), program.interpreter_directories())?;
     let workspace = CURRENT.get_or_init(|| Workspace { layout, outputs, stray_scanner, lookups });
     full_disk::find_directories();
-    if !observe::start(observe_call, workspace.layout.root.is_some()) {
+    let with_files = workspace.layout.root.is_some() || workspace.lookups.reports_writes;
+    if environment::may_observe() && !observe::start(observe_call, with_files) {
         workspace.lookups.note_unobservable(&workspace.layout, "the program is linked statically");
     }
     Ok(())
@@ -173,14 +216,6 @@ pub fn note_file_check(path: &Path) {
     (!path.contains(&0)).then(|| observe_call(Call::Reads(path)));
 }
 
-/// Called by an interpreter when a task searches for a glob pattern. A relative pattern starts in
-/// `directory`.
-pub fn note_pattern(directory: &Path, pattern: &Path) {
-    if let Some(workspace) = current() {
-        workspace.lookups.note_pattern(&workspace.layout, directory, pattern);
-    }
-}
-
 /// Called by an interpreter when the program's own code starts a command.
 pub fn note_command() {
     if let Some(workspace) = current() {
@@ -207,7 +242,9 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
         path.ancestors().take_while(|one| under_root(root, one).symlink_metadata().is_err());
     let missing: Vec<&Path> = missing.collect();
     let is_private = |directory| {
-        workspace.layout.is_output(directory) || lock(&workspace.stray_scanner).watches(directory)
+        workspace.layout.is_output(directory)
+            || workspace.layout.is_input(directory)
+            || lock(&workspace.stray_scanner).watches(directory)
     };
     if !missing.last().and_then(|top| top.parent()).is_some_and(is_private) {
         return Ok(());
@@ -224,9 +261,14 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
     let seconds = 315_705_600 + u64::from(u32::from_le_bytes([a, b, c, d]) >> 2);
     file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))?;
     file.set_permissions(Permissions::from_mode(0o444))?;
+    drop(file);
+    if let Some(mount) = workspace.layout.mount() {
+        lock(&workspace.stray_scanner).watch(&missing[1..]);
+        return mount.take_changes(|path| missing.contains(&path)).map(drop);
+    }
     for new in missing.into_iter().rev() {
         match workspace.outputs.as_ref().filter(|_| workspace.layout.is_output(new)) {
-            Some(outputs) => lock(outputs).add_to_baseline(root, new),
+            Some(outputs) => lock(outputs).baseline.add(root, new),
             None => lock(&workspace.stray_scanner).add_to_baseline(root, new),
         }
     }
@@ -240,6 +282,29 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Layout {
     fn is_output(&self, path: &Path) -> bool {
         self.outputs.iter().any(|output| path.starts_with(output))
+    }
+
+    /// Whether `path` is in `files` or `share`.
+    fn is_input(&self, path: &Path) -> bool {
+        path.ancestors().any(|it| self.inputs.contains(it))
+    }
+
+    fn is_shared(&self, path: &Path) -> bool {
+        path.ancestors().any(|it| self.shared.contains(it))
+    }
+
+    /// Whether tasks can write files that other tasks read.
+    fn has_writable_inputs(&self) -> bool {
+        !self.shared.is_empty()
+            || self.outputs.iter().any(|output| {
+                let below = self.inputs.range::<PathBuf, _>(output..).next();
+                self.is_input(output) || below.is_some_and(|input| input.starts_with(output))
+            })
+    }
+
+    /// The link to the worker, if the workspace is mounted.
+    fn mount(&self) -> Option<&FolderLink> {
+        self.folder.as_ref().filter(|link| link.is_mounted)
     }
 
     /// Shortens `path` for messages, by making it relative to the program's directory if it is
@@ -257,23 +322,99 @@ impl Workspace {
         self.outputs.is_some() || self.lookups.has_new_records()
     }
 
+    /// Whether [`Self::show_folder`] must be called before the first task of each load.
+    pub(crate) const fn has_versions(&self) -> bool {
+        self.layout.folder.is_some()
+    }
+
+    /// Shows the program's folder as it was when the call with the variables `env` was made.
+    pub(crate) fn show_folder(&self, env: &[(String, String)]) -> Result<VersionGuard, Cause> {
+        let layout = &self.layout;
+        let stamp = env.iter().rfind(|(name, _)| name == FILES_TREE);
+        let version = stamp.and_then(|(_, stamp)| folder::version_of(stamp));
+        let Some((link, version)) = layout.folder.as_ref().zip(version) else {
+            return Ok(VersionGuard::default());
+        };
+        let apply = |path: &Path, item: &_| {
+            let Some(root) = &layout.root else { return Ok(()) };
+            match self.outputs.as_ref().filter(|_| layout.is_output(path)) {
+                Some(outputs) => lock(outputs).baseline.update(layout, root, path, item),
+                // The directories above the outputs stay as they are.
+                None if !layout.is_input(path) => Ok(()),
+                None => {
+                    let mut scanner = lock(&self.stray_scanner);
+                    folder::put(root, path, item, false, layout.relocation_reason.is_some())?;
+                    scanner.add_to_baseline(root, path);
+                    Ok(())
+                }
+            }
+        };
+        unobserved(|| link.show(version, self.outputs.is_some(), apply)).map_err(|error| {
+            Cause::Unlent {
+                message: format!("cannot bring the program's files to the worker: {error}"),
+            }
+        })
+    }
+
     /// Notes that tasks of `batch` run now.
     pub(crate) fn enter_batch(&self, batch: BatchId) {
         self.lookups.enter_batch(batch);
     }
 
-    /// Records that the running task has submitted a batch. `is_single` marks a single call, which
-    /// the task might never wait for.
-    pub(crate) fn record_calls(&self, batch: BatchId, is_single: bool) {
+    pub(crate) const fn has_outputs(&self) -> bool {
+        self.outputs.is_some()
+    }
+
+    pub(crate) fn has_writable_inputs(&self) -> bool {
+        self.layout.has_writable_inputs()
+    }
+
+    /// Starts to track the files of a task. `task` is the id of its first run.
+    pub(crate) fn begin_task(&self, task: TaskId, sources: FileSources, env: &[(String, String)]) {
         if let Some(outputs) = &self.outputs {
-            lock(outputs).record_calls(batch, is_single);
+            let time = env.iter().rfind(|(name, _)| name == FOLDER_TIME);
+            let time = time.and_then(|(_, it)| it.parse().ok());
+            let time = time.map(|it| SystemTime::UNIX_EPOCH + Duration::from_nanos(it));
+            lock(outputs).inheritance = Some(Inheritance::new(&self.layout, task, sources, time));
         }
     }
 
-    /// Unpacks the output files that come with the outcomes of a task's calls. Returns the updated
-    /// outcomes, if there are any.
+    /// Whether a task with outputs has begun and not ended.
+    pub(crate) fn has_task_with_outputs(&self) -> bool {
+        self.with_inheritance(|_| ()).is_some()
+    }
+
+    fn with_inheritance<R>(&self, act: impl FnOnce(&mut Inheritance) -> R) -> Option<R> {
+        let outputs = self.outputs.as_ref()?;
+        unobserved(|| lock(outputs).inheritance.as_mut().map(act))
+    }
+
+    /// Unpacks the files of the running task's caller, and those in its dependencies' `outcomes`.
+    pub(crate) fn inherit(&self, outcomes: &BTreeMap<TaskId, Segment>) -> Result<(), Cause> {
+        self.with_inheritance(|it| it.inherit(&self.layout, outcomes)).unwrap_or(Ok(()))
+    }
+
+    /// Lets `calls` see the running task's files. Returns an id for those that it has written.
+    pub(crate) fn hand_over(
+        &self,
+        task: StartedTaskRef,
+        calls: &mut CallBatch,
+        is_native: bool,
+    ) -> io::Result<Option<TaskId>> {
+        let outputs = self.outputs.as_ref().filter(|_| calls.spec.cache_step().is_none());
+        let Some(outputs) = outputs else { return Ok(None) };
+        unobserved(|| lock(outputs).hand_over(&self.layout, task, calls, is_native))
+    }
+
+    /// Records that the running task has submitted a batch.
+    pub(crate) fn record_calls(&self, batch: BatchId, calls: &CallBatch, is_native: bool) {
+        self.with_inheritance(|it| it.record_calls(batch, calls, is_native));
+    }
+
+    /// Unpacks the output files that come with the outcomes that a task has asked for. Returns the
+    /// updated outcomes, if there are any.
     pub(crate) fn receive_outputs(&self, given: &OutcomeReply) -> Option<OutcomeReply> {
-        unobserved(|| lock(self.outputs.as_ref()?).receive(given))
+        self.with_inheritance(|it| it.receive(&self.layout, given))?
     }
 
     /// Ends a task. Returns its output files if they are to be sent. Adds its file accesses to
@@ -283,17 +424,25 @@ impl Workspace {
         end: TaskEnd<'_>,
         lookups: &mut Vec<Lookup>,
         lines: &mut Vec<Line>,
-    ) -> Result<Option<OutputArchive>, Cause> {
+    ) -> Result<Option<OutcomeFiles>, Cause> {
         let mut warnings = Vec::new();
         let collected = unobserved(|| {
             let outputs = self.outputs.as_ref();
             let is_new = |path: &Path| {
                 self.layout.is_output(path)
-                    && outputs.is_some_and(|it| !lock(it).is_in_baseline(path))
+                    && outputs.is_some_and(|it| !lock(it).baseline.contains(&self.layout, path))
             };
-            lookups.extend(self.lookups.take(&self.layout, is_new));
-            let collected = outputs.map(|it| lock(it).collect(&self.layout, &end, &mut warnings));
-            lock(&self.stray_scanner).scan(&self.layout, &end, &mut warnings);
+            let own = self.lookups.take(&self.layout, is_new);
+            let own_start = lookups.len();
+            lookups.extend(own);
+            let find_stray = || {
+                let mut written = lookups[own_start..].iter().filter(|it| it.kind == Kind::Written);
+                let outside = written.find(|it| it.path.is_file()).map(|it| it.path.clone());
+                lock(&self.stray_scanner).report_strays(&self.layout, lookups).or(outside)
+            };
+            let collected =
+                outputs.map(|it| lock(it).collect(&self.layout, &end, find_stray, &mut warnings));
+            lock(&self.stray_scanner).scan(&self.layout, &end, lookups, &mut warnings);
             collected
         });
         observe::observe_new_libraries();
@@ -321,10 +470,10 @@ pub(crate) struct TaskEnd<'a> {
     pub(crate) recurs: bool,
     /// Whether the task has returned an execution, whose outcome becomes the task's own.
     pub(crate) forwards: bool,
+    /// Whether other tasks can read its outcome.
+    pub(crate) is_execution: bool,
     /// The executions in its result.
     pub(crate) executions: &'a [(TaskId, DependencyKind)],
     /// Whether no task follows at once.
     pub(crate) is_last: bool,
-    /// Whether the program is native code, and not an interpreter.
-    pub(crate) is_native: bool,
 }

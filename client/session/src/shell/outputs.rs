@@ -18,7 +18,7 @@ use allhands_protocol::{Event, JobKind};
 use super::Shell;
 use crate::outputs::{self, Arrival, WriterCommand};
 
-use crate::data_plane::trees::scan_time;
+use crate::data_plane::trees::{SharedVersion, scan_time};
 use crate::pipelines::Pipelines;
 use crate::warnings::Warnings;
 
@@ -95,12 +95,18 @@ impl Shell {
             let pipelines = &mut self.output_writer.pipelines;
             match &mut self.events[at] {
                 Event::OpenBatch { batch, spec, keeps_outcomes, .. } => {
+                    let shared = SharedVersion::of(spec);
+
                     // A resubmitted batch already has the [`SESSION`] environment variable.
                     if spec.options.env_value(SESSION).is_none() {
                         let spec = Arc::make_mut(spec);
                         spec.options
                             .env
                             .push((SESSION.into(), self.output_writer.session_tag.clone()));
+                        if self.output_writer.is_detached {
+                            spec.options.env.extend(shared.as_ref().and_then(SharedVersion::time));
+                        }
+
                         spec.isolate_tasks_if_outputs();
                     }
                     let Some(outputs) = spec.options.output_paths_hex.clone() else { continue };
@@ -110,7 +116,8 @@ impl Shell {
                         *keeps_outcomes && !self.output_writer.is_detached,
                     );
                     let age = scan_time(&spec.options).map(|at| at.elapsed()).unwrap_or_default();
-                    let opened = WriterCommand::OpenBatch(*batch, file_clock() - age);
+                    let shared = shared.map(|it| Box::new(it) as _);
+                    let opened = WriterCommand::OpenBatch(*batch, file_clock() - age, shared);
                     self.allow_outputs(&outputs);
                     self.send_to_writer(opened);
                 }

@@ -3,7 +3,6 @@
 //! argument whose canonical form loses information.
 
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
 
 use allhands_common::caching::CacheKey;
 use allhands_common::options::environment::INPUTS_DIGEST;
@@ -20,11 +19,9 @@ use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, compact_form_is
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct InputsDigest(blake3::Hash);
 
-/// In an executor, the digest that its tasks inherit from their caller.
+/// In a task, the digest that it inherits from its caller.
 pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
-    static INHERITED: LazyLock<Option<InputsDigest>> =
-        LazyLock::new(|| std::env::var(INPUTS_DIGEST).ok()?.parse().ok().map(InputsDigest));
-    executor::is_executor().then(|| *INHERITED).flatten()
+    executor::tasks::call_variable(INPUTS_DIGEST)?.parse().ok().map(InputsDigest)
 }
 
 impl InputsDigest {

@@ -1,8 +1,8 @@
 //! What a task has done to one path, and how an archive's [`Entry`] says so.
 //!
 //! The fields of an entry were released, so its path has the rest. A private file has a second
-//! leading slash, which earlier releases ignore. A removal is followed by a zero byte and its time,
-//! which they refuse.
+//! leading slash, which earlier releases ignore. In a shared folder, a zero byte and a time may
+//! follow, which they refuse.
 
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
@@ -32,8 +32,11 @@ pub enum Change {
         contents: OutputFileInfo,
         /// Whether only the owner has access.
         is_private: bool,
+
+        /// For a detached job's shared file: the task has seen no file newer than this.
+        seen_at: Option<SystemTime>,
     },
-    /// The file or directory was gone at this time of the worker's clock.
+    /// The file or directory is gone. The task has seen none newer than this.
     Removal(SystemTime),
 }
 
@@ -56,6 +59,8 @@ impl Change {
         Ok(Self::File {
             contents: OutputFileInfo { bytes, digest, is_executable: stat.mode() & 0o100 != 0 },
             is_private: stat.mode() & NON_OWNER_BITS == 0 && !*IS_UMASK_PRIVATE,
+
+            seen_at: None,
         })
     }
 
@@ -63,6 +68,15 @@ impl Change {
         match self {
             Self::File { contents, .. } => Some(contents),
             Self::Directory | Self::Removal(_) => None,
+        }
+    }
+
+    /// Records that the task has seen no file newer than `time`.
+    pub const fn set_seen_at(&mut self, time: SystemTime) {
+        match self {
+            Self::File { seen_at, .. } => *seen_at = Some(time),
+            Self::Removal(seen_at) => *seen_at = time,
+            Self::Directory => {}
         }
     }
 
@@ -77,31 +91,31 @@ impl Change {
 
     pub(super) fn to_entry(self, path: &Path) -> Entry {
         let mut path = path.as_os_str().as_bytes().to_vec();
-        match self {
-            Self::File { is_private: true, .. } => path.insert(0, b'/'),
-            Self::Removal(at) => {
-                let since_1970 = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-                path.push(0);
-                path.extend((since_1970.as_nanos() as u64).to_le_bytes());
-            }
-            Self::File { .. } | Self::Directory => {}
+        if let Self::File { is_private: true, .. } = self {
+            path.insert(0, b'/');
+        }
+        if let Self::Removal(at) | Self::File { seen_at: Some(at), .. } = self {
+            let since_1970 = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            path.push(0);
+            path.extend((since_1970.as_nanos() as u64).to_le_bytes());
         }
         Entry { path, file: self.contents() }
     }
 
     pub(super) fn from_entry(Entry { path, file }: &Entry) -> (PathBuf, Self) {
-        let (path, change) = match (*file, path.split_last_chunk()) {
-            (Some(contents), _) => {
-                let is_private = path.starts_with(b"//");
-                (&path[usize::from(is_private)..], Self::File { contents, is_private })
-            }
-            (None, Some(([path @ .., 0], time))) => {
+        let (path, seen_at) = match path.split_last_chunk() {
+            Some(([path @ .., 0], time)) => {
                 let since_1970 = Duration::from_nanos(u64::from_le_bytes(*time));
-                (path, Self::Removal(SystemTime::UNIX_EPOCH + since_1970))
+                (path, Some(SystemTime::UNIX_EPOCH + since_1970))
             }
-            (None, _) => (&path[..], Self::Directory),
+            _ => (&path[..], None),
         };
-        (OsStr::from_bytes(path).into(), change)
+        let is_private = path.starts_with(b"//");
+        let change = match *file {
+            Some(contents) => Self::File { contents, is_private, seen_at },
+            None => seen_at.map_or(Self::Directory, Self::Removal),
+        };
+        (OsStr::from_bytes(&path[usize::from(is_private)..]).into(), change)
     }
 }
 

@@ -24,7 +24,7 @@ impl Program {
         let directory = tempfile::tempdir().unwrap();
         let mut receiver = OutputReceiver::default();
         receiver.allow([directory.path().join("out")]);
-        receiver.on_batch_opened(BatchId([1; 16]), file_clock());
+        receiver.on_batch_opened(BatchId([1; 16]), file_clock(), None);
         Self { directory, receiver, tasks: 0 }
     }
 
@@ -99,7 +99,7 @@ fn calls_that_overlap_may_not_write_different_contents_to_one_path() {
     let error = program.receive(1, &[("out/new", ""), ("out/same", "second")], 0).unwrap_err();
     assert!(error.contains("different contents to") && error.contains("out/same"), "{error}");
     assert_eq!([program.read("out/same"), program.read("out/new")], [Some("own".into()), None]);
-    program.receiver.on_batch_opened(BatchId([2; 16]), file_clock());
+    program.receiver.on_batch_opened(BatchId([2; 16]), file_clock(), None);
     program.receive(2, &[("out/same", "later")], 0).unwrap();
     assert_eq!(program.read("out/same").unwrap(), "later");
 }
@@ -108,7 +108,7 @@ fn calls_that_overlap_may_not_write_different_contents_to_one_path() {
 fn file_that_cannot_be_finished_leaves_nothing_and_replaces_nothing() {
     let mut program = Program::new();
     program.receive(1, &[("out/file", "whole")], 0).unwrap();
-    program.receiver.on_batch_opened(BatchId([2; 16]), file_clock());
+    program.receiver.on_batch_opened(BatchId([2; 16]), file_clock(), None);
     assert!(program.receive(2, &[("out/file", "half")], 4).is_err());
     assert_eq!(program.read("out/file").unwrap(), "whole");
     assert_eq!(fs::read_dir(program.path("out")).unwrap().count(), 1);

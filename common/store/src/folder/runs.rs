@@ -68,13 +68,28 @@ enum Record {
     Remote,
     /// A task has sent contents with this digest, or has removed the file.
     Output(PathKey, Option<[u8; 16]>),
+
+    /// This start has not found the origin's file. Its results are wrong if that file comes back.
+    Replaced(PathKey),
 }
 
 /// What some logs say together.
 #[derive(Default)]
 struct Writes {
     sent: BTreeMap<PathKey, BTreeSet<Option<[u8; 16]>>>,
+    replaced: BTreeSet<PathKey>,
     direct_periods: Vec<Range<Duration>>,
+}
+
+/// How a folder differs from an origin.
+#[derive(Default)]
+struct Comparison {
+    digest: [u8; 16],
+    /// Whether the origin's logs explain all differences.
+    is_explained: bool,
+    presumed_outputs: Vec<PathBuf>,
+    /// The origin's files that have changed or are gone.
+    replaced: Vec<PathKey>,
 }
 
 /// A named run that is going.
@@ -91,7 +106,8 @@ pub struct RunLog {
 
 impl RunLog {
     /// Begins the run `name`, whose records are in `directory`. Its tasks may go on for `lease` if
-    /// this process is killed.
+    /// this process is killed. Changes to `script` do not count, since the keys cover the code that
+    /// tasks use.
     ///
     /// # Errors
     /// The directory cannot be written.
@@ -100,6 +116,7 @@ impl RunLog {
         name: &str,
         roots: &Roots,
         contents: &Contents,
+        script: Option<&Path>,
         lease: Duration,
     ) -> io::Result<Self> {
         let run = hex::encode(&digest(&(name, &roots.inputs)));
@@ -107,20 +124,29 @@ impl RunLog {
         let mut used = lock(&USED_ORIGINS);
         let mut earlier_outputs = BTreeSet::new();
         let mut unused = list_origins(directory, &run).into_iter().filter(|it| !used.contains(it));
+        let mut new_digest = contents.digest;
         let resumed = unused.find_map(|path| {
-            let (digest, presumed) = compare(&path, roots, contents, &mut earlier_outputs)?;
-            Some((path, digest, presumed))
+            let found = compare(&path, roots, contents, script, &mut earlier_outputs)?;
+            // The user has restored the folder, but some of its results come from a later state.
+            if !found.is_explained && found.digest == contents.digest {
+                new_digest = digest(&(contents.digest, &number));
+            }
+            found.is_explained.then_some((path, found))
         });
-        let (origin, digest, presumed_outputs) = match resumed {
+        let (origin, Comparison { digest, presumed_outputs, replaced, .. }) = match resumed {
             Some(resumed) => resumed,
             None => {
                 let path = directory.join(format!("{run}-{number}"));
-                write_origin(&path, contents, earlier_outputs)?;
-                (path, contents.digest, Vec::new())
+                write_origin(&path, new_digest, contents, earlier_outputs)?;
+                (path, Comparison { digest: new_digest, ..Comparison::default() })
             }
         };
         let path = origin.join(format!("own-{number}"));
         let file = Arc::new(File::options().create_new(true).append(true).open(&path)?);
+        for key in replaced {
+            (&*file).write_all(&encoded(&Record::Replaced(key)))?;
+        }
+
         // The clock that dates files lags by a few milliseconds.
         append(&file, &Record::Began(wall_clock() - HEARTBEAT_INTERVAL));
         for earlier in used.iter().take(EARLIER_RUNS_MAX) {
@@ -216,10 +242,11 @@ fn list_origins(directory: &Path, run: &str) -> BTreeSet<PathBuf> {
 
 fn write_origin(
     path: &Path,
+    digest: [u8; 16],
     contents: &Contents,
     earlier_outputs: BTreeSet<PathKey>,
 ) -> io::Result<()> {
-    let Contents { digest, links_digest, .. } = *contents;
+    let links_digest = contents.links_digest;
     let files = contents.files.iter().map(|(file, hash)| (path_key(file.path()), *hash)).collect();
     fs::create_dir_all(path)?;
     fs::write(
@@ -228,22 +255,32 @@ fn write_origin(
     )
 }
 
-/// If the logs of an origin explain how it has become `contents`, returns its digest and the files
-/// that are only presumed to be outputs. Either way, adds the files that it has made to `outputs`.
+/// Compares `contents` with the origin at `path`. Adds the files that its runs have made to
+/// `outputs`.
 fn compare(
     path: &Path,
     roots: &Roots,
     contents: &Contents,
+    script: Option<&Path>,
     outputs: &mut BTreeSet<PathKey>,
-) -> Option<([u8; 16], Vec<PathBuf>)> {
+) -> Option<Comparison> {
     let mut origin: Origin = codec::decode_snapshot(&fs::read(path.join("origin")).ok()?).ok()?;
     let [own, later] = ["own", "later"].map(|kind| Writes::read(&list(path, kind)));
     let mut is_explained = origin.links_digest == contents.links_digest;
-    let mut presumed = Vec::new();
+    let mut presumed_outputs = Vec::new();
+    let mut replaced = Vec::new();
     for (file, hash) in &contents.files {
         let key = path_key(file.path());
         let before = origin.files.remove(&key);
-        if before == Some(*hash) || own.has_sent(key, file) {
+        if script == Some(file.path()) {
+            continue;
+        }
+        if before == Some(*hash) {
+            is_explained &= !own.replaced.contains(&key);
+            continue;
+        }
+        replaced.extend(before.map(|_| key));
+        if own.has_sent(key, file) {
             continue;
         }
         let is_new = before.is_none() || origin.earlier_outputs.contains(&key);
@@ -253,11 +290,13 @@ fn compare(
         is_explained &= is_output;
         if is_output {
             outputs.insert(key);
-            presumed.push(file.path().into());
+            presumed_outputs.push(file.path().into());
         }
     }
     let was_removed = |key| own.sent.get(key).is_some_and(|digests| digests.contains(&None));
-    (is_explained && origin.files.keys().all(was_removed)).then_some((origin.digest, presumed))
+    is_explained &= origin.files.keys().all(was_removed);
+    replaced.extend(origin.files.keys());
+    Some(Comparison { digest: origin.digest, is_explained, presumed_outputs, replaced })
 }
 
 impl Writes {
@@ -273,6 +312,8 @@ impl Writes {
                 match record {
                     Record::Began(time) => direct_since = Some(time),
                     Record::Remote => {}
+
+                    Record::Replaced(key) => _ = writes.replaced.insert(key),
                     Record::Output(key, digest) => {
                         _ = writes.sent.entry(key).or_default().insert(digest)
                     }
@@ -294,7 +335,6 @@ impl Writes {
     }
 
     fn was_going_at(&self, file: &ScannedFile) -> bool {
-        let changed = Duration::new(file.ctime.0.max(0) as u64, file.ctime.1 as u32);
-        self.direct_periods.iter().any(|period| period.contains(&changed))
+        self.direct_periods.iter().any(|period| period.contains(&file.changed_at()))
     }
 }

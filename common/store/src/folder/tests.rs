@@ -64,7 +64,8 @@ impl Project {
         self.update();
         let contents = self.tracker.contents().unwrap();
         let records = self.root.with_file_name("runs");
-        let run = RunLog::begin(&records, "run", &self.roots, &contents, Duration::ZERO).unwrap();
+        let run =
+            RunLog::begin(&records, "run", &self.roots, &contents, None, Duration::ZERO).unwrap();
         runs::note_remote_worker();
         run.fail();
         run
@@ -157,4 +158,17 @@ fn named_run_keeps_its_digest_until_something_else_changes_the_folder() {
         project.write(changed, "3");
         assert_ne!(project.begin_run().digest, first.digest, "{changed}");
     }
+}
+
+#[test]
+fn restored_input_gets_no_results_of_a_start_that_has_read_an_output() {
+    let mut project = Project::new(Kind::Shared);
+    project.write("state", "1");
+    let first = project.begin_run();
+    project.receive("state", b"2");
+    assert_eq!(project.begin_run().digest, first.digest);
+    project.write("state", "1");
+    let afresh = project.begin_run().digest;
+    assert_ne!(afresh, first.digest);
+    assert_eq!(project.begin_run().digest, afresh);
 }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -76,6 +76,9 @@ pub struct Tracker {
     history: History,
     /// The files of the history, by their numbers.
     files: Vec<ScannedFile>,
+    /// For each version, the newest ctime of any file so far.
+    change_times: Vec<Duration>,
+
     epoch: u32,
     watch: Option<Watch>,
     /// Where the inputs and their links have led at the last walk, and the paths on the way there.
@@ -143,6 +146,18 @@ impl Tracker {
 
     pub fn files(&self, numbers: Range<u32>) -> Option<&[ScannedFile]> {
         self.files.get(numbers.start as usize..numbers.end as usize)
+    }
+
+    /// No file of `version` has changed after this time since 1970.
+    pub fn change_time(&self, version: u32) -> Option<Duration> {
+        self.change_times.get(version as usize).copied()
+    }
+
+    /// Whether `version` has the file that is at `path` now.
+    pub fn has_file(&self, version: u32, path: &Path, stat: &Metadata) -> bool {
+        let Some(Entry::File(entry)) = self.history.get(version, path) else { return false };
+        let file = &self.files[entry.number as usize];
+        file.is_unchanged(stat) && kept::has_same_contents(file)
     }
 
     /// Gives back the kernel's watches, of which a user has only so many.
@@ -283,11 +298,15 @@ impl Tracker {
         });
         keep_newest(files.collect(), scanned_at);
         let mut changes: Vec<_> = gone.into_iter().map(|path| (path, None)).collect();
+        let mut change_time = self.change_times.last().copied().unwrap_or_default();
+
         for (path, found) in found {
             let entry = match found {
                 Found::Other(entry) => entry,
                 Found::File(file) => {
                     let PackedFile { size_bytes, is_executable, mtime, .. } = file.file;
+                    change_time = change_time.max(file.changed_at());
+
                     self.files.push(file);
                     Entry::File(FileEntry { number: 0, size_bytes, is_executable, mtime })
                 }
@@ -295,6 +314,8 @@ impl Tracker {
             changes.push((path, Some(entry)));
         }
         self.history.push(changes);
+
+        self.change_times.push(change_time);
         self.contents = None;
     }
 

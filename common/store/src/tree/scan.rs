@@ -32,6 +32,11 @@ const FILES_MAX: usize = 1_000_000;
 /// limit.
 const SYMLINK_HOPS_MAX: u32 = 40;
 
+/// Files that mark a directory which a shared folder leaves out: a virtual environment, Cargo's
+/// `target`, and that of `allhands dev`. Those are often far larger than the data, and keep
+/// changing.
+const UNSHARED_DIRECTORY_MARKS: [&str; 3] = ["pyvenv.cfg", ".rustc_info.json", "dev.lock"];
+
 /// The result of scanning a tree: its listing, and the files of each pack as they were at the time
 /// of the scan.
 #[derive(Debug)]
@@ -81,13 +86,18 @@ impl ScannedFile {
 
     /// Whether the file is unchanged since the scan. The ctime is ignored, because uv changes it
     /// when it hard-links the file into another venv.
-    pub(super) fn is_unchanged(&self, stat: &Metadata) -> bool {
+    pub(crate) fn is_unchanged(&self, stat: &Metadata) -> bool {
         let now = Self::new(self.path(), stat, self.may_change);
         (now.inode, &now.file) == (self.inode, &self.file)
     }
 
     pub fn path(&self) -> &Path {
         self.file.path.as_ref()
+    }
+
+    /// The ctime, as the time since 1970.
+    pub(crate) fn changed_at(&self) -> Duration {
+        Duration::new(self.ctime.0.max(0) as u64, self.ctime.1 as u32)
     }
 
     pub const fn size_bytes(&self) -> u64 {
@@ -499,12 +509,9 @@ impl<'a> TreeWalker<'a> {
 }
 
 fn is_withheld(path: &Path, stat: &Metadata, kind: Kind) -> bool {
-    // The program and its environment reach workers in other ways, and are often far larger than
-    // the data.
-    let is_build =
-        || ["pyvenv.cfg", ".rustc_info.json"].iter().any(|mark| path.join(mark).exists());
+    let is_marked = || UNSHARED_DIRECTORY_MARKS.iter().any(|mark| path.join(mark).exists());
     kind.is_own() && stat.is_file() && secrets::is_secret_file(path, stat.len())
-        || kind == Kind::Shared && stat.is_dir() && is_build()
+        || kind == Kind::Shared && stat.is_dir() && is_marked()
 }
 
 /// Whether a walk of `root` leaves out `path` on purpose.

@@ -365,7 +365,7 @@ impl Load {
             let with_outputs = workspace.filter(|it| it.has_outputs());
             if let Some(workspace) = with_outputs {
                 let sources = self.file_sources.get(&index).cloned().unwrap_or_default();
-                workspace.begin_task(self.first_run(index), sources);
+                workspace.begin_task(self.first_run(index), sources, self.env());
             }
             let unprepared = if is_prepared { None } else { self.prepare(current, executor) };
             is_prepared = unprepared.is_none();

@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::arrays::task::catch_lost_blob;
@@ -45,6 +46,9 @@ pub(super) struct Inheritance {
     /// The id that the task had when it first ran.
     task: TaskId,
     sources: FileSources,
+    /// When a detached job's folder had last changed.
+    folder_time: Option<SystemTime>,
+
     receiver: OutputReceiver,
     ledger: Ledger,
     /// The writers whose files the caller has already.
@@ -72,13 +76,19 @@ fn find_archive(blob: BlobRef) -> Result<Arc<Mapping>, Cause> {
 }
 
 impl Inheritance {
-    pub(super) fn new(layout: &Layout, task: TaskId, sources: FileSources) -> Self {
+    pub(super) fn new(
+        layout: &Layout,
+        task: TaskId,
+        sources: FileSources,
+        folder_time: Option<SystemTime>,
+    ) -> Self {
         let mut receiver = OutputReceiver::with_root(layout.root.clone().unwrap_or_default());
         receiver.allow(layout.outputs.iter().cloned());
         let unread = sources.unread.iter().filter(|call| !sources.awaited.contains(*call));
         let unawaited_calls = unread.map(|call| (call.batch, Vec::new())).collect();
         Self {
             task,
+            folder_time,
             receiver,
             ledger: Ledger::default(),
             from_caller: Predecessors::default(),
@@ -216,7 +226,7 @@ impl Inheritance {
     }
 
     pub(super) fn record_calls(&mut self, batch: BatchId, calls: &CallBatch, is_native: bool) {
-        self.receiver.on_batch_opened(batch, file_clock());
+        self.receiver.on_batch_opened(batch, file_clock(), None);
         self.own_batches.insert(batch);
         let dependencies = calls.arguments.dependencies.iter().map(|it| it.target.batch);
         if calls.arguments.task_count > 1 {
@@ -276,7 +286,7 @@ impl Inheritance {
     }
 
     fn record_step(&mut self, layout: &Layout, changes: Vec<(PathBuf, Change)>) {
-        let changes = self.without_local_removals(layout, changes);
+        let changes = self.for_program(layout, changes);
         if changes.is_empty() {
             return;
         }
@@ -292,8 +302,8 @@ impl Inheritance {
         }
     }
 
-    /// Leaves out the removals outside shared folders.
-    fn without_local_removals(
+    /// Leaves out the removals outside shared folders, and dates the changes of a detached job.
+    fn for_program(
         &mut self,
         layout: &Layout,
         mut changes: Vec<(PathBuf, Change)>,
@@ -305,6 +315,11 @@ impl Inheritance {
             let file = self.ledger.remove(&path).filter(|it| it.change.contents().is_some());
             if file.is_some_and(|it| !self.own_batches.contains(&it.writer.batch)) {
                 self.removed_file = Some(path);
+            }
+        }
+        if let Some(time) = self.folder_time {
+            for (_, change) in changes.iter_mut().filter(|(path, _)| layout.is_shared(path)) {
+                change.set_seen_at(time);
             }
         }
         changes
@@ -329,7 +344,7 @@ impl Inheritance {
         // A reader may know the outcome at the end of a forward by this task's id.
         let batch = BatchId(truncate_hash(blake3::hash(&self.task.batch.0)));
         let writer = if end.forwards { TaskId { batch, ..self.task } } else { self.task };
-        for (path, change) in self.without_local_removals(layout, changes) {
+        for (path, change) in self.for_program(layout, changes) {
             self.ledger.add(path, change, writer);
         }
         // Unless the result has executions, no reader can get the files of the task's calls in any

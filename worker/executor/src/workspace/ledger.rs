@@ -112,7 +112,10 @@ impl Ledger {
             return Ok(Some(change));
         };
         // The permissions may have changed.
-        record.change = change;
+        let recorded = std::mem::replace(&mut record.change, change);
+        if let Change::Removal(at) | Change::File { seen_at: Some(at), .. } = recorded {
+            record.change.set_seen_at(at);
+        }
         record.stamp = stamp;
         Ok(None)
     }

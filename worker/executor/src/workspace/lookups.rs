@@ -5,22 +5,22 @@
 //! The [observer](allhands_os::observe) adds to a journal while a task runs. When the task has
 //! ended, its records become [lookups](allhands_calls::lookups) for the program.
 
-use std::os::unix::fs::MetadataExt;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use allhands_os::view::MOUNT_POINT_MODE;
 use allhands_calls::lookups::{self, Kind, Lookup, has_wildcard, is_code_file};
 use allhands_common::id::BatchId;
 use allhands_common::options::environment::{DIRECTORY_FINGERPRINT, LIBRARY_PATH};
 use allhands_common::options::variables::{PYTHON_TREE, tree_root_variable};
 use allhands_os::journal::Journal;
 use allhands_os::observe::{self, Call, PATH_BYTES_MAX};
+use allhands_os::view::MOUNT_POINT_MODE;
 use allhands_os::{file_system, loaded, variables};
 use allhands_store::tree::{is_system_path, stamp, under_root};
 use rustix::fs::Access;
@@ -277,8 +277,7 @@ impl LookupRecorder {
 
     fn record_search(&self, layout: &Layout, directory: &[u8], pattern: &[u8]) {
         self.with_user_path(layout, directory, |place, exists| {
-            let may_be_incomplete =
-                || place.owner != PathOwner::Program || !exists();
+            let may_be_incomplete = || place.owner != PathOwner::Program || !exists();
             if !place.is_input(layout) && may_be_incomplete() {
                 self.journal.add(
                     PATTERN_SEARCHED,
@@ -365,7 +364,8 @@ impl LookupRecorder {
     ) -> Option<Lookup> {
         let place = self.resolve(layout, directory);
         if place.owner == PathOwner::Worker
-            && (place.worker_path.exists() && !is_mount_point(place.worker_path) || is_relocated(layout, place))
+            && (place.worker_path.exists() && !is_mount_point(place.worker_path)
+                || is_relocated(layout, place))
         {
             return path_lookup(layout, PATTERN_SEARCHED, place);
         }

@@ -52,10 +52,13 @@ impl OutputTracker {
         inheritance.hand_over(layout, changed, task, calls, is_native)
     }
 
+    /// `find_stray` returns a file that the task has left where it does not come back.
     pub(super) fn collect(
         &mut self,
         layout: &Layout,
         end: &TaskEnd<'_>,
+        find_stray: impl FnOnce() -> Option<PathBuf>,
+
         warnings: &mut Vec<Warning>,
     ) -> Result<Option<OutcomeFiles>, Cause> {
         let Some(mut inheritance) = self.inheritance.take() else { return Ok(None) };
@@ -103,12 +106,24 @@ impl OutputTracker {
             // A command may have ignored a failed write.
             full_disk::check(None);
         }
+        let mut changed = changed_paths(&changes);
+        // The task may have moved the only copy of a file out of the folder.
+        if let Some(removed) = changes.removed.keys().rfind(|path| layout.is_shared(path))
+            && let Some(stray) = find_stray()
+        {
+            changed.retain(|path| !changes.removed.contains_key(path));
+            let [removed, stray] = [removed, &stray].map(|it| layout.display_path(it).display());
+            let text = format!(
+                "a task has removed {removed}, but the program keeps it, because the task has also \
+                 written {stray}, which does not come back: share that path too"
+            );
+            warn("moved", text);
+        }
+
         let collected = match self.is_incomplete || end.has_value && end.disk.was_full() {
             true => Err(full_disk::cause("")),
             false if !end.has_value => Ok(None),
-            false => {
-                inheritance.finish(layout, root, changed_paths(&changes), end).map_err(to_cause)
-            }
+            false => inheritance.finish(layout, root, changed, end).map_err(to_cause),
         };
         let mut removed = changes.removed.iter().filter(|(_, is_directory)| !**is_directory);
         let removed = removed.find(|(path, _)| !layout.is_shared(path)).map(|(path, _)| path);

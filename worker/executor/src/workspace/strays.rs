@@ -2,13 +2,13 @@
 //! lost, and libraries that are not the program's.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use allhands_calls::lookups::option_hint;
+use allhands_calls::lookups::{Kind, Lookup};
 use allhands_common::options::variables::{
     LIBRARIES_TREE, PYTHON_TREE, tree_error_variable, tree_root_variable,
 };
@@ -25,6 +25,9 @@ const PAUSE_TO_SCAN_RATIO: u32 = 50;
 /// are only this slow with thousands of private directories.
 const SCAN_TIME_MAX: Duration = Duration::from_millis(5);
 
+/// One stray file is reported for each directory, up to this many.
+const REPORTED_DIRECTORIES_MAX: usize = 1000;
+
 /// The modification time that marks a private directory as unchanged. The kernel replaces it when
 /// the directory changes.
 const UNCHANGED_MTIME: Duration = Duration::from_secs(315_705_600);
@@ -40,6 +43,7 @@ pub(super) struct StrayScanner {
     libraries_checked: usize,
     /// The subjects of the warnings so far.
     warned_subjects: BTreeSet<String>,
+    reported_directories: BTreeSet<PathBuf>,
     /// When the last scan ended, and how long it took.
     last_scan: Option<(Instant, Duration)>,
 }
@@ -59,6 +63,10 @@ fn list_and_mark_unchanged(place: &Path) -> Entries {
     all
 }
 
+fn is_cache(path: &Path) -> bool {
+    CACHE_DIRECTORIES.iter().any(|name| path.ends_with(name))
+}
+
 fn modification_time(path: &Path) -> Option<SystemTime> {
     path.metadata().ok()?.modified().ok()
 }
@@ -67,14 +75,23 @@ impl StrayScanner {
     pub(super) fn new(layout: &Layout, private: Vec<PathBuf>) -> Self {
         let private = private.into_iter().filter(|directory| !layout.is_output(directory));
         let directories = private.filter_map(|it| {
-            Some((list_and_mark_unchanged(&under_root(layout.root.as_ref()?, &it)), it))
+            let place = under_root(layout.root.as_ref()?, &it);
+            Some((
+                if layout.mount().is_some() {
+                    Entries::new()
+                } else {
+                    list_and_mark_unchanged(&place)
+                },
+                it,
+            ))
         });
-        let relocates = layout.relocation_reason.is_some() && layout.root.is_some();
+
         Self {
             directories: directories.map(|(entries, directory)| (directory, entries)).collect(),
-            has_writable_copies: relocates && rustix::process::geteuid().is_root(),
+            has_writable_copies: layout.has_shipped_files && rustix::process::geteuid().is_root(),
             libraries_checked: 0,
             warned_subjects: BTreeSet::new(),
+            reported_directories: BTreeSet::new(),
             last_scan: None,
         }
     }
@@ -83,10 +100,18 @@ impl StrayScanner {
         self.directories.contains_key(directory)
     }
 
+    /// Records that a mounted workspace has these new private directories.
+    pub(super) fn watch(&mut self, directories: &[&Path]) {
+        self.directories.extend(directories.iter().map(|it| (it.into(), Entries::new())));
+    }
+
     /// Records the file or directory at `path` as known, so that it is not reported as a stray.
     pub(super) fn add_to_baseline(&mut self, root: &Path, path: &Path) {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else { return };
-        let Ok(stat) = under_root(root, path).symlink_metadata() else { return };
+        let Ok(stat) = under_root(root, path).symlink_metadata() else {
+            self.directories.entry(directory.into()).or_default().remove(name);
+            return;
+        };
         let version = (!stat.is_dir()).then(|| (stat.ino(), stat.mtime(), stat.mtime_nsec()));
         self.directories.entry(directory.into()).or_default().insert(name.into(), version);
         if stat.is_dir() {
@@ -96,16 +121,20 @@ impl StrayScanner {
 
     /// Scans, unless the last scan was too recent. Removes from `warnings` those that were given
     /// before.
-    pub(super) fn scan(&mut self, layout: &Layout, end: &TaskEnd<'_>, warnings: &mut Vec<Warning>) {
+    pub(super) fn scan(
+        &mut self,
+        layout: &Layout,
+        end: &TaskEnd<'_>,
+        lookups: &mut Vec<Lookup>,
+        warnings: &mut Vec<Warning>,
+    ) {
         let is_due = |(ended, took): (Instant, Duration)| {
             end.is_last && took < SCAN_TIME_MAX || ended.elapsed() > PAUSE_TO_SCAN_RATIO * took
         };
         if self.last_scan.is_none_or(is_due) {
             let begun = Instant::now();
             self.check_libraries(layout, warnings);
-            if let Some(root) = &layout.root {
-                self.find_stray_files(layout, root, end, warnings);
-            }
+            self.report_strays(layout, lookups);
             // The first scan's duration is ignored, because it also lists what the process made
             // while starting.
             self.last_scan =
@@ -114,13 +143,47 @@ impl StrayScanner {
         warnings.retain(|warning| self.warned_subjects.insert(warning.subject.clone()));
     }
 
-    fn find_stray_files(
+    /// Reports the files that tasks have left since the last scan, and returns one of them.
+    pub(super) fn report_strays(
         &mut self,
         layout: &Layout,
-        root: &Path,
-        end: &TaskEnd<'_>,
-        warnings: &mut Vec<Warning>,
-    ) {
+        lookups: &mut Vec<Lookup>,
+    ) -> Option<PathBuf> {
+        let root = layout.root.as_ref()?;
+        let strays: Vec<_> = match layout.mount() {
+            Some(mount) => {
+                let changed = mount.take_changes(|path| !layout.is_output(path)).ok()?;
+                let is_stray = |path: &PathBuf| {
+                    self.is_of_program(layout, path)
+                        && under_root(root, path).symlink_metadata().is_ok_and(|it| !it.is_dir())
+                };
+                changed.into_keys().filter(is_stray).collect()
+            }
+            None => self.find_stray_files(layout, root),
+        };
+        let first = strays.first().cloned();
+        let strays = strays.into_iter().filter(|path| {
+            self.reported_directories.len() < REPORTED_DIRECTORIES_MAX
+                && self.reported_directories.insert(path.with_file_name(""))
+        });
+        lookups.extend(strays.map(|path| Lookup {
+            kind: Kind::Lost,
+            path,
+            found_on_worker: String::new(),
+            detail: String::new(),
+        }));
+        first
+    }
+
+    /// Whether `path` is in a directory that stands for one of the program's, and in no cache
+    /// there.
+    fn is_of_program(&self, layout: &Layout, path: &Path) -> bool {
+        let is_known = |path: &Path| self.watches(path) || layout.inputs.contains(path);
+        path.ancestors().find(|it| is_known(it) || is_cache(it)).is_some_and(is_known)
+    }
+
+    fn find_stray_files(&mut self, layout: &Layout, root: &Path) -> Vec<PathBuf> {
+        let mut strays = Vec::new();
         let is_changed = |directory: &&PathBuf| {
             self.has_writable_copies
                 || modification_time(&under_root(root, directory))
@@ -132,30 +195,20 @@ impl StrayScanner {
             let now = list_and_mark_unchanged(&under_root(root, &directory));
             let before =
                 self.directories.insert(directory.clone(), now.clone()).unwrap_or_default();
-            let is_cache = |name: &OsStr| CACHE_DIRECTORIES.iter().any(|cache| name == *cache);
+            let removed = before.keys().filter(|name| !now.contains_key(*name));
+            strays.extend(
+                removed
+                    .map(|name| directory.join(name))
+                    .filter(|it| layout.is_input(it) && !layout.is_output(it)),
+            );
             for (name, version) in now.iter().filter(|(name, it)| before.get(*name) != Some(it)) {
                 let path = directory.join(name);
-                if is_cache(name) || layout.is_output(&path) {
-                    continue;
-                } else if version.is_none() {
-                    unseen.push(path);
-                    continue;
+                if !is_cache(&path) && !layout.is_output(&path) {
+                    if version.is_none() { unseen.push(path) } else { strays.push(path) }
                 }
-                // Suggest the file's top-level directory within the program's directory, or else
-                // the file itself.
-                let shown = layout.display_path(&path);
-                let top =
-                    shown.iter().next().filter(|_| shown.is_relative()).map_or(shown, Path::new);
-                let about = if top == shown { &directory } else { top };
-                let text = format!(
-                    "a task has written {}, which is lost: its worker does not see the program's \
-                     directory. To get it back, use {}",
-                    shown.display(),
-                    option_hint("outputs", top, end.is_native)
-                );
-                warnings.push(Warning { subject: format!("left {}", about.display()), text });
             }
         }
+        strays
     }
 
     /// Warns if the loader has used the worker's version of a library that the program has sent

@@ -1,24 +1,27 @@
 //! The process-wide registry of [folders](allhands_store::folder): one for each set of paths that
 //! calls have named.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs::Metadata;
 use std::io;
 use std::path::{self, Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use allhands_calls::error::Error;
+use allhands_calls::outputs::edits::SharedFolder;
 use allhands_calls::outputs::poll_removal_count;
 use allhands_common::limit::CLIENT_LEASE_MS;
 use allhands_common::net::host_port::run_logs_directory;
 use allhands_common::net::random;
 use allhands_common::options::BatchOptions;
 use allhands_common::options::environment::{
-    DIRECTORY_REMOVAL_COUNT, FOLDER_EPOCH, HOME_PATHS, SHARED_PATHS,
+    DIRECTORY_REMOVAL_COUNT, FOLDER_EPOCH, FOLDER_TIME, HOME_PATHS, SHARED_PATHS,
 };
+use allhands_common::policy::BatchSpec;
 use allhands_os::hex;
 use allhands_store::folder::runs::{self, RunLog};
-use allhands_store::folder::{Check, Contents, FolderId, Roots, Tracker, tree_id};
+use allhands_store::folder::{Check, Contents, FolderId, Roots, Tracker, split_tree_id, tree_id};
 use allhands_store::tree::{Kind, Selection, scan, stamp};
 
 use crate::notice::notice;
@@ -50,11 +53,17 @@ pub(super) struct Folder {
     process: u32,
     roots: Roots,
     tracker: Mutex<Tracker>,
+    /// For each version, the start of the last scan that has found it.
+    scan_times: Mutex<BTreeMap<u32, Instant>>,
 }
 
 impl Folder {
     pub(super) fn tracker(&self) -> MutexGuard<'_, Tracker> {
         self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn scan_times(&self) -> MutexGuard<'_, BTreeMap<u32, Instant>> {
+        self.scan_times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn get(id: FolderId) -> Option<Arc<Self>> {
@@ -71,7 +80,13 @@ impl Folder {
             Some(folder) => folder,
             None => {
                 let tracker = Tracker::new(roots.clone()).into();
-                Arc::new(Self { id: random::bytes()?, process, roots, tracker })
+                Arc::new(Self {
+                    id: random::bytes()?,
+                    process,
+                    roots,
+                    tracker,
+                    scan_times: Mutex::default(),
+                })
             }
         };
         all.push_front(Arc::clone(&folder));
@@ -115,11 +130,12 @@ impl NamedPaths {
         if self.is_empty() {
             return Ok(());
         }
-        let started_at = std::time::Instant::now();
         let outputs = resolved(&self.writable())?;
         let folder = self.roots(&outputs).and_then(Folder::for_roots).map_err(to_error)?;
         let mut tracker = folder.tracker();
+        let started_at = Instant::now();
         let version = tracker.update(check).map_err(to_error)?;
+        folder.scan_times().insert(version, started_at);
         let epoch = format!("{} {}", hex::encode(&folder.id), tracker.epoch());
         options.env.push((FOLDER_EPOCH.into(), epoch));
         // A worker that sees these paths needs no copy.
@@ -128,7 +144,6 @@ impl NamedPaths {
         let stamp =
             stamp::for_tree(tree_id(folder.id, version), &Selection { roots, library_path: None });
         options.trees.files.id_and_fingerprints = Some(stamp);
-        crate::scans::record_scan(options, started_at);
         if !outputs.is_empty() {
             options.output_paths_hex = Some(hex::encode_paths(&outputs));
             options.env.push((DIRECTORY_REMOVAL_COUNT.into(), poll_removal_count().to_string()));
@@ -151,14 +166,16 @@ impl NamedPaths {
         Ok(self.contents(check).map_err(to_error)?.digest)
     }
 
-    /// Like [`Self::digest`], but without what earlier starts of the run `name` have written. The
-    /// log must be kept until the run ends.
+    /// Like [`Self::digest`], but without what earlier starts of the run `name` have written, and
+    /// without changes to an interpreter's shared `script`. The log must be kept until the run
+    /// ends.
     ///
     /// # Errors
     /// A file or directory cannot be read.
     pub fn begin_run(
         &self,
         name: &str,
+        script: Option<&Path>,
         is_remote: bool,
     ) -> Result<([u8; 16], Option<RunLog>), Error> {
         let contents = self.contents(Check::Walk).map_err(to_error)?;
@@ -167,8 +184,10 @@ impl NamedPaths {
         }
         let roots = self.roots(&resolved(&self.writable())?).map_err(to_error)?;
         let lease = Duration::from_millis(if is_remote { CLIENT_LEASE_MS } else { 0 });
+        let shared = resolved(&self.shared)?;
+        let script = script.filter(|script| shared.iter().any(|path| script.starts_with(path)));
         let directory = run_logs_directory();
-        let log = RunLog::begin(&directory, name, &roots, &contents, lease).inspect_err(|error| {
+        let log = RunLog::begin(&directory, name, &roots, &contents, script, lease).inspect_err(|error| {
             notice(format_args!(
                 "the run {name:?} cannot resume once its outputs have changed its files, because {} \
                  cannot be written: {error}. Set ALLHANDS_CACHE to another directory",
@@ -227,6 +246,56 @@ impl NamedPaths {
             .take(HOME_PATHS_MAX)
             .flatten()
             .collect()
+    }
+}
+
+/// A time at which the folder was as the tasks of a batch see it. A call may be sent much later.
+pub(crate) fn scan_time(options: &BatchOptions) -> Option<Instant> {
+    let (folder, version) = version_of(options)?;
+    folder.scan_times().get(&version).copied()
+}
+
+fn version_of(options: &BatchOptions) -> Option<(Arc<Folder>, u32)> {
+    let stamp = options.trees.files.id_and_fingerprints.as_ref()?;
+    let (folder, version) = split_tree_id(stamp::tree_id(stamp)?);
+    Some((Folder::get(folder)?, version))
+}
+
+/// The version of a folder that a batch with `share` has.
+#[derive(Debug)]
+pub(crate) struct SharedVersion {
+    folder: Arc<Folder>,
+    version: u32,
+    shared: BTreeSet<PathBuf>,
+    is_cached: bool,
+}
+
+impl SharedVersion {
+    pub(crate) fn of(spec: &BatchSpec) -> Option<Self> {
+        let shared = BTreeSet::from_iter(hex::decode_paths(spec.options.env_value(SHARED_PATHS)?));
+        let (folder, version) = version_of(&spec.options)?;
+        Some(Self { folder, version, shared, is_cached: spec.cache_step().is_some() })
+    }
+
+    /// The variable [`FOLDER_TIME`].
+    pub(crate) fn time(&self) -> Option<(String, String)> {
+        let time = self.folder.tracker().change_time(self.version)?;
+        Some((FOLDER_TIME.into(), time.as_nanos().to_string()))
+    }
+}
+
+impl SharedFolder for SharedVersion {
+    fn is_shared(&self, path: &Path) -> bool {
+        let output = path.ancestors().find(|it| self.folder.roots.resolved_outputs.contains(*it));
+        output.is_some_and(|output| self.shared.contains(output))
+    }
+
+    fn has_file(&self, path: &Path, stat: &Metadata) -> bool {
+        self.folder.tracker().has_file(self.version, path, stat)
+    }
+
+    fn is_cached(&self) -> bool {
+        self.is_cached
     }
 }
 

@@ -44,8 +44,8 @@ impl Progress {
 pub(super) fn announce_upload(bytes: u64) {
     if bytes > PROGRESS_THRESHOLD_BYTES {
         notice(format_args!(
-            "sending all named files to the cluster, because a detached job outlives its program: \
-             {}. To send less, name only the folders that tasks need",
+            "sending all named files to the cluster, because a detached job or a named run may \
+             outlive its program: {}. To send less, name only the folders that tasks need",
             HumanBytes(bytes)
         ));
     }

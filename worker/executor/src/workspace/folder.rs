@@ -1,0 +1,195 @@
+//! The executor's side of [its worker's folder socket](allhands_common::wire::folder): gets the
+//! workspace to show the version of the program's folder that a call was made with.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use allhands_common::codec;
+use allhands_common::failure::Cause;
+use allhands_common::options::environment::{FOLDER_SOCKET, MOUNT_HOLDER};
+use allhands_common::options::variables::FILES_TREE;
+use allhands_common::wire::folder::{Item, Reply, Request};
+use allhands_store::folder::split_tree_id;
+use allhands_store::tree::{stamp, under_root};
+use rustix::mount::{UnmountFlags, unmount};
+use rustix::process::geteuid;
+
+use super::lock;
+
+/// Held by each load that has begun, so that no file vanishes under its tasks.
+pub(crate) type VersionGuard = Arc<()>;
+
+#[derive(Debug)]
+pub(super) struct FolderLink {
+    socket: Mutex<UnixStream>,
+    pub(super) is_mounted: bool,
+    shown: Mutex<Shown>,
+    /// The changes of a mounted workspace that the worker has reported, and nobody has taken.
+    changes: Mutex<BTreeMap<PathBuf, Item>>,
+}
+
+#[derive(Debug)]
+struct Shown {
+    version: u32,
+    guard: VersionGuard,
+    /// What a copied workspace still lacks of that version, after its disk was full.
+    unapplied: BTreeMap<PathBuf, Item>,
+}
+
+/// The version of the folder that the value of [`FILES_TREE`] names.
+pub(super) fn version_of(stamp: &str) -> Option<u32> {
+    Some(split_tree_id(stamp::tree_id(stamp)?).1)
+}
+
+impl FolderLink {
+    /// Returns `None` if the worker starts a new process for each version.
+    pub(super) fn connect() -> io::Result<Option<Self>> {
+        let socket = std::env::var_os(FOLDER_SOCKET);
+        let version = std::env::var(FILES_TREE).ok().and_then(|stamp| version_of(&stamp));
+        let Some((socket, version)) = socket.zip(version) else { return Ok(None) };
+        Ok(Some(Self {
+            socket: UnixStream::connect(socket)?.into(),
+            is_mounted: std::env::var_os(MOUNT_HOLDER).is_some(),
+            shown: Shown { version, guard: Arc::default(), unapplied: BTreeMap::new() }.into(),
+            changes: Mutex::default(),
+        }))
+    }
+
+    /// Shows `version`, and calls `apply` for each path that a copied workspace must change. While
+    /// other tasks use a newer version, that one stays, unless the task `is_alone`. It differs only
+    /// by further files.
+    pub(super) fn show(
+        &self,
+        version: u32,
+        is_alone: bool,
+        mut apply: impl FnMut(&Path, &Item) -> io::Result<()>,
+    ) -> io::Result<VersionGuard> {
+        let mut shown = lock(&self.shown);
+        let may_go_back = is_alone || Arc::strong_count(&shown.guard) == 1;
+        if version > shown.version || version < shown.version && may_go_back {
+            let updates = self.ask(&Request::Show { version })?;
+            shown.version = version;
+            shown.unapplied.extend(updates);
+        }
+        // A directory is emptied before a link takes its place and leads somewhere else.
+        for (path, item) in shown.unapplied.iter().rev().filter(|(_, it)| **it == Item::Nothing) {
+            apply(path, item)?;
+        }
+        shown.unapplied.retain(|_, item| *item != Item::Nothing);
+
+        while let Some(update) = shown.unapplied.first_entry() {
+            apply(update.key(), update.get())?;
+            update.remove();
+        }
+        Ok(Arc::clone(&shown.guard))
+    }
+
+    /// Takes the wanted paths among those that were changed in a mounted workspace. Each comes with
+    /// what the folder has there.
+    pub(super) fn take_changes(
+        &self,
+        is_wanted: impl Fn(&Path) -> bool,
+    ) -> io::Result<BTreeMap<PathBuf, Item>> {
+        let mut changes = lock(&self.changes);
+        changes.extend(self.ask(&Request::TakeChanges)?);
+        Ok(changes.extract_if(.., |path, _| is_wanted(path)).collect())
+    }
+
+    /// Undoes the changes to these paths of a mounted workspace.
+    pub(super) fn revert(
+        &self,
+        paths: Vec<&PathBuf>,
+        kept_directories: Vec<&PathBuf>,
+    ) -> io::Result<()> {
+        let [paths, kept_directories] = [paths, kept_directories]
+            .map(|all| all.iter().map(|path| path.as_os_str().as_bytes().into()).collect());
+        self.ask(&Request::Revert { paths, kept_directories }).map(drop)
+    }
+
+    fn ask(&self, request: &Request) -> io::Result<Vec<(PathBuf, Item)>> {
+        let mut bytes = Vec::new();
+        codec::encode(request, &mut bytes).map_err(io::Error::other)?;
+        let mut length = (bytes.len() as u32).to_le_bytes();
+        let mut socket = lock(&self.socket);
+        socket.write_all(&[&length[..], &bytes].concat())?;
+        socket.read_exact(&mut length)?;
+        bytes.resize(u32::from_le_bytes(length) as usize, 0);
+        socket.read_exact(&mut bytes)?;
+        match codec::decode_snapshot::<Reply>(&bytes).map_err(io::Error::other)? {
+            Ok(items) => Ok(items.into_iter().map(|(path, it)| (to_path(&path), it)).collect()),
+            Err(Cause::Unlent { message }) => Err(io::Error::other(message)),
+            Err(cause) => Err(io::Error::other(cause.to_string())),
+        }
+    }
+}
+
+pub(super) fn to_path(bytes: &[u8]) -> PathBuf {
+    OsString::from_vec(bytes.into()).into()
+}
+
+/// Puts `item` at `path` in the copied workspace `root`.
+pub(super) fn put(
+    root: &Path,
+    path: &Path,
+    item: &Item,
+    is_output: bool,
+    relocates: bool,
+) -> io::Result<()> {
+    let place = under_root(root, path);
+    if *item == Item::Directory && place.symlink_metadata().is_ok_and(|stat| stat.is_dir()) {
+        return Ok(());
+    }
+    remove(&place).or_else(|error| match error.kind() {
+        io::ErrorKind::ResourceBusy => unmount_and_remove(root, path),
+        _ => Err(error),
+    })?;
+    match item {
+        Item::Nothing => Ok(()),
+        Item::Directory => fs::create_dir_all(place),
+        Item::Link { target } if relocates && target.starts_with(b"/") => {
+            symlink(under_root(root, to_path(target)), place)
+        }
+        Item::Link { target } => symlink(to_path(target), place),
+        Item::File { original } if is_output => copy(&to_path(original), &place, 0o200),
+        // Root could write through a hard link.
+        Item::File { original } if geteuid().is_root() => copy(&to_path(original), &place, 0),
+        Item::File { original } => fs::hard_link(to_path(original), place),
+    }
+}
+
+/// For tasks that run as root, large read-only files are mounted one by one.
+fn unmount_and_remove(root: &Path, path: &Path) -> io::Result<()> {
+    let place = under_root(root, path);
+    if place.symlink_metadata()?.is_dir() {
+        fs::read_dir(&place)?
+            .try_for_each(|it| unmount_and_remove(root, &path.join(it?.file_name())))?;
+    }
+    _ = unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
+    remove(&place)
+}
+
+/// Removes whatever is at `place`.
+pub(super) fn remove(place: &Path) -> io::Result<()> {
+    match place.symlink_metadata() {
+        Ok(stat) if stat.is_dir() => fs::remove_dir_all(place),
+        Ok(_) => fs::remove_file(place),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Copies a file with its modification time, and adds the bits `extra_mode` to its permissions.
+pub(super) fn copy(original: &Path, place: &Path, extra_mode: u32) -> io::Result<()> {
+    let mut original = File::open(original)?;
+    let stat = original.metadata()?;
+    let mut copy = File::create_new(place)?;
+    io::copy(&mut original, &mut copy)?;
+    copy.set_modified(stat.modified()?)?;
+    copy.set_permissions(Permissions::from_mode(stat.mode() | extra_mode))
+}
