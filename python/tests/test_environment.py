@@ -97,7 +97,7 @@ def test_tasks_see_the_current_contents_of_files_passed_to_init(laptop):
             print(pool.submit(lambda: __import__("credentials").__name__).result())
     """).splitlines()
     assert printed[:2] == ["first", "again"]
-    assert "allhands.init(files=['other.txt'])" in printed[2]
+    assert 'allhands.init(share=["."])' in printed[2]
     assert printed[3] == "True"
     assert printed[4] == f"{laptop.project}/data/table.txt"
     assert printed[5].startswith(
@@ -123,13 +123,14 @@ def test_task_cannot_write_to_files_sent_by_the_program_but_can_write_to_copies(
 
 
 def test_file_modified_while_being_sent_fails_one_call_but_not_the_next(laptop):
-    laptop.write("table.txt", "first")
+    # The program keeps a copy of a smaller file.
+    laptop.write("table.txt", "first" * (1 << 20))
     printed = laptop.run("""
         import pathlib, allhands
         allhands.init(files=["table.txt"])
         table, name_files = pathlib.Path("table.txt"), allhands._native.name_files
-        def name_and_change(files, outputs):
-            name = name_files(files, outputs)
+        def name_and_change(*args):
+            name = name_files(*args)
             table.write_text("second")
             return name
         allhands._native.name_files = name_and_change

@@ -134,7 +134,7 @@ pub(crate) fn program_is_told_what_to_name_and_the_shell_can_name_it() {
     with_both_kinds_of_workers(|dev, _| {
         let (out, errors) = Project::new(dev).run("unchanged", &[("MODE", "dry")]);
         assert_eq!(out, "(None, None) false\n");
-        for advice in ["ALLHANDS_OUTPUTS=out", "ALLHANDS_FILES=input", "ALLHANDS_ENV=MODE"] {
+        for advice in ["ALLHANDS_SHARE=.\n", "ALLHANDS_ENV=MODE"] {
             assert_eq!(errors.matches(advice).count(), 1, "{errors}");
         }
         let named = [

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::reuse::Reused;
 use crate::support::{Dev, eventually, run};
-use crate::{files, libraries, lookups, loss, printing};
+use crate::{file_pipelines, files, folders, libraries, lookups, loss, printing};
 
 /// First word of this program when it is one of [`PROGRAMS`].
 pub(crate) const AS_PROGRAM: &str = "program";
@@ -13,8 +13,15 @@ pub(crate) const AS_PROGRAM: &str = "program";
 /// A name, and what the program does.
 pub(crate) type Program = (&'static str, fn());
 
-const PROGRAMS: [&[Program]; 5] =
-    [files::PROGRAMS, libraries::PROGRAMS, lookups::PROGRAMS, loss::PROGRAMS, printing::PROGRAMS];
+const PROGRAMS: [&[Program]; 7] = [
+    file_pipelines::PROGRAMS,
+    files::PROGRAMS,
+    folders::PROGRAMS,
+    libraries::PROGRAMS,
+    lookups::PROGRAMS,
+    loss::PROGRAMS,
+    printing::PROGRAMS,
+];
 
 pub(crate) fn be_program(name: &str) {
     PROGRAMS.concat().iter().find(|(its, _)| *its == name).unwrap().1();

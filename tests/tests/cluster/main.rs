@@ -23,8 +23,10 @@ mod detached;
 mod direct;
 mod environment;
 mod faults;
+mod file_pipelines;
 mod files;
 mod firewall;
+mod folders;
 mod full_disk;
 mod graphs;
 mod http;
@@ -120,6 +122,10 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         load::results_larger_than_memory_wait_for_a_slow_reader,
         load::program_over_the_limit_is_notified_and_admitted_later,
         limits::tasks_use_the_working_directory_of_the_program,
+        file_pipelines::stages_see_the_files_of_earlier_stages,
+        file_pipelines::calls_see_the_files_of_their_caller,
+        file_pipelines::middle_outputs_reach_the_program,
+        file_pipelines::pipeline_survives_a_worker_that_has_its_files,
         files::outputs_are_in_the_directory_of_the_program_before_the_results,
         files::tasks_spoil_no_file,
         files::program_is_told_what_to_name_and_the_shell_can_name_it,
@@ -130,11 +136,19 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         files::named_runs_cached_calls_and_detached_jobs_keep_their_outputs,
         files::full_disk_of_the_program_is_an_error_and_leaves_no_half_file,
         files::rendered_frames_survive_a_killed_worker_and_leader,
+        folders::random_operations_end_as_they_do_on_a_local_disk,
+        folders::each_call_sees_its_own_version_in_the_same_process,
+        folders::only_what_tasks_read_travels,
+        folders::file_that_cannot_be_fetched_fails_even_a_task_that_handles_errors,
+        folders::change_of_a_large_file_shows_in_all_its_descriptors_and_comes_back,
+        folders::named_run_resumes_among_its_own_outputs_but_not_with_other_inputs,
+        folders::killed_worker_leaves_no_mount_and_no_waiting_process,
         libraries::tasks_use_the_libraries_that_the_program_has_loaded,
         lookups::program_is_told_of_each_file_that_tasks_miss_and_of_no_other,
         lookups::program_is_told_of_the_files_of_a_task_that_ends_during_an_election,
         lookups::program_that_collects_a_detached_job_is_told_what_its_tasks_have_missed,
         lookups::program_is_told_of_a_file_that_tasks_miss_after_thousands_of_others,
+        lookups::program_is_told_of_refused_outputs_unless_it_has_read_their_errors,
         lookups::program_is_told_if_tasks_use_a_workers_own_file_in_place_of_its_own,
         lookups::program_is_told_of_a_library_that_tasks_open_and_of_the_files_of_that,
         printing::million_lines_of_four_workers_arrive,

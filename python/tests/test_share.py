@@ -1,0 +1,225 @@
+"""Tasks read and write a shared folder as if they ran on the program's machine."""
+
+import uuid
+
+import pytest
+from support import HiddenCluster, Laptop, remove_tree
+
+pytestmark = pytest.mark.remote
+
+
+@pytest.fixture(params=["dev", "relocating"])
+def laptop(project, request):
+    return Laptop(project, request.getfixturevalue(request.param).directory)
+
+
+@pytest.mark.gate(laptop="dev")
+def test_databases_maps_and_commands_work_in_one_process(laptop):
+    laptop.write("mapped", "....")
+    printed = laptop.run("""
+        import contextlib, mmap, os, pathlib, sqlite3, subprocess, allhands
+        allhands.init(share=".")
+        def query(text):
+            with contextlib.closing(sqlite3.connect("rows.db")) as rows, rows:
+                return rows.execute(text).fetchall()
+        def step(n):
+            query(f"insert into rows values ({n})")
+            with open("mapped", "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+                mapped[n] = ord(pathlib.Path("letter").read_text())
+            subprocess.run(f"mkdir {n} && cat letter >> log", shell=True, check=True)
+            return os.getpid()
+        query("create table rows (n)")
+        with allhands.Executor(1) as pool:
+            processes = set()
+            for n, letter in enumerate("abc"):
+                pathlib.Path("letter").write_text(letter)
+                processes.add(pool.submit(step, n).result())
+        print(len(processes), query("select * from rows"), *open("mapped"), *open("log"))
+    """)
+    assert (printed, laptop.stderr) == ("1 [(0,), (1,), (2,)] abc. abc\n", "")
+
+
+@pytest.mark.gate(laptop="dev")
+def test_calls_that_wait_in_the_program_lose_no_update_in_silence(laptop):
+    laptop.write("log", "")
+    printed = laptop.run("""
+        import pathlib, allhands
+        allhands.init(share=".")
+        def append(n):
+            with open("log", "a") as log:
+                print(n, file=log)
+            return pathlib.Path("log").read_text()
+        with allhands.Executor(1) as pool:
+            futures = [pool.submit(append, n) for n in range(30)]
+            logs = [future.result() for future in futures if not future.exception()]
+        print(all(later.startswith(earlier) for earlier, later in zip(logs, logs[1:])))
+    """)
+    assert printed == "True\n"
+
+
+def test_call_sees_what_the_program_has_written_through_a_map(laptop):
+    laptop.write("mapped", ".")
+    printed = laptop.run("""
+        import mmap, pathlib, allhands
+        allhands.init(share=["."])
+        read = allhands.task(pathlib.Path("mapped").read_text)
+        with open("mapped", "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+            for letter in b"ab":
+                mapped[0] = letter
+                mapped.flush()
+                print(read(), end="")
+    """)
+    assert printed == "ab"
+
+
+def test_folder_with_the_environment_in_it_is_shared_without_that(laptop):
+    printed = laptop.run("""
+        import os, allhands
+        allhands.init(share="..")
+        def work():
+            import joblib
+            return os.access(joblib.__file__, os.W_OK), open("../made", "w").close()
+        print(allhands.task(work)(), sorted(os.listdir("..")))
+    """)
+    assert (printed, laptop.stderr) == ("(False, None) ['made', 'project', 'venv']\n", "")
+
+
+@pytest.mark.gate(laptop="dev")
+def test_killed_named_run_resumes_although_its_outputs_have_appeared(laptop):
+    laptop.write(
+        "run.py",
+        "import os, pathlib, sys, allhands\n"
+        "def save(n): pathlib.Path(str(n)).write_text(drawn := os.urandom(8).hex()); return drawn\n"
+        "parallel = allhands.Parallel(name=sys.argv[1], return_as='generator')\n"
+        "results = parallel(map(allhands.delayed(save), range(9)))\n"
+        "print(next(results), flush=True)\n"
+        "os.kill(os.getpid(), 9)\n",
+    )
+    text = f"""
+        import subprocess, sys
+        for _ in range(2):
+            subprocess.run([sys.executable, "run.py", "{uuid.uuid4().hex}"])
+            with open("run.py", "a") as script:
+                script.write("# edited")
+    """
+    first, second = laptop.run(text, ALLHANDS_SHARE=".").split()
+    assert first == second
+
+
+@pytest.mark.parametrize("flags", [[], ["--copy-files"], ["--relocate"]])
+@pytest.mark.usefixtures("_user_namespaces")
+def test_folder_in_the_home_is_found_there_and_the_workers_home_keeps_its_files(
+    project, projects, tmp_path, monkeypatch, flags
+):
+    home = tmp_path / "home"
+    (home / "checkpoints").mkdir(parents=True)
+    monkeypatch.setenv("HOME", str(home))
+    with HiddenCluster(tmp_path, projects, *flags, workers=1) as cluster:
+        laptop = Laptop(project, cluster.directory)
+        for name in "hub/model", "token":
+            laptop.write(f"../.cache/huggingface/{name}", "")
+        text = """
+            import os, pathlib, allhands
+            allhands.init(share="~/.cache/huggingface")
+            def work(home=pathlib.Path("~")):
+                for name in "checkpoints/1", ".cache/other", ".cache/huggingface/hub/new":
+                    (home / name).expanduser().touch()
+                return os.listdir(home.expanduser() / ".cache/huggingface")
+            print(allhands.task(work)())
+        """
+        assert laptop.run(text, HOME=str(project)) == "['hub']\n"
+    remove_tree(cluster.directory / "data")
+    assert (project / ".cache/huggingface/hub/new").exists()
+    assert (home / "checkpoints/1").exists()
+    assert (home / ".cache/other").exists() or flags == ["--relocate"]
+
+
+@pytest.mark.gate(laptop="dev")
+def test_task_replaces_no_file_that_it_has_not_seen(laptop):
+    for name in ["edited", ".env", "open"]:
+        laptop.write(name, "own")
+    printed = laptop.run("""
+        import allhands
+        from pathlib import Path
+        allhands.init(share=".")
+        def calls(name):
+            yield allhands.delayed(int)()
+            Path("edited").write_text(name)
+            yield allhands.delayed(Path(name).write_text)("task")
+        with open("open", "a"):
+            for name in ["edited", ".env", "open"]:
+                try:
+                    allhands.Parallel(2, batch_size=1)(calls(name))
+                except Exception as error:
+                    print(Path(name).read_text(), str(error).split(", but ")[1].split(".")[0])
+    """)
+    assert printed.splitlines() == [
+        "edited the program's file has changed since the call",
+        "own the program's file is left out of the shared folder",
+        "own the program has it open for writing",
+    ]
+
+
+def test_collecting_a_detached_job_spares_what_has_changed_since(laptop):
+    names = ["removed", "removed, edited", "written", "written, edited"]
+    for name in names:
+        laptop.write(name, "old")
+    job = laptop.run(f"""
+        import os, pathlib, allhands
+        allhands.init(share=".")
+        def change(name):
+            os.remove(name) if "removed" in name else pathlib.Path(name).write_text("task")
+        with allhands.detached("edits", keep=600) as job:
+            for name in {names}:
+                job.submit(change, name)
+        print(job.id)
+    """)
+    for name in names[1::2]:
+        laptop.write(name, "own")
+    laptop.run(f"import allhands; [it.result() for it in allhands.job({int(job)}).results()]")
+    paths = [laptop.project / name for name in names]
+    assert [it.exists() and it.read_text() for it in paths] == [False, "own", "task", "own"]
+    assert "has changed since the call" in laptop.stderr
+
+
+def test_file_that_a_task_moves_out_of_the_folder_is_not_lost(laptop):
+    laptop.write("inbox/letter", "only copy")
+    laptop.run("""
+        import shutil, allhands
+        allhands.init(share="inbox")
+        allhands.task(shutil.move)("inbox/letter", "letter")
+    """)
+    assert (laptop.project / "inbox/letter").read_text() == "only copy"
+    assert "the program keeps it" in laptop.stderr
+
+
+@pytest.mark.gate(laptop="relocating")
+def test_link_in_place_of_a_directory_keeps_its_target(laptop):
+    laptop.write("latest/model", "old")
+    laptop.write("second/model", "new")
+    printed = laptop.run("""
+        import os, pathlib, shutil, allhands
+        allhands.init(share=".")
+        read = pathlib.Path("latest/model").read_text
+        with allhands.Executor(1) as pool:
+            before = pool.submit(read).result()
+            shutil.rmtree("latest")
+            os.symlink("second", "latest")
+            print(before, pool.submit(read).result(), read())
+    """)
+    assert printed == "old new new\n"
+
+
+def test_edit_that_keeps_size_and_time_comes_back(laptop):
+    laptop.write("file", "old")
+    laptop.run("""
+        import os, pathlib, time, allhands
+        allhands.init(share=".")
+        def edit(file):
+            old = file.stat()
+            time.sleep(0.02)  # File times are coarse.
+            file.write_text("new")
+            os.utime(file, ns=(old.st_atime_ns, old.st_mtime_ns))
+        allhands.task(edit)(pathlib.Path("file"))
+    """)
+    assert (laptop.project / "file").read_text() == "new"
