@@ -274,7 +274,7 @@ impl SharedVersion {
     pub(crate) fn of(spec: &BatchSpec) -> Option<Self> {
         let shared = BTreeSet::from_iter(hex::decode_paths(spec.options.env_value(SHARED_PATHS)?));
         let (folder, version) = version_of(&spec.options)?;
-        Some(Self { folder, version, shared, is_cached: spec.cache_step().is_some() })
+        Some(Self { folder, version, shared, is_cached: spec.policy.caching.is_some() })
     }
 
     /// The variable [`FOLDER_TIME`].
