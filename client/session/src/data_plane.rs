@@ -258,7 +258,10 @@ async fn serve(
     mut orders: mpsc::UnboundedReceiver<FetchOrder>,
     mut stopped: oneshot::Receiver<()>,
 ) {
-    let options = Options { addresses: Vec::new(), config: Config::default() };
+    // The program's line is the slowest. Workers that read a large file piece by piece ask it for
+    // each piece, even minutes apart, before they hear what the others have.
+    let config = Config { redirect_window: Duration::from_mins(10), ..Config::default() };
+    let options = Options { addresses: Vec::new(), config };
     // The transfer's reports are discarded, because the same information is logged.
     let store = Arc::new(holdings.clone());
     let (transfer, _) = Transfer::start(endpoint.clone(), store, options);

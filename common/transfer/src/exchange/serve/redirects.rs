@@ -1,4 +1,4 @@
-//! Remembers which peers got a chunk within the last second, or are about to, in order to redirect
+//! Remembers which peers got a chunk recently, or are about to, in order to redirect
 //! later requesters.
 //!
 //! The requesters of a chunk are listed in order of arrival. The first is served; the k-th is
@@ -14,9 +14,12 @@ use allhands_common::time::Instant;
 use super::super::Peer;
 use super::ChunkKey;
 
-/// The most chunks that are remembered: one second at 16 GiB/s. Further chunks are served without
+/// The most sends that are remembered: one second at 16 GiB/s. Older ones expire early.
+const SENDS_MAX: usize = 1 << 14;
+
+/// The most chunks that are remembered, including unsent ones. Further chunks are served without
 /// redirects.
-const TRACKED_CHUNKS_MAX: usize = 1 << 14;
+const TRACKED_CHUNKS_MAX: usize = 2 * SENDS_MAX;
 
 /// The most requesters that are remembered for one chunk.
 const REQUESTERS_MAX: usize = 1 << 10;
@@ -105,12 +108,14 @@ impl RecentSends {
 
     /// Removes expired trees.
     pub(super) fn remove_expired(&mut self, now: Instant) {
-        while self.expiries.front().is_some_and(|(until, _)| *until <= now) {
-            let Some((_, key)) = self.expiries.pop_front() else { return };
+        while let Some(&(until, key)) = self.expiries.front()
+            && (until <= now || self.expiries.len() > SENDS_MAX)
+        {
+            self.expiries.pop_front();
             if self
                 .trees
                 .get(&key)
-                .is_some_and(|tree| tree.pending.is_empty() && tree.expires_at <= now)
+                .is_some_and(|tree| tree.pending.is_empty() && tree.expires_at <= now.max(until))
             {
                 self.trees.remove(&key);
             }
@@ -170,6 +175,19 @@ mod tests {
         recent.remove_expired(Instant(10));
         assert_eq!(recent.redirect_target(Instant(10), KEY, Peer(2), &|_| true), None);
         assert!(recent.trees.is_empty() && recent.expiries.is_empty());
+    }
+
+    #[test]
+    fn oldest_sends_make_room_for_new_ones() {
+        let mut recent = RecentSends::default();
+        let last = TRACKED_CHUNKS_MAX as u32;
+        for key in (0..=last).map(|chunk| (KEY.0, chunk)) {
+            recent.record_accepted(key, Peer(0));
+            recent.record_served(key, Peer(0), Instant(10));
+            recent.remove_expired(Instant(0));
+        }
+        let target = |chunk| recent.redirect_target(Instant(0), (KEY.0, chunk), Peer(1), &|_| true);
+        assert_eq!([0, last].map(target), [None, Some(Peer(0))]);
     }
 
     #[test]
