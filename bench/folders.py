@@ -162,8 +162,10 @@ class Bench:
     def measure(self, paths: list[str], *, maps: bool = False, copies: bool = False) -> Figures:
         """Run one task for each of `paths`, on a new cluster."""
         options = self.options
+        # The fastest way to copy is `files`, since a shared copy is listed after each task.
+        option = "files" if copies else options.option
         copies |= options.copy_files
-        job = {"paths": paths, "maps": maps, "option": options.option, "seconds": options.sleep}
+        job = {"paths": paths, "maps": maps, "option": option, "seconds": options.sleep}
         with ExitStack() as undo:
             cluster = self.start_cluster(undo, copies)
             before = traffic(cluster)
