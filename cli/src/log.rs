@@ -78,10 +78,10 @@ mod tests {
             (" ", "info", ""),
             ("warning", "warn", ""),
             ("quinn=WARNING, debug", "quinn=warn,debug", ""),
-            ("allhands_wroker=debug", "allhands_wroker=debug,openraft=error,warn", ""),
-            ("openraft=debug", "openraft=debug,warn", ""),
-            ("allhands_worker", "allhands_worker=trace,openraft=error,warn", ""),
-            ("inof", "inof=trace,openraft=error,warn", "`inof` is not a log level"),
+            ("allhands_wroker=debug", "allhands_wroker=debug,openraft=error,fuser=error,warn", ""),
+            ("openraft=debug", "openraft=debug,fuser=error,warn", ""),
+            ("allhands_worker", "allhands_worker=trace,openraft=error,fuser=error,warn", ""),
+            ("inof", "inof=trace,openraft=error,fuser=error,warn", "`inof` is not a log level"),
             ("quinn=inof", "info", "ignoring the invalid filter `quinn=inof`"),
         ] {
             let mut line = String::new();
