@@ -34,12 +34,23 @@ pub enum MapError {
         bytes: u64,
     },
     /// A system call failed. Trying again can help if memory was short.
-    #[error("mapping {bytes} bytes of a file into memory failed")]
+    #[error("mapping {bytes} bytes of a file into memory failed{}", advice(source))]
     System {
         bytes: u64,
         #[source]
         source: io::Error,
     },
+}
+
+/// The kernel reports its limits on maps as a lack of memory.
+fn advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::OutOfMemory => {
+            " (`ulimit -v` and `vm.max_map_count`, often 65,530, limit a process's maps: hold fewer \
+             arrays, or raise that limit)"
+        }
+        _ => "",
+    }
 }
 
 /// A byte range of an open file, to be sent to a process that maps it.
