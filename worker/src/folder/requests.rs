@@ -92,6 +92,7 @@ impl Requester {
     /// Repeats the request for `part` until the program names another blob than `blob`.
     async fn remind(&self, part: &Part, blob: BlobRef) -> BlobRef {
         loop {
+            // The program withdraws an offer that nobody has asked for lately.
             sleep(REMINDER_INTERVAL).await;
             // If the program cannot send the part any more, another worker may.
             if let Some(other) = self.ask(part).await.ok().filter(|other| *other != blob) {

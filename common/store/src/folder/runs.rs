@@ -68,7 +68,6 @@ enum Record {
     Remote,
     /// A task has sent contents with this digest, or has removed the file.
     Output(PathKey, Option<[u8; 16]>),
-
     /// This start has not found the origin's file. Its results are wrong if that file comes back.
     Replaced(PathKey),
 }
@@ -312,7 +311,6 @@ impl Writes {
                 match record {
                     Record::Began(time) => direct_since = Some(time),
                     Record::Remote => {}
-
                     Record::Replaced(key) => _ = writes.replaced.insert(key),
                     Record::Output(key, digest) => {
                         _ = writes.sent.entry(key).or_default().insert(digest)

@@ -1,3 +1,5 @@
+//! Tests of a folder's versions, and of the named runs that change it.
+
 use std::fs;
 use std::time::Duration;
 

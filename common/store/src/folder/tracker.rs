@@ -78,7 +78,6 @@ pub struct Tracker {
     files: Vec<ScannedFile>,
     /// For each version, the newest ctime of any file so far.
     change_times: Vec<Duration>,
-
     epoch: u32,
     watch: Option<Watch>,
     /// Where the inputs and their links have led at the last walk, and the paths on the way there.
@@ -299,14 +298,12 @@ impl Tracker {
         keep_newest(files.collect(), scanned_at);
         let mut changes: Vec<_> = gone.into_iter().map(|path| (path, None)).collect();
         let mut change_time = self.change_times.last().copied().unwrap_or_default();
-
         for (path, found) in found {
             let entry = match found {
                 Found::Other(entry) => entry,
                 Found::File(file) => {
                     let PackedFile { size_bytes, is_executable, mtime, .. } = file.file;
                     change_time = change_time.max(file.changed_at());
-
                     self.files.push(file);
                     Entry::File(FileEntry { number: 0, size_bytes, is_executable, mtime })
                 }
@@ -314,7 +311,6 @@ impl Tracker {
             changes.push((path, Some(entry)));
         }
         self.history.push(changes);
-
         self.change_times.push(change_time);
         self.contents = None;
     }
