@@ -9,6 +9,7 @@
     - /usr/lib/systemd/system/allhands-coordinator.service
     - /usr/lib/systemd/system/allhands-worker.service
     - /usr/lib/sysusers.d/allhands.conf
+    - /usr/share/allhands
     - /usr/share/doc/allhands
     - /usr/share/bash-completion/completions/allhands
     - /usr/share/zsh/vendor-completions/_allhands
