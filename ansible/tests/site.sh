@@ -7,7 +7,8 @@
 #
 # It uses the ansible-playbook on the PATH. DIR/logs keeps what every playbook has said.
 set -euo pipefail
-readonly STEPS=(refusals dry_run cluster again harm examples workers stranger certificates upgrade replace_running replace_lost end)
+readonly STEPS=(refusals dry_run cluster again harm examples dashboard variables workers stranger certificates upgrade replace_running replace_lost recover end)
+readonly GREETING='a="b", c 👋'
 examples=$(realpath -- "${1:?where are the examples?}")
 cd "$(dirname "$0")/.."
 
@@ -51,6 +52,7 @@ inventory() {
             done
         done
         printf 'all:\n  vars:\n    ansible_user: root\n    allhands_dir: %s\n' "$ALLHANDS_CLUSTER"
+        printf "    allhands_env: {GREETING: '%s', ANSWER: 42}\n" "$GREETING"
         [[ ! -e $dir/next.tar.gz ]] || printf '    allhands_archive: %s\n' "$dir/next.tar.gz"
     } > "$dir/inventory.yml"
 }
@@ -130,12 +132,13 @@ replace() {
 # spare: a machine that has no coordinator.
 spare() { printf '%s\n' "${names[@]}" | grep -m 1 -vxFf "$ALLHANDS_CLUSTER/coordinators"; }
 
-# replaced: the coordinators are those that the playbooks have written down, and each of them takes part.
+# replaced [PLAYBOOK]: the coordinators are those that the playbooks have written down, and each of them takes part.
 replaced() {
+    local playbook=${1:-replace_coordinator}
     [[ $(status '*(c["id"] for c in s["coordinators"] if c["state"] in ("leader", "follower"))') == \
         "$(grep -nvxe - "$ALLHANDS_CLUSTER/coordinators" | cut -d : -f 1 | xargs)" ]] || fail "the coordinators are $(status 's["coordinators"]')"
-    play replaced-again replace_coordinator || fail "replace_coordinator.yml, again"
-    unchanged || fail "replace_coordinator.yml has changed something again"
+    play replaced-again "$playbook" || fail "$playbook.yml, again"
+    unchanged || fail "$playbook.yml has changed something again"
 }
 
 step_refusals() {
@@ -228,6 +231,38 @@ step_examples() {
     example transform '^[0-9]+ items'
     example two_tasks '^9592 primes'
     example walks '^16 walks'
+}
+
+step_dashboard() {
+    step "the dashboard opens from here"
+    log=$dir/logs/dashboard.log
+    install -D /dev/stdin "$dir/bin/ssh" <<< "#!/bin/sh
+exec $(command -v ssh) -F '$dir/machines/ssh' \"\$@\""
+    PATH=$dir/bin:$PATH "$ALLHANDS_CLUSTER/allhands" dashboard > "$log" 2>&1 &
+    job=$!
+    trap 'kill "$job"' EXIT
+    for _ in {1..120}; do
+        grep -qs ^http "$log" && break
+        sleep 0.5
+    done
+    python3 - "$(grep -m 1 ^http "$log")" <<'END' || fail "the link does not show the quickstart's job"
+import sys
+from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
+assert b"quickstart" in build_opener(HTTPCookieProcessor, ProxyHandler({})).open(sys.argv[1], timeout=30).read()
+END
+    trap - EXIT
+    kill "$job"
+}
+
+step_variables() {
+    step "tasks have the inventory's variables"
+    local seen
+    begin_job variables
+    seen=$(everywhere 'cat /proc/[0-9]*/environ 2>/dev/null | tr "\0" "\n"')
+    end_job
+    for variable in "GREETING=$GREETING" ANSWER=42; do
+        grep -qxF "$variable" <<< "$seen" || fail "no process has $variable"
+    done
 }
 
 step_workers() {
@@ -345,6 +380,34 @@ step_replace_lost() {
     replaced
     [[ $(ready) == "${others[*]}" ]] || fail "after that workers are $(ready)"
     replace "$old" "" "${names[@]}"
+}
+
+# One dropped coordinator keeps its machine and its obsolete data. Another machine takes the place of the second.
+step_recover() {
+    step "the majority is lost, and one playbook follows the manual's recovery"
+    local old dropped before
+    mapfile -t old < <(grep -vxe - "$ALLHANDS_CLUSTER/coordinators")
+    dropped=$(grep -nxe "${old[0]}" -e "${old[2]}" "$ALLHANDS_CLUSTER/coordinators" | cut -d : -f 1 | paste -sd ,)
+    replace "${old[2]}" "$(spare)" "${names[@]}"
+    refused add-removes 'this playbook removes none' add_coordinators
+    for name in "${old[0]}" "${old[2]}"; do on "$name" systemctl stop allhands-coordinator; done
+    refused add-early 'does not answer: start a majority' add_coordinators
+
+    on "${old[1]}" "$(grep -B 1 '^runuser.* recover' ../docs/operations/coordinators.md) --without $dropped &&
+        systemctl start allhands-coordinator" || fail "the manual's commands"
+    before=$(< "$ALLHANDS_CLUSTER/coordinators")
+    play add-check add_coordinators --check || fail "add_coordinators.yml --check"
+    [[ $(< "$ALLHANDS_CLUSTER/coordinators") == "$before" ]] || fail "--check has written down other coordinators"
+    play add add_coordinators || fail "add_coordinators.yml"
+    on "${old[2]}" test ! -e /etc/allhands/coordinator || fail "${old[2]} has its coordinator still"
+    replaced add_coordinators
+    [[ $(ready) == "${names[*]}" ]] || fail "after that workers are $(ready)"
+
+    # The two new coordinators are a majority by themselves.
+    on "${old[1]}" systemctl stop allhands-coordinator
+    begin_job recovered
+    end_job
+    on "${old[1]}" systemctl start allhands-coordinator
 }
 
 step_end() {

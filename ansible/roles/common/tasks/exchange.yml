@@ -8,7 +8,7 @@
       - groups['allhands_coordinators'] | length > 1
     fail_msg: >-
       The coordinators are {{ _allhands_coordinators | join(', ') }}: put one other machine in the place of one of them in allhands_coordinators, where there
-      are three or five.
+      are three or five. After `allhands recover`, run add_coordinators.yml instead.
     quiet: true
 
 - name: Write down who is which coordinator from now on

@@ -25,7 +25,8 @@
     that: _allhands_replaces | default(false) or _allhands_coordinators | sort == groups['allhands_coordinators'] | sort
     fail_msg: >-
       The coordinators of the cluster in {{ allhands_dir }} are {{ _allhands_coordinators | join(', ') }}: name these in allhands_coordinators,
-      run replace_coordinator.yml to have another machine in the place of one, or set allhands_dir to another directory for another cluster.
+      run replace_coordinator.yml to have another machine in the place of one, run add_coordinators.yml to have more of them
+      or after `allhands recover`, or set allhands_dir to another directory for another cluster.
     quiet: true
 
 - name: Look up the coordinators from here, as programs will

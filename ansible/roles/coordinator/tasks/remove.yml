@@ -1,5 +1,5 @@
 ---
-# Of a coordinator that was replaced. Left there, it would start with its machine, and its directory would be in the way of a later one.
+# Of a coordinator that was replaced or dropped. Left there, it would start with its machine, and its directory would be in the way of a later one.
 - name: Ask the cluster who its coordinators are
   ansible.builtin.command:
     argv: ["{{ _allhands_command }}", status, --json, --cluster, "{{ allhands_dir }}"]

@@ -1,4 +1,5 @@
 ---
 allhands_resources: {}
+allhands_env: {}
 allhands_data_addresses: []
 allhands_worker_settings: {}

@@ -15,6 +15,10 @@ argument_specs:
         description: "What the machine has besides cores, as in `{gpu: 2}`."
         type: dict
         default: {}
+      allhands_env:
+        description: "Environment variables that every task gets, as in `{HF_HOME: /data/models}`."
+        type: dict
+        default: {}
       allhands_data_addresses:
         description: Where others reach the worker's data port, as HOST:PORT, if that is not the machine's own address.
         type: list

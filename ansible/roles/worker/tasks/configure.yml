@@ -5,7 +5,8 @@
     dest: /etc/allhands/worker.toml
     owner: root
     group: root
-    mode: '0644'
+    # The variables of tasks may be secret.
+    mode: '0600'
     # 2 means that a key or a value is not understood. Without an identity it ends in any case.
     validate: /bin/sh -c '/usr/bin/allhands worker --identity /dev/null --config %s; test $? -ne 2'
   register: _allhands_file
