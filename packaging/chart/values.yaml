@@ -8,6 +8,7 @@ securityContext:
   runAsNonRoot: true
   runAsUser: 65534
   runAsGroup: 65534
+  # A pool that mounts a writable claim and no ephemeral volume does without this default, which would change the group of its files.
   fsGroup: 65534
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
@@ -62,8 +63,15 @@ workers:
   image: ""
   # How long running tasks may take once their pod is deleted.
   terminationGracePeriodSeconds: 600
-  # More flags of `allhands worker`.
+  # More flags of `allhands worker`. $(NAME) stands for the worker's name.
   flags: []
+  # Variables of the worker's container, as Kubernetes takes them: [{name: HF_HOME, value: /data}] and [{secretRef: {name: keys}}].
+  env: []
+  envFrom: []
+  # Whether tasks get the container's variables: these, the image's, and those that the cloud adds. They never get its ALLHANDS_*.
+  inheritEnv: true
+  # Each key replaces that of the securityContext above.
+  securityContext: {}
   # Resources that tasks can ask for besides GPUs, as in {licence: 2}.
   offers: {}
   nodeSelector: {}

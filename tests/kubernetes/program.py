@@ -1,9 +1,12 @@
 """The programs that `check` runs. The first argument names one."""
 
+import os
+import shutil
 import socket
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 from allhands import Memory, Parallel, delayed, joblib
 
@@ -30,6 +33,28 @@ def search():
 
 def orphans():
     Parallel()(delayed(subprocess.call)("sleep 0.1 &", shell=True) for _ in range(20))
+
+
+def look_around():
+    Path(os.environ["HOME"], ".cache/check").mkdir(parents=True, exist_ok=True)
+    return dict(os.environ), shutil.disk_usage("/dev/shm").total, Path("/data/title").read_text()
+
+
+def surroundings():
+    [(variables, shared_bytes, title)] = Parallel()([delayed(look_around)()])
+    expected = {"NAME": "given", "KEY": "secret", "HOME": "/tmp", "USER": "nobody"}
+    assert expected.items() <= variables.items(), variables
+    # The kubelet adds this one, as a cloud adds those of a role.
+    assert "KUBERNETES_SERVICE_HOST" in variables
+    assert "ALLHANDS_POD" not in variables
+    assert Path("mycluster/worker-token").read_text().strip() not in str(variables)
+    assert (shared_bytes, title) == (2**30, "ours\n")
+
+
+def paths():
+    title = Path(__file__).parent / "title.txt"
+    title.write_text("mine")
+    assert Parallel(files=[title])([delayed(Path.read_text)(title)]) == ["mine"]
 
 
 @Memory(namespace="check").cache

@@ -26,7 +26,7 @@ metadata:
   annotations: {{ toJson $settings.podAnnotations }}
 spec:
   enableServiceLinks: false
-  securityContext: {{ toJson $values.securityContext }}
+  securityContext: {{ toJson (dig "securityContext" $values.securityContext $settings) }}
   imagePullSecrets: {{ toJson $values.imagePullSecrets }}
   {{- range $key, $value := pick $settings "nodeSelector" "tolerations" "affinity" "priorityClassName" "runtimeClassName" "serviceAccountName" }}
   {{- if $value }}

@@ -31,8 +31,6 @@ spec:
   replicas: {{ $settings.count }}
   ordinals: {start: 1}
   podManagementPolicy: Parallel
-  # Time for workers and programs to connect to a restarted coordinator, before the next one stops.
-  minReadySeconds: 10
   selector: {matchLabels: {{ include "allhands.labels" $own }}}
   volumeClaimTemplates:
     - metadata: {name: data}
@@ -76,8 +74,9 @@ spec:
             {{- end }}
           env: *id
           ports: [{name: http, containerPort: 9100}]
-          # It is no liveness probe, because without a majority it fails on all.
-          readinessProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 2, timeoutSeconds: 2}
+          # It is no liveness probe, because without a majority it fails on all. The delay lets workers and programs connect to a
+          # restarted coordinator before the next one stops. With the policy Parallel, Kubernetes may ignore minReadySeconds.
+          readinessProbe: {httpGet: {path: /healthz, port: http}, initialDelaySeconds: 10, periodSeconds: 2, timeoutSeconds: 2}
           resources: {{ toJson $settings.resources }}
           volumeMounts:
             - {name: identity, mountPath: /identity}

@@ -10,7 +10,6 @@ spec:
   replicas: 2
   ordinals: {start: 1}
   podManagementPolicy: Parallel
-  minReadySeconds: 5
   selector: {matchLabels: {{ include "allhands.labels" $own }}}
   template:
     {{- include "allhands.pod" (list $ .Values.coordinators "gateway") | nindent 4 }}
@@ -22,6 +21,8 @@ spec:
         - name: gateway
           {{- include "allhands.container" (list $ "") | nindent 10 }}
           command: [sleep, infinity]
+          # This spaces the restarts of an upgrade. With the policy Parallel, Kubernetes may ignore minReadySeconds.
+          startupProbe: {exec: {command: ["true"]}, initialDelaySeconds: 5, periodSeconds: 1, timeoutSeconds: 10}
           resources: {{ toJson .Values.gateways.resources }}
 ---
 {{ include "allhands.budget" $own }}

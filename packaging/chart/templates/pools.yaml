@@ -8,6 +8,7 @@
 {{- end }}
 {{- $_ := set $pool "resources" (dict "requests" $requests "limits" $limits) }}
 {{- $_ := set $pool "amounts" (mergeOverwrite (dict) $requests $limits) }}
+{{- $_ := set $pool "securityContext" (include "allhands.workerSecurity" (list $ $pool) | fromJson) }}
 {{- if $pool.arch }}{{ $_ := set $pool.nodeSelector "kubernetes.io/arch" $pool.arch }}{{ end }}
 {{- $more := sub $pool.max $pool.min }}
 {{- if and (int $pool.max) (lt $more 0) }}{{ fail (printf "the pool %s has a max below its min of %d" $key (int $pool.min)) }}{{ end }}
