@@ -160,6 +160,66 @@ def test_task_replaces_no_file_that_it_has_not_seen(laptop):
     ]
 
 
+@pytest.mark.gate(laptop="dev")
+def test_execution_that_a_task_returns_replaces_no_edited_or_open_file(laptop):
+    for name in ["untouched", "edited", "open"]:
+        laptop.write(name, "old")
+    printed = laptop.run("""
+        import allhands
+        from pathlib import Path
+        allhands.init(share=".")
+        def outer(name):
+            return [allhands.submit(Path(name).write_text, "task")]
+        with open("open", "a"):
+            for name in ["untouched", "edited", "open"]:
+                [inner] = allhands.submit(outer, name).result()
+                if name == "edited":
+                    Path(name).write_text("own")
+                print(inner.exception() is None, Path(name).read_text())
+    """)
+    assert printed.splitlines() == ["True task", "True own", "False old"]
+    assert "edited, but the program's file has changed since the call" in laptop.stderr
+
+
+@pytest.mark.gate(laptop="dev")
+def test_files_that_an_iterator_writes_cause_a_warning(laptop):
+    text = """
+        import os, allhands
+        from pathlib import Path
+        allhands.init(share=".")
+        def calls():
+            for name in "abc":
+                Path(name).write_text(name)
+                yield allhands.delayed(os.path.exists)(name)
+        allhands.Parallel(2)(READ(calls()))
+    """
+    # The first run makes the files, and the others rewrite them.
+    for read in ["iter", "iter", "list"]:
+        laptop.run(text.replace("READ", read))
+        assert ("collect the calls in a list" in laptop.stderr) == (read == "iter")
+
+
+@pytest.mark.gate(laptop="dev")
+def test_files_may_change_once_a_task_has_begun(laptop):
+    printed = laptop.run("""
+        import time, allhands
+        from pathlib import Path
+        paths = [Path("medium"), Path("large")]
+        for path, size in zip(paths, [2_000_000, 9_000_000]):
+            path.write_bytes(b"1" * size)
+        allhands.init(files=paths)
+        def count():
+            time.sleep(0.5)
+            return [path.read_bytes().count(b"1") for path in paths]
+        first, second = allhands.submit(int), allhands.submit(count)
+        first.result()
+        paths[0].unlink()
+        paths[1].write_bytes(b"2")
+        print(second.result())
+    """)
+    assert printed == "[2000000, 9000000]\n"
+
+
 def test_collecting_a_detached_job_spares_what_has_changed_since(laptop):
     names = ["removed", "removed, edited", "written", "written, edited"]
     for name in names:

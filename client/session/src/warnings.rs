@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use allhands_calls::lookups::{Kind, Lookup, glob_matches};
 
 use crate::advice::Advice;
-use crate::data_plane::trees;
+use crate::data_plane::trees::{self, late_files};
 use crate::lookups::{Problem, env_variable_warning, has_other_file, problem_of};
 use crate::notice::notice;
 use crate::program::SCRIPT;
@@ -79,6 +79,11 @@ impl Warnings {
                          relative to the working directory"
                     );
                     self.warn("relocated".into(), text);
+                }
+                Kind::MissingInput if !trees::is_left_out(&lookup.path) => {
+                    if let Some(text) = late_files::warning_for_missing(&lookup.path) {
+                        self.warn(late_files::SUBJECT.into(), text);
+                    }
                 }
                 Kind::Unobservable if glob_matches(&lookup.path, "*").any(|it| !is_output(&it)) => {
                     let advice = extend_advice(|_| {});

@@ -23,6 +23,7 @@ use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::argument_tag;
 use allhands_executor::environment;
 use allhands_session::blobs::SessionBlobs;
+use allhands_session::data_plane::trees::late_files::LateFiles;
 use allhands_session::plan;
 use bytes::Bytes;
 
@@ -84,6 +85,7 @@ pub(crate) struct Run {
     /// The cache keys of a named run. `None` for other runs.
     pub(super) resume_keys: Option<Box<NamedRunKeys>>,
     pub(super) cached_calls: CachedCalls,
+    late_files: Option<Arc<LateFiles>>,
 }
 
 /// The settings with which a `Parallel` run is opened.
@@ -223,6 +225,7 @@ impl Run {
             growth,
             resume_keys,
             cached_calls,
+            late_files: None,
         })
     }
 
@@ -515,6 +518,9 @@ impl Run {
             return Err(RunFailure::Cluster(refusal));
         }
         let place = self.parts.len();
+        if place == 0 {
+            self.late_files = LateFiles::watch(&spec.options);
+        }
         let number = u32::try_from(place).unwrap_or(u32::MAX);
         let inbox = Arc::clone(&self.inbox);
         self.inbox.lock_state().part_count = number + 1;
@@ -584,6 +590,9 @@ impl Run {
     pub(super) fn seal(&mut self) {
         if !self.is_over() {
             self.final_total = Some(self.appended_count as u64);
+        }
+        if let Some(files) = &self.late_files {
+            files.on_last_call();
         }
         self.growth = None;
         self.finalize_total();

@@ -10,7 +10,6 @@ pub mod ancestry;
 pub mod archive;
 pub mod change;
 mod destination;
-
 pub mod edits;
 pub mod placement;
 pub mod sources;
@@ -40,7 +39,6 @@ use crate::outcomes::rewrite_rows;
 use ancestry::{Ancestry, Predecessors};
 use change::{Change, truncate_hash};
 use destination::Destination;
-
 use edits::SharedFolder;
 
 /// The maximum number of replaced files that are kept open, to be restored after a conflict.
@@ -311,7 +309,6 @@ impl OutputReceiver {
             self.check_conflict(task, predecessors, received)?;
         }
         self.check_edits(task, archives.iter().flat_map(|(_, changes)| changes))?;
-
         let explain = |verb: &str, path: &Path, error: io::Error| {
             io::Error::other(format!("cannot {verb} {}: {error}", path.display()))
         };

@@ -46,8 +46,8 @@ pub const LOG_LEVEL: &str = "ALLHANDS_LOG";
 /// A digest of a call's variables, files and initializer, for the cache keys of its own calls.
 pub const INPUTS_DIGEST: &str = "ALLHANDS_GIVEN";
 
-/// When a detached job's shared folder had last changed, in nanoseconds since 1970. The program
-/// that collects the job's files spares newer ones.
+/// When the shared folder had last changed, in nanoseconds since 1970. A program that gets files
+/// from a call that it has not made itself spares newer ones.
 pub const FOLDER_TIME: &str = "ALLHANDS_FOLDER_TIME";
 
 /// The variables that may differ between two calls that compute the same.

@@ -14,19 +14,25 @@ mod tests;
 mod tracker;
 mod watch;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use allhands_common::id::{PackId, TreeId};
 
 pub use crate::tree::kept::VersionReader;
+use crate::tree::scan::ScannedFile;
+use crate::tree::{digest, kept};
 pub use history::{Entry, FileEntry, History};
 pub use tracker::{Check, Contents, Roots, Tracker};
 
 /// The resolved paths whose files any folder of this process has.
 static INPUT_ROOTS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+/// When an output has last arrived at each input path, by the path's digest.
+static ARRIVALS: Mutex<BTreeMap<[u8; 16], Instant>> = Mutex::new(BTreeMap::new());
 
 /// A random id of a folder.
 pub type FolderId = [u8; 12];
@@ -86,13 +92,24 @@ pub fn is_input(path: &Path) -> bool {
     path.ancestors().any(|directory| roots.contains(directory))
 }
 
-/// Called before a task's output with this `digest` is written to `path`, or with `None` before the
+/// Called before a task's output with these `contents` is written to `path`, or with `None` before the
 /// file is removed for a task. Earlier calls may still need the old contents.
-pub fn before_replacing(path: &Path, digest: Option<[u8; 16]>) {
+pub fn before_replacing(path: &Path, contents: Option<[u8; 16]>) {
     if is_input(path) {
-        crate::tree::kept::keep_replaced(path);
+        kept::keep_replaced(path);
+        lock(&ARRIVALS).insert(digest(&path.as_os_str()), Instant::now());
     }
-    runs::note_output(path, digest);
+    runs::note_output(path, contents);
+}
+
+/// Whether a task's output has arrived at the input `path` after `time`.
+pub fn has_output_arrived(path: &Path, time: Instant) -> bool {
+    lock(&ARRIVALS).get(&digest(&path.as_os_str())).is_some_and(|arrival| *arrival >= time)
+}
+
+/// Lets the program change `files` while tasks still need them, if they are not too large.
+pub fn keep_snapshot(files: &[ScannedFile]) {
+    kept::keep_snapshot(files, pack::BYTES_MAX);
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

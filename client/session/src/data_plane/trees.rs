@@ -9,12 +9,14 @@
 //! ask only for the [`parts`] that their tasks read.
 
 mod folders;
+pub mod late_files;
 mod parts;
 mod progress;
 mod sources;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::Read;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -132,7 +134,8 @@ impl DataPlane {
                 return None;
             }
         };
-        if folders::Folder::get(split_tree_id(tree).0).is_some() {
+        if let Some(folder) = folders::Folder::get(split_tree_id(tree).0) {
+            folder.is_requested.store(true, Ordering::Relaxed);
             runs::note_remote_worker();
         }
         if let Some(part) = packs.first().and_then(|id| Part::from_id(*id)) {

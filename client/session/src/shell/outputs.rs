@@ -16,9 +16,8 @@ use allhands_os::hex;
 use allhands_protocol::{Event, JobKind};
 
 use super::Shell;
+use crate::data_plane::trees::{SharedVersion, late_files, scan_time};
 use crate::outputs::{self, Arrival, WriterCommand};
-
-use crate::data_plane::trees::{SharedVersion, scan_time};
 use crate::pipelines::Pipelines;
 use crate::warnings::Warnings;
 
@@ -95,18 +94,12 @@ impl Shell {
             let pipelines = &mut self.output_writer.pipelines;
             match &mut self.events[at] {
                 Event::OpenBatch { batch, spec, keeps_outcomes, .. } => {
-                    let shared = SharedVersion::of(spec);
-
                     // A resubmitted batch already has the [`SESSION`] environment variable.
                     if spec.options.env_value(SESSION).is_none() {
                         let spec = Arc::make_mut(spec);
                         spec.options
                             .env
                             .push((SESSION.into(), self.output_writer.session_tag.clone()));
-                        if self.output_writer.is_detached {
-                            spec.options.env.extend(shared.as_ref().and_then(SharedVersion::time));
-                        }
-
                         spec.isolate_tasks_if_outputs();
                     }
                     let Some(outputs) = spec.options.output_paths_hex.clone() else { continue };
@@ -116,7 +109,7 @@ impl Shell {
                         *keeps_outcomes && !self.output_writer.is_detached,
                     );
                     let age = scan_time(&spec.options).map(|at| at.elapsed()).unwrap_or_default();
-                    let shared = shared.map(|it| Box::new(it) as _);
+                    let shared = SharedVersion::of(spec).map(|it| Box::new(it) as _);
                     let opened = WriterCommand::OpenBatch(*batch, file_clock() - age, shared);
                     self.allow_outputs(&outputs);
                     self.send_to_writer(opened);
@@ -190,6 +183,9 @@ impl Shell {
     /// Delivers `arrival` to the caller, after its output files and those of earlier outcomes have
     /// been written.
     pub(super) fn route_arrival(&mut self, arrival: Arrival) {
+        if let Some(text) = late_files::take_warning() {
+            self.output_writer.warnings.warn(late_files::SUBJECT.into(), text);
+        }
         if self.output_writer.pipelines.is_idle() {
             return self.write_or_deliver(arrival);
         }

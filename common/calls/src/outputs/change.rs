@@ -32,8 +32,7 @@ pub enum Change {
         contents: OutputFileInfo,
         /// Whether only the owner has access.
         is_private: bool,
-
-        /// For a detached job's shared file: the task has seen no file newer than this.
+        /// For a shared file: the task has seen no file newer than this.
         seen_at: Option<SystemTime>,
     },
     /// The file or directory is gone. The task has seen none newer than this.

@@ -33,7 +33,8 @@ impl OutputReceiver {
         self.open_batches.get(&task.batch)?.folder.as_deref().filter(|it| it.is_shared(path))
     }
 
-    /// Fails if the changes of a call that this program has made would undo the program's own work.
+    /// Fails if changes would undo the program's own work. For a call that the program has not made
+    /// itself, an edited file is only spared.
     pub(super) fn check_edits<'a>(
         &self,
         task: TaskId,
@@ -42,12 +43,17 @@ impl OutputReceiver {
         let open = LazyCell::new(proc::files_open_for_writing);
         let mapped = LazyCell::new(proc::files_mapped_for_writing);
         for received @ ReceivedChange { path, change, .. } in changes {
-            let Some(stat) = self.shared_folder(task, path).and_then(|_| file_at(path)) else {
-                continue;
-            };
+            let is_own_call = self.shared_folder(task, path).is_some();
+            let is_dated =
+                matches!(change, Change::File { seen_at: Some(_), .. } | Change::Removal(_));
+            let is_shared = is_own_call || is_dated && self.writes_real_paths();
+            let Some(stat) = is_shared.then(|| file_at(path)).flatten() else { continue };
             let problem = if open.contains(&(stat.dev(), stat.ino())) || mapped.contains(path) {
                 "the program has it open for writing. Close it before the call"
-            } else if change.contents().is_none() || !self.hits_unseen_file(task, received) {
+            } else if !is_own_call
+                || change.contents().is_none()
+                || !self.hits_unseen_file(task, received)
+            {
                 continue;
             } else if self.is_left_out(path) {
                 "the program's file is left out of the shared folder. Name it in `share`"

@@ -124,6 +124,23 @@ fn large_file_that_has_changed_is_an_error_unless_an_output_has_replaced_it() {
 }
 
 #[test]
+fn files_of_a_snapshot_may_be_changed_and_removed() {
+    let mut project = Project::new(Kind::Own);
+    let files = [("a", 2 << 20), ("b", 3 << 20), ("c", 9 << 20)];
+    for (name, bytes) in files {
+        project.write(name, name.repeat(bytes));
+    }
+    project.update();
+    keep_snapshot(project.tracker.files_of(0..1));
+    project.write("a", "new");
+    fs::remove_file(project.root.join("b")).unwrap();
+    project.write("c", "new");
+    for (name, bytes) in files {
+        assert!(project.read(0, name).unwrap() == name.repeat(bytes).as_bytes(), "{name}");
+    }
+}
+
+#[test]
 fn only_a_change_of_a_read_only_file_needs_new_processes() {
     for (kind, restarts) in [(Kind::Own, 1), (Kind::Shared, 0)] {
         let mut project = Project::new(kind);

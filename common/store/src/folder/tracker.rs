@@ -78,6 +78,8 @@ pub struct Tracker {
     files: Vec<ScannedFile>,
     /// For each version, the newest ctime of any file so far.
     change_times: Vec<Duration>,
+    /// For each version, the number of the first file that it adds.
+    first_files: Vec<usize>,
     epoch: u32,
     watch: Option<Watch>,
     /// Where the inputs and their links have led at the last walk, and the paths on the way there.
@@ -147,6 +149,18 @@ impl Tracker {
         self.files.get(numbers.start as usize..numbers.end as usize)
     }
 
+    /// The files that `versions` have added or changed.
+    pub fn files_of(&self, versions: Range<u32>) -> &[ScannedFile] {
+        let first =
+            |version| self.first_files.get(version as usize).map_or(self.files.len(), |it| *it);
+        self.files.get(first(versions.start)..first(versions.end)).unwrap_or_default()
+    }
+
+    /// Whether `path` was named by `share`, and not by `files`.
+    pub fn is_shared(&self, path: &Path) -> bool {
+        path.ancestors().find_map(|it| self.resolved_roots.get(it)) == Some(&Kind::Shared)
+    }
+
     /// No file of `version` has changed after this time since 1970.
     pub fn change_time(&self, version: u32) -> Option<Duration> {
         self.change_times.get(version as usize).copied()
@@ -177,8 +191,7 @@ impl Tracker {
     fn add_changes(&mut self, check: Check) -> io::Result<()> {
         let now = scan::wall_clock();
         let events = self.watch.as_mut().and_then(Watch::take_changes);
-        if check == Check::Events && self.roots.inputs.iter().any(|(_, kind)| *kind != Kind::Empty)
-        {
+        if self.roots.inputs.iter().any(|(_, kind)| *kind != Kind::Empty) {
             self.watch.get_or_insert_with(Watch::new);
         }
         let events = events.filter(|_| check == Check::Events);
@@ -297,6 +310,7 @@ impl Tracker {
         });
         keep_newest(files.collect(), scanned_at);
         let mut changes: Vec<_> = gone.into_iter().map(|path| (path, None)).collect();
+        self.first_files.push(self.files.len());
         let mut change_time = self.change_times.last().copied().unwrap_or_default();
         for (path, found) in found {
             let entry = match found {

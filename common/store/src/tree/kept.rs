@@ -1,16 +1,17 @@
 //! Reads a file as it was when it was scanned. Workers may ask for it much later, so the program
 //! keeps the files that are most likely to have changed by then: those that have changed recently,
-//! and those that outputs replace.
+//! and those that outputs replace. Of `files` that are not too large, it keeps a snapshot.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, BufWriter, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use rustix::fs::{Mode, OFlags};
 use twox_hash::XxHash3_64;
 
 use super::error_context;
@@ -22,13 +23,20 @@ pub(crate) const COPY_BYTES_MAX: u64 = 1 << 20;
 /// Each queue drops its oldest files when they cost more than this.
 const COPIES_BYTES_MAX: u64 = 64 << 20;
 const OPEN_FILES_BYTES_MAX: u64 = 4 << 30;
+const SNAPSHOTS_BYTES_MAX: u64 = 1 << 30;
 
 /// A file costs at least this much, which limits their number.
 const COPY_COST_MIN: u64 = 1 << 10;
 const OPEN_FILE_COST_MIN: u64 = OPEN_FILES_BYTES_MAX / 128;
+const SNAPSHOT_COST_MIN: u64 = SNAPSHOTS_BYTES_MAX / 128;
+
+/// A larger snapshot would delay the first task by more than about half a second.
+const SNAPSHOT_BYTES_MAX: u64 = 512 << 20;
+const SNAPSHOT_FILES_MAX: usize = 20_000;
 
 static COPIES: Mutex<Queue> = Mutex::new(Queue::new(COPIES_BYTES_MAX));
 static OPEN_FILES: Mutex<Queue> = Mutex::new(Queue::new(OPEN_FILES_BYTES_MAX));
+static SNAPSHOTS: Mutex<Queue> = Mutex::new(Queue::new(SNAPSHOTS_BYTES_MAX));
 
 /// The path, inode, size, modification time and hash of a version.
 type Key = (OsString, u64, u64, (i64, i64), Option<u64>);
@@ -37,6 +45,8 @@ type Key = (OsString, u64, u64, (i64, i64), Option<u64>);
 enum Source {
     Copy(Arc<[u8]>),
     File(Arc<File>),
+    /// A temporary file, and where the contents begin in it.
+    Snapshot(Arc<File>, u64),
 }
 
 struct Queue {
@@ -106,9 +116,48 @@ pub(crate) fn keep_replaced(path: &Path) {
     }
 }
 
+/// Copies `files` to the temporary directory, unless they are too many or too large. One of over
+/// `alone_bytes` gets a file of its own. A file that cannot be copied is later read in place.
+pub(crate) fn keep_snapshot(files: &[ScannedFile], alone_bytes: u64) {
+    static COPYING: Mutex<()> = Mutex::new(());
+    let _turn = COPYING.lock();
+    let new: Vec<_> = files.iter().filter(|file| find(file).is_none()).collect();
+    let bytes: u64 = new.iter().map(|file| file.size_bytes()).sum();
+    if new.len() > SNAPSHOT_FILES_MAX || bytes > SNAPSHOT_BYTES_MAX {
+        return;
+    }
+    let (large, small): (Vec<_>, _) = new.into_iter().partition(|it| it.size_bytes() > alone_bytes);
+    for group in large.chunks(1).chain([&small[..]]).filter(|group| !group.is_empty()) {
+        _ = copy_to_one_file(group);
+    }
+}
+
+fn copy_to_one_file(files: &[&ScannedFile]) -> io::Result<()> {
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    let copy = Arc::new(File::from(rustix::fs::open(std::env::temp_dir(), flags, Mode::RUSR)?));
+    let mut writer = BufWriter::with_capacity(256 << 10, &*copy);
+    let mut copied = Vec::new();
+    for file in files {
+        let start = writer.stream_position()?;
+        if VersionReader::open(file).and_then(|mut it| io::copy(&mut it, &mut writer)).is_ok() {
+            copied.push((file, start));
+        }
+    }
+    writer.flush()?;
+    let cost_min = COPY_COST_MIN.max(SNAPSHOT_COST_MIN / copied.len().max(1) as u64);
+    for (file, start) in copied {
+        let source = Source::Snapshot(Arc::clone(&copy), start);
+        lock(&SNAPSHOTS).push(key(file, file.fresh_hash), source, file.size_bytes().max(cost_min));
+    }
+    Ok(())
+}
+
 fn find(file: &ScannedFile) -> Option<Source> {
     let get = |queue, hash| lock(queue).sources.get(&key(file, hash)).cloned();
-    get(&COPIES, file.fresh_hash).or_else(|| get(&COPIES, None)).or_else(|| get(&OPEN_FILES, None))
+    get(&COPIES, file.fresh_hash)
+        .or_else(|| get(&SNAPSHOTS, file.fresh_hash))
+        .or_else(|| get(&COPIES, None))
+        .or_else(|| get(&OPEN_FILES, None))
 }
 
 /// Reads one version of a file, and fails rather than return another.
@@ -130,14 +179,14 @@ impl<'a> VersionReader<'a> {
         reader.check_unchanged().map(|()| reader)
     }
 
-    /// A descriptor of a file that is too large to be kept in memory.
+    /// A descriptor of a file that is too large for a pack.
     ///
     /// # Errors
     /// The file is small, or too many files are open.
     pub fn into_file(self) -> io::Result<File> {
         match self.source {
-            Source::File(open) => open.try_clone(),
-            Source::Copy(_) => Err(io::ErrorKind::InvalidInput.into()),
+            Source::File(open) | Source::Snapshot(open, 0) => open.try_clone(),
+            Source::Copy(_) | Source::Snapshot(..) => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
 
@@ -148,7 +197,7 @@ impl<'a> VersionReader<'a> {
                      while tasks need it";
                 Err(error_context("send", self.file.path())(io::Error::other(cause)))
             }
-            Source::File(_) | Source::Copy(_) => Ok(()),
+            Source::File(_) | Source::Copy(_) | Source::Snapshot(..) => Ok(()),
         }
     }
 }
@@ -160,6 +209,7 @@ impl Read for VersionReader<'_> {
         let read = match &self.source {
             Source::Copy(bytes) => (&bytes[self.position as usize..]).read(into),
             Source::File(open) => open.read_at(into, self.position),
+            Source::Snapshot(open, start) => open.read_at(into, start + self.position),
         };
         let read = read.map_err(error_context("read", self.file.path()))?;
         self.position += read as u64;

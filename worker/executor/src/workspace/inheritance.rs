@@ -46,7 +46,7 @@ pub(super) struct Inheritance {
     /// The id that the task had when it first ran.
     task: TaskId,
     sources: FileSources,
-    /// When a detached job's folder had last changed.
+    /// When the shared folder had last changed.
     folder_time: Option<SystemTime>,
 
     receiver: OutputReceiver,
@@ -302,7 +302,7 @@ impl Inheritance {
         }
     }
 
-    /// Leaves out the removals outside shared folders, and dates the changes of a detached job.
+    /// Leaves out the removals outside shared folders, and dates the changes inside them.
     fn for_program(
         &mut self,
         layout: &Layout,

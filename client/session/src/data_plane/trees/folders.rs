@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::Metadata;
 use std::io;
 use std::path::{self, Component, Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -55,6 +56,8 @@ pub(super) struct Folder {
     tracker: Mutex<Tracker>,
     /// For each version, the start of the last scan that has found it.
     scan_times: Mutex<BTreeMap<u32, Instant>>,
+    /// Whether a worker has asked for it, instead of using it in place.
+    pub(super) is_requested: AtomicBool,
 }
 
 impl Folder {
@@ -86,6 +89,7 @@ impl Folder {
                     roots,
                     tracker,
                     scan_times: Mutex::default(),
+                    is_requested: AtomicBool::default(),
                 })
             }
         };
@@ -138,6 +142,8 @@ impl NamedPaths {
         folder.scan_times().insert(version, started_at);
         let epoch = format!("{} {}", hex::encode(&folder.id), tracker.epoch());
         options.env.push((FOLDER_EPOCH.into(), epoch));
+        let time = tracker.change_time(version).filter(|_| !self.shared.is_empty());
+        options.env.extend(time.map(|time| (FOLDER_TIME.into(), time.as_nanos().to_string())));
         // A worker that sees these paths needs no copy.
         let inputs = folder.roots.inputs.iter().filter(|(path, _)| Path::new(path).exists());
         let roots = inputs.cloned().chain(folder.roots.output_directories()).collect();
@@ -255,7 +261,7 @@ pub(crate) fn scan_time(options: &BatchOptions) -> Option<Instant> {
     folder.scan_times().get(&version).copied()
 }
 
-fn version_of(options: &BatchOptions) -> Option<(Arc<Folder>, u32)> {
+pub(super) fn version_of(options: &BatchOptions) -> Option<(Arc<Folder>, u32)> {
     let stamp = options.trees.files.id_and_fingerprints.as_ref()?;
     let (folder, version) = split_tree_id(stamp::tree_id(stamp)?);
     Some((Folder::get(folder)?, version))
@@ -275,12 +281,6 @@ impl SharedVersion {
         let shared = BTreeSet::from_iter(hex::decode_paths(spec.options.env_value(SHARED_PATHS)?));
         let (folder, version) = version_of(&spec.options)?;
         Some(Self { folder, version, shared, is_cached: spec.policy.caching.is_some() })
-    }
-
-    /// The variable [`FOLDER_TIME`].
-    pub(crate) fn time(&self) -> Option<(String, String)> {
-        let time = self.folder.tracker().change_time(self.version)?;
-        Some((FOLDER_TIME.into(), time.as_nanos().to_string()))
     }
 }
 

@@ -9,7 +9,7 @@ use allhands_calls::error::chain;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{PackId, TreeId};
 use allhands_common::wire::tree::FromProgram;
-use allhands_store::folder::{FolderId, Part, VersionReader, pack, split_tree_id};
+use allhands_store::folder::{FolderId, Part, VersionReader, keep_snapshot, pack, split_tree_id};
 use allhands_store::in_place::FileInPlace;
 use allhands_store::tree::scan::ScannedFile;
 
@@ -153,7 +153,13 @@ fn make(plane: &DataPlane, folder: FolderId, part: Part) -> Result<Offer, String
             // same blob for it, which they can pass on.
             let end =
                 if versions.start == 0 { versions.end } else { tracker.history().version_count() };
-            tracker.history().encode(versions.start..end).map_err(|error| chain(&error))?
+            let history = tracker.history().encode(versions.start..end);
+            // Released programs change their `files` as soon as a task has begun.
+            let files = tracker.files_of(versions.start..end).iter();
+            let files: Vec<_> = files.filter(|it| !tracker.is_shared(it.path())).cloned().collect();
+            drop(tracker);
+            keep_snapshot(&files);
+            history.map_err(|error| chain(&error))?
         }
         Part::Files(numbers) => {
             let files = folder.tracker().files(numbers).ok_or(FORGOTTEN_CAUSE)?.to_vec();
