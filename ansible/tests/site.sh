@@ -236,9 +236,7 @@ step_examples() {
 step_dashboard() {
     step "the dashboard opens from here"
     log=$dir/logs/dashboard.log
-    install -D /dev/stdin "$dir/bin/ssh" <<< "#!/bin/sh
-exec $(command -v ssh) -F '$dir/machines/ssh' \"\$@\""
-    PATH=$dir/bin:$PATH "$ALLHANDS_CLUSTER/allhands" dashboard > "$log" 2>&1 &
+    "$ALLHANDS_CLUSTER/allhands" dashboard > "$log" 2>&1 &
     job=$!
     trap 'kill "$job"' EXIT
     for _ in {1..120}; do

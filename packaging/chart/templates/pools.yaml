@@ -77,6 +77,6 @@ spec:
 {{ include "allhands.account" (list $ "scaler") }}
 rules:
   - {apiGroups: [""], resources: [podtemplates], verbs: [get]}
-  - {apiGroups: [""], resources: [pods], verbs: [list]}
+  - {apiGroups: [""], resources: [pods, events], verbs: [list]}
   - {apiGroups: [batch], resources: [jobs], verbs: [create, list, delete]}
 {{- end }}
