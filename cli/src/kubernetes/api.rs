@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, fs};
 
-use allhands_common::net::tls::crypto_provider;
+use allhands_dashboard::https_provider;
 use anyhow::{Context as _, ensure};
 use axum::body::{Body, to_bytes};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
@@ -63,7 +63,7 @@ async fn send(request: Request<String>) -> anyhow::Result<Value> {
     for root in CertificateDer::pem_slice_iter(read_account_file("ca.crt")?.as_bytes()) {
         roots.add(root?)?;
     }
-    let tls = ClientConfig::builder_with_provider(crypto_provider());
+    let tls = ClientConfig::builder_with_provider(https_provider());
     let tls = tls
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quinn::crypto::rustls::HandshakeData;
 use quinn::{ClientConfig, EndpointConfig, ServerConfig};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -509,6 +508,6 @@ impl PendingConnection {
 /// Whether the connection uses the join protocol.
 fn is_joiner(connection: &quinn::Connection) -> bool {
     let handshake =
-        connection.handshake_data().and_then(|any| any.downcast::<HandshakeData>().ok());
-    handshake.and_then(|handshake| handshake.protocol).is_some_and(|name| name == tls::JOIN_ALPN)
+        connection.handshake_data().and_then(|any| any.downcast::<tls::Protocol>().ok());
+    handshake.is_some_and(|protocol| protocol.0 == tls::JOIN_ALPN)
 }

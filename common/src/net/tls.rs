@@ -1,8 +1,7 @@
 //! The TLS configuration: TLS 1.3 only, with mutual authentication against the cluster's CA.
 //!
 //! Session resumption and 0-RTT are disabled. A resumed session would skip the checks for expired
-//! and revoked certificates, and 0-RTT data can be replayed. Do not use quinn's
-//! `ServerConfig::with_single_cert`: it requires no client certificate, and enables 0-RTT.
+//! and revoked certificates, and 0-RTT data can be replayed.
 //!
 //! Each handshake fetches the identity's current certificate, because the certificate may be
 //! renewed while the process runs.
@@ -11,12 +10,15 @@
 //! certificate yet. Joiners use a separate ALPN name. The server sends them the CA's certificate,
 //! of which they know only the hash.
 
+mod packets;
+mod provider;
+mod session;
+
 use std::sync::Arc;
 
-use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
-use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{
@@ -30,6 +32,9 @@ use super::access::Role;
 use super::identity::Identity;
 use super::peer::{PeerIdentity, host_name};
 use crate::id::AuthorityHash;
+pub(super) use provider::crypto_provider;
+pub(super) use session::Protocol;
+use session::{QuicClientConfig, QuicServerConfig};
 
 /// The ALPN name for normal connections. It is the same for all protocol versions: the version is
 /// in each frame's header, so that a mismatch can be reported with both numbers.
@@ -47,20 +52,8 @@ pub enum TlsError {
     Verifier { source: VerifierBuilderError },
     #[error("the built-in TLS library lacks TLS 1.3 (this is a bug in allhands)")]
     Config { source: rustls::Error },
-    #[error(
-        "the built-in TLS library lacks a cipher suite that QUIC needs (this is a bug in allhands)"
-    )]
-    MissingCipherSuite { source: NoInitialCipherSuite },
     #[error("the key cannot be used with the certificate")]
     UnusableKey { source: rustls::Error },
-}
-
-#[expect(
-    deprecated,
-    reason = "it has no key exchange that a quantum computer cannot break; aws-lc has, and takes a minute to build"
-)]
-pub fn crypto_provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
 }
 
 fn root_store(authority: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, TlsError> {
@@ -97,18 +90,19 @@ pub(super) fn server_with_joiners(identity: &Identity) -> Result<QuicServerConfi
 /// The key does not match the certificate.
 pub fn https_server(
     identity: &Identity,
+    provider: Arc<CryptoProvider>,
     custom_certificate: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 ) -> Result<rustls::ServerConfig, TlsError> {
     let resolver: Arc<dyn ResolvesServerCert> = match custom_certificate {
         None => Arc::new(IdentityResolver(identity.clone())),
         Some((chain, key)) => {
-            let certified = CertifiedKey::from_der(chain, key, &crypto_provider());
+            let certified = CertifiedKey::from_der(chain, key, &provider);
             Arc::new(SingleCertAndKey::from(
                 certified.map_err(|source| TlsError::UnusableKey { source })?,
             ))
         }
     };
-    server_config(optional_cert_verifier(identity)?, resolver, &[b"http/1.1"])
+    server_config(provider, optional_cert_verifier(identity)?, resolver, &[b"http/1.1"])
 }
 
 fn optional_cert_verifier(identity: &Identity) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
@@ -150,16 +144,17 @@ fn quic_server(
     identity: &Identity,
     protocols: &[&[u8]],
 ) -> Result<QuicServerConfig, TlsError> {
-    let config = server_config(verifier, Arc::new(IdentityResolver(identity.clone())), protocols)?;
-    QuicServerConfig::try_from(config).map_err(|source| TlsError::MissingCipherSuite { source })
+    let resolver = Arc::new(IdentityResolver(identity.clone()));
+    Ok(QuicServerConfig(server_config(crypto_provider(), verifier, resolver, protocols)?.into()))
 }
 
 fn server_config(
+    provider: Arc<CryptoProvider>,
     verifier: Arc<dyn ClientCertVerifier>,
     resolver: Arc<dyn ResolvesServerCert>,
     protocols: &[&[u8]],
 ) -> Result<rustls::ServerConfig, TlsError> {
-    let mut config = rustls::ServerConfig::builder_with_provider(crypto_provider())
+    let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| TlsError::Config { source })?
         .with_client_cert_verifier(verifier)
@@ -180,7 +175,7 @@ pub(super) fn client(identity: &Identity) -> Result<QuicClientConfig, TlsError> 
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
-    QuicClientConfig::try_from(config).map_err(|source| TlsError::MissingCipherSuite { source })
+    Ok(QuicClientConfig(config.into()))
 }
 
 /// A client configuration for a joining machine, which has no certificate and knows only the hash
@@ -196,7 +191,7 @@ pub(super) fn joiner_client(authority_hash: AuthorityHash) -> Result<QuicClientC
     config.alpn_protocols = vec![JOIN_ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
-    QuicClientConfig::try_from(config).map_err(|source| TlsError::MissingCipherSuite { source })
+    Ok(QuicClientConfig(config.into()))
 }
 
 /// Accepts only a coordinator whose chain ends at the authority with this hash. With any other

@@ -36,6 +36,7 @@ use axum::Router;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::routing::get;
+use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
@@ -50,7 +51,8 @@ const TICKET_LIFETIME: Duration = Duration::from_hours(1);
 /// How the pages are served.
 #[derive(Debug)]
 pub struct Config {
-    pub listener: TcpListener,
+    /// The HTTP port. Without one, the pages are served only through `allhands dashboard`.
+    pub listener: Option<TcpListener>,
     /// The coordinator's identity.
     pub identity: Identity,
     /// The host name in links, if the listener is bound to all addresses.
@@ -80,17 +82,23 @@ pub enum ServeError {
 pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(), ServeError> {
     let Config { listener, identity, host, certificate, needs_login } = config;
     let certificate = certificate.map(|(chain, key)| read_certificate(chain, key));
-    let tls = tls::https_server(&identity, certificate.transpose()?)?;
-    let address = listener.local_addr()?;
-    observer.set_dashboard_url(match address.ip() {
-        ip if ip.is_loopback() => format!("http://{address}"),
-        ip if ip.is_unspecified() => format!("https://{host}:{}", address.port()),
-        _ => format!("https://{address}"),
-    });
-    let is_open = address.ip().is_loopback() && !needs_login;
-    let site = Site::new(DataSource::Cluster(Box::new(observer), identity), address, is_open);
+    let tls = tls::https_server(&identity, https_provider(), certificate.transpose()?)?;
+    let address = listener.as_ref().map(TcpListener::local_addr).transpose()?;
+    if let Some(address) = address {
+        observer.set_dashboard_url(match address.ip() {
+            ip if ip.is_loopback() => format!("http://{address}"),
+            ip if ip.is_unspecified() => format!("https://{host}:{}", address.port()),
+            _ => format!("https://{address}"),
+        });
+    }
+    let is_on_loopback = address.is_some_and(|address| address.ip().is_loopback());
+    let forwarded = observer.forwarded_connections();
+    let source = DataSource::Cluster(Box::new(observer), identity);
+    let pages = router(Site::new(source, is_on_loopback, is_on_loopback && !needs_login));
+    tokio::spawn(listener::serve_forwarded(forwarded, pages.clone(), Limits::DEFAULT));
+    let Some(listener) = listener else { return std::future::pending().await };
     let tls = Some(TlsAcceptor::from(Arc::new(tls)));
-    match listener::serve(listener, tls, router(site).merge(open), Limits::DEFAULT).await {}
+    match listener::serve(listener, tls, pages.merge(open), Limits::DEFAULT).await {}
 }
 
 /// Serves the dashboard for a user's local programs, on loopback, until the process ends.
@@ -110,7 +118,7 @@ pub async fn serve_local_programs(
     let ticket =
         ticket.ok_or_else(|| io::Error::other("cannot get random bytes from the system"))?;
     announce(format!("http://{address}/login/{ticket}"));
-    let site = Site::new(DataSource::Programs(programs, tickets), address, false);
+    let site = Site::new(DataSource::Programs(programs, tickets), true, false);
     match listener::serve(listener, None, router(site), Limits::DEFAULT).await {}
 }
 
@@ -140,4 +148,13 @@ fn read_certificate(
         PrivateKeyDer::from_pem_file(&key)
             .map_err(|source| ServeError::Pem { path: key, source })?,
     ))
+}
+
+/// The algorithms for TLS over TCP, whose peers are not of allhands.
+#[expect(
+    deprecated,
+    reason = "it has no key exchange that a quantum computer cannot break; aws-lc has, and takes a minute to build"
+)]
+pub fn https_provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
 }
