@@ -87,6 +87,8 @@ pub struct Trees {
     pub files: Tree,
     /// The shared libraries of a Rust program.
     pub libraries: Tree,
+    /// The glibc of a Python program, for workers whose own is too old for its environment.
+    pub glibc: Tree,
 }
 
 /// Identifies one set of the program's files, so that a worker can find or fetch them.

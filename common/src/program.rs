@@ -93,12 +93,14 @@ impl Platform {
             )),
             (Some(needs), Some(has)) => (needs > has).then(|| {
                 alloc::format!(
-                    "the program needs glibc {}.{}, the worker has {}.{}: build it on an older \
-                     system or for a musl target",
+                    "the program needs glibc {}.{}, the worker has {}.{}: link it statically, with \
+                     `RUSTFLAGS=-Ctarget-feature=+crt-static cargo run --release --target \
+                     {}-unknown-linux-gnu`",
                     needs.0,
                     needs.1,
                     has.0,
-                    has.1
+                    has.1,
+                    self.arch
                 )
             }),
         }

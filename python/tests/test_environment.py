@@ -227,13 +227,26 @@ def test_a_detached_job_keeps_its_environment_and_files(laptop):
     assert printed == "package file\n"
 
 
-def test_error_names_a_library_that_needs_a_newer_glibc(laptop):
+@pytest.mark.gate
+def test_environment_that_needs_a_newer_glibc_brings_its_own(laptop):
     library = Path(shutil.which("true") or "").read_bytes()
     (laptop.packages / "new.so").write_bytes(library.replace(b"GLIBC_2.", b"GLIBC_9."))
-    printed = laptop.run(f"""
-            import allhands{SHOW_ERROR}""")
-    assert "site-packages/new.so needs glibc 9." in printed
-    assert "PEP 723" in printed
+    printed = laptop.run("""
+        import subprocess, sys, allhands
+        def has_copy(maps):
+            return any("/trees/" in line and "/libc.so" in line for line in maps.splitlines())
+        def look():
+            code = "import joblib; print(open('/proc/self/maps').read())"
+            pythons = [[one, "-c", code] for one in (sys.executable, "python")]
+            commands = [*pythons, ["cat", "/proc/self/maps"]]
+            maps = [subprocess.check_output(one, text=True) for one in commands]
+            return [*map(has_copy, [open("/proc/self/maps").read(), *maps])]
+        print(allhands.task(look).submit().result())
+        with allhands.detached("glibc", keep=600) as job:
+            job.submit(look)
+        print(next(allhands.job(job.id).results()).result())
+    """)
+    assert printed == "[True, True, True, False]\n" * 2
 
 
 def test_python_environment_is_refused_if_the_worker_has_no_room_for_it(laptop):

@@ -169,10 +169,10 @@ def test_execution_that_a_task_returns_replaces_no_edited_or_open_file(laptop):
         from pathlib import Path
         allhands.init(share=".")
         def outer(name):
-            return [allhands.submit(Path(name).write_text, "task")]
+            return [allhands.task(Path(name).write_text).submit("task")]
         with open("open", "a"):
             for name in ["untouched", "edited", "open"]:
-                [inner] = allhands.submit(outer, name).result()
+                [inner] = allhands.task(outer).submit(name).result()
                 if name == "edited":
                     Path(name).write_text("own")
                 print(inner.exception() is None, Path(name).read_text())
@@ -211,7 +211,7 @@ def test_files_may_change_once_a_task_has_begun(laptop):
         def count():
             time.sleep(0.5)
             return [path.read_bytes().count(b"1") for path in paths]
-        first, second = allhands.submit(int), allhands.submit(count)
+        first, second = allhands.task(int).submit(), allhands.task(count).submit()
         first.result()
         paths[0].unlink()
         paths[1].write_bytes(b"2")

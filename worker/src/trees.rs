@@ -18,6 +18,7 @@ mod folders;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
@@ -33,7 +34,7 @@ use allhands_common::options::environment::{
     DIRECTORY_FINGERPRINT, LIBRARY_PATH, WORKING_DIRECTORY, WORKING_DIRECTORY_HEX,
 };
 use allhands_common::options::variables::{
-    FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, tree_copy_variable, tree_error_variable,
+    FILES_TREE, GLIBC_TREE, LIBRARIES_TREE, PYTHON_TREE, tree_copy_variable, tree_error_variable,
     tree_libraries_variable, tree_root_variable,
 };
 use allhands_common::wire::measurement::PathMode;
@@ -200,16 +201,24 @@ impl Trees {
             directory: self.program_directory(spawn).await,
             ..ProvidedFiles::default()
         };
-        let options::Trees { python, files, libraries } = spawn.options.trees.clone();
+        let options::Trees { python, files, libraries, glibc } = spawn.options.trees.clone();
         let all = [
             (python, PYTHON_TREE, "Python environment"),
             (files, FILES_TREE, "files"),
             (libraries, LIBRARIES_TREE, "shared libraries"),
+            (glibc, GLIBC_TREE, "C library"),
         ];
         for (options::Tree { id_and_fingerprints, listing_blob }, variable, what) in all {
             let Some(stamp) = id_and_fingerprints else { continue };
+            let is_too_new =
+                |(_, copy): &(_, TreeCopy)| self.missing_glibc(&copy.listing).is_some();
+            if variable == GLIBC_TREE && !provided.copies.iter().any(is_too_new) {
+                continue;
+            }
             let tree = stamp::tree_id(&stamp).unwrap_or_default();
             let style = match &provided.directory {
+                // The worker's commands keep their own glibc.
+                _ if variable == GLIBC_TREE => PathStyle::Relocated,
                 Some(directory)
                     if variable == FILES_TREE || directory.path_mode == PathMode::Same =>
                 {
@@ -250,7 +259,9 @@ impl Trees {
                     ));
                     provided.copies.extend(place.map(|copied| (variable, copied)));
                 }
-                Err(TreeError::Unusable(cause)) if variable != FILES_TREE => {
+                Err(TreeError::Unusable(cause))
+                    if ![FILES_TREE, GLIBC_TREE].contains(&variable) =>
+                {
                     spawn.options.env.push((tree_error_variable(variable), say(cause)));
                 }
                 Err(TreeError::SendFailed(cause)) => {
@@ -344,7 +355,10 @@ impl Trees {
                 return Ok(None);
             }
             None => {
-                self.check_usable(&listing)?;
+                if spawn.options.trees.glibc.id_and_fingerprints.is_none() {
+                    self.check_glibc(&listing)?;
+                }
+                self.check_size(&listing)?;
                 let packs = download.fetch_packs(&listing).await?;
                 let shelf = Arc::clone(&self.shelf);
                 let store = self.store.clone();
@@ -368,12 +382,14 @@ impl Trees {
         .await
     }
 
-    /// Checks that the tree could run here, and fits into an empty store.
-    fn check_usable(&self, listing: &Listing) -> Result<(), TreeError> {
+    /// The version that a file of the tree needs and this machine lacks, and that file.
+    fn missing_glibc<'a>(&self, listing: &'a Listing) -> Option<&'a (Version, OsString)> {
+        listing.required_glibc.as_ref().filter(|(needed, _)| Some(*needed) > self.glibc)
+    }
+
+    fn check_glibc(&self, listing: &Listing) -> Result<(), TreeError> {
         let number = |(major, minor): Version| format!("{major}.{minor}");
-        if let Some((needed, file)) = &listing.required_glibc
-            && Some(*needed) > self.glibc
-        {
+        if let Some((needed, file)) = self.missing_glibc(listing) {
             let file = file.display();
             let needed = number(*needed);
             let has = self.glibc.map_or_else(|| "none".into(), number);
@@ -387,6 +403,11 @@ impl Trees {
                 "{file} needs glibc {needed}, and the worker has {has}: {advice}"
             )));
         }
+        Ok(())
+    }
+
+    /// Checks that the tree fits into an empty store.
+    fn check_size(&self, listing: &Listing) -> Result<(), TreeError> {
         // The largest pack takes its space twice while it is unpacked.
         let largest = listing.packs.iter().map(|pack| pack.disk_bytes).max().unwrap_or(0);
         let needed = listing.disk_bytes().saturating_add(largest);

@@ -19,11 +19,13 @@ pub const MANY_THREADS: &str = "ALLHANDS_MANY_THREADS";
 pub const PYTHON_TREE: &str = "ALLHANDS_PYTHON_TREE";
 pub const FILES_TREE: &str = "ALLHANDS_FILES_TREE";
 pub const LIBRARIES_TREE: &str = "ALLHANDS_LIBRARIES_TREE";
+pub const GLIBC_TREE: &str = "ALLHANDS_GLIBC_TREE";
 pub const OUTPUT_PATHS: &str = "ALLHANDS_OUTPUT_PATHS";
 pub const FIRST_RUN: &str = "ALLHANDS_FIRST_RUN";
 const PYTHON_TREE_LISTING: &str = "ALLHANDS_PYTHON_TREE_LISTING";
 const FILES_TREE_LISTING: &str = "ALLHANDS_FILES_TREE_LISTING";
 const LIBRARIES_TREE_LISTING: &str = "ALLHANDS_LIBRARIES_TREE_LISTING";
+const GLIBC_TREE_LISTING: &str = "ALLHANDS_GLIBC_TREE_LISTING";
 const AFFINITY: &str = "ALLHANDS_AFFINITY";
 const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
 const SPECULATE: &str = "ALLHANDS_SPECULATE";
@@ -66,11 +68,12 @@ impl BatchOptions {
     /// An upper bound on the length of the encoding.
     pub fn encoded_bytes_max(&self) -> usize {
         let env = self.env.iter().map(|(name, value)| 16 + name.len() + value.len());
-        let Trees { python, files, libraries } = &self.trees;
+        let Trees { python, files, libraries, glibc } = &self.trees;
         let texts = [
             &python.id_and_fingerprints,
             &files.id_and_fingerprints,
             &libraries.id_and_fingerprints,
+            &glibc.id_and_fingerprints,
             &self.output_paths_hex,
         ];
         let stamps = texts.into_iter().flatten().map(|it| OPTION_BYTES_MAX + it.len());
@@ -86,6 +89,7 @@ impl BatchOptions {
             python.listing_blob.is_some(),
             files.listing_blob.is_some(),
             libraries.listing_blob.is_some(),
+            glibc.listing_blob.is_some(),
         ];
         let others = others.map(|is_set| usize::from(is_set) * OPTION_BYTES_MAX);
         env.chain(stamps).chain(others).sum::<usize>() + 8
@@ -116,6 +120,8 @@ impl BatchOptions {
             LIBRARIES_TREE_LISTING => {
                 set(&mut self.trees.libraries.listing_blob, parse_listing(value))
             }
+            GLIBC_TREE => set(&mut self.trees.glibc.id_and_fingerprints, Some(value.into())),
+            GLIBC_TREE_LISTING => set(&mut self.trees.glibc.listing_blob, parse_listing(value)),
             OUTPUT_PATHS => set(&mut self.output_paths_hex, Some(value.into())),
             MANY_THREADS => set_flag(&mut self.supports_many_threads, value),
             SPECULATE => set_flag(&mut self.speculates, value),
@@ -160,7 +166,7 @@ impl From<BatchOptions> for Variables {
             is_rerun,
             first_run,
         } = options;
-        let Trees { python, files, libraries } = trees;
+        let Trees { python, files, libraries, glibc } = trees;
         let listing = |BlobRef { id, bytes }| format!("{id} {bytes}");
         let all = [
             (ISOLATION, isolation.map(|isolation| isolation_text(isolation).into())),
@@ -178,6 +184,8 @@ impl From<BatchOptions> for Variables {
             (REPLICAS, replicas.map(|count| format!("{count}"))),
             (RERUN, is_rerun.then(|| "1".into())),
             (FIRST_RUN, first_run.map(|task| format!("{task}"))),
+            (GLIBC_TREE, glibc.id_and_fingerprints),
+            (GLIBC_TREE_LISTING, glibc.listing_blob.map(listing)),
         ];
         env.extend(
             all.into_iter()
@@ -276,7 +284,12 @@ mod tests {
             cache_step: Some(CacheStep::Upload { task_us: u32::MAX }),
             supports_many_threads: true,
             speculates: true,
-            trees: Trees { python: tree("a"), files: tree("b"), libraries: tree("c") },
+            trees: Trees {
+                python: tree("a"),
+                files: tree("b"),
+                libraries: tree("c"),
+                ..Trees::default()
+            },
             output_paths_hex: Some("2f61".into()),
             replicas: Some(3),
             is_rerun: true,

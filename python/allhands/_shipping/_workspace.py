@@ -37,7 +37,7 @@ directory = ""
 #: The reason why the worker cannot mount files at their original paths, for error messages.
 relocation_reason = ""
 
-#: The default `PATH` of tasks, which applies unless the program sets its own.
+#: The `PATH` of tasks, unless the worker or the program sets another.
 _STANDARD_PATH = "/usr/local/bin:/usr/bin:/bin"
 
 
@@ -59,10 +59,13 @@ def activate() -> None:
         prefix, variables = json.loads(os.environ[ACTIVATION_VARIABLE])
         for name, value in variables.items():
             os.environ.setdefault(name, value.replace(prefix, PYTHON_ROOT + prefix))
-    if os.environ.get("PATH") == _STANDARD_PATH:
+    # The program may have given its tasks a `PATH` of its own.
+    if (path := os.environ.get("PATH", "")) == os.environ.get(
+        "ALLHANDS_WORKER_PATH", _STANDARD_PATH
+    ):
         own = [os.path.dirname(sys.executable), *[f"{sys.base_prefix}/bin"] * is_conda()]
         own = [one for one in dict.fromkeys(own) if one not in _STANDARD_PATH.split(":")]
-        os.environ["PATH"] = ":".join([*own, _STANDARD_PATH])
+        os.environ["PATH"] = ":".join([*own, path])
     if IS_COPY:
         _hide_libraries()
         _refuse_rebuilding_packages()
@@ -179,27 +182,39 @@ def _hide_libraries() -> None:
     """Make commands that a task starts use the worker's system libraries, not the program's.
 
     This removes those from `LD_LIBRARY_PATH`, which the loader has read at the start. Where the
-    worker relocates, `sys.executable` becomes a script that adds them back.
+    worker relocates or has too old a glibc, `sys.executable` becomes a script that adds them back.
     """
     ours = os.environ.get(f"{PYTHON_TREE_VARIABLE}_LIBRARIES")
     both = os.environ.get("LD_LIBRARY_PATH", "")
+    if loader := os.environ.get("ALLHANDS_LOADER"):
+        _wrap_interpreter(loader, "--library-path", os.environ["ALLHANDS_LOADER_PATH"])
     if not ours or not both.startswith(ours):
         return
-    with suppress(OSError):
-        if PYTHON_ROOT:
-            wrapper = Path(tempfile.mkdtemp(prefix="python-"), os.path.basename(sys.executable))
-            command = f'LD_LIBRARY_PATH={shlex.quote(both)} exec {shlex.quote(sys.executable)} "$@"'
-            wrapper.write_text(f"#!/bin/sh\n{command}\n")
-            wrapper.chmod(0o700)
-            if not os.access(wrapper, os.X_OK):
-                return
-            sys.executable = str(wrapper)
-            if spawn := sys.modules.get("multiprocessing.spawn"):
-                spawn.set_executable(sys.executable)
+    if loader or not PYTHON_ROOT or _wrap_interpreter("/usr/bin/env", f"LD_LIBRARY_PATH={both}"):
         del os.environ["LD_LIBRARY_PATH"]
         kept = os.environ.get("ALLHANDS_COMMAND_LIBRARIES", "") + both.removeprefix(ours)
         if kept := kept.lstrip(":"):
             os.environ["LD_LIBRARY_PATH"] = kept
+
+
+def _wrap_interpreter(*launcher: str) -> bool:
+    """Replace `sys.executable` by a script that runs it with `launcher`. Return if that worked."""
+    try:
+        wrapper = Path(tempfile.mkdtemp(prefix="python-"), os.path.basename(sys.executable))
+        wrapper.write_text(f'#!/bin/sh\nexec {shlex.join([*launcher, sys.executable])} "$@"\n')
+        wrapper.chmod(0o700)
+        for name in {"python", "python3"} - {wrapper.name}:
+            wrapper.with_name(name).symlink_to(wrapper.name)
+    except OSError:
+        return False
+    if not os.access(wrapper, os.X_OK):
+        return False
+    if shutil.which(wrapper.name) == sys.executable:
+        os.environ["PATH"] = f"{wrapper.parent}:{os.environ['PATH']}"
+    sys.executable = str(wrapper)
+    if spawn := sys.modules.get("multiprocessing.spawn"):
+        spawn.set_executable(sys.executable)
+    return True
 
 
 def _refuse_rebuilding_packages() -> None:

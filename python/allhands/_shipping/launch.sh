@@ -58,5 +58,12 @@ elif [ "$interpreter" = "$of_program" ] && [ -n "${ALLHANDS_LIBRARY_PATH:-}" ]; 
 fi
 
 [ -n "$interpreter" ] || refuse "this worker has no Python: install Python $version and allhands on it"
+set -- "$interpreter" -c "$code"
+if [ -n "$tree" ] && [ -n "${ALLHANDS_GLIBC_TREE_LIBRARIES:-}" ]; then
+    # The environment needs a newer glibc, which works only with its own loader.
+    for ALLHANDS_LOADER in "$ALLHANDS_GLIBC_TREE_LIBRARIES"/ld-linux*; do break; done
+    export ALLHANDS_LOADER ALLHANDS_LOADER_PATH="$ALLHANDS_GLIBC_TREE_LIBRARIES${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
+    set -- "$ALLHANDS_LOADER" --library-path "$ALLHANDS_LOADER_PATH" "$@"
+fi
 # `exec` keeps the process id, by which the worker recognizes its executor.
-exec "$interpreter" -c "$code"
+exec "$@"

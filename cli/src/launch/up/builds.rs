@@ -17,8 +17,8 @@ pub(super) struct Build {
 /// Builds by architecture, as `uname -m` prints it.
 pub(super) type Builds = BTreeMap<String, Build>;
 
-/// Loads this executable, and the `allhands` executables for other CPU architectures from
-/// `archives`.
+/// Loads this executable, and the `allhands` executables of `archives`. One for this machine's
+/// architecture replaces this executable, which may need a newer glibc.
 pub(super) fn load_builds(archives: &[PathBuf]) -> anyhow::Result<Builds> {
     let others = archives.iter().map(|archive| {
         extract_executable(archive).with_context(|| {
@@ -30,7 +30,7 @@ pub(super) fn load_builds(archives: &[PathBuf]) -> anyhow::Result<Builds> {
     });
     let own = std::fs::read(OWN_EXECUTABLE).context("cannot read this executable")?;
     let machine = rustix::system::uname().machine().to_string_lossy().into_owned();
-    let all = others.chain([Ok((machine, own))]).map(|one| {
+    let all = [Ok((machine, own))].into_iter().chain(others).map(|one| {
         let (machine, executable) = one?;
         Ok((
             machine,

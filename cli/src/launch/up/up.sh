@@ -28,7 +28,7 @@ else
     chmod 700 "$dir/new"
     output=$("$dir/new" --version 2>&1) || case $? in
     126) fail "programs cannot run in $base, which may be mounted noexec; give another --host-dir, as in /var/tmp" ;;
-    *) fail "the command does not run there ($output); use the command of a release, which needs only glibc 2.28" ;;
+    *) fail "the command does not run there ($output); run \`packaging/dist\`, whose command needs only glibc 2.28, and add --archive target/dist/allhands-$version-$1.tar.gz" ;;
     esac
     check_version "$output"
     rm -f "$dir"/allhands-*

@@ -183,24 +183,30 @@ impl DataPlane {
     /// A file cannot be read, or there is no room for the blobs.
     pub fn prepare_batch_trees(&self, trees: &mut options::Trees) -> Result<(), Error> {
         trees.libraries.id_and_fingerprints = sources::register_libraries()?;
+        if trees.python.id_and_fingerprints.is_some() {
+            trees.glibc.id_and_fingerprints = sources::register_glibc();
+        }
         if !self.session().job_kind().opens_detached() {
             return Ok(());
         }
-        for options::Tree { id_and_fingerprints, listing_blob } in
-            [&mut trees.python, &mut trees.files, &mut trees.libraries]
-        {
-            let Some(stamp) = id_and_fingerprints else { continue };
-            let Some(served) = stamp::tree_id(stamp).and_then(|tree| self.trees.get(tree)) else {
-                continue;
-            };
-            let persisted = served.persisted_listing.get_or_init(|| {
-                match served.is_visible_to_all_workers(self, stamp) {
-                    true => Ok(None),
-                    false => served.persist(self).map(Some),
-                }
-            });
-            *listing_blob = persisted.clone().map_err(Error::files)?;
+        for tree in [&mut trees.python, &mut trees.files, &mut trees.libraries] {
+            self.persist_tree(tree)?;
         }
+        trees.python.listing_blob.map_or(Ok(()), |_| self.persist_tree(&mut trees.glibc))
+    }
+
+    fn persist_tree(&self, tree: &mut options::Tree) -> Result<(), Error> {
+        let Some(stamp) = &tree.id_and_fingerprints else { return Ok(()) };
+        let Some(served) = stamp::tree_id(stamp).and_then(|id| self.trees.get(id)) else {
+            return Ok(());
+        };
+        let persisted = served.persisted_listing.get_or_init(|| {
+            match served.is_visible_to_all_workers(self, stamp) {
+                true => Ok(None),
+                false => served.persist(self).map(Some),
+            }
+        });
+        tree.listing_blob = persisted.clone().map_err(Error::files)?;
         Ok(())
     }
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use allhands_calls::error::Error;
 use allhands_common::id::TreeId;
 use allhands_common::net::random;
+use allhands_os::glibc;
 use allhands_store::folder::split_tree_id;
 use allhands_store::tree::scan::{Scan, scan, scan_libraries};
 use allhands_store::tree::{Selection, digest, stamp};
@@ -90,10 +91,24 @@ pub(super) fn register_libraries() -> Result<Option<String>, Error> {
     STAMP.clone().map_err(Error::files)
 }
 
+/// Registers this machine's glibc. Every batch carries its stamp, which therefore lists no files.
+pub(super) fn register_glibc() -> Option<String> {
+    static STAMP: LazyLock<Option<String>> = LazyLock::new(|| {
+        let files = Some(glibc::files()).filter(|files| !files.is_empty())?;
+        let scan = scan_libraries(&files).ok()?;
+        let id = TreeId(digest(&scan.listing));
+        register(id, Origin::Libraries(scan.into()));
+        Some(stamp::for_tree(id, &Selection { roots: Vec::new(), library_path: None }))
+    });
+    STAMP.clone()
+}
+
 fn register(id: TreeId, origin: Origin) {
     let mut all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
-    if all.len() == REGISTERED_TREES_MAX {
-        all.remove(0);
+    if all.len() == REGISTERED_TREES_MAX
+        && let Some(oldest) = all.iter().position(|it| matches!(it.origin, Origin::Environment(_)))
+    {
+        all.remove(oldest);
     }
     all.push(Arc::new(TreeSource { id, origin, scan: OnceLock::new() }));
 }
