@@ -100,7 +100,7 @@ pub(crate) enum Command {
     /// Explain why a task is not running, or how it ended
     #[command(mut_arg("cluster", make_optional))]
     Explain(ExplainArgs),
-    /// Print single-use login links for the coordinators' dashboards
+    /// Print a login link for the dashboard, and forward it to this machine if necessary
     #[command(mut_arg("cluster", make_optional))]
     Dashboard(QueryArgs),
     /// List the blobs (shared arrays and large values) that workers and programs hold
@@ -156,6 +156,10 @@ pub(crate) struct CacheArgs {
     /// no cluster is named: ALLHANDS_CACHE, else `allhands` in the user's cache directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
+    /// Only results of this user, as `allhands cache ls` names them [default: your own, or
+    /// everybody's if you are an admin]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) owner: Option<String>,
     #[command(flatten)]
     pub(crate) query: QueryArgs,
 }
@@ -348,6 +352,12 @@ pub(crate) struct WorkerArgs {
     /// and group, whose id comes from this range of unused ids
     #[arg(long, value_name = "FIRST-LAST", value_parser = parse_user_ids, conflicts_with = "user")]
     pub(crate) user_ids: Option<RangeInclusive<u32>>,
+    /// A variable for all tasks. Without a value, they get the worker's own; repeatable
+    #[arg(long, value_name = "NAME[=VALUE]")]
+    pub(crate) env: Vec<String>,
+    /// Give tasks all variables of the worker, such as those of its container, except `ALLHANDS_*`
+    #[arg(long, env = "ALLHANDS_INHERIT_ENV")]
+    pub(crate) inherit_env: bool,
     /// How long a stopping worker keeps trying to deliver its results while no coordinator is
     /// reachable
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = units::parse_duration)]

@@ -8,6 +8,7 @@
 //! DIR/trees/       Python environments and other files of programs
 //! DIR/work/        the directories in which tasks run
 //! DIR/blobs/       the chunk store
+//! DIR/home/        the homes of tasks whose users have none
 //! ```
 //!
 //! Sockets and scratch directories of executors lie among the system's temporary files, because a
@@ -16,7 +17,9 @@
 mod chunk_transfer;
 mod health;
 mod preflight;
+mod variables;
 
+use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -30,9 +33,11 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::{host_port, local, random, renewal};
 use allhands_common::resources::Resources;
 use allhands_common::wire::measurement::PathMode;
+use allhands_os::account::Account;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::{machine, open_files};
 use allhands_store::scratch::Directory;
+use allhands_store::tree::stamp::may_write;
 use allhands_transfer::node;
 use allhands_worker::blobs::Blobs;
 use allhands_worker::fetch::{self, DataPlane};
@@ -42,17 +47,20 @@ use allhands_worker::{Config, Coordinators, WorkerStatus, platform};
 use anyhow::{Context, ensure};
 use rustix::system::uname;
 use tokio::sync::{mpsc, oneshot};
-use uzers::os::unix::UserExt as _;
 
 use crate::args::{User, WorkerArgs};
 use crate::directory::{self, PRIVATE_MODE, TRAVERSABLE_MODE};
 use crate::launch::slurm;
 use crate::{join, shutdown, systemd};
+use variables::Variables;
 
 /// The environment variable that passes this executable's path to executors, which search for
 /// Python in the same directory. An executor that runs as another user cannot read the path from
 /// `/proc`.
 const EXECUTABLE_PATH_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
+
+/// Repeats the `PATH` that the operator gives to tasks, so that Python can tell it from a program's.
+const WORKER_PATH_VARIABLE: &str = "ALLHANDS_WORKER_PATH";
 
 /// The worker drains for the last tenth of its wall time, but at most for this long.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(600);
@@ -70,7 +78,9 @@ pub(crate) fn run(command: &WorkerArgs) -> anyhow::Result<()> {
     } else if let Some((user, group)) = command.user.as_ref().map(uid_and_gid).transpose()? {
         preflight::check_user_ids("--user", [user..=user, group..=group])?;
     }
-    // Check this before the join token is used up.
+    // Check these before the join token is used up.
+    let own_variables = std::env::vars_os().collect();
+    let variables = variables::for_tasks(&own_variables, command.inherit_env, &command.env)?;
     preflight::check_exec_allowed(&command.dir.join("programs"))?;
     let scratch = Directory::for_sockets()?;
     if runs_tasks_as_other_user(command) {
@@ -127,7 +137,8 @@ pub(crate) fn run(command: &WorkerArgs) -> anyhow::Result<()> {
             health::start(address, status_sender.clone()).await?;
         }
         tokio::spawn(systemd::report_worker(status_sender));
-        let config = build_config(&command, scratch.path(), blobs, plane, status_requests)?;
+        let config =
+            build_config(&command, variables, scratch.path(), blobs, plane, status_requests)?;
         tracing::info!(worker = %config.agent.worker, name = config.agent.name, "worker starting");
         tokio::spawn(renewal::keep_renewed(identity.clone(), addresses.clone()));
         let endpoint = Endpoint::bind_to_dial(identity, &addresses)?;
@@ -146,6 +157,7 @@ fn time_until_drain(command: &WorkerArgs) -> Option<Duration> {
 
 fn build_config(
     command: &WorkerArgs,
+    mut variables: Variables,
     scratch: &Path,
     blobs: Blobs,
     plane: DataPlane,
@@ -160,17 +172,19 @@ fn build_config(
         platform: platform::of_this_machine(),
     };
     let users = task_users(command)?;
+    variables
+        .extend(std::env::current_exe().map(|path| (EXECUTABLE_PATH_VARIABLE.into(), path.into())));
+    if let Some(path) = variables.get(OsStr::new("PATH")) {
+        variables.insert(WORKER_PATH_VARIABLE.into(), path.clone());
+    }
     let mut daemon_launch = DaemonLaunch {
         mounter: Err("it was started with --copy-files".into()),
-        home: home_of(&users),
+        home: variables.get(OsStr::new("HOME")).map(PathBuf::from).or_else(|| home_of(&users)),
         path_mode: PathMode::Relocated("it was started with --relocate".into()),
         programs_dir: command.dir.join("programs"),
         helper: helper_executable(runs_tasks_as_other_user(command))?,
         users,
-        variables: std::env::current_exe()
-            .map(|path| (EXECUTABLE_PATH_VARIABLE.into(), path.into()))
-            .into_iter()
-            .collect(),
+        variables: variables.into_iter().collect(),
     };
     // Remove the workspaces that a killed worker may have left behind.
     _ = fs::remove_dir_all(daemon_launch.workspaces_dir());
@@ -232,14 +246,14 @@ fn task_users(command: &WorkerArgs) -> anyhow::Result<Users> {
         .with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// The home of the tasks' user, if there is one such user and it has a home.
+/// The home of the tasks' user, if there is one such user and it can write there.
 fn home_of(users: &Users) -> Option<PathBuf> {
-    let home = match users {
-        Users::Single(None) => std::env::home_dir()?,
-        Users::Single(Some((user, _))) => uzers::get_user_by_uid(*user)?.home_dir().into(),
-        Users::PerIdentity(_) => return None,
+    let Users::Single(user) = *users else { return None };
+    let home = match user {
+        None => std::env::home_dir()?,
+        Some((user, _)) => Account::of(user)?.home.clone(),
     };
-    home.canonicalize().ok().filter(|home| home.parent().is_some())
+    home.canonicalize().ok().filter(|home| home.parent().is_some() && may_write(user, home))
 }
 
 /// Resolves `user` to a user id and a group id, using the system's user database for a name.

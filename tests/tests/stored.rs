@@ -30,7 +30,7 @@ fn niceness() -> i32 {
 fn look(_: ()) -> String {
     let user = rustix::process::getuid().as_raw();
     let name = std::env::args().next().unwrap();
-    let home = std::env::var("HOME").is_ok();
+    let home = std::env::var("HOME").unwrap();
     let job = std::env::var("JOB").unwrap();
     let scratch = std::fs::write(std::env::temp_dir().join("x"), "x").is_ok();
     let core = rustix::process::getrlimit(rustix::process::Resource::Core).current;
@@ -62,7 +62,7 @@ async fn stored_programs_run_as_they_should() {
         users: allhands_worker::users::Users::Single(user),
         path_mode: allhands_common::wire::measurement::PathMode::Same,
         mounter: Err("it is a test".into()),
-        home: None,
+        home: Some("/home/of-tasks".into()),
         variables: Vec::new(),
     });
     let (output, _printed) = tokio::sync::mpsc::channel(4);
@@ -147,7 +147,7 @@ async fn stored_programs_run_as_they_should() {
     let user = user.map_or_else(|| rustix::process::getuid().as_raw(), |(user, _)| user);
     let starts_low = root && !allhands_os::priority::can_lower_other_users();
     let niceness = (niceness() + if starts_low { 10 } else { 0 }).min(19);
-    let expected = format!("{user} my-program false mine true Some(0) {niceness}");
+    let expected = format!("{user} my-program /home/of-tasks mine true Some(0) {niceness}");
     assert_eq!((tag, (call.decode)(call.codec, bytes).unwrap()), (DONE, expected));
 
     let unfinished = directory.path().join("x1");

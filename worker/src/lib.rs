@@ -22,6 +22,7 @@ pub mod fetch;
 pub mod folder;
 pub mod helper;
 mod idle;
+mod login;
 mod output_forwarder;
 pub mod platform;
 pub mod pool;

@@ -20,6 +20,7 @@ mod blob_socket;
 mod command;
 mod echo;
 mod escaped;
+mod exit;
 mod gpus;
 mod handle;
 mod inbox;

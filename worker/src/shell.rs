@@ -23,7 +23,6 @@ use allhands_common::wire::tree::FromProgram;
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
 use allhands_os::open_files;
 use allhands_os::printer::Printer;
-use rustix::process::{PidfdFlags, getpid, pidfd_open};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::blobs::Blobs;
@@ -92,12 +91,6 @@ pub enum RunError {
     },
     #[error("cannot start the thread that prints the output of tasks")]
     Printer(#[source] io::Error),
-    /// The system is too old.
-    #[error(
-        "cannot watch processes (pidfd_open): the worker needs Linux 5.3 or later, and in a \
-         container a runtime that allows the call"
-    )]
-    System(#[source] io::Error),
     /// Its program store cannot be opened.
     #[error("cannot open the folder in which the worker stores executables")]
     Programs(#[source] io::Error),
@@ -141,7 +134,6 @@ pub async fn run(
         status_requests,
         slot_updates,
     } = config;
-    pidfd_open(getpid(), PidfdFlags::empty()).map_err(|error| RunError::System(error.into()))?;
     raise_open_file_limit(agent.resources.cpus);
     let trees = match (&launch, &data_plane) {
         (Launch::Daemon(stored), Some(data_plane)) => {

@@ -17,7 +17,7 @@ use allhands_store::tree::digest;
 use allhands_store::tree::stamp::User;
 
 /// The user and group `nobody`, which own no files.
-pub(crate) const NOBODY: User = (65_534, 65_534);
+const NOBODY: User = (65_534, 65_534);
 
 /// The users of a worker's tasks.
 #[derive(Debug, Clone)]

@@ -13,6 +13,7 @@
 //! DIR/work/NAME/crowded/     the worker's directories that have too many files to mount each
 //! DIR/work/NAME/binds        the mounts of its view
 //! DIR/work/NAME/libraries/   links to the system libraries of the program that this machine lacks
+//! DIR/work/NAME/system/      the files that replace some of the worker's, such as `/etc/passwd`
 //! DIR/work/NAME/covered/     the worker's own Python packages,
 //!                            where those of the program have their path
 //! ```
@@ -24,6 +25,7 @@
 mod home;
 mod layout;
 mod requirements;
+mod system_files;
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -39,13 +41,12 @@ use allhands_common::options::environment::{
     SHADOWED_PACKAGES, SHARED_PATHS, SUBPROCESS_LIBRARY_PATH, WORKER_FILES_LIST, WORKSPACE,
     WORKSPACE_ROOT,
 };
-use allhands_common::options::variables::{FILES_TREE, Variables, tree_root_variable};
+use allhands_common::options::variables::{FILES_TREE, GLIBC_TREE, Variables, tree_root_variable};
 use allhands_common::wire::measurement::PathMode;
 use allhands_os::hex;
 use allhands_os::view::{self, Bind, Kind};
 use allhands_store::folder::Entry;
 use allhands_store::scratch::Directory;
-use allhands_store::tree::stamp::User;
 use allhands_store::tree::{PathStyle, is_system_path, under_root};
 use tokio::sync::oneshot;
 
@@ -53,6 +54,7 @@ use crate::blocking::run_blocking;
 use crate::directories;
 use crate::folder::mount::{Alarm, Fault, Layer, LayerConfig, Mount};
 use crate::folder::{FolderAccess, Way, socket};
+use crate::login::Login;
 use crate::trees::{ProvidedFiles, TreeCopy};
 use layout::Layout;
 use requirements::{Requirement, Requirements};
@@ -71,8 +73,7 @@ pub(crate) struct Workspace {
 pub(crate) struct Host {
     /// Directories of the worker that the executor needs.
     pub(crate) worker_directories: [PathBuf; 2],
-    pub(crate) user: Option<User>,
-    pub(crate) home: Option<PathBuf>,
+    pub(crate) login: Login,
 }
 
 /// What a workspace is made of.
@@ -109,12 +110,14 @@ impl Workspace {
         // must be private whenever files are copied or mounted.
         let is_private = !directory.is_shared || files.is_some() || workspace.mount().is_some();
         let variable = |name| spawn.options.env_value(name);
-        let home_aliases = match (&host.home, variable(HOME_PATHS), variable("HOME")) {
-            (Some(home), Some(paths), None) => home::aliases(home, &hex::decode_paths(paths)),
+        let home_aliases = match (variable(HOME_PATHS), variable("HOME")) {
+            (Some(paths), None) => home::aliases(&host.login.home, &hex::decode_paths(paths)),
             _ => Vec::new(),
         };
+        let relocates = directory.path_mode != PathMode::Same;
         if !is_private
             && copies.is_empty()
+            && (host.login.has_account || relocates)
             && home_aliases.iter().all(|(alias, path)| alias == path)
         {
             return Ok(workspace);
@@ -123,7 +126,7 @@ impl Workspace {
             hex::decode_paths(digits.filter(|_| is_private).unwrap_or_default())
         };
         let own = is_private.then(|| directory.path.clone());
-        let others = copies.iter().filter(|(tree, _)| *tree != FILES_TREE);
+        let others = copies.iter().filter(|(tree, _)| ![FILES_TREE, GLIBC_TREE].contains(tree));
         let plan = Plan {
             private_directories: own
                 .into_iter()
@@ -135,7 +138,7 @@ impl Workspace {
             copies: others.map(|(_, copied)| copied.clone()).collect(),
             files,
             host,
-            relocates: directory.path_mode != PathMode::Same,
+            relocates,
         };
         if let PathMode::Relocated(why) = &directory.path_mode {
             workspace.variables.push((RELOCATION_REASON.into(), why.clone()));
@@ -213,7 +216,7 @@ impl Workspace {
         for path in outputs {
             // A private parent lets a task remove its output and create it again. But it also takes
             // in what the task writes beside the output, which should stay in the worker's home.
-            let is_in_home = host.home.as_ref().is_some_and(|home| path.starts_with(home));
+            let is_in_home = path.starts_with(&host.login.home);
             let stays = private_directories.first().is_some_and(|own| own.starts_with(path))
                 || is_in_home
                     && plan.shared.contains(path)
@@ -265,19 +268,19 @@ impl Workspace {
     }
 
     fn populate(&mut self, directory: PathBuf, plan: &Plan) -> io::Result<()> {
-        let Plan { private_directories, copies, host: Host { user, home, .. }, relocates, .. } =
-            plan;
+        let Plan { private_directories, copies, host: Host { login, .. }, relocates, .. } = plan;
+        let Login { user, home, .. } = login;
         self.directory = Some(directories::create(directory.clone())?);
         let root = directory.join(WORKSPACE_ROOT);
         let requirements = self.requirements(&root, plan)?;
-        if let Some(home) = home.as_ref().filter(|_| !relocates) {
+        if !relocates {
             home::make_mount_points(home, &requirements, *user);
         }
         let mut layout = Layout::new(&root, &requirements, *user, *relocates);
         if !relocates || !private_directories.is_empty() || !plan.home_aliases.is_empty() {
             layout.lay_out()?;
         }
-        if let Some(home) = home.as_ref().filter(|_| !plan.home_aliases.is_empty()) {
+        if !plan.home_aliases.is_empty() {
             self.set_path_variable(
                 "HOME",
                 &[if *relocates { under_root(&root, home) } else { home.clone() }],
@@ -285,7 +288,8 @@ impl Workspace {
         }
         let Layout { mut binds, private_directories: lost_in, worker_entries, .. } = layout;
         binds.splice(..0, self.add_layer(&directory, plan)?);
-        if binds.iter().any(|bind| bind.from != bind.to) {
+        if binds.iter().any(|bind| bind.from != bind.to) || !login.has_account && !relocates {
+            binds.extend(system_files::replace(&directory.join("system"), login)?);
             let covered = copies.iter().flat_map(shadowed_package_directories).enumerate().map(
                 |(number, from)| {
                     let to = directory.join(format!("covered/{number}"));

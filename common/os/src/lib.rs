@@ -2,7 +2,7 @@
 //!
 //! * [`proc`] reads `/proc`. No other crate does.
 //! * [`machine`] and [`open_files`] report this process's limits, and [`children`] its
-//!   subprocesses. [`buffer`] allocates large buffers.
+//!   subprocesses. [`buffer`] allocates large buffers. [`account`] looks up users.
 //! * [`cell`] is the memory that a worker shares with one executor. [`fd_passing`] sends file
 //!   descriptors between processes.
 //! * [`priority`] lowers a thread's priority, and [`futexes`] speeds up wake-ups. [`own_threads`]
@@ -21,10 +21,11 @@
 //! * [`observe`] reports which files a process accesses, using `interpose`. A [`journal`] can
 //!   record them.
 //!
-//! Only `abort_message`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `interpose`,
-//! `journal`, `loaded`, `observe`, `stack`, `variables` and `view` use `unsafe`.
+//! Only `abort_message`, `account`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `glibc`,
+//! `interpose`, `journal`, `loaded`, `observe`, `stack`, `variables` and `view` use `unsafe`.
 
 pub mod abort_message;
+pub mod account;
 pub mod blocked;
 pub mod buffer;
 pub mod c_output;

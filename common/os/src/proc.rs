@@ -9,7 +9,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
+use rustix::io::Errno;
 use rustix::param::{clock_ticks_per_second, page_size};
+use rustix::process::{Pid, test_kill_process};
 
 /// A path to this process's executable, which works even after a rebuild has replaced the file.
 pub const OWN_EXECUTABLE: &str = "/proc/self/exe";
@@ -90,6 +92,15 @@ pub fn raise_oom_score(by: i32) {
 fn stat_fields_from(stat: &str, number: usize) -> Option<impl Iterator<Item = &str>> {
     // The second field is the process's name, which may contain spaces and parentheses.
     Some(stat.rsplit_once(") ")?.1.split(' ').skip(number - 3))
+}
+
+/// Whether all threads of a process have exited. It may not have been reaped yet.
+pub fn has_exited(process: Pid) -> bool {
+    let Some(stat) = read_text(&format!("{process}/stat")) else {
+        return test_kill_process(process) == Err(Errno::SRCH);
+    };
+    let [state, threads] = [3, 20].map(|number| stat_fields_from(&stat, number)?.next());
+    state == Some("Z") && threads == Some("1")
 }
 
 /// The addresses from the start of this executable's data to the start of the heap.

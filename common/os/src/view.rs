@@ -52,6 +52,13 @@ pub enum Kind {
     Source = b's',
 }
 
+/// Whether only programs with an AppArmor profile may use user namespaces, as on Ubuntu 24.04.
+pub fn is_restricted_by_apparmor() -> bool {
+    let setting = crate::proc::read_text("sys/kernel/apparmor_restrict_unprivileged_userns");
+    let profile = crate::proc::read_text("self/attr/current");
+    setting.as_deref() == Some("1\n") && profile.as_deref() == Some("unconfined\n")
+}
+
 /// Writes the list of mounts into `directory`, which must exist, for [`enter`] to read.
 ///
 /// # Errors

@@ -45,6 +45,7 @@ fn with_users(flag: &str, test: impl FnOnce(&Dev)) {
     let addresses = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
     let mut worker = Command::new(command);
     worker.args(["worker", "--slots", "2", "--coordinators", addresses.trim(), flag]);
+    worker.args(["--env=SITE=north", "--env=ROLE"]).envs([("ROLE", "reader"), ("SECRET", "1")]);
     worker.arg("--identity").arg(dev.dir().join("other"));
     worker.arg("--dir").arg(place.path().join("data"));
     let _worker = Again::start(&mut worker, &dev.dir().join("other.log"));
@@ -57,6 +58,18 @@ pub(crate) fn tasks_run_as_the_user_of_the_worker() {
         let users = Parallel::new().on(&connect(dev)).run((0..4).map(delayed(whoami))).unwrap();
         assert_eq!(users, [0, 1, 2, 3].map(|n| (n, NOBODY)));
     });
+}
+
+pub(crate) fn tasks_have_a_name_a_home_and_the_variables_of_the_operator() {
+    for (flag, name) in [("--user=nobody", "nobody"), ("--user-ids=60100-60199", "bob")] {
+        with_users(flag, |dev| {
+            let script = "touch ~/file && echo $USER $(id -un) $SITE $ROLE $SECRET";
+            let run = |script: String| output(Command::new("sh").args(["-c", &script]));
+            let bob = connect_to(crate::owners::join(dev, "bob"));
+            let said = Parallel::new().on(&bob).map([script.to_owned()], run).unwrap();
+            assert_eq!(said[0].trim(), format!("{name} {name} north reader"));
+        });
+    }
 }
 
 fn read(path: PathBuf) -> Option<String> {
@@ -84,14 +97,16 @@ pub(crate) fn workers_get_the_current_content_of_declared_files_on_each_run() {
 
 /// The places that have something of this task's.
 fn places((_, table): (Shared<[u8]>, PathBuf)) -> Vec<PathBuf> {
-    let temporary = std::env::home_dir().unwrap().join("secret");
-    assert!(temporary.starts_with(std::env::temp_dir()));
-    std::fs::write(&temporary, "secret").unwrap();
+    let [temporary, in_home] =
+        [std::env::temp_dir(), std::env::home_dir().unwrap()].map(|directory| {
+            std::fs::write(directory.join("secret"), "secret").unwrap();
+            directory.join("secret")
+        });
     let variables = format!("/proc/{}/environ", std::process::id());
     let below = |variable: &str| PathBuf::from(std::env::var_os(variable).unwrap());
     let roots = [below(&tree_copy_variable(FILES_TREE)), below(WORKSPACE).join(WORKSPACE_ROOT)];
     let [copy, private] = roots.map(|root| under_root(&root, &table));
-    let own = vec![temporary, variables.into(), copy, private];
+    let own = vec![temporary, in_home, variables.into(), copy, private];
     assert!(own.iter().all(|path| File::open(path).is_ok()));
     let store = std::env::var_os(allhands_common::wire::executor::STORE_VARIABLE).unwrap();
     own.into_iter().chain([store.into()]).collect()
@@ -113,6 +128,6 @@ pub(crate) fn tasks_of_one_identity_cannot_read_those_of_another() {
         let parallel = Parallel::new().on(&ann).files([&table]).env("SECRET", "secret");
         let places =
             parallel.map([(array, table.canonicalize().unwrap())], places).unwrap().concat();
-        assert_eq!(Parallel::new().on(&bob).map(places, is_denied).unwrap(), [true; 5]);
+        assert_eq!(Parallel::new().on(&bob).map(places, is_denied).unwrap(), [true; 6]);
     });
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use allhands_os::fd_passing;
+use allhands_os::{account, fd_passing};
 use allhands_store::tree::stamp::User;
 use rustix::process::{getegid, geteuid};
 use tokio::sync::watch;
@@ -147,8 +147,8 @@ impl Mounter {
         command.args([helper::SUBCOMMAND, helper::HOLD_MOUNT]).arg(point);
         command.env_clear().current_dir("/").process_group(0);
         command.stdin(theirs).stdout(Stdio::null()).stderr(Stdio::piped());
-        if let Some((user, group)) = user {
-            command.uid(user).gid(group);
+        if let Some(user) = user {
+            account::run_as(&mut command, user);
         }
         let mut process = command.spawn()?;
         drop(command);

@@ -1,6 +1,7 @@
 //! How an executor is started: which file, which arguments, which environment.
 
 use std::ffi::OsString;
+use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::fchown;
 use std::os::unix::process::CommandExt;
@@ -14,7 +15,7 @@ use allhands_common::options::variables::Variables;
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
 use allhands_common::wire::measurement::PathMode;
 use allhands_os::proc::OWN_EXECUTABLE;
-use allhands_os::{env_snapshot, open_files};
+use allhands_os::{account, env_snapshot, open_files, view};
 use allhands_store::scratch::Directory;
 use allhands_store::spool;
 
@@ -22,7 +23,8 @@ use super::{PoolConfig, gpus};
 use crate::directories;
 use crate::folder::mount::{Mounter, Serve};
 use crate::helper;
-use crate::users::{NOBODY, Users};
+use crate::login::Login;
+use crate::users::Users;
 use crate::workspace::{self, Workspace};
 
 /// Environment variables that tell libraries how many threads to start. They are set to the task's
@@ -131,7 +133,7 @@ pub struct DaemonLaunch {
     /// How to mount the files of programs, or why they are copied. See
     /// [`DaemonLaunch::probe_mounter`].
     pub mounter: Result<Mounter, String>,
-    /// The home of the tasks' user, if that has one.
+    /// The home of the tasks' user, if tasks can write to it. Otherwise the worker makes one.
     pub home: Option<PathBuf>,
     /// Environment variables that every executor gets.
     pub variables: Vec<(OsString, OsString)>,
@@ -146,7 +148,7 @@ impl PoolConfig {
         workspace: &Workspace,
         socket: &Path,
         tmpdir: Option<&Path>,
-    ) -> Command {
+    ) -> io::Result<Command> {
         let mut is_restored = false;
         let mut command = match &self.launch {
             Launch::Embedded(own) => {
@@ -167,16 +169,16 @@ impl PoolConfig {
                 command.envs(own.cache.iter().map(|cache| (spool::CACHE_VARIABLE, cache)));
                 command
             }
-            Launch::Daemon(daemon) => daemon.command(spawn, tmpdir),
+            Launch::Daemon(daemon) => daemon.command(spawn, tmpdir)?,
         };
         open_files::pass_original_limit(&mut command);
         let cpus = spawn.cpus.max(1).to_string();
         for variable in THREAD_VARIABLES {
-            // The user's setting for the whole program takes precedence.
+            // A setting for the whole program or worker takes precedence.
             let is_set = match &self.launch {
                 _ if is_restored => command.get_envs().any(|(name, _)| name == variable),
                 Launch::Embedded(own) => own.environment.has(variable),
-                Launch::Daemon(_) => false,
+                Launch::Daemon(daemon) => daemon.variables.iter().any(|(name, _)| name == variable),
             };
             if !is_set {
                 command.env(variable, &cpus);
@@ -195,7 +197,7 @@ impl PoolConfig {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        command
+        Ok(command)
     }
 
     /// Gives an executor's output pipes to its user, who could not open `/dev/stderr` otherwise.
@@ -216,6 +218,11 @@ impl DaemonLaunch {
         self.programs_dir.with_file_name("work")
     }
 
+    pub(super) fn login(&self, owner: &str) -> io::Result<Login> {
+        let homes = self.programs_dir.with_file_name("home");
+        Login::new(&self.users, owner, self.home.as_deref(), &homes)
+    }
+
     /// Finds out whether executors can have a mount namespace, by starting a process that enters
     /// one. Blocks.
     pub fn probe_path_mode(&self) -> PathMode {
@@ -229,13 +236,18 @@ impl DaemonLaunch {
                 .env_clear()
                 .env(MOUNT_SETUP_DIRECTORY, &directory)
                 .current_dir("/");
-            if let Some((user, group)) = self.users.least_privileged() {
-                command.uid(user).gid(group);
+            if let Some(user) = self.users.least_privileged() {
+                account::run_as(&mut command, user);
             }
             command.output()
         };
         match probe() {
             Ok(ended) if ended.status.success() => PathMode::Same,
+            Ok(_) if view::is_restricted_by_apparmor() => PathMode::Relocated(
+                "AppArmor denies it user namespaces; root can allow them with \
+                 `sysctl kernel.apparmor_restrict_unprivileged_userns=0`"
+                    .into(),
+            ),
             Ok(ended) => {
                 let said = String::from_utf8_lossy(&ended.stderr);
                 PathMode::Relocated(format!("it {}", said.trim().trim_start_matches("allhands: ")))
@@ -263,7 +275,7 @@ impl DaemonLaunch {
         probed.map(|()| mounter).map_err(|error| format!("it {error}"))
     }
 
-    fn probe_directory(&self, path: &Path) -> std::io::Result<Directory> {
+    fn probe_directory(&self, path: &Path) -> io::Result<Directory> {
         let directory = directories::create(path.into())?;
         directories::admit(path, self.users.least_privileged()).map(|()| directory)
     }
@@ -272,7 +284,7 @@ impl DaemonLaunch {
         &self,
         SpawnParams { program, owner, .. }: &SpawnParams,
         tmpdir: Option<&Path>,
-    ) -> Command {
+    ) -> io::Result<Command> {
         let file = allhands_store::program::path(&self.programs_dir, program.id);
         let mut command = Command::new(&self.helper);
         command.args(helper::arguments(&file, &program.name));
@@ -280,19 +292,12 @@ impl DaemonLaunch {
         // directory.
         command.current_dir(tmpdir.unwrap_or_else(|| "/".as_ref()));
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin");
+        let Login { user, name, home, .. } = self.login(owner)?;
+        command.envs([("USER", &name), ("LOGNAME", &name)]).env("HOME", home);
         command.envs(gpus::worker_variables()).envs(self.variables.iter().cloned());
-        if let Users::PerIdentity(_) = self.users {
-            // Without these variables, libraries search the user database, and fail because it has
-            // no entry for this user.
-            command.envs([("USER", &**owner), ("LOGNAME", owner)]);
-            command.env("HOME", tmpdir.unwrap_or_else(|| "/".as_ref()));
+        if let Some(user) = user {
+            account::run_as(&mut command, user);
         }
-        // The lookup does not fail here, because creating the scratch directory has already needed
-        // this user.
-        if let Some((user, group)) = self.users.for_owner(owner).unwrap_or(Some(NOBODY)) {
-            // std drops the supplementary groups first, then sets the group, then the user.
-            command.uid(user).gid(group);
-        }
-        command
+        Ok(command)
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use allhands_common::wire::executor::SOCKET_VARIABLE;
 use allhands_os::proc;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 
 /// Kills all descendants of the executor that had `socket`.
 pub(super) fn kill_descendants(socket: &Path) {
@@ -20,11 +20,14 @@ pub(super) fn kill_descendants(socket: &Path) {
     let path = path.concat();
     let is_mark = |variable: &[u8]| variable.starts_with(&name) && variable.ends_with(&path);
     for process in proc::processes().into_iter().flatten().filter_map(Pid::from_raw) {
-        // Open the pidfd first: the process id may be reused a moment later.
-        let Ok(held) = pidfd_open(process, PidfdFlags::empty()) else { continue };
+        // Open a pidfd first, if the kernel has them: the process id may be reused a moment later.
+        let held = pidfd_open(process, PidfdFlags::empty());
         let variables = proc::initial_environment(process.as_raw_pid());
         if variables.split(|byte| *byte == 0).any(is_mark) {
-            _ = pidfd_send_signal(held, Signal::KILL);
+            _ = match held {
+                Ok(held) => pidfd_send_signal(held, Signal::KILL),
+                Err(_) => kill_process(process, Signal::KILL),
+            };
         }
     }
 }

@@ -24,9 +24,7 @@ use allhands_common::wire::note::Note;
 use allhands_os::cell::monotonic_us;
 use allhands_os::{fd_passing, machine, open_files, stack};
 use allhands_store::scratch::Directory;
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use rustix::process::Pid;
 use tokio::net::unix::{OwnedReadHalf, pipe};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
@@ -36,6 +34,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::blob_socket;
 use super::command::start_timeout;
 use super::echo::{Echo, Route};
+use super::exit::ExitWatch;
 use super::handle::{ExecutorHandle, KillReason};
 use super::inbox::{Inbox, ReadStatus};
 use super::output::{self, OutputLines, Stream, Tail};
@@ -81,15 +80,14 @@ struct Process {
     /// The child handle. It is `None` if the process was forked from a template (a preloaded
     /// interpreter), which is then its parent.
     child: Option<Child>,
-    /// A pidfd that becomes readable when the process exits.
-    exit_fd: AsyncFd<OwnedFd>,
+    exit: ExitWatch,
     stderr_tail: Rc<RefCell<Tail>>,
     stderr_task: Option<JoinHandle<()>>,
     _workspace: Workspace,
 }
 
-/// The `exit_fd`, `stderr_tail` and `stderr_task` of a [`Process`].
-type ProcessWatch = (AsyncFd<OwnedFd>, Rc<RefCell<Tail>>, Option<JoinHandle<()>>);
+/// The `exit`, `stderr_tail` and `stderr_task` of a [`Process`].
+type ProcessWatch = (ExitWatch, Rc<RefCell<Tail>>, Option<JoinHandle<()>>);
 
 /// What woke the supervisor.
 enum WakeReason {
@@ -209,10 +207,10 @@ impl Supervisor {
             drop(listener);
             _ = std::fs::remove_file(socket);
             _ = std::fs::remove_file(stack::dump_path(socket));
-            was_ready = self.serve(&mut stream, &process.exit_fd).await;
+            was_ready = self.serve(&mut stream, &process.exit).await;
         }
         self.handle.kill_group();
-        _ = process.exit_fd.readable().await;
+        process.exit.wait().await;
         let status = self.reap(process.child.take()).await;
         _ = timeout(OUTPUT_WAIT_MAX, self.wait_for_output()).await;
         self.flush_output().await;
@@ -232,7 +230,7 @@ impl Supervisor {
         tmpdir: Option<&Path>,
     ) -> io::Result<(UnixListener, Process)> {
         let alarm = Alarm::new(self.handle.killed.child_token());
-        let mut workspace = self.create_workspace(spawn, provided, "x", tmpdir, alarm).await?;
+        let mut workspace = self.create_workspace(spawn, provided, "x", alarm).await?;
         if let Some(fault) = workspace.serve_folder(socket.with_file_name("folder"))? {
             self.kill_on_fault(fault);
         }
@@ -245,7 +243,7 @@ impl Supervisor {
             match self.fork(spawn, provided, &workspace, socket, tmpdir).await {
                 Some(fork) => (None, fork),
                 None => {
-                    let command = self.config.command(spawn, &workspace, socket, tmpdir);
+                    let command = self.config.command(spawn, &workspace, socket, tmpdir)?;
                     let mut child = self.spawner.spawn(command).await?;
                     let (Some(out), Some(err)) = (child.stdout.take(), child.stderr.take()) else {
                         unreachable!("the command has pipes");
@@ -257,9 +255,9 @@ impl Supervisor {
         self.handle.pid.set(Some(id));
         self.config.chown_pipes(spawn, &output);
         match self.watch((id, output), Route::for_executor(spawn, self.forwarder.as_ref())) {
-            Ok((exit_fd, stderr_tail, stderr_task)) => Ok((
+            Ok((exit, stderr_tail, stderr_task)) => Ok((
                 listener,
-                Process { child, exit_fd, stderr_tail, stderr_task, _workspace: workspace },
+                Process { child, exit, stderr_tail, stderr_task, _workspace: workspace },
             )),
             Err(error) => {
                 // No descriptor is left to watch the process with. Kill and reap it, or it would
@@ -277,15 +275,13 @@ impl Supervisor {
         spawn: &SpawnParams,
         provided: &ProvidedFiles,
         letter: &str,
-        tmpdir: Option<&Path>,
         alarm: Alarm,
     ) -> io::Result<Workspace> {
         let Launch::Daemon(stored) = &self.config.launch else { return Ok(Workspace::default()) };
         let directory = stored.workspaces_dir().join(format!("{letter}{}", self.handle.executor));
         let host = Host {
             worker_directories: [&stored.programs_dir, &self.config.directory].map(Clone::clone),
-            user: stored.users.for_owner(&spawn.owner)?,
-            home: stored.home.as_deref().or(tmpdir).map(Path::to_owned),
+            login: stored.login(&spawn.owner)?,
         };
         Workspace::make(directory, spawn, provided, host, alarm).await
     }
@@ -320,9 +316,8 @@ impl Supervisor {
     ) -> Option<ForkedProcess> {
         let TemplateRef { template, .. } = self.template.as_ref().filter(|kin| kin.should_fork)?;
         let command = async |mark: &Path| {
-            let workspace =
-                self.create_workspace(spawn, provided, "t", tmpdir, Alarm::default()).await?;
-            Ok((self.config.command(&template_params(spawn), &workspace, mark, tmpdir), workspace))
+            let workspace = self.create_workspace(spawn, provided, "t", Alarm::default()).await?;
+            Ok((self.config.command(&template_params(spawn), &workspace, mark, tmpdir)?, workspace))
         };
         let ready =
             template.ensure_ready(&self.spawner, command, socket.with_file_name("template"));
@@ -345,18 +340,16 @@ impl Supervisor {
         }
     }
 
-    /// Opens a pidfd for the process's exit, and starts forwarding its output.
+    /// Watches for the process's exit, and starts forwarding its output.
     fn watch(
         &self,
         (id, [out, err]): ForkedProcess,
         route: Option<Route>,
     ) -> io::Result<ProcessWatch> {
-        let exit = pidfd_open(id, PidfdFlags::empty())?;
+        let exit = ExitWatch::new(id)?;
         let tail = Rc::new(RefCell::new(Tail::default()));
         self.forward_output(out, Stream::Out, None, route.clone())?;
         let stderr = Some(self.forward_output(err, Stream::Err, Some(Rc::clone(&tail)), route)?);
-        #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
-        let exit = AsyncFd::with_interest(exit, Interest::READABLE)?;
         Ok((exit, tail, stderr))
     }
 
@@ -429,7 +422,7 @@ impl Supervisor {
         let arrived = tokio::select! {
             biased;
             arrived = timeout(start_timeout, arrival) => arrived,
-            _ = process.exit_fd.readable() => return None,
+            () = process.exit.wait() => return None,
         };
         let refused = match arrived {
             Ok(Ok(stream)) => match self.send_welcome(&stream) {
@@ -492,7 +485,7 @@ impl Supervisor {
     }
 
     /// Serves a connected executor until it exits. Returns whether it ever became ready.
-    async fn serve(&self, stream: &mut OwnedReadHalf, exit: &AsyncFd<OwnedFd>) -> bool {
+    async fn serve(&self, stream: &mut OwnedReadHalf, exit: &ExitWatch) -> bool {
         let mut inbox = Inbox::default();
         let mut ready = false;
         let mut closed = false;
@@ -519,7 +512,7 @@ impl Supervisor {
                     Err(error) => WakeReason::InvalidMessage(format!("the executor sent an invalid message: {error}; either a task wrote to a file descriptor \
                          that it does not own, or this is a bug in allhands")),
                 },
-                _ = exit.readable() => WakeReason::Exited,
+                () = exit.wait() => WakeReason::Exited,
                 () = self.handle.outbox.drain() => WakeReason::CheckDeadlines,
                 () = self.handle.changed.notified() => WakeReason::CheckDeadlines,
                 () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => WakeReason::CheckDeadlines,

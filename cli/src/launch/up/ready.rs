@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use allhands_common::net::host_port::{self, ADMIN_IDENTITY};
 use allhands_common::net::identity::Identity;
-use allhands_common::wire::admin::{AdminRequest, AdminResponse, Status};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, InspectRequest, Status};
+use allhands_common::wire::measurement::PathMode;
 use anyhow::{anyhow, bail};
 use tokio::runtime::Builder;
 
@@ -40,7 +41,7 @@ pub(super) fn wait_for_hosts(
         let places = host_port::parse(&cluster_dir.coordinator_addresses().join(","))?;
         let operator = AdminClient::new(identity, places, REQUEST_TIMEOUT)?;
         let start = Instant::now();
-let mut joined = 0;
+        let mut joined = 0;
         let mut coordinators_left = cluster_dir.saved.coordinators.len();
         loop {
             let status = match operator.request(&AdminRequest::Status).await {
@@ -49,7 +50,7 @@ let mut joined = 0;
                 Err(error) => Err(error),
             };
             let is_slow = start.elapsed() >= REQUEST_TIMEOUT;
-let is_late = start.elapsed() >= JOIN_TIMEOUT;
+            let is_late = start.elapsed() >= JOIN_TIMEOUT;
             waiting.retain_mut(|connected| {
                 let daemons = status.as_ref().ok().and_then(|status| describe_daemons(cluster_dir, &connected.host, status));
                 let coordinates = cluster_dir.coordinator_on(&connected.host).is_some();
@@ -77,9 +78,26 @@ let is_late = start.elapsed() >= JOIN_TIMEOUT;
         if let Some(gateway) = operator.gateway().await {
             output::notice(format_args!("the coordinators do not answer over UDP, so programs go through `{}`", gateway.name()));
         }
+        report_relocation(&operator).await;
         operator.close().await;
         Ok(joined)
     })
+}
+
+/// Says if absolute paths do not lead to the program's files on some workers.
+async fn report_relocation(operator: &AdminClient) {
+    let request = InspectRequest { workers: Some(true), ..InspectRequest::default() };
+    let workers = operator.inspect(request).await.unwrap_or_default().workers.unwrap_or_default();
+    let mut reasons = workers.values().filter_map(|worker| match &worker.paths {
+        Some(PathMode::Relocated(why)) => Some(why),
+        Some(PathMode::Same) | None => None,
+    });
+    if let Some(why) = reasons.next() {
+        output::notice(output::printable(&format!(
+            "tasks must use relative paths on {} of the workers: one relocates your files because {why}",
+            1 + reasons.count()
+        )));
+    }
 }
 
 /// Describes the daemons of a host, if all of them have joined.

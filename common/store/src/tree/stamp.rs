@@ -15,8 +15,8 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use allhands_common::id::TreeId;
-use allhands_os::file_system;
 use allhands_os::proc::boot_id;
+use allhands_os::{account, file_system};
 use rustix::fs::Access;
 
 use super::Selection;
@@ -114,11 +114,17 @@ pub fn may_enter(user: Option<User>, path: &Path) -> bool {
     has_access(user, path, Access::EXEC_OK)
 }
 
+/// Like [`may_read`], but checks whether `user` may write to `path`.
+pub fn may_write(user: Option<User>, path: &Path) -> bool {
+    has_access(user, path, Access::WRITE_OK)
+}
+
 fn has_access(user: Option<User>, path: &Path, access: Access) -> bool {
     let Some((user, group)) = user else {
         return rustix::fs::access(path, access).is_ok();
     };
-    let has = |stat: Metadata, bit: u32| match (stat.uid() == user, stat.gid() == group) {
+    let groups = [account::groups_of(user), vec![group]].concat();
+    let has = |stat: Metadata, bit: u32| match (stat.uid() == user, groups.contains(&stat.gid())) {
         (true, _) => stat.mode() & bit << 6 != 0,
         (false, true) => stat.mode() & bit << 3 != 0,
         (false, false) => stat.mode() & bit != 0,
