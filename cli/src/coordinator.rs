@@ -116,7 +116,6 @@ async fn serve(
     };
     let coordinator = allhands_coordinator::run(config.clone()).await?;
     let http_server = async {
-        let Some(listener) = listener else { return std::future::pending().await };
         let pages = allhands_dashboard::Config {
             listener,
             identity: config.identity.clone(),

@@ -10,6 +10,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use allhands_common::caching::{CacheRequest, CacheResponse, CachedNamespace};
+use allhands_common::trust::Expiry;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, JOBS_SHOWN_MAX, Jobs, Status};
 use allhands_common::wire::usage::Usage;
 use allhands_coordinator::Observer;
@@ -39,6 +40,9 @@ pub(crate) fn router(observer: Observer) -> Router {
 }
 
 async fn healthz(State(observer): State<Observer>) -> (StatusCode, String) {
+    if let Err(why) = observer.check_certificates() {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("nobody can connect: {why}\n"));
+    }
     match observer.check_health().await {
         Ok(()) => (StatusCode::OK, "ok\n".into()),
         Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
@@ -92,6 +96,7 @@ impl Metrics {
         metrics.add_unlabelled_gauge("raft_last_applied_index", help, raft.applied);
         let help = "Index of the last log entry removed by compaction";
         metrics.add_unlabelled_gauge("raft_last_purged_index", help, raft.purged);
+        metrics.add_certificates(&observer.certificates());
         // Only the leader serves these requests; a follower responds with a redirect to the leader.
         if let Some(AdminResponse::Status(status)) =
             observer.request_as_operator(AdminRequest::Status).await
@@ -125,6 +130,20 @@ impl Metrics {
             metrics.add_cache(&namespaces);
         }
         metrics
+    }
+
+    fn add_certificates(&mut self, certificates: &[Expiry]) {
+        let each = |value: fn(&Expiry) -> u64| {
+            certificates.iter().map(move |expiry| {
+                let (role, name) = expiry.role_and_name();
+                (vec![("role", role.into()), ("name", name.into())], value(expiry))
+            })
+        };
+        let help = "When a certificate expires, as Unix time";
+        self.add_gauge("certificate_expiry_timestamp_seconds", help, each(|it| it.expires_at.0));
+        let help = "Whether a certificate must be renewed now, with rotate_certificates.yml, \
+                    `allhands kubernetes renew DIR` or `allhands init DIR --add ROLE:NAME`";
+        self.add_gauge("certificate_expiring", help, each(|it| it.is_near().into()));
     }
 
     fn add_status(&mut self, status: &Status) {

@@ -64,8 +64,8 @@ impl QueryArgs {
         ensure!(
             [Role::Admin, role].contains(&own.role),
             "{} is the identity of {own}, and only an admin may run this command: give the \
-             folder `admin` that `allhands init` made as --identity. A client may use `jobs`, \
-             `job`, `stack`, `explain`, `cancel` and `dashboard`",
+             folder `admin` that `allhands init` made as --identity. A client may use `status`, \
+             `jobs`, `job`, `stack`, `explain`, `cancel`, `cache` and `dashboard`",
             identity_dir.display()
         );
         // With gateways, host names are not resolved here, because a gateway may resolve names that

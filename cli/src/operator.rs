@@ -18,6 +18,7 @@ use allhands_common::net::host_port::HostPort;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::tunnel::Gateway;
+use allhands_common::trust::Expiry;
 use allhands_common::wire::admin::{
     AdminRequest, AdminResponse, InspectRequest, InspectResponse, NodeStatusView,
 };
@@ -37,6 +38,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The pause between rounds of requests.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+pub(crate) type AdminLink = Link<AdminRequest, AdminResponse>;
 
 /// The admin client: an endpoint, and the coordinators to which it sends requests.
 #[derive(Debug, Clone)]
@@ -90,7 +93,7 @@ impl fmt::Display for WaitTime {
 
 /// Why the request to one coordinator has failed.
 #[derive(Debug, thiserror::Error)]
-enum CoordinatorError {
+pub(crate) enum CoordinatorError {
     #[error(transparent)]
     ConnectionDown(#[from] LinkDown),
     #[error("the coordinator did not answer in time")]
@@ -275,6 +278,29 @@ impl AdminClient {
         }
     }
 
+    /// A dialler for each known coordinator, and for each of `others`.
+    pub(crate) fn diallers(&self, others: impl Iterator<Item = HostPort>) -> Vec<Dialler> {
+        let places = self.coordinators.iter().cloned().chain(others);
+        let distinct: BTreeMap<_, _> =
+            places.map(|place| (place.name().to_owned(), place)).collect();
+        distinct.into_values().map(|place| admin_dialler(self.endpoint.clone(), place)).collect()
+    }
+
+    /// The certificates that the known coordinators and `others` show, if they answer in time.
+    pub(crate) async fn coordinator_certificates(
+        &self,
+        others: impl Iterator<Item = HostPort>,
+        within: Duration,
+    ) -> Vec<Expiry> {
+        let probes = self.diallers(others).into_iter().map(|dialler| async move {
+            let (_link, connection): (AdminLink, _) =
+                timeout(within, dialler.dial()).await.ok()?.ok()?;
+            connection.close(CloseCode::Done, "");
+            Some(connection.peer().expiry())
+        });
+        probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
+    }
+
     /// Requests each coordinator's own status, from the known coordinators and from `others`.
     /// Coordinators that do not respond in time are omitted.
     pub(crate) async fn node_statuses(
@@ -337,21 +363,38 @@ async fn send_to_coordinator(
     address: HostPort,
     request: AdminRequest,
 ) -> Result<AdminResponse, CoordinatorError> {
-    let dialler =
-        Dialler { endpoint, address, purpose: Purpose::Admin, build_version: BUILD_VERSION };
-    let (link, connection): (Link<AdminRequest, AdminResponse>, _) = dialler.dial().await?;
-    let request = request.for_protocol(link.version());
-    let (mut sender, mut receiver) = link.split();
-    let exchange = async {
-        sender.feed_message(request).await?;
-        sender.flush().await?;
-        receiver.recv_message().await?.ok_or(LinkDown::Ended)
-    };
-    let response =
-        timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| CoordinatorError::TimedOut)??;
+    let (mut link, connection) = admin_dialler(endpoint, address).dial().await?;
+    // A coordinator that would not understand the request is only asked whether it leads.
+    let is_understood = request.exists_in(link.version());
+    let request = if is_understood { request } else { AdminRequest::Jobs };
+    let response = exchange(&mut link, request).await?;
     connection.close(CloseCode::Done, "");
-    match response.merge_reports() {
+    match response {
         AdminResponse::NotLeader { leader } => Err(CoordinatorError::NotLeader { leader }),
-        response => Ok(response),
+        response if is_understood => Ok(response),
+        _ => Ok(AdminResponse::Refused(
+            "the leader's release is too old for this request, so nothing was done: upgrade the \
+             coordinators"
+                .into(),
+        )),
     }
+}
+
+const fn admin_dialler(endpoint: Endpoint, address: HostPort) -> Dialler {
+    Dialler { endpoint, address, purpose: Purpose::Admin, build_version: BUILD_VERSION }
+}
+
+/// Sends one request, and waits for its response.
+pub(crate) async fn exchange(
+    link: &mut AdminLink,
+    request: AdminRequest,
+) -> Result<AdminResponse, CoordinatorError> {
+    let request = request.for_protocol(link.version());
+    let round_trip = async {
+        link.send(request, Vec::new().into()).await?;
+        link.recv().await?.ok_or(LinkDown::Ended)
+    };
+    let (response, _) =
+        timeout(RESPONSE_TIMEOUT, round_trip).await.map_err(|_| CoordinatorError::TimedOut)??;
+    Ok(response.merge_reports())
 }

@@ -1,6 +1,7 @@
 //! The commands that query a cluster. Each sends requests to the leader, and prints the response as
 //! text or JSON.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::output;
 
 mod blobs;
 mod cache;
+mod certificates;
 mod dashboard;
 mod drain;
 mod errors;
@@ -39,6 +41,7 @@ mod view;
 
 use blobs::BlobsView;
 use cache::{FunctionsView, RemovedView, TotalsView};
+use certificates::CertificatesView;
 pub(crate) use dashboard::show_dashboard;
 pub(crate) use drain::drain;
 use errors::ErrorsView;
@@ -62,7 +65,7 @@ use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) fn show_status(query: &QueryArgs) -> anyhow::Result<()> {
-    with_admin_client(query, async |operator| {
+    with_client_for_role(query, Role::Client, async |operator| {
         let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? else {
             return Err(AdminError::Unexpected.into());
         };
@@ -71,14 +74,19 @@ pub(crate) fn show_status(query: &QueryArgs) -> anyhow::Result<()> {
         // may be incomplete.
         let addresses = status.coordinators.iter().flat_map(|one| one.address.split(", "));
         let places: Vec<_> = addresses.filter_map(|address| HostPort::new(address).ok()).collect();
-        let own = operator.node_statuses(places.into_iter(), FOLLOWER_TIMEOUT).await;
+        let (own, mut certificates) = tokio::join!(
+            operator.node_statuses(places.iter().cloned(), FOLLOWER_TIMEOUT),
+            operator.coordinator_certificates(places.iter().cloned(), FOLLOWER_TIMEOUT),
+        );
         let selection = InspectRequest { workers: Some(true), ..InspectRequest::default() };
         // Errors are ignored: the status is worth printing even if the leader fails before this
         // second request.
-        let details =
-            operator.inspect(selection).await.ok().and_then(|inspection| inspection.workers);
-        let view =
-            StatusView::new(operator.cluster_id(), status, &own, details.unwrap_or_default());
+        let inspection = operator.inspect(selection).await.unwrap_or_default();
+        certificates.extend(operator.identity().expiries());
+        certificates.extend(inspection.overdue_certificates.unwrap_or_default());
+        let details = inspection.workers.unwrap_or_default();
+        let certificates = CertificatesView::new(certificates);
+        let view = StatusView::new(operator.cluster_id(), status, &own, details, certificates);
         output::print(&view, query.json)
     })
 }
@@ -251,12 +259,12 @@ pub(crate) fn run_cache_command(command: &CacheCommand) -> anyhow::Result<()> {
     let query = &cache.query;
     let json = cache.query.json;
     let response = match cache.local_cache_dir()? {
-        Some(directory) => query_directory(&directory, request)?,
-        None => with_admin_client(query, async |operator| {
-            match operator.request(&AdminRequest::Cache(request)).await? {
-                AdminResponse::Cache(response) => Ok(response),
-                _ => Err(AdminError::Unexpected.into()),
+        Some(directory) => query_directory(&directory, cache.owner.clone(), request)?,
+        None => with_client_for_role(query, Role::Client, async |operator| {
+            if let (CacheRequest::Reduce { selection, .. }, None) = (&request, &cache.owner) {
+                mention_several_owners(operator, selection).await?;
             }
+            Ok(query_cluster_cache(operator, cache.owner.clone(), request).await?)
         })?,
     };
     match (response, command) {
@@ -276,6 +284,41 @@ pub(crate) fn run_cache_command(command: &CacheCommand) -> anyhow::Result<()> {
         }
         (CacheResponse::Found(_), _) => Err(AdminError::Unexpected.into()),
     }
+}
+
+async fn query_cluster_cache(
+    operator: &AdminClient,
+    owner: Option<String>,
+    request: CacheRequest,
+) -> Result<CacheResponse, AdminError> {
+    let request = match owner {
+        Some(owner) => AdminRequest::CacheOfOwner { owner, request },
+        None => AdminRequest::Cache(request),
+    };
+    match operator.request(&request).await? {
+        AdminResponse::Cache(response) => Ok(response),
+        _ => Err(AdminError::Unexpected),
+    }
+}
+
+/// Tells an admin if `selection` has the results of several users.
+async fn mention_several_owners(
+    operator: &AdminClient,
+    selection: &CacheSelection,
+) -> Result<(), AdminError> {
+    let listing = query_cluster_cache(operator, None, CacheRequest::Functions).await?;
+    let CacheResponse::Functions { functions, .. } = listing else { return Ok(()) };
+    let selected = functions
+        .iter()
+        .filter(|it| it.results > 0 && selection.includes(&it.namespace, &it.function));
+    let owners: BTreeSet<_> = selected.map(|it| it.owner.as_str()).collect();
+    if owners.len() > 1 {
+        output::notice(format_args!(
+            "this applies to the results of all users, including {}: --owner selects one",
+            Vec::from_iter(owners).join(", ")
+        ));
+    }
+    Ok(())
 }
 
 impl ClearCacheArgs {

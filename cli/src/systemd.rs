@@ -31,6 +31,7 @@ pub(crate) async fn report_coordinator(observer: Observer) {
             (Ok(()), Some(leader)) => format!("follows coordinator {leader}"),
             (Ok(()), None) => "waiting for a leader".to_owned(),
         };
+        let status = observer.check_certificates().err().unwrap_or(status);
         observer.is_responsive().await.then_some((true, status))
     };
     report_periodically(poll).await;

@@ -252,8 +252,9 @@ impl fmt::Display for Cause {
             Self::Lost { workers } => {
                 write!(
                     f,
-                    "lost: {workers} workers died while the task was assigned to them, none \
-                     because of the task"
+                    "lost: {workers} workers were lost while the task was assigned to them. Whether \
+                     the task caused that is unknown: see their logs, and check that it does not \
+                     exhaust a machine's memory or disk"
                 )
             }
             Self::Abandoned => f.write_str(
@@ -294,5 +295,16 @@ impl fmt::Display for Cause {
                  them in the tasks that use them, not in their callers"
             ),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_after_lost_workers_leaves_the_cause_open() {
+        let text = alloc::format!("{}", Cause::Lost { workers: 4 });
+        assert!(text.contains("4 workers") && text.contains("caused that is unknown"), "{text}");
     }
 }

@@ -51,6 +51,13 @@ pub const PROTOCOL_VERSION: u16 = 19;
 /// The first protocol that has [`InspectRequest`](crate::wire::admin::InspectRequest).
 pub const INSPECT_VERSION: u16 = 19;
 
+/// The first protocol in which an admin link can name an owner of cached results, or carry the
+/// dashboard.
+pub const REMOTE_USERS_VERSION: u16 = 19;
+
+/// The first protocol whose workers show a renewed certificate to their coordinators.
+pub const SHOWN_RENEWAL_VERSION: u16 = 19;
+
 /// The first protocol in which coordinators keep [lineage](crate::lineage) and park sessions.
 pub const LINEAGE_VERSION: u16 = 19;
 

@@ -33,6 +33,7 @@ mod congestion;
 pub mod connection;
 pub mod dial;
 pub mod endpoint;
+mod expiry;
 pub mod handshake;
 pub mod host_port;
 pub mod identity;

@@ -44,6 +44,15 @@ impl fmt::Display for Serial {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UnixSeconds(pub u64);
 
+/// When a certificate expires. `net::expiry` has the rules and the words of the warning.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiry {
+    /// The role and name in the certificate, or `None` for the cluster's authority.
+    pub holder: Option<(Role, String)>,
+    pub warn_from: UnixSeconds,
+    pub expires_at: UnixSeconds,
+}
+
 /// What a join token permits, and until when.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {

@@ -25,6 +25,7 @@ mod secrets;
 mod silence;
 mod start;
 mod threads;
+mod worker_certificates;
 
 pub use admission::Admission;
 pub use allhands_history::Retention;

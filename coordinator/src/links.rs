@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use allhands_common::chain::chain;
+use allhands_common::frame::SHOWN_RENEWAL_VERSION;
 use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{
@@ -15,8 +16,10 @@ use allhands_common::net::issuing::IntermediateAuthority;
 use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, JoinerConnection};
 use allhands_common::net::link::Link;
 use allhands_common::net::log_throttle::LogThrottle;
+use allhands_common::net::peer::PeerIdentity;
 use allhands_common::net::renewal;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
+use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_server::{Requester, ServerHandle};
 use tokio::sync::Semaphore;
 
@@ -98,6 +101,11 @@ impl Acceptor {
                 (AdminRequest::Members, _) => Some(AdminResponse::Members(observer.members())),
                 (AdminRequest::ChangeMembers(change), Requester::Operator(name)) => {
                     Some(self.membership_changer.advance_change(name, &change).await)
+                }
+                (AdminRequest::ForwardDashboard { include_login }, _) => {
+                    let link = Link::join(sender, receiver);
+                    observer.forward_dashboard(link, include_login.then_some(requester)).await;
+                    return;
                 }
                 (AdminRequest::Explain(task), _) => observer.explain(requester.clone(), task).await,
                 (request, _) => observer.respond(requester.clone(), request).await,
@@ -187,13 +195,26 @@ impl Acceptor {
         Ok(())
     }
 
+    async fn serve_worker(self, peer: &PeerIdentity, link: Link<ToWorker, FromWorker>) {
+        let certificates = &self.peer_service.observer.worker_certificates;
+        // An older worker may renew its certificate without this coordinator's knowledge.
+        let is_tracked = link.version() >= SHOWN_RENEWAL_VERSION;
+        if is_tracked {
+            certificates.on_link_up(peer);
+        }
+        self.server.serve_worker(&peer.name, link.into()).await;
+        if is_tracked {
+            certificates.on_link_down(peer);
+        }
+    }
+
     async fn serve_link(self, incoming: IncomingLink) {
         let peer = incoming.connection().peer().clone();
         let served = match incoming.hello().purpose {
             Purpose::Client => self.serve_program(incoming, peer.name).await,
             Purpose::Worker => match incoming.accept(BUILD_VERSION).await {
                 Ok(link) => {
-                    self.server.serve_worker(&peer.name, link.into()).await;
+                    self.serve_worker(&peer, link).await;
                     Ok(())
                 }
                 Err(error) => Err(error),
@@ -221,6 +242,7 @@ impl Acceptor {
             }
             Purpose::Renewal => match incoming.accept(BUILD_VERSION).await {
                 Ok(link) => {
+                    self.peer_service.observer.worker_certificates.update(&peer);
                     let own = &self.membership_changer.identity.subject().name;
                     renewal::serve(link, &peer, own, self.issuer.as_deref()).await;
                     Ok(())

@@ -5,6 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, JobId, TaskId};
+use allhands_common::net::identity::Identity;
+use allhands_common::net::link::Link;
+use allhands_common::trust::Expiry;
 use allhands_common::wire::admin::{
     AdminRequest, AdminResponse, BatchPrefix, JOBS_SHOWN_MAX, NodeStatusView,
 };
@@ -12,7 +15,9 @@ use allhands_common::wire::history::{HistoryPage, Summary};
 use allhands_common::wire::members::Members;
 use allhands_history::History;
 use allhands_server::{Requester, ServerHandle};
-use tokio::sync::watch;
+use bytes::Bytes;
+use tokio::io::{DuplexStream, duplex};
+use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 
 use crate::admission::Admission;
@@ -21,9 +26,13 @@ use crate::peers::{PeerFrame, PeerResponseFrame, QuicPeers};
 use crate::raft::node::Node;
 use crate::raft::types::leader_of;
 use crate::secrets::Secrets;
+use crate::worker_certificates::WorkerCertificates;
 
 /// How long a login link is valid.
 const TICKET_LIFETIME: Duration = Duration::from_mins(5);
+
+/// The buffer between a link and the dashboard, in each direction. It holds a usual page.
+const FORWARDING_BUFFER_BYTES: usize = 64 << 10;
 
 /// A handle for inspecting a running coordinator.
 #[derive(Debug, Clone)]
@@ -33,9 +42,13 @@ pub struct Observer {
     pub(crate) admission: watch::Receiver<Admission>,
     pub(crate) peers: Arc<QuicPeers>,
     pub(crate) history: History,
-    /// The URL of this coordinator's dashboard, if it serves one.
+    /// The URL of this coordinator's dashboard, if it has an HTTP port.
     pub(crate) dashboard_url: Arc<OnceLock<String>>,
     pub(crate) login_tickets: Arc<Secrets>,
+    /// Takes the HTTP connections that arrive over admin links to the dashboard.
+    pub(crate) dashboard_connections: Arc<OnceLock<mpsc::Sender<DuplexStream>>>,
+    pub(crate) identity: Identity,
+    pub(crate) worker_certificates: WorkerCertificates,
 }
 
 /// A coordinator's raft status.
@@ -87,6 +100,21 @@ impl Observer {
             ),
             true => Ok(()),
         }
+    }
+
+    /// Checks that others can still connect. Open connections outlive their certificates, so
+    /// [`Self::check_health`] does not notice an expiry.
+    ///
+    /// # Errors
+    /// Which certificate has expired, and what to do.
+    pub fn check_certificates(&self) -> Result<(), String> {
+        let expired = self.identity.expiries().into_iter().find(Expiry::has_passed);
+        expired.and_then(|expiry| expiry.warning()).map_or(Ok(()), Err)
+    }
+
+    /// The certificates of this coordinator, of the authority, and of workers that fail to renew.
+    pub fn certificates(&self) -> Vec<Expiry> {
+        self.identity.expiries().into_iter().chain(self.worker_certificates.overdue()).collect()
     }
 
     /// Waits for the core loop to answer a request. Returns `false` if it has ended.
@@ -151,6 +179,31 @@ impl Observer {
         _ = self.dashboard_url.set(url);
     }
 
+    /// The HTTP connections that `allhands dashboard` forwards. Only the first caller gets any.
+    pub fn forwarded_connections(&self) -> mpsc::Receiver<DuplexStream> {
+        let (sender, receiver) = mpsc::channel(1);
+        _ = self.dashboard_connections.set(sender);
+        receiver
+    }
+
+    /// Connects `link` to the dashboard. Returns `None` if the connection breaks, which affects only
+    /// that browser.
+    pub(crate) async fn forward_dashboard(
+        &self,
+        mut link: Link<AdminResponse, AdminRequest>,
+        login_for: Option<Requester>,
+    ) -> Option<()> {
+        let (ours, theirs) = duplex(FORWARDING_BUFFER_BYTES);
+        self.dashboard_connections.get()?.send(theirs).await.ok()?;
+        let login_path = login_for.and_then(|requester| self.login_path(requester));
+        link.send(AdminResponse::ForwardingDashboard { login_path }, Bytes::new()).await.ok()?;
+        link.splice(ours).await.ok()
+    }
+
+    fn login_path(&self, requester: Requester) -> Option<String> {
+        Some(format!("/login/{}", self.login_tickets.issue(requester, TICKET_LIFETIME)?))
+    }
+
     /// Redeems the single-use ticket of a login link, and returns the identity that requested the
     /// link.
     pub fn redeem_ticket(&self, ticket: &str) -> Option<Requester> {
@@ -166,10 +219,7 @@ impl Observer {
             AdminRequest::NodeStatus => AdminResponse::NodeStatus(self.node_status().await),
             AdminRequest::Dashboard { include_login } => {
                 let link = self.dashboard_url.get().and_then(|url| match include_login {
-                    true => Some(format!(
-                        "{url}/login/{}",
-                        self.login_tickets.issue(requester, TICKET_LIFETIME)?
-                    )),
+                    true => Some(format!("{url}{}", self.login_path(requester)?)),
                     false => Some(url.clone()),
                 });
                 AdminResponse::Dashboard { coordinator: self.id(), url: link }
@@ -187,6 +237,15 @@ impl Observer {
                 ))
             }
             AdminRequest::Batches(prefix) => self.find_batches(requester, prefix).await?,
+            AdminRequest::Inspect(_) => {
+                let mut response = self.server.request(requester, request).await?;
+                if let AdminResponse::Inspect(inspection) = &mut response
+                    && inspection.workers.is_some()
+                {
+                    inspection.overdue_certificates = Some(self.worker_certificates.overdue());
+                }
+                response
+            }
             request => self.server.request(requester, request).await?,
         })
     }

@@ -38,6 +38,7 @@ use crate::raft::config::{Compaction, Config as RaftConfig};
 use crate::raft::error::{StartError, StoppedError};
 use crate::raft::node::Node;
 use crate::threads::{SecondThread, Threads};
+use crate::worker_certificates::WorkerCertificates;
 
 /// How long a hand-over of leadership may take. An election takes longer.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -199,6 +200,9 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         history,
         dashboard_url: Arc::default(),
         login_tickets: Arc::default(),
+        dashboard_connections: Arc::default(),
+        identity: config.identity.clone(),
+        worker_certificates: WorkerCertificates::default(),
     };
     let peer_service = PeerService {
         observer: observer.clone(),

@@ -43,9 +43,16 @@ impl FromStr for Resource {
         match given.ok_or(hint)? {
             Self::Memory(0) | Self::Counted(_, 0) => Err(none),
             // Slurm reads a bare number as MB, so its users may forget the unit.
-            Self::Memory(bytes) if bytes < 1 << 20 => Err(
-                "that is less than 1 MiB, since a bare number means bytes: give a unit, as in memory=16000MB or memory=8GiB",
-            ),
+            Self::Memory(bytes) if bytes < 1 << 20 => {
+                static UNIT_WARNING: Once = Once::new();
+                UNIT_WARNING.call_once(|| {
+                    output::notice(format_args!(
+                        "warning: `{text}` is less than 1 MiB, and a bare number means bytes: give \
+                         a unit, as in memory=16000MB or memory=8GiB"
+                    ));
+                });
+                Ok(Self::Memory(bytes))
+            }
             given => Ok(given),
         }
     }
@@ -125,11 +132,10 @@ mod tests {
     fn memory_parses_as_bytes_and_other_resources_as_counts() {
         assert_eq!("memory=2GiB".parse(), Ok(Resource::Memory(2 << 30)));
         assert_eq!("memory=1048576".parse(), Ok(Resource::Memory(1 << 20)));
+        assert_eq!("memory=16000".parse(), Ok(Resource::Memory(16_000)));
         assert_eq!("memory=2GB".parse(), Ok(Resource::Memory(2_000_000_000)));
         assert_eq!("gpu=2".parse(), Ok(Resource::Counted("gpu".into(), 2)));
-        for hint in
-            ["gpu", "=1", "gpu=many", "memory=much", "cpus=4", "gpu=0", "memory=0", "memory=16000"]
-        {
+        for hint in ["gpu", "=1", "gpu=many", "memory=much", "cpus=4", "gpu=0", "memory=0"] {
             assert!(hint.parse::<Resource>().is_err(), "{hint}");
         }
     }

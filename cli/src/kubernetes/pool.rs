@@ -1,19 +1,25 @@
 //! Starts a worker for `allhands scale` as a Kubernetes Job. The worker joins with the cluster's
 //! standing token, so no pod specification contains a secret.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use axum::http::Method;
 use serde_json::{Value, json};
 
 use super::api::{self, BATCH_API, CORE_API};
 use crate::args::StartPodArgs;
+use crate::output;
 
 /// The label with the name of a Job's template.
 const TEMPLATE_LABEL: &str = "allhands/template";
 
 /// How long Kubernetes keeps a finished Job, and with it the worker's log.
 const FINISHED_JOB_TTL_SECONDS: u32 = 900;
+
+/// How long to watch whether a new Job gets its pod, and how often. It usually takes a moment.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(20);
+const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn start(
     StartPodArgs { template, name, start_timeout }: &StartPodArgs,
@@ -32,10 +38,8 @@ pub(super) fn start(
         .flatten()
         .filter_map(|job| overdue_job_name(job, *start_timeout))
     {
-        let pods = format!("pods?labelSelector=batch.kubernetes.io/job-name%3D{late}");
-        if !has_started(&api::call(&Method::GET, CORE_API, &pods, None)?) {
-            let job = format!("jobs/{late}?propagationPolicy=Background");
-            api::call(&Method::DELETE, BATCH_API, &job, None)?;
+        if !has_started(&pods_of(late)?) {
+            delete_job(late)?;
         }
     }
     let pod = api::call(&Method::GET, CORE_API, &format!("podtemplates/{template}"), None)?;
@@ -45,7 +49,47 @@ pub(super) fn start(
         "metadata": {"name": name, "labels": {TEMPLATE_LABEL: template}, "ownerReferences": [owner]},
         "spec": {"template": pod["template"], "backoffLimit": 0, "ttlSecondsAfterFinished": FINISHED_JOB_TTL_SECONDS},
     });
-    api::call(&Method::POST, BATCH_API, "jobs", Some(job)).map(drop)
+    api::call(&Method::POST, BATCH_API, "jobs", Some(job))?;
+    match await_refusal(name) {
+        Ok(None) => {}
+        Ok(Some(refusal)) => {
+            // `scale` stops counting this worker, so its Job must not get a pod later.
+            delete_job(name)?;
+            bail!("Kubernetes refuses the worker's pod: {refusal}");
+        }
+        // The Job exists, so `scale` has to count it.
+        Err(error) => output::notice(format_args!("cannot watch the Job {name}: {error:#}")),
+    }
+    Ok(())
+}
+
+/// Waits until a Job has its pod, or returns why it gets none. Kubernetes accepts a Job even if a
+/// quota or a policy forbids its pod, and reports that only in an event.
+#[expect(clippy::disallowed_methods, reason = "the API server is polled, with a deadline")]
+fn await_refusal(job: &str) -> anyhow::Result<Option<String>> {
+    let events = format!("events?fieldSelector=involvedObject.name%3D{job},reason%3DFailedCreate");
+    let start = Instant::now();
+    while start.elapsed() < ADMISSION_TIMEOUT {
+        std::thread::sleep(ADMISSION_POLL_INTERVAL);
+        if pods_of(job)?["items"][0].is_object() {
+            break;
+        }
+        let refusals = api::call(&Method::GET, CORE_API, &events, None)?;
+        if let Some(message) = refusals["items"][0]["message"].as_str() {
+            return Ok(Some(message.into()));
+        }
+    }
+    Ok(None)
+}
+
+fn pods_of(job: &str) -> anyhow::Result<Value> {
+    let pods = format!("pods?labelSelector=batch.kubernetes.io/job-name%3D{job}");
+    api::call(&Method::GET, CORE_API, &pods, None)
+}
+
+fn delete_job(name: &str) -> anyhow::Result<()> {
+    let job = format!("jobs/{name}?propagationPolicy=Background");
+    api::call(&Method::DELETE, BATCH_API, &job, None).map(drop)
 }
 
 /// The name of a Job that is older than `timeout`, and neither ready nor ended.

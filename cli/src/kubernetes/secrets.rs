@@ -16,7 +16,7 @@ use std::process::{Command, Stdio};
 
 use allhands_common::net::access::Role;
 use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY};
-use allhands_common::net::identity::Identity;
+use allhands_common::net::identity::{Identity, IdentityError};
 use allhands_common::net::issuing::TOKEN_ID_FILE;
 use allhands_common::net::join::JoinToken;
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
@@ -86,6 +86,7 @@ pub(super) fn renew(dir: &Path, days: u32) -> anyhow::Result<()> {
     let release = Release::load(dir)?;
     let issuer = Issuer::load(dir, days)?;
     release.check_secrets_writable(&issuer.cluster_id())?;
+    let previous = Identity::load(&dir.join(init::coordinator_name(1)));
     for (role, name) in init::initial_identities(release.coordinators, 0) {
         issuer.reissue(role, &name)?;
     }
@@ -94,6 +95,16 @@ pub(super) fn renew(dir: &Path, days: u32) -> anyhow::Result<()> {
         format!("--selector={},app.kubernetes.io/component=coordinator", release.label_selector());
     // With a selector, `kubectl` succeeds even if the chart is not installed.
     release.kubectl(&["rollout", "restart", "statefulset", &coordinators], "")?;
+    if let Err(IdentityError::Expired { .. }) = previous {
+        // A rollout waits for each new pod, which cannot connect to the coordinators that remain.
+        return output::print_line(format_args!(
+            "the certificates are valid for {days} days. The old ones had expired, so restart all \
+             pods: kubectl delete pods --context {} --namespace {} --selector {}",
+            quote(&release.context),
+            release.namespace,
+            release.label_selector()
+        ));
+    }
     output::print_line(format_args!(
         "the certificates are valid for {days} days; the coordinators restart one at a time"
     ))

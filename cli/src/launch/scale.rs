@@ -29,8 +29,10 @@ use crate::query::{add_token, apply_trust_change, expiry_after, unix_now, with_a
 use crate::{directory, join, shutdown};
 
 mod census;
+mod error_tail;
 
 use census::{PoolCensus, SUFFIX_DIGITS};
+use error_tail::ErrorTail;
 
 /// In the user's start command, this text is replaced with the path of the worker's start script.
 const SCRIPT_PLACEHOLDER: &str = "{script}";
@@ -63,6 +65,7 @@ pub(crate) fn run(command: &ScaleArgs) -> anyhow::Result<()> {
             last_demand: Demand::default(),
             paused_until: Instant::now(),
             backoff: BACKOFF_BOUNDS.0,
+            last_failure: None,
         };
         tokio::select! {
             () = shutdown => Ok(()),
@@ -75,9 +78,8 @@ struct Pool<'a> {
     command: &'a ScaleArgs,
     operator: &'a AdminClient,
     scripts_dir: Directory,
-    /// The start commands that are still running, by worker name. Each entry holds the worker's
-    /// join token until the worker has joined.
-    start_commands: BTreeMap<String, (Child, Option<TokenId>)>,
+    /// The start commands that are still running, by worker name.
+    start_commands: BTreeMap<String, StartCommand>,
     /// The slots and the memory of one worker. Both count as unlimited until a worker has joined,
     /// so the pool first starts a single worker.
     worker_capacity: (u32, u64),
@@ -86,6 +88,15 @@ struct Pool<'a> {
     paused_until: Instant,
     /// How long to pause after the next failed start.
     backoff: Duration,
+    /// Why a start has failed, unless one has succeeded since. The leader tells the waiting users.
+    last_failure: Option<String>,
+}
+
+struct StartCommand {
+    process: Child,
+    /// The worker's join token, until the worker has joined.
+    token: Option<TokenId>,
+    errors: ErrorTail,
 }
 
 impl Pool<'_> {
@@ -147,13 +158,14 @@ impl Pool<'_> {
             self.revoke_start_token(*id, name).await?;
             notice(format_args!("{name} has joined"));
             self.backoff = BACKOFF_BOUNDS.0;
+            self.last_failure = None;
         }
         for (id, name, was_used) in &census.expired_starts {
             self.revoke_start_token(*id, name).await?;
-            if let Some((command, _)) = self.start_commands.get_mut(name) {
+            if let Some(command) = self.start_commands.get_mut(name) {
                 // The start command hangs or is still queued, although its worker can no longer
                 // join. The signal fails if the command has just exited.
-                _ = kill_process(Pid::from_child(command), Signal::TERM);
+                _ = kill_process(Pid::from_child(&command.process), Signal::TERM);
             }
             let within = format_duration(self.command.start_timeout());
             let what = if *was_used {
@@ -174,6 +186,7 @@ impl Pool<'_> {
         let selection = InspectRequest {
             pool_resources: Some(offer.clone()),
             pool_arch: self.command.arch.clone(),
+            pool_failure: self.last_failure.clone(),
             ..InspectRequest::default()
         };
         let inspection = self.operator.inspect(selection).await?;
@@ -197,7 +210,7 @@ impl Pool<'_> {
             ));
         }
         // Only one start command is pending at a time, so that a failure prevents further starts.
-        let is_free = self.start_commands.values().all(|(_, token)| token.is_none());
+        let is_free = self.start_commands.values().all(|command| command.token.is_none());
         let may_start = is_free && Instant::now() >= self.paused_until;
         let wanted = before.workers.min(self.last_demand.workers);
         if may_start && census.needs_another_worker(wanted, self.command.max.into()) {
@@ -222,28 +235,33 @@ impl Pool<'_> {
         {
             return Err(error);
         }
-        if let Some((_, token)) = self.start_commands.get_mut(name) {
-            *token = None;
+        if let Some(command) = self.start_commands.get_mut(name) {
+            command.token = None;
         }
         Ok(())
     }
 
     async fn reap_start_commands(&mut self) -> anyhow::Result<()> {
-        let ended = self.start_commands.iter_mut().filter_map(|(name, (child, token))| {
-            Some((name.clone(), child.try_wait().ok()??, *token))
+        let ended = self.start_commands.iter_mut().filter_map(|(name, command)| {
+            Some((name.clone(), command.process.try_wait().ok()??, command.token))
         });
         for (name, status, token) in ended.collect::<Vec<_>>() {
-            if let Some(id) = token.filter(|_| !status.success()) {
+            let failed_start = token.filter(|_| !status.success());
+            if let Some(id) = failed_start {
+                // This comes first, because users will see the output, which may quote the token.
                 self.revoke_start_token(id, &name).await?;
-                self.back_off(
-                    &name,
-                    &format!(
-                        "`{}` has failed ({status}); its own message is above",
-                        self.command.command[0]
-                    ),
-                );
             }
-            self.start_commands.remove(&name);
+            let Some(mut command) = self.start_commands.remove(&name) else { continue };
+            if failed_start.is_some() {
+                let program = &self.command.command[0];
+                let cause = match command.errors.text().await.as_str() {
+                    "" => format!("`{program}` has failed ({status})"),
+                    text => format!("`{program}` has failed ({status}): {text}"),
+                };
+                self.back_off(&name, &cause);
+            } else if token.is_some() {
+                self.last_failure = None;
+            }
             // A failure is harmless, because the whole directory is removed at exit.
             _ = fs::remove_file(self.script_path(&name));
         }
@@ -255,6 +273,8 @@ impl Pool<'_> {
             "cannot start {name}: {cause}. Trying another worker in {}",
             format_duration(self.backoff)
         ));
+        let pool = &self.command.pool;
+        self.last_failure = Some(format!("pool {pool} could not start a worker: {cause}"));
         self.paused_until = Instant::now() + self.backoff;
         self.backoff = (2 * self.backoff).min(BACKOFF_BOUNDS.1);
     }
@@ -277,7 +297,7 @@ impl Pool<'_> {
              waiting tasks: {waiting}"
         ));
         match self.spawn_start_command(&name, &token) {
-            Ok(child) => _ = self.start_commands.insert(name, (child, Some(token.id()))),
+            Ok(command) => _ = self.start_commands.insert(name, command),
             Err(error) => {
                 self.revoke_start_token(token.id(), &name).await?;
                 return Err(error);
@@ -290,21 +310,24 @@ impl Pool<'_> {
         self.scripts_dir.path().join(name)
     }
 
-    fn spawn_start_command(&self, name: &str, token: &JoinToken) -> anyhow::Result<Child> {
+    fn spawn_start_command(&self, name: &str, token: &JoinToken) -> anyhow::Result<StartCommand> {
         let path = self.script_path(name);
         let words = &self.command.command;
         directory::write_private(&path, self.start_script(name, token)?.as_bytes())?;
         let arguments =
             words[1..].iter().map(|word| word.replace(SCRIPT_PLACEHOLDER, &path.to_string_lossy()));
+        let (errors, error_pipe) = ErrorTail::start().context("cannot run `tee` in /bin/sh")?;
         let mut command = Command::new(&words[0]);
         command
             .args(arguments)
             .env(WORKER_NAME_VARIABLE, name)
             .stdin(File::open(&path)?)
-            .stdout(stderr());
-        command.spawn().map_err(|error| {
+            .stdout(stderr())
+            .stderr(error_pipe);
+        let process = command.spawn().map_err(|error| {
             anyhow!("cannot run `{}`: {error}; correct the command after `--`", words[0])
-        })
+        })?;
+        Ok(StartCommand { process, token: Some(token.id()), errors })
     }
 
     fn start_script(&self, name: &str, token: &JoinToken) -> anyhow::Result<String> {

@@ -1,26 +1,36 @@
-//! `allhands dashboard`: prints a login link for each coordinator that serves the dashboard. If the
-//! cluster is reachable only through a gateway, the command forwards a local port to one
-//! coordinator. Without a cluster, the command serves the dashboard itself.
+//! `allhands dashboard`: prints a login link for each coordinator whose HTTP port this machine can
+//! reach. If there is none, the command forwards a local port to one coordinator. Without a
+//! cluster, the command serves the dashboard itself.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
-use std::io::{BufRead as _, BufReader};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::os::fd::OwnedFd;
-use std::process::{Command, Stdio};
+use std::net::UdpSocket;
 use std::time::Duration;
 
-use allhands_common::net::tunnel::{Gateway, LOGIN_TIMEOUT};
+use allhands_common::id::CoordinatorId;
+use allhands_common::net::host_port::HostPort;
 use allhands_common::role::Role;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use anyhow::{Context, bail, ensure};
+use allhands_common::wire::members::Members;
+use anyhow::Context;
 use serde::Serialize;
+use tokio::net::TcpStream;
 use tokio::runtime::Builder;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::{source, with_client_for_role};
 use crate::args::QueryArgs;
-use crate::operator::AdminClient;
+use crate::operator::AdminError;
 use crate::output;
+
+mod forward;
+mod protocol_18;
+
+use forward::Forwarder;
+
+/// How long an HTTP port may take to accept a connection. A firewall may never answer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long to wait for the other coordinators after the first has responded.
 const OTHER_COORDINATORS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,7 +45,7 @@ pub(crate) fn show_dashboard(query: &QueryArgs) -> anyhow::Result<()> {
     if query.cluster.is_none() {
         return serve_local_history(query.json);
     }
-    let (view, route) = with_client_for_role(query, Role::Client, async |operator| {
+    with_client_for_role(query, Role::Client, async |operator| {
         let request = AdminRequest::Dashboard { include_login: true };
         let first = operator.request(&request).await?;
         let all =
@@ -45,26 +55,49 @@ pub(crate) fn show_dashboard(query: &QueryArgs) -> anyhow::Result<()> {
             _ => None,
         });
         let view = LinksView { links: links.collect() };
-        ensure!(
-            !view.links.is_empty(),
-            "no reachable coordinator serves the dashboard: start one with `--http 9100`"
-        );
-        let route = forwarding_route(operator, &view).await?;
-        Ok((view, route))
-    })?;
-    if let Some((coordinator, gateway)) = route {
-        let link = &view.links[&coordinator];
-        let show =
-            |link| output::print(&LinksView { links: [(coordinator, link)].into() }, query.json);
-        return match &gateway.host {
-            Some(host) => {
-                forward_over_ssh(link, host, |options| Gateway::ssh_command(host, options), show)
-            }
-            None => forward_by_command(link, &gateway, show),
+        let AdminResponse::Members(members) = operator.request(&AdminRequest::Members).await?
+        else {
+            return Err(AdminError::Unexpected.into());
         };
-    }
-    output::notice("Open one of these login links. Each works once, within five minutes:");
-    output::print(&view, query.json)
+        if operator.gateway().await.is_none() {
+            let links = reachable_links(&view, &members).await;
+            if !links.is_empty() {
+                output::notice(
+                    "Open one of these login links. Each works once, within five minutes:",
+                );
+                return output::print(&LinksView { links }, query.json);
+            }
+        }
+        let Some(forwarder) = Forwarder::open(operator).await? else {
+            return protocol_18::show(operator, &view, query.json).await;
+        };
+        print_login_hint("allhands dashboard");
+        let links = [(forwarder.coordinator.0, forwarder.login_link.clone())].into();
+        output::print(&LinksView { links }, query.json)?;
+        forwarder.serve().await
+    })
+}
+
+/// The links that a browser on this machine can open.
+async fn reachable_links(view: &LinksView, members: &Members) -> BTreeMap<u64, String> {
+    let probes = view.links.clone().into_iter().map(|(id, link)| {
+        let address = members.get(CoordinatorId(id)).map(|member| member.address.clone());
+        timeout(PROBE_TIMEOUT, async move {
+            // A link without TLS names the loopback address of the coordinator's machine.
+            if !link.starts_with("https:") && !is_this_machine(&address?).await {
+                return None;
+            }
+            TcpStream::connect(link_address(&link).ok()?).await.ok()?;
+            Some((id, link))
+        })
+    });
+    probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().flatten().collect()
+}
+
+async fn is_this_machine(address: &str) -> bool {
+    let Ok(place) = HostPort::new(address) else { return false };
+    let addresses = place.addresses().await.unwrap_or_default();
+    addresses.iter().any(|address| UdpSocket::bind((address.ip(), 0)).is_ok())
 }
 
 fn serve_local_history(json: bool) -> anyhow::Result<()> {
@@ -83,102 +116,6 @@ fn serve_local_history(json: bool) -> anyhow::Result<()> {
         .context("cannot serve the dashboard")
 }
 
-/// Chooses the coordinator whose dashboard is forwarded, and the gateway to forward it through.
-/// Returns `None` if the cluster is directly reachable.
-async fn forwarding_route(
-    operator: &AdminClient,
-    view: &LinksView,
-) -> anyhow::Result<Option<(u64, Gateway)>> {
-    let (Some(gateway), Some((id, link))) =
-        (operator.gateway().await, view.links.first_key_value())
-    else {
-        return Ok(None);
-    };
-    // An HTTPS dashboard is not bound to loopback, so any gateway can reach it.
-    if link.starts_with("https:") {
-        return Ok(Some((*id, gateway)));
-    }
-    // `allhands up` and the playbooks list the coordinators' hosts as gateways, in the order of
-    // their ids.
-    let mut gateways = Gateway::load_all(operator.identity(), drop);
-    let members = operator.request(&AdminRequest::Members);
-    match members.await? {
-        AdminResponse::Members(members) if members.coordinators.len() == gateways.len() => {
-            let before = members.coordinators.iter().filter(|one| one.coordinator.0 < *id).count();
-            Ok((before < gateways.len()).then(|| (*id, gateways.swap_remove(before))))
-        }
-        _ => bail!(
-            "coordinator {id} serves the dashboard only on its own host: forward the port with \
-             `ssh -L PORT:localhost:PORT HOST`, then open {link}"
-        ),
-    }
-}
-
-/// Forwards a local port to the dashboard through `ssh` to `host`, until this process is stopped.
-/// `show` receives the login link, rewritten to the local address.
-fn forward_over_ssh(
-    link: &str,
-    host: &str,
-    ssh: impl FnOnce(&[&str]) -> Command,
-    mut show: impl FnMut(String) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    const READY_MARKER: &str = "allhands-forwards";
-    let remote = link_address(link)?;
-    let local: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-    let ports = format!("{local}:{remote}");
-    let login = format!("ConnectTimeout={}", LOGIN_TIMEOUT.as_secs());
-    // Port forwards from the user's SSH configuration also apply, and may fail. So `ssh` must not
-    // exit on a failed forward. A failure of the dashboard's forward is detected in the output of
-    // `ssh` instead.
-    let mut ssh =
-        ssh(&["-o", "ExitOnForwardFailure=no", "-o", "LogLevel=ERROR", "-o", &login, "-L", &ports]);
-    let refused = format!("cannot listen to port: {}", local.port());
-    // Both outputs share one pipe, so that an error about the port arrives before the ready marker.
-    let (reader, writer) = std::io::pipe()?;
-    // `cat` exits when its input closes, which happens when this process exits.
-    ssh.arg(format!("echo {READY_MARKER}; cat"))
-        .stdin(Stdio::piped())
-        .stderr(writer.try_clone()?)
-        .stdout(writer);
-    let mut ssh = { ssh }.spawn().context("cannot start ssh")?;
-    let _input = ssh.stdin.take();
-    for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
-        let line = String::from_utf8_lossy(&line);
-        let line = line.trim_end();
-        ensure!(
-            !line.ends_with(&refused),
-            "cannot forward the dashboard: another process has just taken {local}; run this again"
-        );
-        if !line.ends_with(READY_MARKER) {
-            output::notice(output::printable(line));
-            continue;
-        }
-        print_login_hint(&format!("ssh {host}"));
-        show(link.replacen(remote, &local.to_string(), 1))?;
-    }
-    bail!("cannot forward the dashboard: `ssh {host}` has ended ({}); run this again", ssh.wait()?)
-}
-
-/// Like [`forward_over_ssh`], but runs the gateway's command once for each connection.
-fn forward_by_command(
-    link: &str,
-    gateway: &Gateway,
-    show: impl FnOnce(String) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let remote = link_address(link)?;
-    let local = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    print_login_hint(&gateway.name());
-    show(link.replacen(remote, &local.local_addr()?.to_string(), 1))?;
-    loop {
-        let connection = OwnedFd::from(local.accept()?.0);
-        let mut command =
-            gateway.allhands_command(&format!("tunnel --tcp {}", output::quote(remote)));
-        let process = command.stdin(connection.try_clone()?).stdout(connection).spawn();
-        let mut process = process.with_context(|| format!("cannot start `{}`", gateway.name()))?;
-        std::thread::spawn(move || process.wait());
-    }
-}
-
 fn link_address(link: &str) -> anyhow::Result<&str> {
     link.split('/')
         .nth(2)
@@ -194,34 +131,5 @@ fn print_login_hint(gateway: &str) {
 impl Display for LinksView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.links.values().try_for_each(|link| writeln!(f, "{link}"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Like `ssh` if the port `TAKEN` is in use, or else the one that it was asked to
-    /// forward.
-    const SSH: &str = r#"
-        printf 'channel_setup_fwd_listener_tcpip: cannot listen to port: %s\r\n' "${TAKEN:-$(echo "$*" | cut -d : -f 2)}" >&2
-        case $* in *ExitOnForwardFailure=no*) echo allhands-forwards ;; esac"#;
-
-    #[test]
-    fn link_is_shown_unless_its_own_port_is_taken() {
-        for (taken, links, says) in [("22", 1, "has ended"), ("", 0, "has just taken")] {
-            let ssh = |options: &[&str]| {
-                let mut ssh = Command::new("sh");
-                ssh.args(["-c", SSH, "ssh"]).args(options).env("TAKEN", taken);
-                ssh
-            };
-            let mut shown = Vec::new();
-            let error = forward_over_ssh("http://far:1/", "a", ssh, |link| {
-                shown.push(link);
-                Ok(())
-            });
-            let error = error.unwrap_err().to_string();
-            assert!(shown.len() == links && error.contains(says), "{shown:?}: {error}");
-        }
     }
 }

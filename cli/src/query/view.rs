@@ -9,6 +9,7 @@ use allhands_common::wire::admin::{self, NodeStatusView, WorkerDetails};
 use allhands_common::wire::measurement::{FileMode, PathMode};
 use serde::Serialize;
 
+use super::certificates::CertificatesView;
 use super::history::FinishedJobsView;
 use super::progress::Progress;
 use super::record::Record;
@@ -31,6 +32,7 @@ pub(crate) struct StatusView {
     idle_slots: u32,
     /// The protocol version that all coordinators speak.
     protocol: u16,
+    certificates: CertificatesView,
 }
 
 #[derive(Debug, Serialize)]
@@ -90,6 +92,7 @@ impl StatusView {
         status: admin::Status,
         node_statuses: &BTreeMap<CoordinatorId, NodeStatusView>,
         mut details: BTreeMap<WorkerId, WorkerDetails>,
+        certificates: CertificatesView,
     ) -> Self {
         let state = |id| match node_statuses.get(&id) {
             _ if id == status.leader => "leader",
@@ -123,6 +126,7 @@ impl StatusView {
             running: status.running,
             idle_slots: status.idle_slots,
             protocol: status.protocol,
+            certificates,
         }
     }
 }
@@ -254,7 +258,8 @@ impl Display for StatusView {
                 writeln!(f, "\nworker {} is passed over: {}", one.name, printable(why))
             }
             None => Ok(()),
-        })
+        })?;
+        self.certificates.fmt(f)
     }
 }
 

@@ -132,3 +132,9 @@ fn single_coordinator_leads_without_peers() {
         output(&mut dev.ask(["status"]));
     }
 }
+
+#[test]
+fn dev_directory_ignores_itself_in_git() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
+    assert_eq!(std::fs::read_to_string(dev.dir().join(".gitignore")).unwrap(), "*\n");
+}

@@ -109,8 +109,8 @@ fn query_command_fails_without_a_cluster_address_or_credentials() {
 #[test]
 fn client_may_not_make_admin_queries() {
     let cluster = cluster_of_one();
-    let mut status = allhands(["status", "--cluster", "127.0.0.1:1", "--identity"]);
-    let (code, _, error) = run(status.arg(cluster.path().join("client")));
+    let mut blobs = allhands(["blobs", "--cluster", "127.0.0.1:1", "--identity"]);
+    let (code, _, error) = run(blobs.arg(cluster.path().join("client")));
     assert_eq!(code, Some(1));
     assert!(error.contains("client client") && error.contains("admin"), "{error}");
 }
@@ -128,14 +128,14 @@ fn error_names_an_unreachable_address() {
 }
 
 #[test]
-fn status_command_finds_admin_credentials_next_to_the_client_credentials() {
+fn command_finds_admin_credentials_next_to_the_client_credentials() {
     let cluster = cluster_of_one();
     let deaf = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = deaf.local_addr().unwrap().to_string();
     let client: PathBuf = cluster.path().join("client");
-    let mut status = allhands(["status", "--patience", "0.2"]);
-    status.env("ALLHANDS_CLUSTER", address).env("ALLHANDS_IDENTITY", client);
-    let (code, _, error) = run(&mut status);
+    let mut blobs = allhands(["blobs", "--patience", "0.2"]);
+    blobs.env("ALLHANDS_CLUSTER", address).env("ALLHANDS_IDENTITY", client);
+    let (code, _, error) = run(&mut blobs);
     assert_eq!(code, Some(4), "{error}");
 }
 

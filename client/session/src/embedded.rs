@@ -32,19 +32,15 @@ use allhands_worker::{Config, Coordinators, platform};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_local};
 
-use crate::EmbeddedConfig;
 use crate::blobs::LocalWorker;
 use crate::link::ClientChannel;
 use crate::program::SCRIPT;
+use crate::{EMBEDDED_OWNER, EmbeddedConfig};
 use history::History;
 
 /// How long shutdown may take: the worker's grace period for executors, plus its own exit.
 const SHUTDOWN_TIMEOUT: Duration =
     allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_millis(300));
-
-/// The owner name for this process's jobs and cached results. An owner normally comes from a
-/// certificate, but an embedded cluster has none.
-const OWNER_NAME: &str = "embedded";
 
 /// Why the cluster ended unexpectedly. The cause is set before the session's channel to the
 /// coordinator closes.
@@ -72,7 +68,7 @@ impl EmbeddedCluster {
 
     /// Direct access to the result cache, for callers.
     pub(super) fn cache_lookup(&self) -> cache::Lookup {
-        cache::Lookup::new(self.cache_directory.clone(), OWNER_NAME, self.local_store.clone())
+        cache::Lookup::new(self.cache_directory.clone(), EMBEDDED_OWNER, self.local_store.clone())
     }
 
     pub(super) const fn has_history(&self) -> bool {
@@ -182,7 +178,7 @@ pub(super) fn start(
         }
     });
     let session_link =
-        spawn_local(server.clone().serve_client(OWNER_NAME.into(), clients_end.into()));
+        spawn_local(server.clone().serve_client(EMBEDDED_OWNER.into(), clients_end.into()));
     let core = coordinator.abort_handle();
     spawn_local(async move {
         server.serve_worker("", workers_end.into()).await;

@@ -16,6 +16,7 @@ mod append;
 pub mod blobs;
 mod cache_requests;
 pub mod caller;
+mod certificates;
 pub mod data_plane;
 mod deliveries;
 pub mod detached;
@@ -81,6 +82,10 @@ use workers::WorkerNames;
 
 #[cfg(feature = "embedded")]
 use crate::notice::notice;
+
+/// The owner of jobs and cached results in an embedded cluster. An owner normally comes from a
+/// certificate, but an embedded cluster has none.
+pub const EMBEDDED_OWNER: &str = "embedded";
 
 /// The settings of an embedded cluster.
 #[derive(Debug)]

@@ -24,6 +24,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::NoLink;
+use crate::certificates;
 
 /// The client's end of the channel to an embedded cluster.
 pub type ClientChannel = Channel<FromClient, ToClient>;
@@ -100,6 +101,7 @@ impl Links {
             let duplicate = match &event {
                 Event::Up { coordinator, .. } => {
                     is_connected.set(true);
+                    certificates::warn_if_expiring(self.endpoint.identity());
                     coordinator
                         .and_then(|id| self.roster.borrow_mut().record_coordinator(peer.0, id))
                 }

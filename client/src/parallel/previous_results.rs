@@ -13,6 +13,7 @@ use std::time::Instant;
 use allhands_common::caching::{
     CacheKey, CacheRequest, CacheResponse, CachedFunction, Caching, RUN_PREFIX,
 };
+use allhands_session::EMBEDDED_OWNER;
 use allhands_session::notice::notice;
 use allhands_session::program;
 use allhands_session::thread::LEADER_TIMEOUT;
@@ -47,6 +48,8 @@ impl<M> Parallel<M> {
 #[derive(Debug)]
 pub(super) struct PreviousResults {
     run_name: String,
+    /// The owner of the run's results, if they are on a cluster that may have other users.
+    owner: Option<String>,
     retention_ms: u64,
     shared_inputs_digest: String,
     resume_any_build: Option<bool>,
@@ -116,6 +119,7 @@ impl PreviousResults {
     pub(super) fn new(run: &str, options: &Options, shared: &str) -> Self {
         Self {
             run_name: run.to_owned(),
+            owner: None,
             retention_ms: options.retention_ms,
             shared_inputs_digest: shared.to_owned(),
             resume_any_build: options.resume_any_build,
@@ -148,6 +152,7 @@ impl PreviousResults {
         else {
             return false;
         };
+        self.owner = functions.first().map(|it| it.owner.clone()).filter(|it| it != EMBEDDED_OWNER);
         let namespace = format!("{RUN_PREFIX}{}", self.run_name);
         functions.retain(|it| it.namespace == namespace && it.results > 0);
         let own_build_id = program::own_build_id().map(|id| id.to_string());
@@ -345,9 +350,11 @@ impl PreviousResults {
                 "run `{}`: reusing {reused} of {calls} results{origins}",
                 self.run_name
             ));
+            // Without an owner, an admin's command would clear every user's run of this name.
+            let owner = self.owner.as_ref().map(|it| format!(" --owner {it}")).unwrap_or_default();
             notice(format_args!(
                 "to start afresh, use another name, or run `allhands cache clear --namespace \
-                 '{RUN_PREFIX}{}'`",
+                 '{RUN_PREFIX}{}'{owner}`",
                 self.run_name
             ));
         }

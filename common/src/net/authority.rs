@@ -72,9 +72,14 @@ impl Validity {
         whole.saturating_sub(CLOCK_SKEW_MAX)
     }
 
+    /// The last part of the lifetime, in which the certificate should be renewed.
+    pub(super) fn renewal_period(&self) -> Duration {
+        self.lifetime() / 3
+    }
+
     /// The time at which two thirds of the lifetime have passed.
     pub(super) fn renewal_due(&self) -> SystemTime {
-        self.not_after - self.lifetime() / 3
+        self.not_after - self.renewal_period()
     }
 }
 

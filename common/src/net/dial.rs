@@ -4,15 +4,18 @@
 //! never waits for the peer. Otherwise two ends that both wait to send would deadlock. The owner
 //! must limit what it queues.
 
+use std::convert::Infallible;
 use std::future::{Future, pending};
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::access::{Purpose, Role};
+use super::authority::Validity;
+use super::cause::CloseCode;
 use super::connection::Connection;
 use super::endpoint::{ConnectError, Endpoint, ExpectedPeer};
 use super::handshake::{OpenError, open_link};
@@ -20,6 +23,7 @@ use super::host_port::HostPort;
 use super::link::{Link, LinkError, LinkSender};
 use super::log_throttle::LogThrottle;
 use super::random;
+use super::renewal::{RenewalReply, RenewalRequest};
 use crate::bulk::HasBulk;
 use crate::chain::chain;
 use crate::frame::Message;
@@ -34,6 +38,9 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration
 
 /// How long a closing link may take to send its remaining messages.
 const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How often a worker whose certificate is due for renewal checks whether it has a new one.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What happens on a link.
 #[derive(Debug)]
@@ -113,6 +120,30 @@ impl Dialler {
         Ok((link, connection))
     }
 
+    /// Shows the coordinator each certificate that replaces `shown`, by a brief second connection.
+    /// A worker's link outlives its certificate, so the coordinator would warn about the old one.
+    #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
+    async fn show_renewals(&self, mut shown: Validity) -> Infallible {
+        loop {
+            sleep(RENEWAL_CHECK_INTERVAL).await;
+            if SystemTime::now() < shown.renewal_due() {
+                continue;
+            }
+            let current = self.endpoint.identity().validity();
+            if current == shown {
+                continue;
+            }
+            // Once a link is open, the coordinator has seen the certificate.
+            let dialler = Self { purpose: Purpose::Renewal, ..self.clone() };
+            if let Ok((_link, connection)) =
+                Box::pin(dialler.dial::<RenewalRequest, RenewalReply>()).await
+            {
+                connection.close(CloseCode::Done, "");
+                shown = current;
+            }
+        }
+    }
+
     /// Keeps a link up until `on_event` returns false. Logs outages, rate-limited by
     /// [`LogThrottle`], and recoveries.
     pub async fn keep_connected<Out, In, Fut>(&self, on_event: impl Fn(Event<Out, In>) -> Fut)
@@ -125,6 +156,7 @@ impl Dialler {
         let mut throttle = LogThrottle::default();
         let mut pause = RETRY_BACKOFF.0;
         loop {
+            let shown = self.endpoint.identity().validity();
             let down = match self.dial().await {
                 Ok((link, connection)) => {
                     let coordinator = parse_coordinator_id(&connection.peer().name);
@@ -133,7 +165,12 @@ impl Dialler {
                         tracing::info!(coordinator = name, "reconnected");
                     }
                     pause = RETRY_BACKOFF.0;
-                    match serve(link, coordinator, &on_event).await {
+                    let is_worker = self.purpose == Purpose::Worker;
+                    let ended = tokio::select! {
+                        ended = serve(link, coordinator, &on_event) => ended,
+                        never = self.show_renewals(shown), if is_worker => match never {},
+                    };
+                    match ended {
                         Some(down) => down,
                         None => return,
                     }

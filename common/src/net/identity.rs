@@ -27,11 +27,11 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::authority::Validity;
 use super::log_throttle::LogThrottle;
-use super::peer::PeerIdentity;
+use super::peer::{PeerIdentity, validity_of};
 use super::revocations::Revocations;
 use super::tls;
 use crate::chain::chain;
-use crate::trust::RevokedName;
+use crate::trust::{Expiry, RevokedName};
 
 mod error;
 mod files;
@@ -51,6 +51,7 @@ struct IdentityInner {
     current_certificate: Mutex<CurrentCertificate>,
     ca_certificate: CertificateDer<'static>,
     authority_pem: Vec<u8>,
+    authority_validity: Validity,
     reset_key: [u8; 32],
     revocations: Revocations,
 }
@@ -106,6 +107,20 @@ impl Identity {
     /// This process's cluster, role and name, as its certificate states them.
     pub fn subject(&self) -> &PeerIdentity {
         &self.0.subject
+    }
+
+    /// When the current certificate expires, and when that of the authority does.
+    pub fn expiries(&self) -> [Expiry; 2] {
+        let PeerIdentity { role, name, .. } = self.subject();
+        [
+            Expiry::new(Some((*role, name.clone())), self.validity()),
+            Expiry::new(None, self.0.authority_validity),
+        ]
+    }
+
+    /// The peers of this identity's connections, with the certificates that they have shown.
+    pub fn connected_peers(&self) -> Vec<PeerIdentity> {
+        self.0.revocations.tracked_peers()
     }
 
     /// Adds revoked names for the rest of this process's life. All endpoints with this identity
@@ -166,7 +181,7 @@ impl IdentityInner {
         })?;
 
         check_dates(&path_of(files::CERT_FILE), leaf, now)?;
-        check_dates(&path_of(files::CA_FILE), &ca_certificate, now)?;
+        let authority_validity = check_dates(&path_of(files::CA_FILE), &ca_certificate, now)?;
         tls::client_cert_verifier(&ca_certificate)
             .map_err(|source| IdentityError::BadAuthority {
                 path: path_of(files::CA_FILE),
@@ -200,6 +215,7 @@ impl IdentityInner {
             current_certificate: Mutex::new(current),
             ca_certificate,
             authority_pem: files.ca_pem.clone(),
+            authority_validity,
             reset_key: files.reset_key,
             revocations: Revocations::default(),
         })
@@ -257,7 +273,7 @@ fn check_dates(
     path: &Path,
     certificate: &CertificateDer<'_>,
     now: SystemTime,
-) -> Result<(), IdentityError> {
+) -> Result<Validity, IdentityError> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|source| {
         IdentityError::NotX509 { path: path.to_owned(), source: source.into() }
     })?;
@@ -271,7 +287,7 @@ fn check_dates(
         let since = validity.not_after.to_string();
         return Err(IdentityError::Expired { path: path.to_owned(), since });
     }
-    Ok(())
+    Ok(validity_of(&parsed))
 }
 
 pub(super) fn unix_time(now: SystemTime) -> UnixTime {

@@ -7,9 +7,11 @@
 //! If a sender is dropped without [`LinkSender::finish`], the peer gets an error instead of a clean
 //! end, because frames may be missing.
 
+use std::io;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional, join};
 
 use crate::frame::{Message, newest_version};
 
@@ -66,6 +68,19 @@ impl<Out: Message, In: Message> Link<Out, In> {
     /// The reverse of [`Link::split`].
     pub fn join(sender: LinkSender<Out>, receiver: LinkReceiver<In>) -> Self {
         Self { sender, receiver }
+    }
+
+    /// Ends the framing, and copies raw bytes between the peer and `local` until both directions
+    /// have ended. Each side must have received the other's last frame before raw bytes reach it.
+    pub async fn splice(
+        mut self,
+        mut local: impl AsyncRead + AsyncWrite + Unpin,
+    ) -> io::Result<()> {
+        let mut remote = join(self.receiver.reader.raw_stream(), self.sender.writer.raw_stream());
+        copy_bidirectional(&mut remote, &mut local).await?;
+        // Dropping the link would discard the bytes that are still on their way.
+        remote.writer_mut().stopped().await?;
+        Ok(())
     }
 
     /// Sends one frame and flushes; see [`LinkSender::send`].

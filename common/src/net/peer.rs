@@ -15,7 +15,7 @@ use x509_parser::prelude::{ASN1Time, FromDer, Validity as X509Validity, X509Cert
 use super::access::Role;
 use super::authority::Validity;
 use crate::id::ClusterId;
-use crate::trust::Serial;
+use crate::trust::{Expiry, Serial};
 
 const ROLE_URI_SCHEME: &str = "allhands://";
 
@@ -36,6 +36,10 @@ impl fmt::Display for PeerIdentity {
 }
 
 impl PeerIdentity {
+    pub fn expiry(&self) -> Expiry {
+        Expiry::new(Some((self.role, self.name.clone())), self.validity)
+    }
+
     /// Whether both have the same cluster, role and name.
     pub(super) fn has_same_holder(&self, other: &Self) -> bool {
         (self.cluster, self.role, &self.name) == (other.cluster, other.role, &other.name)
@@ -62,11 +66,7 @@ impl PeerIdentity {
         if !names.contains(&GeneralName::DNSName(&host_name(cluster, role))) {
             return Err(PeerIdentityError::MissingHostName { role });
         }
-        let second = |time: ASN1Time| {
-            UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or_default())
-        };
-        let X509Validity { not_before, not_after } = *parsed.validity();
-        let validity = Validity { not_before: second(not_before), not_after: second(not_after) };
+        let validity = validity_of(&parsed);
         Ok(Self { cluster, role, name, serial: Serial(format!("{:x}", parsed.serial)), validity })
     }
 
@@ -90,6 +90,14 @@ impl PeerIdentity {
             Err(PeerIdentityError::OtherCluster { theirs: self.cluster, ours })
         }
     }
+}
+
+pub(super) fn validity_of(certificate: &X509Certificate<'_>) -> Validity {
+    let second = |time: ASN1Time| {
+        UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or_default())
+    };
+    let X509Validity { not_before, not_after } = *certificate.validity();
+    Validity { not_before: second(not_before), not_after: second(not_after) }
 }
 
 /// The URI with which a certificate states its holder's cluster, role and name.

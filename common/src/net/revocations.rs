@@ -49,6 +49,11 @@ impl Revocations {
         Ok(())
     }
 
+    pub(super) fn tracked_peers(&self) -> Vec<PeerIdentity> {
+        let connections = self.0.lock().unwrap_or_else(PoisonError::into_inner).connections.clone();
+        connections.iter().filter_map(|one| Some(one.upgrade()?.peer().clone())).collect()
+    }
+
     /// Whether the name has been revoked. A certificate that was reissued for the name afterwards
     /// may still be valid.
     pub(super) fn is_revoked(&self, name: &str) -> bool {

@@ -55,7 +55,7 @@ pub enum AdminRequest {
     },
     /// The latest log lines and the progress of a job's tasks.
     LogsAndProgress(JobId),
-    /// A request to the result cache.
+    /// A request to the result cache. It covers a user's own results, and all for an admin.
     Cache(CacheRequest),
     /// The status of the coordinator that receives the request, which need not be the leader.
     NodeStatus,
@@ -118,6 +118,14 @@ pub enum AdminRequest {
     /// Requests the information that the [`InspectRequest`] selects. Add new queries there, instead
     /// of adding variants here.
     Inspect(InspectRequest),
+    /// Like [`Self::Cache`], for the results of one owner. Only an admin may name another.
+    CacheOfOwner { owner: String, request: CacheRequest },
+    /// Turns the link into an HTTP connection to the dashboard of the coordinator that receives the
+    /// request, which need not be the leader. Raw bytes follow the response.
+    ForwardDashboard {
+        /// Whether the response should include a one-time login.
+        include_login: bool,
+    },
 }
 
 /// The first bytes of a batch's id, which users type as a short id.
@@ -200,6 +208,8 @@ pub enum AdminResponse {
     PathModes(Vec<(WorkerId, super::measurement::PathMode)>),
     /// The response to [`AdminRequest::Inspect`].
     Inspect(InspectResponse),
+    /// The response to [`AdminRequest::ForwardDashboard`].
+    ForwardingDashboard { login_path: Option<String> },
 }
 
 /// How much waiting work could run on additional workers with given resources.

@@ -2,7 +2,8 @@
 //!
 //! On a loopback address, everybody may view everything unless `--http-login` is set, but
 //! cancelling needs a login. Any other address needs TLS and a login: a link from
-//! `allhands dashboard`, or a certificate of the cluster.
+//! `allhands dashboard`, or a certificate of the cluster. A connection that this command forwards
+//! always needs a login, since other users of its machine can reach the port.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -32,9 +33,9 @@ pub(crate) async fn check_origin(
     request: Request,
     next: Next,
 ) -> Result<Response, ErrorPage> {
-    let host = header_text(&request, &header::HOST).and_then(|host| host.parse::<Authority>().ok());
-    let host = host.ok_or_else(|| ErrorPage::forbidden("The request has no valid Host header."))?;
-    if site.address.ip().is_loopback() {
+    let host = host_of(&request)
+        .ok_or_else(|| ErrorPage::forbidden("The request has no valid Host header."))?;
+    if site.is_on_loopback || peer.is_forwarded {
         // Check the host name to prevent DNS rebinding, in which a website points its own name at
         // loopback.
         let name = host.host().trim_matches(['[', ']']);
@@ -62,9 +63,9 @@ pub(crate) async fn authenticate(
     mut request: Request,
     next: Next,
 ) -> Result<Response, ErrorPage> {
+    let prefix = cookie_prefix(&request);
     let cookies = header_text(&request, &header::COOKIE).unwrap_or_default().split("; ");
-    let mut logins =
-        cookies.filter_map(|one| site.logins.holder(one.strip_prefix(&cookie_prefix(&site))?));
+    let mut logins = cookies.filter_map(|one| site.logins.holder(one.strip_prefix(&prefix)?));
     let certified = peer.identity.and_then(|identity| match identity.role {
         Role::Admin => Some(Viewer::Operator(identity.name)),
         Role::Client => Some(Viewer::Owner(identity.name)),
@@ -77,7 +78,7 @@ pub(crate) async fn authenticate(
     let authenticated = logged_in.or(certified);
     let viewer = match authenticated.filter(|viewer| !site.is_revoked(viewer.name())) {
         Some(viewer) => viewer,
-        None if site.allows_anonymous => Viewer::Local,
+        None if site.allows_anonymous && !peer.is_forwarded => Viewer::Local,
         None => return Err(login_required("You are not logged in.")),
     };
     request.extensions_mut().insert(viewer);
@@ -89,6 +90,7 @@ pub(crate) async fn log_in(
     State(site): State<Arc<Site>>,
     Extension(peer): Extension<Peer>,
     Path(ticket): Path<String>,
+    request: Request,
 ) -> Result<impl IntoResponse, ErrorPage> {
     let secret =
         site.redeem_ticket(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFETIME));
@@ -96,7 +98,7 @@ pub(crate) async fn log_in(
         secret.ok_or_else(|| login_required("This link was already used, or has expired."))?;
     let secure = if peer.is_encrypted { "; Secure" } else { "" };
     let cookie =
-        format!("{}{secret}; Path=/; HttpOnly; SameSite=Lax{secure}", cookie_prefix(&site));
+        format!("{}{secret}; Path=/; HttpOnly; SameSite=Lax{secure}", cookie_prefix(&request));
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to("/")))
 }
 
@@ -119,8 +121,13 @@ pub(crate) async fn add_security_headers(mut response: Response) -> Response {
 
 /// The cookie's name, with `=`. It includes the port, because browsers share cookies between the
 /// ports of a host.
-fn cookie_prefix(site: &Site) -> String {
-    format!("allhands-{}=", site.address.port())
+fn cookie_prefix(request: &Request) -> String {
+    let port = host_of(request).and_then(|host| host.port_u16());
+    format!("allhands-{}=", port.unwrap_or_default())
+}
+
+fn host_of(request: &Request) -> Option<Authority> {
+    header_text(request, &header::HOST)?.parse().ok()
 }
 
 fn header_text<'a>(request: &'a Request, name: &HeaderName) -> Option<&'a str> {

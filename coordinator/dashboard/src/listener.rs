@@ -16,7 +16,9 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
@@ -61,6 +63,8 @@ type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Peer {
     pub(crate) is_encrypted: bool,
+    /// Whether the connection comes from the loopback port of `allhands dashboard`.
+    pub(crate) is_forwarded: bool,
     /// The identity in the cluster certificate that it has presented, if any.
     pub(crate) identity: Option<PeerIdentity>,
 }
@@ -72,19 +76,37 @@ pub(crate) async fn serve(
     router: Router,
     limits: Limits,
 ) -> Infallible {
-    let mut connections: VecDeque<JoinHandle<Option<()>>> = VecDeque::new();
+    let mut connections = VecDeque::new();
     loop {
         // axum's `accept` pauses and tries again if the process is out of files.
         let (stream, _) = Listener::accept(&mut tcp).await;
-        connections.retain(|connection| !connection.is_finished());
-        if connections.len() >= limits.connections_max
-            && let Some(oldest) = connections.pop_front()
-        {
-            oldest.abort();
-            _ = oldest.await;
-        }
+        make_room(&mut connections, limits).await;
         let connection = serve_connection(stream, tls.clone(), router.clone(), limits);
         connections.push_back(tokio::spawn(connection));
+    }
+}
+
+/// Serves the connections that `allhands dashboard` forwards, until the coordinator stops.
+pub(crate) async fn serve_forwarded(
+    mut streams: mpsc::Receiver<DuplexStream>,
+    router: Router,
+    limits: Limits,
+) {
+    let mut connections = VecDeque::new();
+    while let Some(stream) = streams.recv().await {
+        make_room(&mut connections, limits).await;
+        let peer = Peer { is_forwarded: true, ..Peer::default() };
+        connections.push_back(tokio::spawn(serve_requests(stream, peer, router.clone(), limits)));
+    }
+}
+
+async fn make_room(connections: &mut VecDeque<JoinHandle<Option<()>>>, limits: Limits) {
+    connections.retain(|connection| !connection.is_finished());
+    if connections.len() >= limits.connections_max
+        && let Some(oldest) = connections.pop_front()
+    {
+        oldest.abort();
+        _ = oldest.await;
     }
 }
 
@@ -98,6 +120,15 @@ async fn serve_connection(
 ) -> Option<()> {
     let (stream, peer) =
         timeout(limits.request_timeout, negotiate_tls(stream, tls)).await.ok()?.ok()?;
+    serve_requests(stream, peer, router, limits).await
+}
+
+async fn serve_requests(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    peer: Peer,
+    router: Router,
+    limits: Limits,
+) -> Option<()> {
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request| {
         request.extensions_mut().insert(peer.clone());
@@ -125,7 +156,10 @@ async fn negotiate_tls(stream: TcpStream, tls: Option<TlsAcceptor>) -> io::Resul
     let stream = tls.accept(stream).await?;
     let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let identity = leaf.and_then(|leaf| PeerIdentity::from_certificate(leaf).ok());
-    Ok((Either::Right(Box::new(stream)), Peer { is_encrypted: true, identity }))
+    Ok((
+        Either::Right(Box::new(stream)),
+        Peer { is_encrypted: true, is_forwarded: false, identity },
+    ))
 }
 
 #[cfg(test)]

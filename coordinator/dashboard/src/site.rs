@@ -1,6 +1,5 @@
 //! The state that all HTTP requests share, and the loading of a job's full record (its [`Run`]).
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +36,8 @@ pub(crate) enum DataSource {
 #[derive(Debug)]
 pub(crate) struct Site {
     source: DataSource,
-    pub(crate) address: SocketAddr,
+    /// Whether the HTTP port is bound to a loopback address.
+    pub(crate) is_on_loopback: bool,
     /// Whether anybody may view the pages without a login.
     pub(crate) allows_anonymous: bool,
     pub(crate) logins: Secrets,
@@ -74,9 +74,9 @@ impl Viewer {
 }
 
 impl Site {
-    pub(crate) fn new(source: DataSource, address: SocketAddr, allows_anonymous: bool) -> Self {
+    pub(crate) fn new(source: DataSource, is_on_loopback: bool, allows_anonymous: bool) -> Self {
         let load_permits = Arc::new(Semaphore::new(LOADED_RUNS_MAX));
-        Self { source, address, allows_anonymous, logins: Secrets::default(), load_permits }
+        Self { source, is_on_loopback, allows_anonymous, logins: Secrets::default(), load_permits }
     }
 
     /// The handle on the coordinator that serves the dashboard, or `None` if there is no cluster.

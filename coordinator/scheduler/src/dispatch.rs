@@ -72,6 +72,7 @@ use place::saving::Savings;
 use single_flight::{LookupResponse, SingleFlight};
 use timers::{Timer, Timers};
 use view::messages::TaskMessages;
+use view::pool_failures::PoolFailures;
 use view::record::Records;
 use view::unstarted::UnstartedJobs;
 use view::usage::UsageTracker;
@@ -144,6 +145,7 @@ pub struct Dispatcher {
     balancing: Balancing,
     savings: Savings,
     unstarted_jobs: UnstartedJobs,
+    pool_failures: PoolFailures,
     affinities: Affinities,
     usages: UsageTracker,
     health: Health,
@@ -173,6 +175,7 @@ impl Dispatcher {
             balancing: Balancing::default(),
             savings: Savings::new(),
             unstarted_jobs: UnstartedJobs::default(),
+            pool_failures: PoolFailures::default(),
             affinities: Affinities::default(),
             usages: UsageTracker::default(),
             health: Health::default(),
@@ -411,6 +414,8 @@ fn propose_operator_cancel(
         | AdminRequest::AttemptRecord { .. }
         | AdminRequest::LogsAndProgress(_)
         | AdminRequest::Cache(_)
+        | AdminRequest::CacheOfOwner { .. }
+        | AdminRequest::ForwardDashboard { .. }
         | AdminRequest::Blobs
         | AdminRequest::NodeStatus
         | AdminRequest::ChangeTrust(_)

@@ -526,13 +526,14 @@ pub fn has_table(directory: &Path) -> bool {
     Table::path(directory).is_dir()
 }
 
-/// Serves a request directly from the table in `directory`, for all owners. Embedded programs may
-/// use the table meanwhile.
+/// Serves a request directly from the table in `directory`, for `owner` or else for all. Embedded
+/// programs may use the table meanwhile.
 ///
 /// # Errors
 /// The table cannot be opened.
 pub fn query_directory(
     directory: &Path,
+    owner: Option<String>,
     request: CacheRequest,
 ) -> Result<CacheResponse, OpenError> {
     // Kept open, so that the service shares this handle.
@@ -547,13 +548,13 @@ pub fn query_directory(
     let now_ms = wall_clock_ms();
     match request {
         CacheRequest::Functions => {
-            cache.send(Request::Statistics { owner: None, now_ms, responder });
+            cache.send(Request::Statistics { owner, now_ms, responder });
         }
         CacheRequest::Reduce { selection, limits } => {
             let next_segment = SegmentId(0);
             let responder = Some(responder);
             cache.send(Request::Reduce {
-                owner: None,
+                owner,
                 selection,
                 limits,
                 now_ms,

@@ -4,7 +4,8 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use crate::batch::connect;
-use crate::support::{Dev, eventually, kill_9, output};
+use crate::owners::join;
+use crate::support::{Again, Dev, allhands, eventually, kill_9, output};
 
 #[allhands::task(cache(namespace = "watched"))]
 fn triple(n: u64) -> u64 {
@@ -15,12 +16,19 @@ fn triple(n: u64) -> u64 {
 pub(crate) fn get(dev: &Dev, id: u64, path: &str) -> (u16, String) {
     let addresses = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
     let address = addresses.trim().split(',').nth(id as usize - 1).unwrap();
+    let (status, _, body) = request(address, path, "");
+    (status, body)
+}
+
+/// Status, head and body of a page.
+fn request(address: &str, path: &str, cookie: &str) -> (u16, String, String) {
     let mut stream = TcpStream::connect(address).unwrap();
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
+    let headers = format!("Host: {address}\r\nCookie: {cookie}\r\nConnection: close");
+    write!(stream, "GET {path} HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
+    (head.split(' ').nth(1).unwrap().parse().unwrap(), head.to_owned(), body.to_owned())
 }
 
 /// The leader has the numbers of the cluster, and who has lost his majority says so.
@@ -87,4 +95,30 @@ pub(crate) fn dashboard_can_ask_for_a_login_on_loopback() {
     assert_eq!(["/", "/changes", "/metrics"].map(|path| get(&dev, 1, path).0), [401, 401, 200]);
     let link = output(&mut dev.ask(["dashboard"]));
     assert_eq!(get(&dev, 1, link[link.find("/login/").unwrap()..].trim()).0, 303);
+}
+
+pub(crate) fn dashboard_is_forwarded_from_a_coordinator_without_an_http_port() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "0", "--http"]);
+    kill_9(dev.pid("coordinator-1"));
+    let _again = dev.start_again_as("coordinator-1", |command| {
+        let mut words: Vec<_> = command.get_args().collect();
+        let flag = words.iter().position(|word| *word == "--http").unwrap();
+        words.drain(flag..flag + 2);
+        allhands(words)
+    });
+    for (user, workers_page) in [(join(&dev, "ann"), 403), (dev.dir().to_owned(), 200)] {
+        let log = user.join("dashboard.log");
+        let _forwarder = Again::start(dev.ask(["dashboard"]).env("ALLHANDS_CLUSTER", user), &log);
+        let link = eventually("a link", || {
+            let text = std::fs::read_to_string(&log).unwrap();
+            Some(text.split_once("http://")?.1.split_once('\n')?.0.to_owned())
+        });
+        let (address, login) = link.split_at(link.find('/').unwrap());
+        assert_eq!(request(address, "/", "").0, 401);
+        let (_, head, _) = request(address, login, "");
+        let cookie = head.split_once("set-cookie: ").unwrap().1.split_once(';').unwrap().0;
+        let (status, _, page) = request(address, "/", cookie);
+        assert!(status == 200 && page.ends_with("</html>"), "{page}");
+        assert_eq!(request(address, "/workers", cookie).0, workers_page);
+    }
 }

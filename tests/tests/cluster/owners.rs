@@ -126,18 +126,21 @@ pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
     assert!(respond(&ann, &explain).contains("a secret"));
 }
 
-pub(crate) fn user_may_not_query_cluster_state() {
+pub(crate) fn user_sees_the_status_but_may_not_administer() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
     let ann = join(&dev, "ann");
-    let (code, _, error) = ask(&ann, "status");
+    assert!(respond(&ann, "status").contains("leader 1"));
+    let (code, _, error) = ask(&ann, "blobs");
     assert!(code == Some(1) && error.contains("only an admin"), "{error}");
     for request in [
-        AdminRequest::Status,
-        AdminRequest::Inspect(InspectRequest::default()),
+        AdminRequest::Inspect(InspectRequest {
+            pool_resources: Some(Resources::cpus(1)),
+            ..InspectRequest::default()
+        }),
         AdminRequest::Blobs,
         AdminRequest::Tokens,
         AdminRequest::Identities,
-        AdminRequest::Cache(CacheRequest::Functions),
+        AdminRequest::CacheOfOwner { owner: "bob".into(), request: CacheRequest::Functions },
         AdminRequest::ChangeTrust(TrustChange::Revoke { name: "admin".into() }),
         AdminRequest::ChangeMembers(MemberChange { add: None, remove: Some(CoordinatorId(1)) }),
     ] {
@@ -146,4 +149,39 @@ pub(crate) fn user_may_not_query_cluster_state() {
             matches!(&response, AdminResponse::Refused(why) if why.contains("only an admin"));
         assert!(is_refused, "{request:?}: {response:?}");
     }
+}
+
+#[allhands::task(cache(namespace = "team"))]
+fn double(n: u64) -> u64 {
+    2 * n
+}
+
+pub(crate) fn users_list_and_clear_only_their_own_cached_results() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
+    let admin = dev.dir();
+    let [ann, ..] = ["ann", "bob", "cat", "dan"].map(|name| {
+        let user = join(&dev, name);
+        assert_eq!(connect_to(&user).submit(double::delayed(2)).unwrap().result().unwrap(), 4);
+        user
+    });
+    let listed = |user: &Path, flags: &str| {
+        let listing: Value =
+            serde_json::from_str(&respond(user, &format!("cache ls --json{flags}"))).unwrap();
+        let stored =
+            listing["functions"].as_array().unwrap().iter().filter(|it| it["results"] == 1);
+        let mut owners: Vec<_> = stored.map(|it| it["owner"].as_str().unwrap()).collect();
+        owners.sort_unstable();
+        owners.join(" ")
+    };
+    eventually("all results", || (listed(admin, "") == "ann bob cat dan").then_some(()));
+    assert_eq!([listed(&ann, ""), listed(&ann, " --owner ann")], ["ann", "ann"]);
+    assert_eq!(listed(admin, " --owner bob"), "bob");
+
+    assert_eq!(ask(&ann, "cache clear --owner bob").0, Some(1));
+    respond(&ann, "cache clear --namespace team");
+    assert_eq!(listed(admin, ""), "bob cat dan");
+    respond(admin, "cache clear --namespace team --owner bob");
+    assert_eq!(listed(admin, ""), "cat dan");
+    let (_, out, notice) = ask(admin, "cache clear --namespace team");
+    assert!(out.contains("removed 2 results") && notice.contains("cat, dan"), "{out}{notice}");
 }

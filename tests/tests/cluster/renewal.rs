@@ -1,15 +1,19 @@
-//! Certificates run out while a cluster works, and nobody notices.
+//! Certificates run out while a cluster works: who is warned, and that a renewal disturbs nobody.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::time::{Duration, Instant, SystemTime};
 
 use allhands::prelude::*;
 use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::identity::Identity;
+use allhands_common::role::Role;
 
 use crate::batch::{connect, connect_to};
+use crate::http::get;
+use crate::laptop::Project;
 use crate::lost_directory::{name, square};
-use crate::support::{Dev, eventually, kill_9};
+use crate::support::{Dev, eventually, kill_9, output};
 
 /// Long enough for a cluster to start on a loaded machine.
 const LIFE: Duration = Duration::from_secs(55);
@@ -60,4 +64,77 @@ pub(crate) fn certificates_are_renewed_while_a_cluster_works() {
     let _again = [1, 2, 3].map(|id| dev.start_again(&name(id)));
     eventually("both workers", || (dev.workers_ready() == 2).then_some(()));
     goes_on();
+}
+
+/// Replaces a certificate with one that was issued `age` ago, and is valid for another `left`.
+#[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
+fn reissue(dev: &Dev, (role, name): (Role, &str), age: Duration, left: Duration) {
+    let validity = Validity::for_duration(SystemTime::now() - age, age + left);
+    let authority = Authority::load(dev.dir()).unwrap();
+    let files = authority.issue(role, name, validity, dev.dir().join(name)).unwrap();
+    fs::write(files.directory.join("key.pem"), files.key_pem).unwrap();
+    fs::write(files.directory.join("cert.pem"), files.cert_pem).unwrap();
+}
+
+const COORDINATOR: (Role, &str) = (Role::Coordinator, "coordinator-1");
+
+pub(crate) fn status_metrics_and_programs_warn_until_certificates_are_renewed() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1", "--http"]);
+    let holders =
+        [(Role::Admin, "admin"), (Role::Client, "client"), COORDINATOR, (Role::Worker, "worker-1")];
+    for holder in holders {
+        reissue(&dev, holder, 336 * DAY, 29 * DAY);
+    }
+    // Without this file, the coordinator cannot renew the worker's certificate.
+    fs::remove_file(dev.dir().join("coordinator-1/issuer.pem")).unwrap();
+    kill_9(dev.pid("coordinator-1"));
+    let _again = dev.start_again("coordinator-1");
+    let await_warnings = |expected: &[&str]| {
+        eventually("the warnings of status", || {
+            let status = dev.status()?;
+            let warned =
+                status["certificates"].as_array()?.iter().filter(|it| it["warning"].is_string());
+            let names: BTreeSet<_> = warned.filter_map(|it| it["name"].as_str()).collect();
+            names.iter().eq(expected).then_some(())
+        });
+    };
+    let expiring_in_metrics = || {
+        let (_, text) = get(&dev, 1, "/metrics");
+        text.lines()
+            .filter(|it| it.starts_with("allhands_certificate_expiring") && it.ends_with(" 1"))
+            .count()
+    };
+    await_warnings(&["admin", "coordinator-1", "worker-1"]);
+    assert!(output(&mut dev.ask(["status"])).contains("--add coordinator:coordinator-1"));
+    assert_eq!(expiring_in_metrics(), 2);
+    let (_, errors) = Project::new(&dev).run("few", &[]);
+    for command in ["--add client:client", "--add coordinator:coordinator-1"] {
+        assert_eq!(errors.matches(command).count(), 1, "{errors}");
+    }
+
+    // A certificate that is meant to be short causes no warning while it is fresh.
+    for holder in holders {
+        reissue(&dev, holder, Duration::ZERO, 2 * DAY);
+    }
+    await_warnings(&[]);
+    assert_eq!(expiring_in_metrics(), 0);
+    let (_, errors) = Project::new(&dev).run("few", &[]);
+    assert!(!errors.contains("certificate"), "{errors}");
+}
+
+pub(crate) fn health_fails_while_the_certificate_is_expired() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "0", "--http"]);
+    // A coordinator does not load a certificate that has already expired, so this may take retries.
+    eventually("the short certificate is in use", || {
+        reissue(&dev, COORDINATOR, DAY, Duration::from_secs(2));
+        get(&dev, 1, "/metrics").1.contains("name=\"coordinator-1\"} 1\n").then_some(())
+    });
+    eventually("health fails", || {
+        let (status, why) = get(&dev, 1, "/healthz");
+        (status == 503 && why.contains("has expired") && why.contains("allhands init"))
+            .then_some(())
+    });
+    reissue(&dev, COORDINATOR, Duration::ZERO, DAY);
+    eventually("health returns", || (get(&dev, 1, "/healthz").0 == 200).then_some(()));
+    eventually("a command connects", || dev.leader());
 }

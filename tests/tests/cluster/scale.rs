@@ -8,7 +8,9 @@ use allhands::prelude::*;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::batch::{connect, wait_for};
-use crate::support::{Again, Dev, eventually, processes_of};
+use crate::laptop::Project;
+use crate::operator::json;
+use crate::support::{Again, Dev, eventually, output, processes_of};
 
 /// Of one array: 2 MiB.
 const WORDS: usize = 1 << 18;
@@ -166,4 +168,22 @@ pub(crate) fn sigterm_to_the_script_of_the_autoscaler_drains_its_worker() {
         call.result().unwrap();
         assert!(eventually("the script's end", || job.0.try_wait().unwrap()).success());
     }
+}
+
+pub(crate) fn explain_and_the_waiting_program_quote_a_refused_start() {
+    const REFUSAL: &str = "exceeded quota: team, limited: pods=2";
+    let dev = without_workers();
+    let log = dev.dir().join("program.log");
+    let _program = Again::start(&mut Project::new(&dev).command("few"), &log);
+    let pool = Pool::start(&dev, "--max 1", &["sh", "-c", &format!("echo {REFUSAL} >&2; exit 1")]);
+    let times_told = || fs::read_to_string(&log).unwrap().matches(REFUSAL).count();
+    eventually("the program is told", || (times_told() > 0).then_some(()));
+    let job = json(&dev, &["job", "0"]);
+    let task = format!("{}:0", job["batches"][0]["batch"].as_str().unwrap());
+    eventually("explain has it", || {
+        output(&mut dev.ask(["explain", &task])).contains(REFUSAL).then_some(())
+    });
+    assert!(pool.logged().lines().any(|line| line == REFUSAL), "{}", pool.logged());
+    assert_eq!(times_told(), 1);
+    pool.stop();
 }

@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/ca.* cluster-id cluster NAME/   as `allhands init` makes them
 //! DIR/dev.json          addresses of the coordinators, number of workers: kept from run to run
+//! DIR/.gitignore        keeps the keys and the data out of the project's repository
 //! DIR/dev.lock          locked while `allhands dev` runs there
 //! DIR/processes.json    the processes of this run, with their commands
 //! DIR/data/NAME/        data directories
@@ -71,6 +72,10 @@ impl DevDir {
             .canonicalize()
             .context("cannot resolve the path of the cluster's directory")?;
         let lock = directory::lock(&dir, "dev.lock", "`allhands dev`")?;
+        let ignore_file = dir.join(".gitignore");
+        if !ignore_file.exists() {
+            directory::write_private(&ignore_file, b"*\n")?;
+        }
         let (mut saved, claims) = if is_new {
             let ports = ports::find_free(
                 Ipv4Addr::LOCALHOST.into(),

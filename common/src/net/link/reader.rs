@@ -89,6 +89,10 @@ impl FrameReader {
         }
     }
 
+    pub(super) const fn raw_stream(&mut self) -> &mut RecvStream {
+        &mut self.stream
+    }
+
     /// Like [`Self::read_message`], but returns the bulk as slices of the received packets, without
     /// copying.
     pub(super) async fn read_scattered<T: Message>(

@@ -49,6 +49,10 @@ impl FrameWriter {
         }
     }
 
+    pub(super) const fn raw_stream(&mut self) -> &mut SendStream {
+        &mut self.stream
+    }
+
     /// Encodes a frame and appends it to the queue. An error leaves the queue unchanged.
     pub(in crate::net) fn enqueue<T: Message>(
         &mut self,

@@ -5,10 +5,12 @@
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use super::Demand;
 use crate::id::WorkerId;
 use crate::resources::Resources;
+use crate::trust::Expiry;
 use crate::wire::measurement::{FileMode, PathMode};
 use crate::wire::named_fields::named_fields;
 
@@ -24,6 +26,8 @@ named_fields! {
         /// The CPU architecture of the pool's workers. If unset, the demand includes tasks for any
         /// architecture.
         pub pool_arch: Option<String>,
+        /// Why the pool cannot start workers, as a sentence for the users whose tasks wait.
+        pub pool_failure: Option<String>,
     }
 }
 
@@ -36,6 +40,8 @@ named_fields! {
         pub demand: Option<Demand>,
         /// Whether the cluster is shutting down, so that autoscaling pools must stop.
         pub is_dismissed: Option<bool>,
+        /// The certificates that connected workers have failed to renew. It comes with `workers`.
+        pub overdue_certificates: Option<Vec<Expiry>>,
     }
 }
 
@@ -56,6 +62,18 @@ named_fields! {
 }
 
 impl WorkerDetails {
+    /// Hides the names and errors of jobs, which may be those of other users.
+    #[must_use]
+    pub fn without_job_details(self) -> Self {
+        let failure = "it recently failed to run a program (an admin sees why)";
+        let exclusion = "a job has excluded it (an admin sees why)";
+        Self {
+            program_failure: self.program_failure.map(|_| failure.into()),
+            exclusion: self.exclusion.map(|_| exclusion.into()),
+            ..self
+        }
+    }
+
     /// Why the scheduler avoids this worker. Of several reasons, this returns the one that affects
     /// the most tasks.
     pub fn into_refusal_reason(self) -> Option<String> {
@@ -65,7 +83,6 @@ impl WorkerDetails {
 
 #[cfg(test)]
 mod tests {
-    use alloc::vec::Vec;
     use core::fmt::Debug;
 
     use serde::Serialize;
@@ -73,6 +90,8 @@ mod tests {
 
     use super::*;
     use crate::codec;
+    use crate::role::Role;
+    use crate::trust::UnixSeconds;
 
     fn assert_encoding<T: Serialize + DeserializeOwned + PartialEq + Debug>(
         value: T,
@@ -84,6 +103,20 @@ mod tests {
         assert_eq!(codec::decode(golden), Ok(value));
     }
 
+    #[test]
+    fn users_do_not_see_the_errors_of_jobs_in_the_details_of_a_worker() {
+        let secret = || Some("secret".into());
+        let details = WorkerDetails {
+            program_failure: secret(),
+            exclusion: secret(),
+            ..WorkerDetails::default()
+        };
+        let WorkerDetails { program_failure, exclusion, .. } = details.without_job_details();
+        assert!(
+            !program_failure.unwrap().contains("secret") && !exclusion.unwrap().contains("secret")
+        );
+    }
+
     /// Other releases would silently skip a field that was renamed.
     #[test]
     fn fields_match_golden_bytes() {
@@ -92,16 +125,24 @@ mod tests {
                 workers: Some(true),
                 pool_resources: Some(Resources::cpus(2)),
                 pool_arch: Some("arm".into()),
+                pool_failure: Some("x".into()),
             },
-            b"\x03\x09pool_arch\x04\x03arm\x0epool_resources\x03\x02\0\0\x07workers\x01\x01",
+            b"\x04\x09pool_arch\x04\x03arm\x0cpool_failure\x02\x01x\
+              \x0epool_resources\x03\x02\0\0\x07workers\x01\x01",
         );
         assert_encoding(
             InspectResponse {
                 workers: Some([(WorkerId(7), WorkerDetails::default())].into()),
                 demand: Some(Demand { tasks: 5, workers: 2, unmet: None }),
                 is_dismissed: Some(false),
+                overdue_certificates: Some(alloc::vec![Expiry {
+                    holder: Some((Role::Worker, "w".into())),
+                    warn_from: UnixSeconds(1),
+                    expires_at: UnixSeconds(2)
+                }]),
             },
-            b"\x03\x06demand\x03\x05\x02\0\x0cis_dismissed\x01\0\x07workers\x03\x01\x07\0",
+            b"\x04\x06demand\x03\x05\x02\0\x0cis_dismissed\x01\0\
+              \x14overdue_certificates\x07\x01\x01\x01\x01w\x01\x02\x07workers\x03\x01\x07\0",
         );
         assert_encoding(
             WorkerDetails {

@@ -2,9 +2,15 @@
 //! request for each part of an [`InspectRequest`].
 
 use super::{AdminRequest, AdminResponse, InspectRequest, InspectResponse, WorkerDetails};
-use crate::frame::INSPECT_VERSION;
+use crate::frame::{INSPECT_VERSION, REMOTE_USERS_VERSION};
 
 impl AdminRequest {
+    /// Whether protocol `version` has a form of this request.
+    pub const fn exists_in(&self, version: u16) -> bool {
+        version >= REMOTE_USERS_VERSION
+            || !matches!(self, Self::CacheOfOwner { .. } | Self::ForwardDashboard { .. })
+    }
+
     /// Converts this request for a link of protocol `version`. Protocol 18 can request either the
     /// demand or the workers' path modes, so the response lacks the other fields.
     #[must_use]

@@ -4,6 +4,7 @@ pub(super) mod explain;
 pub(super) mod history;
 pub(super) mod history_buffer;
 pub(super) mod messages;
+pub(super) mod pool_failures;
 pub(super) mod record;
 pub(super) mod record_pages;
 pub(super) mod unstarted;

@@ -1,5 +1,6 @@
 //! Responses to the administrative requests of operators and of the owners of jobs.
 
+use allhands_common::caching::CacheRequest;
 use allhands_common::id::{BatchId, JobId, TaskId, Term, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
@@ -8,7 +9,10 @@ use allhands_common::wire::admin::{
 };
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Batch, Explanation, TaskEnd};
+use tokio::sync::oneshot;
 
+use crate::cache::Responder;
+use crate::requester::Requester;
 use crate::shell::{Log, Shell};
 
 impl Shell {
@@ -51,6 +55,7 @@ impl Shell {
                     group,
                     now_ms,
                     &dispatcher.explain(self.now(), state, *task),
+                    dispatcher.pool_failures(self.now(), task.batch).map(Into::into).collect(),
                 )
             }
             AdminRequest::LogsAndProgress(job) => match dispatcher.notes(self.now(), state, *job) {
@@ -113,13 +118,16 @@ impl Shell {
             // A leader handles this in `trust.rs`.
             AdminRequest::ChangeTrust(_) => AdminResponse::NotLeader { leader: None },
             // A leader passes this request to the cache, so only a follower gets it here.
-            AdminRequest::Cache(_) => AdminResponse::NotLeader { leader: None },
+            AdminRequest::Cache(_) | AdminRequest::CacheOfOwner { .. } => {
+                AdminResponse::NotLeader { leader: None }
+            }
             // The coordinator answers these before they reach the loop.
             AdminRequest::NodeStatus
             | AdminRequest::Members
             | AdminRequest::ChangeMembers(_)
             | AdminRequest::FinishedJobs
             | AdminRequest::History { .. }
+            | AdminRequest::ForwardDashboard { .. }
             | AdminRequest::Dashboard { .. } => AdminResponse::NotLeader { leader: None },
             AdminRequest::CancelJob(id) => {
                 let Some(job) = state.jobs.get(id) else { return self.unknown_job_response(*id) };
@@ -213,8 +221,8 @@ impl Shell {
         }
     }
 
-    /// Serves only requests that concern the jobs of `owner`. Other owners' jobs are treated as if
-    /// they did not exist.
+    /// Serves the cluster's status, and requests that concern the jobs of `owner`. Other owners'
+    /// jobs are treated as if they did not exist.
     pub(crate) fn respond_to_owner(
         &mut self,
         owner: String,
@@ -250,11 +258,25 @@ impl Shell {
             AdminRequest::NodeStatus
             | AdminRequest::FinishedJobs
             | AdminRequest::History { .. }
+            | AdminRequest::ForwardDashboard { .. }
             | AdminRequest::Dashboard { .. } => {
                 return self.not_leader_response();
             }
+            // A leader passes these to the cache.
+            AdminRequest::Cache(_) | AdminRequest::CacheOfOwner { .. } => {
+                return self.not_leader_response();
+            }
             AdminRequest::Status
-            | AdminRequest::Usage
+            | AdminRequest::Inspect(InspectRequest {
+                workers: _,
+                pool_resources: None,
+                pool_arch: None,
+                pool_failure: None,
+            }) => {
+                let response = self.respond_to_operator(owner, request);
+                return self.without_job_details(response);
+            }
+            AdminRequest::Usage
             | AdminRequest::Demand(_)
             | AdminRequest::DemandForArch { .. }
             | AdminRequest::DismissWorkers
@@ -262,7 +284,6 @@ impl Shell {
             | AdminRequest::PathModes
             | AdminRequest::Inspect(_)
             | AdminRequest::Blobs
-            | AdminRequest::Cache(_)
             | AdminRequest::ChangeTrust(_)
             | AdminRequest::Tokens
             | AdminRequest::Identities
@@ -281,15 +302,57 @@ impl Shell {
         self.respond_to_operator(owner, request)
     }
 
+    /// Removes what the status of workers reveals about jobs.
+    fn without_job_details(&self, mut response: AdminResponse) -> AdminResponse {
+        let Some(dispatcher) = &self.dispatcher else { return self.not_leader_response() };
+        let public_details = |worker| dispatcher.worker_details(worker).without_job_details();
+        if let AdminResponse::Status(status) = &mut response {
+            for view in status.workers.iter_mut().filter(|view| view.refusal_reason.is_some()) {
+                view.refusal_reason = public_details(view.worker).into_refusal_reason();
+            }
+        } else if let AdminResponse::Inspect(inspection) = &mut response {
+            for (worker, details) in inspection.workers.iter_mut().flatten() {
+                *details = public_details(*worker);
+            }
+        }
+        response
+    }
+
+    /// Serves a request about the cached results of `owner`, or else all that `requester` may see.
+    pub(crate) fn respond_about_cache(
+        &mut self,
+        requester: &Requester,
+        owner: Option<String>,
+        request: CacheRequest,
+        response: oneshot::Sender<AdminResponse>,
+    ) {
+        match requester.select_owner(owner) {
+            Ok(owner) => {
+                let responder =
+                    Responder::new(move |reply| _ = response.send(AdminResponse::Cache(reply)));
+                self.handle_cache_request(owner, request, responder);
+            }
+            Err(why) => _ = response.send(AdminResponse::Refused(why)),
+        }
+    }
+
     fn inspect(&mut self, selection: &InspectRequest) -> InspectResponse {
-        let InspectRequest { workers, pool_resources, pool_arch } = selection;
+        let InspectRequest { workers, pool_resources, pool_arch, pool_failure } = selection;
+        let now = self.now();
+        if let (Some(dispatcher), Some(offer), Some(text)) =
+            (&mut self.dispatcher, pool_resources, pool_failure)
+        {
+            dispatcher.note_pool_failure(now, &self.state, offer, pool_arch.as_deref(), text);
+        }
         let workers =
             self.dispatcher.as_ref().filter(|_| *workers == Some(true)).map(|dispatcher| {
                 self.state.workers.keys().map(|id| (*id, dispatcher.worker_details(*id))).collect()
             });
         let demand =
             pool_resources.as_ref().and_then(|offer| self.pool_demand(offer, pool_arch.as_deref()));
-        InspectResponse { workers, demand, is_dismissed: Some(self.links.is_shutdown_announced) }
+        let is_dismissed = Some(self.links.is_shutdown_announced);
+        // The coordinator adds the certificates, because the loop does not see connections.
+        InspectResponse { workers, demand, is_dismissed, overdue_certificates: None }
     }
 
     /// The pending work that workers with the resources `offer` could run, for autoscaling. Returns
@@ -417,6 +480,7 @@ fn format_explanation(
     group: Option<&str>,
     now_ms: u64,
     explanation: &Explanation,
+    pool_failures: Vec<String>,
 ) -> AdminResponse {
     let mut lines = match explanation {
         Explanation::UnknownBatch => return unknown_batch_response(task.batch),
@@ -495,6 +559,9 @@ fn format_explanation(
                 "the task waits because its `Parallel` call already runs as many tasks at once as n_jobs allows ({cap})"
             )]
         }
+        Explanation::Unplaceable { workers } if workers.is_empty() && !pool_failures.is_empty() => {
+            vec!["there is no worker".into()]
+        }
         Explanation::Unplaceable { workers } if workers.is_empty() => {
             vec!["there is no worker: start one with `allhands worker`".into()]
         }
@@ -516,6 +583,14 @@ fn format_explanation(
             std::iter::once(own).chain(held).collect()
         }
     };
+    if let Explanation::Unplaceable { .. }
+    | Explanation::AvoidsWorkers { .. }
+    | Explanation::Queued { .. }
+    | Explanation::AtConcurrencyLimit { .. }
+    | Explanation::Assigned { running: false, .. } = explanation
+    {
+        lines.extend(pool_failures);
+    }
     lines.extend(group.map(|group| format!("the task belongs to group {group}")));
     AdminResponse::Explanation(lines)
 }

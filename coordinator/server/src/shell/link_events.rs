@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use allhands_common::wire::admin::{AdminRequest, AdminResponse};
+use allhands_common::wire::admin::AdminRequest;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::resident::FromReader;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
@@ -59,15 +59,20 @@ impl Shell {
             LinkEvent::Client { link, message } => self.handle_client_message(link, message),
             LinkEvent::Worker { link, message } => self.handle_worker_message(link, message),
             LinkEvent::Down { link } => self.on_link_down(link),
-            LinkEvent::Admin { requester: Requester::Owner(owner), request, response } => {
-                _ = response.send(self.respond_to_owner(owner, request));
-            }
-            LinkEvent::Admin { request: AdminRequest::Cache(request), response, .. }
+            LinkEvent::Admin { requester, request: AdminRequest::Cache(request), response }
                 if self.is_leader() =>
             {
-                let responder =
-                    Responder::new(move |reply| _ = response.send(AdminResponse::Cache(reply)));
-                self.handle_cache_request(None, request, responder);
+                self.respond_about_cache(&requester, None, request, response);
+            }
+            LinkEvent::Admin {
+                requester,
+                request: AdminRequest::CacheOfOwner { owner, request },
+                response,
+            } if self.is_leader() => {
+                self.respond_about_cache(&requester, Some(owner), request, response);
+            }
+            LinkEvent::Admin { requester: Requester::Owner(owner), request, response } => {
+                _ = response.send(self.respond_to_owner(owner, request));
             }
             LinkEvent::Admin {
                 requester: Requester::Operator(name),

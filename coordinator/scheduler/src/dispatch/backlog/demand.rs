@@ -33,17 +33,28 @@ impl Dispatcher {
         arch: Option<&str>,
     ) -> Demand {
         self.workers.note_pool(now, offer, arch);
+        self.estimate_demand(state, offer, arch, |_| {})
+    }
+
+    /// Computes the demand, and calls `on_waiting` with each batch that contributes to it.
+    pub(in crate::dispatch) fn estimate_demand(
+        &self,
+        state: &State,
+        offer: &Resources,
+        arch: Option<&str>,
+        mut on_waiting: impl FnMut(BatchId),
+    ) -> Demand {
         let runnable = self.runnable_tasks(state);
         let batches =
-            || runnable.iter().filter_map(|(id, tasks)| Some((state.batches.get(id)?, tasks)));
+            || runnable.iter().filter_map(|(id, tasks)| Some((*id, state.batches.get(id)?, tasks)));
         let cap = |batch: &Batch| u64::try_from(batch.spec.policy.n_jobs).ok();
         let mut used = BTreeMap::<_, u64>::new();
-        for (batch, tasks) in batches().filter(|(batch, _)| cap(batch).is_some()) {
+        for (_, batch, tasks) in batches().filter(|(_, batch, _)| cap(batch).is_some()) {
             *used.entry((batch.job, batch.call_number)).or_default() += tasks.running;
         }
         let mut demand = Demand::default();
         let mut parts = 0;
-        for (batch, tasks) in batches().filter(|(_, tasks)| tasks.waiting > 0) {
+        for (id, batch, tasks) in batches().filter(|(.., tasks)| tasks.waiting > 0) {
             let need = &batch.spec.policy.resources;
             let class =
                 state.job_of(batch).and_then(|job| self.workers.find_class(&job.program, need));
@@ -67,6 +78,9 @@ impl Dispatcher {
             {
                 waiting = waiting.min(cap.max(1).saturating_sub(*used));
                 *used += waiting;
+            }
+            if waiting > 0 {
+                on_waiting(id);
             }
             demand.tasks += waiting;
             parts +=

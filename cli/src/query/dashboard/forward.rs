@@ -1,0 +1,93 @@
+//! Forwards a loopback port to a coordinator's dashboard. Each connection of the browser becomes an
+//! admin link, so the dashboard is reachable wherever the other commands work.
+
+use std::net::Ipv4Addr;
+use std::time::Instant;
+
+use allhands_common::id::CoordinatorId;
+use allhands_common::net::dial::Dialler;
+use allhands_common::net::log_throttle::LogThrottle;
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
+use anyhow::Context as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use crate::operator::{AdminClient, AdminError, AdminLink, exchange};
+use crate::output;
+
+/// A local port for one coordinator. A login is valid only at the coordinator that has issued it.
+pub(super) struct Forwarder {
+    pub(super) coordinator: CoordinatorId,
+    pub(super) login_link: String,
+    dialler: Dialler,
+    listener: TcpListener,
+}
+
+impl Forwarder {
+    /// Chooses the coordinator that answers first. Returns `None` if all that answer are too old.
+    pub(super) async fn open(operator: &AdminClient) -> anyhow::Result<Option<Self>> {
+        let diallers = operator.diallers(std::iter::empty());
+        let mut attempts: JoinSet<_> = diallers.into_iter().map(Self::open_at).collect();
+        let mut outcome = None;
+        while let Some(attempt) = attempts.join_next().await {
+            match attempt? {
+                Ok(Some(forwarder)) => return Ok(Some(forwarder)),
+                Ok(None) => outcome = Some(Ok(None)),
+                failed => outcome = outcome.or(Some(failed)),
+            }
+        }
+        outcome.unwrap_or(Ok(None)).context("cannot forward the dashboard")
+    }
+
+    async fn open_at(dialler: Dialler) -> anyhow::Result<Option<Self>> {
+        let (mut link, _): (AdminLink, _) = dialler.dial().await?;
+        let request = AdminRequest::ForwardDashboard { include_login: true };
+        if !request.exists_in(link.version()) {
+            return Ok(None);
+        }
+        let status = exchange(&mut link, AdminRequest::NodeStatus).await?;
+        let (
+            AdminResponse::NodeStatus(status),
+            AdminResponse::ForwardingDashboard { login_path: Some(path) },
+        ) = (status, exchange(&mut link, request).await?)
+        else {
+            return Err(AdminError::Unexpected.into());
+        };
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let login_link = format!("http://{}{path}", listener.local_addr()?);
+        Ok(Some(Self { coordinator: status.coordinator, login_link, dialler, listener }))
+    }
+
+    /// Forwards connections until this process is stopped. An outage does not end it, because the
+    /// login is still valid when a laptop wakes up.
+    pub(super) async fn serve(self) -> anyhow::Result<()> {
+        let mut connections = JoinSet::new();
+        let mut throttle = LogThrottle::default();
+        loop {
+            tokio::select! {
+                accepted = self.listener.accept() => {
+                    let (browser, _) = accepted.context("cannot accept the browser's connection")?;
+                    connections.spawn(forward(self.dialler.clone(), browser));
+                }
+                Some(ended) = connections.join_next() => {
+                    if let Err(error) = ended?
+                        && throttle.should_log(&error.to_string(), Instant::now())
+                    {
+                        output::notice(format_args!(
+                            "{error:#}. To use another coordinator, run this command again"
+                        ));
+                    }
+                }
+            }
+        }
+    }
+}
+
+async fn forward(dialler: Dialler, browser: TcpStream) -> anyhow::Result<()> {
+    let (mut link, _) = dialler.dial().await?;
+    exchange(&mut link, AdminRequest::ForwardDashboard { include_login: false }).await?;
+    // Browsers may drop a connection at any time.
+    _ = browser.set_nodelay(true);
+    _ = link.splice(browser).await;
+    Ok(())
+}

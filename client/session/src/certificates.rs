@@ -1,0 +1,27 @@
+//! Warns a program's user about certificates without which the program soon cannot connect.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+use allhands_common::id::ClusterId;
+use allhands_common::net::identity::Identity;
+use allhands_common::net::peer::PeerIdentity;
+use allhands_common::role::Role;
+
+use crate::notice::notice;
+
+/// A process warns once for each role, since all coordinators' certificates usually end together.
+static WARNED_ROLES: Mutex<BTreeSet<(ClusterId, &str)>> = Mutex::new(BTreeSet::new());
+
+/// Checks the certificates of the program, the authority and the connected coordinators.
+pub(crate) fn warn_if_expiring(identity: &Identity) {
+    let peers = identity.connected_peers();
+    let coordinators = peers.iter().filter(|peer| peer.role == Role::Coordinator);
+    for expiry in identity.expiries().into_iter().chain(coordinators.map(PeerIdentity::expiry)) {
+        let Some(warning) = expiry.warning() else { continue };
+        let subject = (identity.subject().cluster, expiry.role_and_name().0);
+        if WARNED_ROLES.lock().unwrap_or_else(PoisonError::into_inner).insert(subject) {
+            notice(warning);
+        }
+    }
+}
