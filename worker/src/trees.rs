@@ -237,6 +237,7 @@ impl Trees {
                 {
                     Some(FolderAccess { way: Way::Copied, .. }) => false,
                     Some(_) => return Ok(None),
+                    None if variable == GLIBC_TREE => false,
                     None => variable != FILES_TREE || spawn.options.output_paths_hex.is_none(),
                 };
                 let lease = self.lease(digest(&(&spawn.owner, tree, style, may_be_equal)));
