@@ -186,8 +186,8 @@ impl Observer {
         receiver
     }
 
-    /// Connects `link` to the dashboard. Returns `None` if the connection breaks, which affects only
-    /// that browser.
+    /// Connects `link` to the dashboard. Returns `None` if the connection breaks, which affects
+    /// only that browser.
     pub(crate) async fn forward_dashboard(
         &self,
         mut link: Link<AdminResponse, AdminRequest>,

@@ -1,7 +1,7 @@
 //! Keeps the end of a start command's standard error, which says why a worker was refused.
 //!
-//! The command may be the worker itself, and outlive `allhands scale`. So its output must not depend
-//! on this process: it passes through a `tee`, which ends with its input.
+//! The command may be the worker itself, and outlive `allhands scale`. So its output must not
+//! depend on this process: it passes through a `tee`, which ends with its input.
 
 use std::collections::VecDeque;
 use std::io::{self, BufReader, PipeWriter, Read as _};
