@@ -1,12 +1,13 @@
 //! Arguments of `allhands up` and `allhands down`, which manage a cluster on machines where the
-//! user has only an ordinary account.
+//! user has only an ordinary account, or on machines that they create in a cloud.
 
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use allhands_common::net::host_port;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
+use serde::{Deserialize, Serialize};
 
 use super::{parse_coordinator_count, units};
 
@@ -25,8 +26,8 @@ pub(crate) struct UpArgs {
     /// Run no worker on the coordinators' hosts, for example on a login node
     #[arg(long)]
     pub(crate) dedicated: bool,
-    /// Stop the cluster and remove its files after this long without a job [default: 1h, or as last
-    /// time]
+    /// Stop the cluster after this long without a job, and remove its files unless it has results
+    /// of named runs [default: 1h, or as last time]
     #[arg(long, value_name = "TIME", value_parser = units::parse_nonzero_duration)]
     pub(crate) idle_timeout: Option<Duration>,
     /// The directory for the cluster's files on new hosts [default: the home directory, or /var/tmp
@@ -38,12 +39,80 @@ pub(crate) struct UpArgs {
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65534))]
     pub(crate) port: Option<u16>,
     /// A release archive (built by `packaging/dist --arch`) for hosts whose processor differs from
-    /// this machine's; repeatable [default: as last time]
+    /// this machine's, or whose glibc is too old; repeatable [default: as last time]
     #[arg(long = "archive", value_name = "FILE")]
     pub(crate) archives: Vec<PathBuf>,
-    /// Flags of `allhands worker` for the named hosts, as in `-- --resource gpu=1`
+    /// Power the named hosts off when the cluster has ended or crashed, so that they stop costing
+    /// money. They need systemd, and sudo without a password
+    #[arg(long, requires = "hosts")]
+    pub(crate) power_off: bool,
+    /// Flags of `allhands worker` for the named hosts or new machines, as in `-- --resource gpu=1`
     #[arg(last = true, value_name = "WORKER FLAGS")]
     pub(crate) worker_flags: Vec<String>,
+    #[command(flatten)]
+    pub(crate) cloud: CloudArgs,
+}
+
+/// The clouds in which `allhands up` can create machines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Provider {
+    Aws,
+}
+
+/// The machines that `allhands up` creates.
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Cloud")]
+pub(crate) struct CloudArgs {
+    /// Create the machines in this cloud, with its own command and your login there. Later runs
+    /// remember this flag and the following ones
+    #[arg(long = "cloud", value_enum, value_name = "CLOUD", conflicts_with_all = ["hosts", "host_dir", "port", "power_off"])]
+    pub(crate) provider: Option<Provider>,
+    /// The cloud's region [default: that of the cloud's command]
+    #[arg(long, value_name = "REGION")]
+    pub(crate) region: Option<String>,
+    /// Create workers until there are this many, not counting those of `allhands scale` [default: 1]
+    #[arg(long, value_name = "N")]
+    pub(crate) workers: Option<u32>,
+    /// The machine type of new workers [default: m6i.large, or m6g.large on Arm]
+    #[arg(long = "type", value_name = "TYPE")]
+    pub(crate) worker_type: Option<String>,
+    /// Make new workers spot machines, which are cheaper but may be taken back. To undo this, give
+    /// --cloud without it
+    #[arg(long)]
+    pub(crate) spot: bool,
+    /// The machine type of new coordinators [default: m6i.large, or m6g.large with Arm workers]
+    #[arg(long, value_name = "TYPE")]
+    pub(crate) coordinator_type: Option<String>,
+    /// The image of new machines, such as one with GPU drivers [default: Ubuntu 24.04]
+    #[arg(long, value_name = "ID")]
+    pub(crate) image: Option<String>,
+    /// The size of each new machine's disk in GiB, unless the image is larger [default: 50]
+    #[arg(long, value_name = "N")]
+    pub(crate) disk_gib: Option<u32>,
+    /// Only say what would be created, and remember nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DownArgs {
+    #[command(flatten)]
+    pub(crate) of: ClusterDirArgs,
+    /// First export all cached results and named runs to this new file, for `allhands cache
+    /// import`. If that fails, nothing is deleted
+    #[arg(long, value_name = "FILE", conflicts_with = "id")]
+    pub(crate) save: Option<PathBuf>,
+    /// If the cluster's directory is lost, find its machines in this cloud by their tags
+    #[arg(long = "cloud", value_enum, value_name = "CLOUD")]
+    pub(crate) provider: Option<Provider>,
+    /// The region in which to look [default: that of the cloud's command]
+    #[arg(long, value_name = "REGION", requires = "provider")]
+    pub(crate) region: Option<String>,
+    /// Delete the cluster with this id, wherever it was started. --cloud lists the ids of the
+    /// clusters that it leaves
+    #[arg(long, value_name = "ID", requires = "provider")]
+    pub(crate) id: Option<String>,
 }
 
 /// Selects a cluster that `allhands up` started, by its local directory.
