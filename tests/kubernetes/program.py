@@ -8,7 +8,7 @@ import sys
 import time
 from pathlib import Path
 
-from allhands import Memory, Parallel, delayed, joblib
+from allhands import Memory, Parallel, delayed, init, joblib
 
 
 def first():
@@ -54,7 +54,8 @@ def surroundings():
 def paths():
     title = Path(__file__).parent / "title.txt"
     title.write_text("mine")
-    assert Parallel(files=[title])([delayed(Path.read_text)(title)]) == ["mine"]
+    init(files=[title])
+    assert Parallel()([delayed(Path.read_text)(title)]) == ["mine"]
 
 
 @Memory(namespace="check").cache
