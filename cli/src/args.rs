@@ -105,7 +105,7 @@ pub(crate) enum Command {
     Dashboard(QueryArgs),
     /// List the blobs (shared arrays and large values) that workers and programs hold
     Blobs(QueryArgs),
-    /// List or remove cached results
+    /// List, remove, export or import cached results
     #[command(subcommand)]
     Cache(CacheCommand),
     /// Cancel a job, a batch, a group of tasks or a single task
@@ -145,6 +145,15 @@ pub(crate) enum CacheCommand {
     /// The cache's database file does not shrink; its space is reused. To free the space, delete
     /// the cache directory while no program or coordinator uses it.
     Clear(ClearCacheArgs),
+    /// Save cached results and named runs in a file, with their arrays and output files
+    ///
+    /// Results that cannot be read are listed, and the exit code is 1. The file has all the others.
+    Export(ExportCacheArgs),
+    /// Add the results in an exported file to a cache, so that their calls do not run again
+    ///
+    /// An admin's import keeps the results' owners. Anybody else imports the results of one owner,
+    /// as their own. Results that the cache cannot keep are listed, and the exit code is 1.
+    Import(ImportCacheArgs),
 }
 
 /// Selects the cache to query: a cluster's cache, or the local cache of programs that run without a
@@ -162,6 +171,35 @@ pub(crate) struct CacheArgs {
     pub(crate) owner: Option<String>,
     #[command(flatten)]
     pub(crate) query: QueryArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ExportCacheArgs {
+    /// The file to write
+    pub(crate) file: PathBuf,
+    /// Only results in this cache namespace. That of a named run is `run:NAME`
+    #[arg(long, value_name = "NAME")]
+    pub(crate) namespace: Option<String>,
+    /// Replace the file if it exists
+    #[arg(long)]
+    pub(crate) overwrite: bool,
+    #[command(flatten)]
+    pub(crate) of: CacheArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("owner", |it| it.help("Only results that have this owner in the file")))]
+pub(crate) struct ImportCacheArgs {
+    /// A file that `allhands cache export` has written
+    pub(crate) file: PathBuf,
+    /// Only results in this cache namespace. That of a named run is `run:NAME`
+    #[arg(long, value_name = "NAME")]
+    pub(crate) namespace: Option<String>,
+    /// Give the results to this user; only an admin may name another
+    #[arg(long, value_name = "NAME")]
+    pub(crate) new_owner: Option<String>,
+    #[command(flatten)]
+    pub(crate) into: CacheArgs,
 }
 
 #[derive(Debug, Args)]

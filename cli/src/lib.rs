@@ -25,6 +25,7 @@ mod ports;
 mod query;
 mod reaper;
 mod recover;
+mod saved_results;
 mod shutdown;
 mod systemd;
 mod tunnel;

@@ -15,6 +15,7 @@
 
 use std::path::{Path, PathBuf};
 
+use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
 use allhands_common::net::host_port::{
     ADDRESSES_FILE, ADMIN_IDENTITY, IDENTITY_VARIABLE, cache_directory, client_identity_path,
@@ -74,16 +75,25 @@ impl QueryArgs {
         let places = if gateways.is_empty() { resolve } else { parse }(&addresses)?;
         Ok(AdminClient::new(identity, places, self.patience)?)
     }
+
+    /// The name under which programs that are started here would connect to `cluster`.
+    pub(crate) fn program_owner(&self, cluster: ClusterId) -> Option<String> {
+        let named = std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty());
+        let in_directory = self.cluster.as_ref().map(|it| client_identity_path(it.as_ref()));
+        let identity = Identity::load(&named.map(PathBuf::from).or(in_directory)?).ok()?;
+        (identity.subject().cluster == cluster).then(|| identity.subject().name.clone())
+    }
 }
 
 impl CacheArgs {
-    /// The local cache directory, or `None` if a cluster's cache is meant.
+    /// The local cache directory, which may not exist yet, or `None` if a cluster's cache is meant.
+    pub(crate) fn local_cache_path(&self) -> Option<PathBuf> {
+        self.dir.clone().or_else(|| self.query.cluster.is_none().then(cache_directory))
+    }
+
+    /// Like [`Self::local_cache_path`], but fails if the directory has no cache.
     pub(crate) fn local_cache_dir(&self) -> anyhow::Result<Option<PathBuf>> {
-        let directory = match &self.dir {
-            Some(directory) => directory.clone(),
-            None if self.query.cluster.is_some() => return Ok(None),
-            None => cache_directory(),
-        };
+        let Some(directory) = self.local_cache_path() else { return Ok(None) };
         ensure!(
             has_table(&directory),
             "there is no local result cache in {}: name another directory as --dir, or a cluster \

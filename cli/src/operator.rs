@@ -163,6 +163,10 @@ impl AdminClient {
         names.join(",")
     }
 
+    pub(crate) fn coordinators(&self) -> &[HostPort] {
+        &self.coordinators
+    }
+
     pub(crate) fn identity(&self) -> &Identity {
         self.endpoint.identity()
     }

@@ -23,6 +23,7 @@ use crate::output;
 
 mod blobs;
 mod cache;
+mod cache_files;
 mod certificates;
 mod dashboard;
 mod drain;
@@ -255,6 +256,8 @@ pub(crate) fn run_cache_command(command: &CacheCommand) -> anyhow::Result<()> {
     let (request, cache) = match command {
         CacheCommand::Ls(of) | CacheCommand::Stat(of) => (CacheRequest::Functions, of),
         CacheCommand::Clear(clear) => (clear.request()?, &clear.of),
+        CacheCommand::Export(command) => return cache_files::export(command),
+        CacheCommand::Import(command) => return cache_files::import(command),
     };
     let query = &cache.query;
     let json = cache.query.json;

@@ -55,6 +55,9 @@ pub const INSPECT_VERSION: u16 = 19;
 /// dashboard.
 pub const REMOTE_USERS_VERSION: u16 = 19;
 
+/// The first protocol that can [export and import](crate::wire::cache_transfer) cached results.
+pub const CACHE_TRANSFER_VERSION: u16 = 19;
+
 /// The first protocol whose workers show a renewed certificate to their coordinators.
 pub const SHOWN_RENEWAL_VERSION: u16 = 19;
 

@@ -5,6 +5,7 @@
 //! Variants and fields may only be appended, because the encoding identifies them by position.
 
 pub mod admin;
+pub mod cache_transfer;
 pub mod client;
 pub mod data;
 pub mod direct;

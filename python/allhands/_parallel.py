@@ -460,7 +460,7 @@ class Parallel:
 
         env = caller.current_setup().env
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
-        outputs = _session.outputs()
+        outputs = _session.outputs(of_named_run=True)
         initializer = self._settings["initializer"], self._settings["initargs"]
         return CallHasher((env, own_variables(), files, initializer, *[outputs] * bool(outputs)))
 

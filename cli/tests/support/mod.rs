@@ -163,7 +163,8 @@ impl Dev {
         Self::start_hiding(dir, arguments, Vec::new())
     }
 
-    fn start_hiding(dir: &Path, arguments: &[&str], hidden: Vec<PathBuf>) -> Self {
+    /// A cluster in `dir` that does not see the directories `hidden`, if the system can hide them.
+    pub(crate) fn start_hiding(dir: &Path, arguments: &[&str], hidden: Vec<PathBuf>) -> Self {
         let mut command = hide(allhands(["dev", "--dir"]), &hidden);
         let errors = std::fs::File::create(dir.with_extension("stderr")).unwrap();
         // It ends with this process, however that ends.

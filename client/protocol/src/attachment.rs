@@ -30,6 +30,8 @@ pub enum JobKind {
     /// A detached job for named runs, which a later program can resume. Their results go to the
     /// cache, so the job itself retains no outcomes after it ends.
     NamedRuns,
+    /// No job at all. The session only offers and fetches blobs, and uploads no program.
+    BlobsOnly,
 }
 
 impl JobKind {
@@ -80,7 +82,6 @@ impl Client {
         if self.job != JobState::Idle {
             return;
         }
-        self.job = JobState::Requested;
         let request = self.job_request_id;
         let Config { program, job_name, job_kind, .. } = &self.config;
         let program = program.clone();
@@ -99,7 +100,9 @@ impl Client {
                 FromClient::OpenJob { request, program, name, detached_retention_ms: Some(0) }
             }
             JobKind::Attach(job) => FromClient::AttachJob { request, job },
+            JobKind::BlobsOnly => return,
         };
+        self.job = JobState::Requested;
         self.send(peer, message, out);
     }
 
@@ -113,7 +116,7 @@ impl Client {
             JobKind::Detached { .. } | JobKind::NamedRuns => {
                 leads || !self.attachment.program_holders.is_empty()
             }
-            JobKind::Attach(_) => false,
+            JobKind::Attach(_) | JobKind::BlobsOnly => false,
         };
         if is_wanted && !self.attachment.program_holders.contains(&peer) {
             let message = FromClient::Program(self.config.program.clone());
@@ -264,7 +267,8 @@ impl Client {
                 JobKind::Ordinary
                 | JobKind::NamedRuns
                 | JobKind::Detached { .. }
-                | JobKind::Attach(_),
+                | JobKind::Attach(_)
+                | JobKind::BlobsOnly,
                 _,
             ) => self.job = JobState::Idle,
         }

@@ -103,6 +103,12 @@ impl Executable {
         Ok(Self { file, manifest: None, program: describe_program(id, data.size(), None) })
     }
 
+    /// A placeholder for a session that runs no tasks.
+    pub(crate) fn empty() -> io::Result<Self> {
+        let program = describe_program(ProgramId([0; 32]), 0, None);
+        Ok(Self { file: memory_file(&[])?, manifest: None, program })
+    }
+
     /// Reads a piece of the file, for a coordinator. Blocks.
     pub(crate) fn read_piece(&self, piece: Piece, builds: &Builds) -> io::Result<Bytes> {
         let unsent = "an upload of the executable was requested, although the program runs on this \

@@ -62,6 +62,8 @@ pub struct JobSpec {
 impl JobSpec {
     /// An ordinary job, which ends with its session.
     pub const ORDINARY: Self = Self { name: None, job_kind: JobKind::Ordinary };
+    /// No job, for a session that only moves blobs.
+    pub const BLOBS_ONLY: Self = Self { name: None, job_kind: JobKind::BlobsOnly };
 }
 
 /// How long a session may be without a leader.
@@ -251,15 +253,20 @@ async fn run_remote(
     timeouts: SessionTimeouts,
     started: &mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
-    let prepared =
-        session_config(identity.subject().cluster, job, timeouts, Executable::for_remote())
-            .and_then(|prepared| {
-                let data_plane =
-                    DataPlane::new(Arc::clone(&session), identity.clone(), addresses.clone());
-                let data = SessionBlobs::remote(data_plane);
-                let bound = Endpoint::bind_to_dial(identity, &addresses);
-                Ok((prepared, data, bound.map_err(|error| Error::socket(chain(&error)))?))
-            });
+    let executable = if job.job_kind == JobKind::BlobsOnly {
+        Executable::empty()
+    } else {
+        Executable::for_remote()
+    };
+    let prepared = session_config(identity.subject().cluster, job, timeouts, executable).and_then(
+        |prepared| {
+            let data_plane =
+                DataPlane::new(Arc::clone(&session), identity.clone(), addresses.clone());
+            let data = SessionBlobs::remote(data_plane);
+            let bound = Endpoint::bind_to_dial(identity, &addresses);
+            Ok((prepared, data, bound.map_err(|error| Error::socket(chain(&error)))?))
+        },
+    );
     let ((config, executable), blobs, endpoint) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {

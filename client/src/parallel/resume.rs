@@ -105,6 +105,7 @@ impl NamedRunKeys {
         }
         let outputs = options.paths.writable();
         if !outputs.is_empty() {
+            options.paths.allow_stored_outputs();
             shared.update(format!("{outputs:?}").as_bytes());
         }
         // Include the environment variables that the program has set. Python includes them in its

@@ -16,6 +16,7 @@ use crate::range::TaskRange;
 use crate::resources::Resources;
 use crate::role::Role;
 use crate::trust::{IssuedIdentity, Token, TrustChange};
+use crate::wire::cache_transfer::{TransferRequest, TransferResponse};
 use crate::wire::history::{HistoryPage, LiveJob, Summaries, Summary};
 use crate::wire::members::Members;
 use crate::wire::note::Note;
@@ -126,6 +127,8 @@ pub enum AdminRequest {
         /// Whether the response should include a one-time login.
         include_login: bool,
     },
+    /// Exports or imports cached results. Only an admin may name another owner.
+    TransferCache(TransferRequest),
 }
 
 /// The first bytes of a batch's id, which users type as a short id.
@@ -210,6 +213,8 @@ pub enum AdminResponse {
     Inspect(InspectResponse),
     /// The response to [`AdminRequest::ForwardDashboard`].
     ForwardingDashboard { login_path: Option<String> },
+    /// The response to [`AdminRequest::TransferCache`].
+    TransferCache(TransferResponse),
 }
 
 /// How much waiting work could run on additional workers with given resources.
@@ -530,11 +535,19 @@ pub struct BatchView {
 }
 
 impl HasBulk for AdminRequest {
-    fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
+    fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
+        if let Self::TransferCache(TransferRequest::Write(page)) = self {
+            page.each_bulk(visit);
+        }
+    }
 }
 
 impl HasBulk for AdminResponse {
-    fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
+    fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
+        if let Self::TransferCache(TransferResponse::Page { page, .. }) = self {
+            page.each_bulk(visit);
+        }
+    }
 }
 
 #[cfg(test)]

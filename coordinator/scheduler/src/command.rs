@@ -1,5 +1,6 @@
 //! The commands of the replicated log. New variants are appended; existing ones never change.
 
+use allhands_common::wire::cache_transfer::ResultPage;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -236,6 +237,12 @@ pub enum Command {
     ResumeSession { session: SessionId },
     /// The coordinators store a blob that no worker can keep, or stop doing so.
     Rescue { blob: BlobRef, is_kept: bool },
+    /// Adds results that were exported from a cache.
+    ImportResults {
+        page: ResultPage,
+        /// Identifies the request to the leader that proposed it.
+        request_id: u64,
+    },
 }
 
 /// A change of the [lineage](allhands_common::lineage) of executions.
@@ -300,6 +307,7 @@ impl HasBulk for Command {
             | Self::CacheHit { segment: bulk, .. } => visit(bulk),
             Self::Call { child, .. } => child.each_bulk(visit),
             Self::StoreValue(value) => value.each_bulk(visit),
+            Self::ImportResults { page, .. } => page.each_bulk(visit),
             Self::OpenSession { .. }
             | Self::DropValues { .. }
             | Self::Lineage(_)

@@ -55,6 +55,7 @@ use allhands_common::lineage::DataId;
 use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::admin::AdminRequest;
+use allhands_common::wire::cache_transfer::BlobPresence;
 
 use self::recovery::Recovery;
 use self::values::LargeValues;
@@ -359,6 +360,18 @@ impl Dispatcher {
     pub fn has_all_blobs(&self, blobs: &[BlobId]) -> bool {
         self.blobs.are_all_available(&self.workers, blobs)
     }
+
+    /// Whether the cluster has a blob, or whether that is not settled yet.
+    pub fn blob_presence(&self, blob: BlobId) -> BlobPresence {
+        if self.blobs.is_being_replicated(&self.workers, &blob) {
+            return BlobPresence::Pending;
+        }
+        match self.has_all_blobs(&[blob]) {
+            true => BlobPresence::Present,
+            false if self.workers.is_resuming() => BlobPresence::Pending,
+            false => BlobPresence::Absent,
+        }
+    }
 }
 
 /// Turns an operator's cancel request into a proposal. Ignores all other requests.
@@ -415,6 +428,7 @@ fn propose_operator_cancel(
         | AdminRequest::LogsAndProgress(_)
         | AdminRequest::Cache(_)
         | AdminRequest::CacheOfOwner { .. }
+        | AdminRequest::TransferCache(_)
         | AdminRequest::ForwardDashboard { .. }
         | AdminRequest::Blobs
         | AdminRequest::NodeStatus

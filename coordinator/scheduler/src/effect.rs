@@ -4,6 +4,7 @@
 
 use crate::state::ValueLocation;
 
+use allhands_common::wire::cache_transfer::ResultPage;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -40,6 +41,8 @@ pub enum Effect {
         /// The wall-clock time at which the tasks ended, in milliseconds.
         at_ms: u64,
     },
+    /// Add these results to the cache.
+    ImportResults { page: ResultPage, request_id: u64 },
     /// Remove results from the cache.
     ReduceCache {
         owner: Option<String>,

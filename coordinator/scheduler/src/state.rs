@@ -424,6 +424,9 @@ impl State {
                     first_later_segment,
                 });
             }
+            Command::ImportResults { page, request_id } => {
+                out.push(Effect::ImportResults { page, request_id });
+            }
             Command::Lease { session, ms } => {
                 if self.sessions.contains_key(&session) {
                     self.leases.insert(session, ms);

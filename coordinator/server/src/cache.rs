@@ -23,6 +23,7 @@ mod blob_files;
 mod entry;
 mod evict;
 mod large_results;
+mod local;
 mod lookup;
 mod outcomes;
 mod refresh;
@@ -50,6 +51,7 @@ use allhands_common::id::{BatchId, BlobId, LogIndex, SegmentId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::result_refs::required_blobs;
 use allhands_common::segment::{ARITY_MAX, Segment};
+use allhands_common::wire::cache_transfer::TransferResponse;
 use allhands_common::wire::client::ToClient;
 use allhands_store::blobs::{Blob, Store};
 use allhands_store::table::OpenError;
@@ -57,9 +59,11 @@ use bytes::Bytes;
 use tokio::sync::{mpsc as answers, oneshot};
 
 use entry::ResultHeader;
+pub use local::LocalCache;
 pub use lookup::{CacheHit, Lookup};
 use refresh::{PendingRefresh, UnwrittenKeys};
 use service::Service;
+pub(crate) use service::transfer::Transfer;
 pub(crate) use table::{Page, Table};
 
 /// A page of another coordinator's results.
@@ -239,22 +243,24 @@ pub(crate) enum Request {
     /// Write everything up to entry `applied`, then hand out the table for another coordinator to
     /// copy.
     Export { applied: LogIndex, to: oneshot::Sender<(LogIndex, Arc<Table>)> },
+    /// Take a step of a user's export or import.
+    Transfer(Transfer),
 }
 
 /// A callback that takes the response to a request.
-pub(crate) struct Responder(Box<dyn FnOnce(CacheResponse) + Send>);
+pub(crate) struct Responder<R = CacheResponse>(Box<dyn FnOnce(R) + Send>);
 
-impl Responder {
-    pub(crate) fn new(responder: impl FnOnce(CacheResponse) + Send + 'static) -> Self {
+impl<R> Responder<R> {
+    pub(crate) fn new(responder: impl FnOnce(R) + Send + 'static) -> Self {
         Self(Box::new(responder))
     }
 
-    pub(crate) fn respond(self, response: CacheResponse) {
+    pub(crate) fn respond(self, response: R) {
         (self.0)(response);
     }
 }
 
-impl std::fmt::Debug for Responder {
+impl<R> std::fmt::Debug for Responder<R> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Responder")
     }
@@ -321,8 +327,10 @@ pub(crate) struct Cache {
     /// Callers waiting for the result of a `ReduceCache` log entry, keyed by the number of the
     /// reduction.
     pub(crate) pending_reductions: BTreeMap<u64, Responder>,
-    /// Number of `ReduceCache` entries that this coordinator has proposed.
-    pub(crate) reductions_proposed: u64,
+    /// The same for `ImportResults` entries.
+    pub(crate) pending_imports: BTreeMap<u64, Responder<TransferResponse>>,
+    /// Number of entries of these two kinds that this coordinator has proposed.
+    pub(crate) requests_proposed: u64,
     /// The calls received in this iteration of the loop that will probably be served from the cache
     /// before they are committed. Each is identified by its batch and first task.
     pub(crate) expected_hits: BTreeSet<(BatchId, u32)>,
@@ -342,7 +350,8 @@ impl Cache {
             held_blobs: BTreeMap::new(),
             spooled_batches: BTreeSet::new(),
             pending_reductions: BTreeMap::new(),
-            reductions_proposed: 0,
+            pending_imports: BTreeMap::new(),
+            requests_proposed: 0,
             expected_hits: BTreeSet::new(),
         }
     }
@@ -465,6 +474,18 @@ impl Cache {
                 }
             }
         }
+        if let Request::Transfer(transfer) = &request {
+            // An import waits only for the leader's disk, so a follower may fall behind.
+            if transfer.responder.is_none()
+                && self.unpublished_bytes.load(Ordering::Relaxed) > UNPUBLISHED_BYTES_MAX
+            {
+                tracing::warn!(
+                    "the result cache's disk is too slow; imported results were not cached"
+                );
+                return;
+            }
+            self.unpublished_bytes.fetch_add(transfer.memory_bytes(), Ordering::Relaxed);
+        }
         let request = self.shed_if_overloaded(request);
         if let Some((requests, _)) = &self.service {
             // The thread runs until this sender is dropped.
@@ -536,13 +557,7 @@ pub fn query_directory(
     owner: Option<String>,
     request: CacheRequest,
 ) -> Result<CacheResponse, OpenError> {
-    // Kept open, so that the service shares this handle.
-    let _table = Table::open(directory)?;
-    let bytes_max = u64::MAX;
-    let namespace_bytes_max = u64::MAX;
-    let local_store = Some(LocalStore::new(|| None));
-    let directory = directory.to_owned();
-    let mut cache = Cache::new(Config { directory, bytes_max, namespace_bytes_max, local_store });
+    let LocalCache { mut cache, table: _table } = LocalCache::open(directory)?;
     let (sender, receiver) = mpsc::channel();
     let responder = Responder::new(move |reply| _ = sender.send(reply));
     let now_ms = wall_clock_ms();

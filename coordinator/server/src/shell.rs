@@ -7,6 +7,7 @@
 mod actions;
 mod admin;
 mod cache_requests;
+mod cache_transfer;
 pub(crate) mod catch_up;
 mod direct_links;
 pub(crate) mod history;
@@ -523,6 +524,7 @@ impl Shell {
         self.trust_waiters.clear();
         self.events.clear();
         self.cache.pending_reductions.clear();
+        self.cache.pending_imports.clear();
         self.cache.clear_lookups();
         self.links.disconnect_attached();
     }
@@ -619,6 +621,9 @@ impl Shell {
                     if let Some(catch_up) = &mut self.catch_up {
                         catch_up.record_removal(index);
                     }
+                }
+                Effect::ImportResults { page, request_id } => {
+                    self.import_results(page.clone(), *request_id, extent_of);
                 }
                 Effect::JobEnded(summary) => {
                     self.record_job_end(summary);

@@ -230,11 +230,15 @@ def _absolute(paths: os.PathLike[str] | Iterable[str | os.PathLike[str]]) -> lis
     return [os.path.abspath(os.path.expanduser(path)) for path in listed]
 
 
-def outputs() -> str:
+def outputs(*, of_named_run: bool = False) -> str:
     """Encode the paths that tasks write to, for use in cache keys. Empty if there are none."""
     if entered is not None:
         return posix.environ.get(b"ALLHANDS_OUTPUT_PATHS", b"").decode()
-    paths = [] if session().is_embedded else session().files.outputs + session().files.shared
+    files = session().files
+    # Without a cluster, released keys have no paths. No release had `share`, so a run that shares a
+    # folder can have the same keys as on a cluster, and continue there after an export.
+    has_paths = not session().is_embedded or (of_named_run and files.shared)
+    paths = files.outputs + files.shared if has_paths else []
     return os.fsencode("\0".join(map(os.path.realpath, paths))).hex()
 
 

@@ -56,6 +56,7 @@ mod resident;
 mod results;
 mod reuse;
 mod running;
+mod saved_results;
 mod scale;
 mod slow_disk;
 mod tunnel;
@@ -242,6 +243,10 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         cached::returning_coordinator_catches_up_on_cached_results,
         cached::cached_results_leave_room_for_tasks,
         cached::local_cache_can_be_listed_and_cleared,
+        saved_results::named_run_continues_wherever_its_results_are_imported,
+        saved_results::users_move_only_their_own_results_and_an_admin_keeps_owners,
+        saved_results::results_that_cannot_move_are_reported,
+        saved_results::damaged_file_imports_nothing,
         detached::detached_job_can_be_cancelled_and_expires,
         graphs::parent_tasks_rerun_after_a_worker_is_killed_reuse_their_child_tasks,
         policy::per_task_options_still_apply_after_leader_changes,
@@ -286,6 +291,7 @@ fn main() {
         environment::AS_COMPARER => return environment::be_comparer(),
         laptop::AS_PROGRAM => return laptop::be_program(&words[1]),
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
+        saved_results::AS_SWEEP => return saved_results::be_sweep(&words[1]),
         uploads::AS_NAMED => return uploads::be_named(&words[1]),
         resident::AS_LATE_READER => return resident::be_late_reader(),
         full_disk::AS_EMBEDDED => return full_disk::be_embedded(),

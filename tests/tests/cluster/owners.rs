@@ -13,6 +13,7 @@ use allhands_common::net::link::Link;
 use allhands_common::net::{host_port, local};
 use allhands_common::trust::TrustChange;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, InspectRequest, MemberChange};
+use allhands_common::wire::cache_transfer::{ResultFilter, ResultPage, TransferRequest};
 use serde_json::Value;
 
 use crate::batch::{connect_to, wait_for};
@@ -141,6 +142,14 @@ pub(crate) fn user_sees_the_status_but_may_not_administer() {
         AdminRequest::Tokens,
         AdminRequest::Identities,
         AdminRequest::CacheOfOwner { owner: "bob".into(), request: CacheRequest::Functions },
+        AdminRequest::TransferCache(TransferRequest::Write(ResultPage {
+            owner: "bob".into(),
+            ..ResultPage::default()
+        })),
+        AdminRequest::TransferCache(TransferRequest::Read {
+            filter: ResultFilter { owner: Some("bob".into()), ..ResultFilter::default() },
+            after: None,
+        }),
         AdminRequest::ChangeTrust(TrustChange::Revoke { name: "admin".into() }),
         AdminRequest::ChangeMembers(MemberChange { add: None, remove: Some(CoordinatorId(1)) }),
     ] {

@@ -46,6 +46,7 @@ pub(crate) fn be_far(dir: &str) {
     File::create(dir.join("halfway")).unwrap();
     wait_for(dir.join("broken"));
     arrays_travel(&cluster, 1);
+    Parallel::new().on(&cluster).resume("far").map([2 << 20], |n| "x".repeat(n)).unwrap();
 }
 
 const NO_NETWORK: &[&str] = &["--map-current-user", "--net"];
@@ -94,6 +95,19 @@ pub(crate) fn program_using_an_ssh_tunnel_survives_losing_the_leader_and_the_tun
         far.0.try_wait().unwrap()
     });
     assert!(ended.success());
+
+    for line in ["export saved", "clear", "import saved"] {
+        let mut command = without_network(crate::COMMAND);
+        command.arg("cache").args(line.split(' ')).args(["--cluster", ".", "--patience", "60"]);
+        with_ssh(command.current_dir(dir), dir, SSH);
+        let mut command = Again::start(&mut command, &dir.join("cache.log"));
+        let ended = eventually(line, || {
+            serve(&mut exits);
+            command.0.try_wait().unwrap()
+        });
+        assert!(ended.success(), "{line}");
+    }
+    assert!(fs::metadata(dir.join("saved")).unwrap().len() > 2 << 20);
 }
 
 pub(crate) fn a_program_that_knows_only_a_follower_finds_the_leader() {

@@ -36,7 +36,9 @@ use allhands_store::tree::{pack, stamp};
 use super::DataPlane;
 use crate::holdings::{HoldError, LocalPutError, OfferGuard};
 pub use folders::{NamedPaths, expand_home, resolved};
-pub(crate) use folders::{SharedVersion, is_left_out, listed_user_files, scan_time, shared_paths};
+pub(crate) use folders::{
+    SharedVersion, is_left_out, listed_user_files, scan_time, shared_paths, stored_outputs,
+};
 use parts::Parts;
 use progress::Progress;
 use sources::TreeSource;

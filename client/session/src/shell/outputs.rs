@@ -1,7 +1,7 @@
 //! Tags batches for a remote cluster with this session's id, and routes outcomes that have output
 //! files through the [thread](crate::outputs) that writes the files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
@@ -16,7 +16,7 @@ use allhands_os::hex;
 use allhands_protocol::{Event, JobKind};
 
 use super::Shell;
-use crate::data_plane::trees::{SharedVersion, late_files, scan_time};
+use crate::data_plane::trees::{SharedVersion, late_files, scan_time, stored_outputs};
 use crate::outputs::{self, Arrival, WriterCommand};
 use crate::pipelines::Pipelines;
 use crate::warnings::Warnings;
@@ -36,6 +36,8 @@ pub(super) struct OutputWriter {
     placements: Placements,
     /// For each batch, how many outcome segments and ends the writer thread is still processing.
     pending_arrivals: BTreeMap<BatchId, usize>,
+    /// The batches of an embedded cluster that have received imported results with files.
+    restoring_batches: BTreeSet<BatchId>,
     /// How many lists of lookups (files that tasks tried to access) the writer thread is still
     /// checking.
     pending_lookups: usize,
@@ -55,6 +57,7 @@ impl OutputWriter {
             pipelines: Pipelines::default(),
             placements: Placements::default(),
             pending_arrivals: BTreeMap::new(),
+            restoring_batches: BTreeSet::new(),
             pending_lookups: 0,
             next_lookup_numbers: BTreeMap::new(),
             warnings: Arc::default(),
@@ -63,6 +66,7 @@ impl OutputWriter {
 
     pub(super) fn close_batch(&mut self, batch: BatchId) {
         self.pipelines.close(batch);
+        self.restoring_batches.remove(&batch);
         if let Some(commands) = &self.commands {
             _ = commands.send(WriterCommand::CloseBatch(batch));
         }
@@ -132,6 +136,19 @@ impl Shell {
     pub(super) fn allow_outputs(&mut self, list: &str) {
         self.output_writer.has_outputs = true;
         self.send_to_writer(WriterCommand::AllowPaths(hex::decode_paths(list)));
+    }
+
+    /// Prepares the writer thread for the files of an imported result. An embedded cluster's
+    /// batches are unknown to it until then, because their tasks write files directly.
+    fn prepare_imported_files(&mut self, batch: Option<BatchId>) {
+        if let Some(batch) = batch {
+            if !self.output_writer.restoring_batches.insert(batch) {
+                return;
+            }
+            self.send_to_writer(WriterCommand::OpenBatch(batch, file_clock(), None));
+        }
+        let paths = stored_outputs().iter().cloned().collect();
+        self.send_to_writer(WriterCommand::AllowPaths(paths));
     }
 
     fn send_to_writer(&mut self, order: WriterCommand) {
@@ -207,6 +224,9 @@ impl Shell {
         if !has_files && !is_behind && self.output_writer.pending_lookups == 0 {
             return self.deliver_arrival(arrival);
         }
+        if has_files && self.blobs.data_plane().is_none() {
+            self.prepare_imported_files(batch);
+        }
         if let Some(batch) = batch {
             *self.output_writer.pending_arrivals.entry(batch).or_default() += 1;
         }
@@ -215,7 +235,8 @@ impl Shell {
 
     /// Delivers the arrivals whose output files the writer thread has finished writing.
     pub(super) fn deliver_written(&mut self, written: Vec<Arrival>) {
-        if self.output_writer.has_outputs && !written.is_empty() {
+        let is_restoring = !self.output_writer.restoring_batches.is_empty();
+        if (self.output_writer.has_outputs || is_restoring) && !written.is_empty() {
             // A task may overwrite only output files that arrived before its batch was opened. Seal
             // the open batches, so that later calls may overwrite these files.
             self.session.seal_open_batches();

@@ -53,6 +53,7 @@ impl InputsDigest {
         for path in &resolved(&paths.writable())? {
             add(path.as_os_str().as_encoded_bytes());
         }
+        paths.allow_stored_outputs();
         Ok(Some(Self(hasher.finalize())))
     }
 

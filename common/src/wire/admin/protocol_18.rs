@@ -2,13 +2,18 @@
 //! request for each part of an [`InspectRequest`].
 
 use super::{AdminRequest, AdminResponse, InspectRequest, InspectResponse, WorkerDetails};
-use crate::frame::{INSPECT_VERSION, REMOTE_USERS_VERSION};
+use crate::frame::{CACHE_TRANSFER_VERSION, INSPECT_VERSION, REMOTE_USERS_VERSION};
 
 impl AdminRequest {
     /// Whether protocol `version` has a form of this request.
     pub const fn exists_in(&self, version: u16) -> bool {
-        version >= REMOTE_USERS_VERSION
-            || !matches!(self, Self::CacheOfOwner { .. } | Self::ForwardDashboard { .. })
+        match self {
+            Self::CacheOfOwner { .. } | Self::ForwardDashboard { .. } => {
+                version >= REMOTE_USERS_VERSION
+            }
+            Self::TransferCache(_) => version >= CACHE_TRANSFER_VERSION,
+            _ => true,
+        }
     }
 
     /// Converts this request for a link of protocol `version`. Protocol 18 can request either the

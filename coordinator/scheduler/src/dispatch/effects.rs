@@ -29,6 +29,7 @@ impl Dispatcher {
             Effect::StoreSegment { .. }
             | Effect::DeleteSegment { .. }
             | Effect::PublishToCache { .. }
+            | Effect::ImportResults { .. }
             | Effect::TrustChangeDecided { .. } => {}
             Effect::ResidentValueAdded(resident) => self.values.add(&resident),
             Effect::ValueRemoved { task, place } => {

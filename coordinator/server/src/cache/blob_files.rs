@@ -41,7 +41,7 @@ impl BlobFiles {
         self.root.join("blobs")
     }
 
-    fn path(&self, blob: &BlobId) -> PathBuf {
+    pub(super) fn path(&self, blob: &BlobId) -> PathBuf {
         self.blobs_directory().join(blob.to_string())
     }
 

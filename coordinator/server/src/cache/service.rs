@@ -4,6 +4,7 @@
 mod copy;
 mod log_links;
 mod spools;
+pub(super) mod transfer;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{
     CacheKey, CacheLimits, CacheResponse, CacheSelection, CachedFunction, CachedResult, Caching,
-    key_of,
+    RUN_PREFIX, key_of,
 };
 use allhands_common::chain::chain;
 use allhands_common::codec;
@@ -61,6 +62,8 @@ pub(super) struct Service {
     /// A request deferred until the running eviction ends.
     deferred_request: Option<Request>,
     is_evicting: bool,
+    /// Whether the table gets the results that it has missed from other coordinators.
+    catches_up: bool,
     /// `None` until first use. Then the table, or the reason why it cannot be opened.
     table: Option<Result<Arc<Table>, String>>,
     /// Changes that are not written yet.
@@ -121,6 +124,7 @@ impl Service {
             requests,
             deferred_request: None,
             is_evicting: false,
+            catches_up: false,
             table: None,
             buffered: Changes::default(),
             buffered_bytes: 0,
@@ -357,6 +361,7 @@ impl Service {
                 responder.respond(CacheResponse::Found(found));
             }
             Request::CatchUp { missed } => {
+                self.catches_up = true;
                 if missed {
                     self.save_catch_up_cursor(Some(Bound::Unbounded));
                     // `reduce_to_limits` logs its own errors.
@@ -365,6 +370,7 @@ impl Service {
                 self.report_catch_up_cursor();
             }
             Request::ImportPage(copied) => self.import_page(copied),
+            Request::Transfer(transfer) => self.serve_transfer(transfer),
             Request::Export { applied, to } => {
                 self.flush_and_evict();
                 if let Some(table) = self.table() {
@@ -397,6 +403,10 @@ impl Service {
 
     fn register_function(&mut self, owner: &str, caching: &Caching) -> u64 {
         let id = function_id(owner, caching);
+        if caching.namespace.starts_with(RUN_PREFIX) {
+            let delta = self.buffered.statistics_deltas.entry(id).or_default();
+            delta.keep_ms = delta.keep_ms.max(caching.max_age_ms);
+        }
         self.functions.entry(id).or_insert_with(|| CachedFunction {
             owner: owner.to_owned(),
             namespace: caching.namespace.clone(),
@@ -532,13 +542,8 @@ impl Service {
                 self.stale_calls.invalidate_before(key, argument_segment);
             }
             if needs.is_empty() {
-                let extent = extent
-                    .filter(|_| blob_refs.is_empty())
-                    .and_then(|it| it.part(outcomes.segment.bytes(), value));
-                let bytes = match extent.and_then(|extent| self.link_extent(&extent, value.len())) {
-                    Some(place) => entry::encode_with_log_location(&key, &head, outcome, place),
-                    None => entry::encode(&key, &head, outcome),
-                };
+                let extent = extent.and_then(|it| it.part(outcomes.segment.bytes(), value));
+                let bytes = self.encode_result(&key, &head, outcome, extent.as_ref());
                 self.buffer_result(key, Some(bytes));
                 continue;
             }
@@ -568,6 +573,21 @@ impl Service {
             }
         }
         self.report_blob_changes(needed, Vec::new());
+    }
+
+    /// Encodes a result for the table. If possible, its value stays at `extent` in the log's files.
+    fn encode_result(
+        &mut self,
+        key: &CacheKey,
+        head: &ResultHeader,
+        outcome: Outcome<'_>,
+        extent: Option<&Extent>,
+    ) -> Vec<u8> {
+        let extent = extent.filter(|_| outcome.blob_refs.is_empty());
+        match extent.and_then(|extent| self.link_extent(extent, outcome.value.len())) {
+            Some(place) => entry::encode_with_log_location(key, head, outcome, place),
+            None => entry::encode(key, head, outcome),
+        }
     }
 
     /// Queues a result for writing. `None` removes the old result, which is outdated if the new one

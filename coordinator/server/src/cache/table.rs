@@ -29,7 +29,9 @@ use super::evict::UsageByHour;
 
 mod blobs;
 mod copy;
+mod export;
 mod logged_values;
+mod promises;
 
 use blobs::decode_manifest;
 pub(crate) use copy::Page;
@@ -109,6 +111,8 @@ pub(super) struct StatisticsDelta {
     pub(super) misses: u64,
     pub(super) saved_us: u64,
     pub(super) last_used_ms: u64,
+    /// The `keep` of a named run that has called the function.
+    pub(super) keep_ms: Option<u64>,
     results: i64,
     bytes: i64,
 }
@@ -431,6 +435,9 @@ impl Table {
                 continue;
             };
             count.apply(&mut function);
+            if let Some(keep_ms) = count.keep_ms {
+                self.extend_promise(txn, id, keep_ms)?;
+            }
             self.put_function(txn, id, &function)?;
         }
         Ok(())
@@ -465,6 +472,7 @@ impl Table {
         }
         for (id, function) in empty {
             self.functions.delete(&mut txn, &id.to_le_bytes())?;
+            self.forget_promise(&mut txn, id)?;
             let CachedFunction {
                 owner,
                 namespace,

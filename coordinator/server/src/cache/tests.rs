@@ -18,6 +18,7 @@ use allhands_common::segment::{DONE, FAILED, STORED, Segment, SegmentBuilder};
 use super::*;
 
 mod logged_values;
+mod transfer;
 
 const BATCH: BatchId = BatchId([1; 16]);
 

@@ -118,9 +118,9 @@ impl Shell {
             // A leader handles this in `trust.rs`.
             AdminRequest::ChangeTrust(_) => AdminResponse::NotLeader { leader: None },
             // A leader passes this request to the cache, so only a follower gets it here.
-            AdminRequest::Cache(_) | AdminRequest::CacheOfOwner { .. } => {
-                AdminResponse::NotLeader { leader: None }
-            }
+            AdminRequest::Cache(_)
+            | AdminRequest::CacheOfOwner { .. }
+            | AdminRequest::TransferCache(_) => AdminResponse::NotLeader { leader: None },
             // The coordinator answers these before they reach the loop.
             AdminRequest::NodeStatus
             | AdminRequest::Members
@@ -263,7 +263,9 @@ impl Shell {
                 return self.not_leader_response();
             }
             // A leader passes these to the cache.
-            AdminRequest::Cache(_) | AdminRequest::CacheOfOwner { .. } => {
+            AdminRequest::Cache(_)
+            | AdminRequest::CacheOfOwner { .. }
+            | AdminRequest::TransferCache(_) => {
                 return self.not_leader_response();
             }
             AdminRequest::Status

@@ -404,9 +404,7 @@ impl Shell {
                 if let (CacheSelection::Call { key, .. }, Some(owner)) = (&mut selection, &owner) {
                     *key = Owner::from_name(owner).table_key(key);
                 }
-                // The coordinator's id in the high bits makes the request id unique in the cluster.
-                let request_id = self.id.0 << 48 | self.cache.reductions_proposed;
-                self.cache.reductions_proposed += 1;
+                let request_id = self.next_cache_request_id();
                 self.cache.pending_reductions.insert(request_id, responder);
                 self.propose_for_cache(Command::ReduceCache {
                     owner,
@@ -416,6 +414,13 @@ impl Shell {
                 });
             }
         }
+    }
+
+    /// An id for a request that is answered when its log entry is applied.
+    pub(super) const fn next_cache_request_id(&mut self) -> u64 {
+        self.cache.requests_proposed += 1;
+        // The coordinator's id in the high bits makes the request id unique in the cluster.
+        self.id.0 << 48 | self.cache.requests_proposed
     }
 
     /// Applies a `ReduceCache` entry. Every coordinator does this.

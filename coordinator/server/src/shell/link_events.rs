@@ -71,6 +71,13 @@ impl Shell {
             } if self.is_leader() => {
                 self.respond_about_cache(&requester, Some(owner), request, response);
             }
+            LinkEvent::Admin {
+                requester,
+                request: AdminRequest::TransferCache(request),
+                response,
+            } if self.is_leader() => {
+                self.serve_cache_transfer(&requester, request, response);
+            }
             LinkEvent::Admin { requester: Requester::Owner(owner), request, response } => {
                 _ = response.send(self.respond_to_owner(owner, request));
             }

@@ -244,6 +244,7 @@ fn size_without_payload(command: &Command) -> usize {
         | Command::Trust(_)
         | Command::Lineage(_)
         | Command::DropValues { .. }
+        | Command::ImportResults { .. }
         | Command::JoinWorker { .. } => codec::encoded_bytes(command).unwrap_or(usize::MAX / 2),
     }
 }

@@ -39,6 +39,9 @@ const HOME_PATHS_MAX: usize = 64;
 /// The folders, with the most recently used first.
 static FOLDERS: Mutex<VecDeque<Arc<Folder>>> = Mutex::new(VecDeque::new());
 
+/// The outputs that this process has named for cached calls and named runs.
+static STORED_OUTPUTS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
 /// The paths that a user has named for a call.
 #[derive(Debug, Clone, Default)]
 pub struct NamedPaths {
@@ -108,6 +111,11 @@ fn folders() -> MutexGuard<'static, VecDeque<Arc<Folder>>> {
     FOLDERS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The paths of [`NamedPaths::allow_stored_outputs`].
+pub(crate) fn stored_outputs() -> MutexGuard<'static, BTreeSet<PathBuf>> {
+    STORED_OUTPUTS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 fn to_error(error: io::Error) -> Error {
     Error::files(error.to_string())
 }
@@ -124,6 +132,14 @@ impl NamedPaths {
     /// The paths that tasks write to.
     pub fn writable(&self) -> Vec<PathBuf> {
         [&self.outputs[..], &self.shared].concat()
+    }
+
+    /// Lets cached results write their files to these outputs on an embedded cluster too. Its own
+    /// results have no files, but imported ones may.
+    pub fn allow_stored_outputs(&self) {
+        // No result can have files for a path that cannot be an output.
+        let outputs = resolved(&self.writable()).unwrap_or_default();
+        stored_outputs().extend(outputs);
     }
 
     /// Takes a snapshot of the paths, and names it in the options of a batch for a remote cluster.
@@ -188,6 +204,7 @@ impl NamedPaths {
         if self.writable().is_empty() {
             return Ok((contents.digest, None));
         }
+        self.allow_stored_outputs();
         let roots = self.roots(&resolved(&self.writable())?).map_err(to_error)?;
         let lease = Duration::from_millis(if is_remote { CLIENT_LEASE_MS } else { 0 });
         let shared = resolved(&self.shared)?;

@@ -185,6 +185,16 @@ impl Blobs {
         })
     }
 
+    /// Whether a present worker is fetching the blob in order to keep it.
+    pub(in crate::dispatch) fn is_being_replicated(
+        &self,
+        workers: &Workers,
+        blob: &BlobId,
+    ) -> bool {
+        let mut replicas = self.claimed.get(blob).into_iter().flat_map(|it| it.replicas.iter());
+        replicas.any(|(id, state)| *state == ReplicaState::Fetching && workers.is_present(*id))
+    }
+
     /// Marks a session's claims as unconfirmed when its client reconnects. The client then sends
     /// the claims that it still needs.
     pub(in crate::dispatch) fn unconfirm_claims(&mut self, session: SessionId) {

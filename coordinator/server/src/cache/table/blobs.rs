@@ -93,6 +93,11 @@ impl Table {
         Ok(bytes.is_some_and(|bytes| self.blob_files.has_file_of_size(blob, bytes)))
     }
 
+    /// Where an embedded cluster's cache has the file of a blob.
+    pub(in crate::cache) fn blob_path(&self, blob: &BlobId) -> PathBuf {
+        self.blob_files.path(blob)
+    }
+
     /// All blobs that results need.
     pub(in crate::cache) fn needed_blobs(&self) -> Result<Vec<BlobRef>, heed::Error> {
         let txn = self.env.read_txn()?;

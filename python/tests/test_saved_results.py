@@ -1,0 +1,82 @@
+"""`allhands cache export` and `import` move named runs and cached results."""
+
+import subprocess
+from contextlib import ExitStack
+
+import pytest
+from support import COMMAND, DevCluster, hiding
+
+SWEEP = """
+    import sys, uuid
+    import numpy as np
+    from allhands import Memory, Parallel, delayed, task
+
+    def value(n):
+        return [bytes([n]) * 100, bytes([n]) * 2_000_000, np.full(250_000, n)][n % 3]
+
+    def stamped(n):
+        return uuid.uuid4().hex, value(n)
+
+    @task(cache=True)
+    def cached(n):
+        return stamped(n)
+
+    remembered = Memory("memory", verbose=0).cache(stamped)
+    calls = [delayed(stamped)(n) for n in range(int(sys.argv[1]))]
+    for n, named in enumerate(Parallel(2, name="sweep")(calls)):
+        for stamp, result in [named, cached(n), remembered(n)]:
+            assert bytes(result) == bytes(value(n))
+            print(stamp)
+"""
+
+SWEEP_WITH_FILES = """
+    import sys, uuid
+    from pathlib import Path
+    from allhands import Parallel, delayed, init
+
+    def content(n):
+        return bytes([n]) * [100, 2_000_000][n % 2]
+
+    def save(n):
+        Path(f"out/{n}").write_bytes(content(n))
+        return uuid.uuid4().hex
+
+    calls = range(int(sys.argv[1]))
+    Path("data").mkdir(exist_ok=True)
+    Path("out").mkdir(exist_ok=True)
+    # The first three run without a cluster, where results are stored without their files.
+    for n in calls[3:]:
+        Path(f"out/{n}").unlink(missing_ok=True)
+    init(share=["data"], outputs=["out"])
+    print(*Parallel(2, name="sweep")(delayed(save)(n) for n in calls))
+    assert all(Path(f"out/{n}").read_bytes() == content(n) for n in calls)
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.usefixtures("_user_namespaces")
+@pytest.mark.parametrize("script", [SWEEP, SWEEP_WITH_FILES], ids=["values", "files"])
+def test_no_finished_call_runs_again_after_an_import(
+    monkeypatch, program, project, tmp_path, script
+):
+    file = tmp_path / "saved"
+    command = [*hiding([project]), COMMAND]
+    earlier = []
+    for step, is_remote in enumerate([False, True, True, False]):
+        place = tmp_path / str(step)
+        place.mkdir()
+        monkeypatch.setenv("ALLHANDS_CACHE", str(place / "cache"))
+        monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
+        with ExitStack() as stack:
+            if is_remote:
+                cluster = stack.enter_context(
+                    DevCluster(place, 1, "--apart", command=command, workers=1)
+                )
+                monkeypatch.setenv("ALLHANDS_CLUSTER", str(cluster.directory))
+            if earlier:
+                subprocess.run([COMMAND, "cache", "import", file], check=True)
+            stamps = program(script, str(3 * 2**step)).stdout.split()
+            assert len(stamps) > len(earlier)
+            assert stamps[: len(earlier)] == earlier, step
+            earlier = stamps
+            subprocess.run([COMMAND, "cache", "export", file, "--overwrite"], check=True)
