@@ -31,7 +31,9 @@ mod units;
 
 use config_file::ConfigFile;
 pub(crate) use kubernetes::{InitKubernetes, KubernetesCommand, PreparePodArgs, StartPodArgs};
-pub(crate) use launch::{ClusterDirArgs, Destination, HostCommand, UpArgs};
+pub(crate) use launch::{
+    CloudArgs, ClusterDirArgs, Destination, DownArgs, HostCommand, Provider, UpArgs,
+};
 pub(crate) use member::{DrainArgs, MemberCommand, RecoverArgs, SafeToStopArgs};
 pub(crate) use scale::{ScaleArgs, WORKER_NAME_VARIABLE};
 pub(crate) use target::{BatchSelector, CancelTarget, TaskSelector};
@@ -65,11 +67,12 @@ pub(crate) enum Command {
     Worker(WorkerArgs),
     /// Run a whole cluster on this machine, as separate processes, until SIGTERM or Ctrl-C
     Dev(DevArgs),
-    /// Start a cluster on machines that `ssh` reaches, or in a Slurm allocation; run it again to
-    /// add hosts or restart failed ones
+    /// Start a cluster on machines that `ssh` reaches, in a Slurm allocation, or on new machines in
+    /// a cloud; run it again to add hosts or replace failed ones
     Up(UpArgs),
-    /// Stop the cluster that `allhands up` started, and remove its files from all machines
-    Down(ClusterDirArgs),
+    /// Stop the cluster that `allhands up` started, and delete its results, its files and the
+    /// machines that were created for it
+    Down(DownArgs),
     /// Autoscale: start workers with a command such as `sbatch` while tasks are queued; idle
     /// workers exit
     Scale(ScaleArgs),
@@ -79,6 +82,9 @@ pub(crate) enum Command {
     /// Internal: manage this host's daemons for `allhands up`
     #[command(subcommand, hide = true)]
     Host(HostCommand),
+    /// Internal: create one machine for `allhands scale`
+    #[command(hide = true)]
+    CreateWorker { dir: PathBuf },
     /// Internal: forward the UDP traffic of a program that connects through a gateway
     #[command(hide = true)]
     Tunnel {

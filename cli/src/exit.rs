@@ -52,6 +52,9 @@ pub(crate) fn report_result(result: anyhow::Result<()>) -> ExitCode {
     let Err(error) = result else {
         return ExitCode::SUCCESS;
     };
+    if let Some(usage) = error.downcast_ref() {
+        return report_usage_error(usage);
+    }
     if is_broken_pipe(&error) {
         return ExitCode::SUCCESS;
     }

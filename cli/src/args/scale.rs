@@ -62,8 +62,9 @@ pub(crate) struct ScaleArgs {
     pub(crate) query: QueryArgs,
     /// The command that starts one worker, such as `sbatch`. It receives the worker's start script
     /// on standard input; {script} in its arguments is replaced with the script's path, and
-    /// ALLHANDS_WORKER_NAME is set to the worker's name
-    #[arg(last = true, required = true, value_name = "COMMAND")]
+    /// ALLHANDS_WORKER_NAME is set to the worker's name [default: on a cluster of `allhands up
+    /// --cloud`, create a machine like its workers]
+    #[arg(last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,
 }
 

@@ -6,7 +6,8 @@
 //! DIR/plan.json                     what runs here
 //! DIR/lock, DIR/pid                 locked while the supervisor runs; its process id
 //! DIR/trouble                       why a daemon has failed
-//! DIR/state/                        identities, data directories and logs
+//! DIR/visited                       touched by `allhands up`, which counts as use of the cluster
+//! DIR/state/                        identities, data directories, logs and kept results
 //! ```
 
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use allhands_common::net::host_port::{self, ADMIN_IDENTITY};
 use allhands_common::net::identity::Identity;
-use allhands_common::wire::admin::AdminRequest;
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
@@ -30,13 +31,16 @@ use crate::directory::{self, PRIVATE_MODE};
 use crate::invocation::Invocation;
 use crate::launch::scale;
 use crate::launch::supervisor::Role;
-use crate::operator::AdminClient;
+use crate::operator::{AdminClient, AdminError};
 use crate::{output, ports};
 
 mod idle;
+mod kept;
 mod logout;
 mod orphans;
 mod supervision;
+
+pub(crate) use kept::KeptResults;
 
 /// The prefix of each line that a host sends to `allhands up`. Other lines are output of the login
 /// shell.
@@ -44,6 +48,7 @@ pub(crate) const RESPONSE_LINE_PREFIX: &str = "allhands: ";
 
 const PLAN_FILE: &str = "plan.json";
 const FAILURE_FILE: &str = "trouble";
+const VISIT_FILE: &str = "visited";
 pub(crate) const STATE_DIR: &str = "state";
 
 /// The timeout of a request to the coordinators. It is longer than a leader election.
@@ -60,6 +65,10 @@ pub(crate) struct HostInfo {
     pub(crate) port: u16,
     /// Whether the host still has the `plan.json` of an earlier `allhands up`.
     pub(crate) has_plan: bool,
+    /// Whether the host has results of named runs that are not back in the cluster yet.
+    pub(crate) has_kept_results: bool,
+    /// Why the host could not save such results when the cluster was idle.
+    pub(crate) export_failure: Option<String>,
 }
 
 /// The daemons that a host must run. `allhands up` sends the plan as its first line; the host
@@ -79,6 +88,9 @@ pub(crate) struct Plan {
     /// Whether the daemons live in a step of a Slurm job, which lasts only as long as its first
     /// process.
     pub(crate) in_step: bool,
+    /// Whether machines cost money until the cluster ends.
+    #[serde(default)]
+    pub(crate) is_rented: bool,
 }
 
 /// The health of a host's daemons.
@@ -86,6 +98,7 @@ pub(crate) struct Plan {
 pub(crate) struct Report {
     /// The error of a daemon that has failed, if any.
     pub(crate) trouble: Option<String>,
+    pub(crate) kept: KeptResults,
 }
 
 pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Result<()> {
@@ -131,6 +144,14 @@ fn admin_client(dir: &Path, plan: &Plan, name: &str) -> anyhow::Result<AdminClie
     )?)
 }
 
+/// How many workers take tasks.
+pub(crate) async fn ready_workers(operator: &AdminClient) -> Result<usize, AdminError> {
+    let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? else {
+        return Err(AdminError::Unexpected);
+    };
+    Ok(status.workers.iter().filter(|worker| worker.state() == "ready").count())
+}
+
 /// The address to listen on, for a host that is reached at `address`.
 pub(crate) fn listen_ip(address: &str) -> IpAddr {
     let ip = address.trim_matches(['[', ']']).parse::<IpAddr>();
@@ -151,6 +172,8 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
         address,
         port: free.port(),
         has_plan: before.is_some(),
+        has_kept_results: kept::state(dir) != KeptResults::None,
+        export_failure: kept::take_export_failure(dir),
     })?;
     let mut lines = stdin().lines();
     let Some(line) = lines.next() else { return Ok(()) };
@@ -165,7 +188,10 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
         .then(|| start_supervisor(dir, &mut launcher))
         .transpose()?;
     for () in std::iter::once(()).chain(lines.map_while(|line| line.ok().map(drop))) {
-        send_response(&Report { trouble: fs::read_to_string(dir.join(FAILURE_FILE)).ok() })?;
+        // If this fails, the cluster merely keeps counting its idle time.
+        _ = fs::write(dir.join(VISIT_FILE), "\n");
+        let trouble = fs::read_to_string(dir.join(FAILURE_FILE)).ok();
+        send_response(&Report { trouble, kept: kept::state(dir) })?;
     }
     if let Some(mut supervisor) = started.filter(|_| plan.in_step) {
         // Slurm's SIGTERM must not end the step before the supervisor has removed the files.

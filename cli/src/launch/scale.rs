@@ -23,6 +23,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
 use crate::args::{Resource, ScaleArgs, WORKER_NAME_VARIABLE};
+use crate::invocation::Invocation;
+use crate::launch::cloud::boot::BootScripts;
+use crate::launch::cloud::fleet::Fleet;
 use crate::operator::{AdminClient, AdminError};
 use crate::output::{notice, quote};
 use crate::query::{add_token, apply_trust_change, expiry_after, unix_now, with_admin_client};
@@ -30,9 +33,11 @@ use crate::{directory, join, shutdown};
 
 mod census;
 mod error_tail;
+mod machines;
 
 use census::{PoolCensus, SUFFIX_DIGITS};
 use error_tail::ErrorTail;
+pub(crate) use machines::create_worker;
 
 /// In the user's start command, this text is replaced with the path of the worker's start script.
 const SCRIPT_PLACEHOLDER: &str = "{script}";
@@ -51,7 +56,13 @@ const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(600);
 /// certificate until it expires. Running workers renew their certificates.
 const IDENTITY_DAYS: u32 = 2;
 
-pub(crate) fn run(command: &ScaleArgs) -> anyhow::Result<()> {
+pub(crate) fn run(mut command: ScaleArgs, invocation: &Invocation) -> anyhow::Result<()> {
+    let fleet = command
+        .command
+        .is_empty()
+        .then(|| machines::complete_arguments(&mut command, invocation))
+        .transpose()?;
+    let command = &command;
     let scripts_dir =
         Directory::temporary().context("cannot make a directory for the workers' start scripts")?;
     with_admin_client(&command.query, async |operator| {
@@ -59,6 +70,7 @@ pub(crate) fn run(command: &ScaleArgs) -> anyhow::Result<()> {
         let pool = Pool {
             command,
             operator,
+            fleet,
             scripts_dir,
             start_commands: BTreeMap::new(),
             worker_capacity: (u32::MAX, u64::MAX),
@@ -77,6 +89,8 @@ pub(crate) fn run(command: &ScaleArgs) -> anyhow::Result<()> {
 struct Pool<'a> {
     command: &'a ScaleArgs,
     operator: &'a AdminClient,
+    /// Set if the pool creates machines itself, instead of running a command of the user.
+    fleet: Option<(Fleet, BootScripts)>,
     scripts_dir: Directory,
     /// The start commands that are still running, by worker name.
     start_commands: BTreeMap<String, StartCommand>,
@@ -344,6 +358,9 @@ impl Pool<'_> {
         let flags = flags.into_iter().filter_map(|(flag, value)| Some((flag.to_owned(), value?)));
         let coordinators = self.operator.addresses();
         let mut flags = toml::Table::from_iter(flags);
+        if let Some((fleet, scripts)) = &self.fleet {
+            return scripts.for_worker(fleet, &coordinators, token, flags);
+        }
         if *cloud {
             let script =
                 join::cloud_init_script(&coordinators, token, archive.as_deref(), *spot, flags);

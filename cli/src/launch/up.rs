@@ -3,6 +3,8 @@
 //! `up` logs in to all hosts, installs the executable there and collects their addresses. Then each
 //! host gets a [`plan`], and starts its daemons ([`host`](crate::launch::host)). Every step is
 //! idempotent, so running `up` again restarts whatever is down.
+//!
+//! With `--cloud`, [`machines`] first creates the hosts of the coordinators, and afterwards workers.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, stdout};
@@ -12,20 +14,24 @@ use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
 use anyhow::{Context, anyhow, bail, ensure};
 
 use self::builds::Builds;
-use crate::args::{Arguments, ClusterDirArgs, Destination, UpArgs};
+use crate::args::{Arguments, CloudArgs, Destination, UpArgs};
 use crate::exit::SomeHostsFailed;
 use crate::launch::host::{HostInfo, Report};
-use crate::launch::slurm;
+use crate::launch::{slurm, watchdog};
 use crate::{directory, output};
 
 mod builds;
 mod cluster_dir;
+mod down;
 mod login;
+mod machines;
 mod plan;
 mod ready;
 
 use cluster_dir::{ClusterDir, Host};
+pub(crate) use down::down;
 use login::Login;
+pub(crate) use machines::load_fleet;
 
 /// The maximum number of concurrent logins. With ten or more, the `sshd` of a jump host refuses
 /// some.
@@ -45,6 +51,14 @@ struct ConnectedHost {
     login: Login,
 }
 
+#[derive(Debug)]
+struct StartedHosts {
+    connected: Vec<ConnectedHost>,
+    /// How many hosts have joined the cluster, and how many should have.
+    joined: usize,
+    wanted: usize,
+}
+
 pub(crate) fn up(command: &UpArgs) -> anyhow::Result<()> {
     try_up(command).inspect_err(|error| {
         if !error.is::<SomeHostsFailed>() && !stdout().is_terminal() {
@@ -56,19 +70,22 @@ pub(crate) fn up(command: &UpArgs) -> anyhow::Result<()> {
 }
 
 fn try_up(command: &UpArgs) -> anyhow::Result<()> {
-    check_worker_flags(&command.worker_flags)?;
+    check_worker_flags(&command.worker_flags, &[])?;
     let mut cluster_dir = ClusterDir::open(&command.of.path()?)?;
     let started = start_cluster(command, &mut cluster_dir);
-    if cluster_dir.saved.hosts.is_empty() {
+    if cluster_dir.saved.hosts.is_empty() && cluster_dir.saved.fleet.is_none() {
         cluster_dir.remove()?;
     }
     started
 }
 
 /// Rejects flags that every worker would reject, and flags that `up` sets itself.
-fn check_worker_flags(worker_flags: &[String]) -> anyhow::Result<()> {
+fn check_worker_flags(worker_flags: &[String], also_own: &[&str]) -> anyhow::Result<()> {
     let own = "allhands worker --coordinators=a:1 --identity=i --dir=d --name=n --leave-after=1s";
-    let words = own.split(' ').chain(worker_flags.iter().map(String::as_str));
+    let words = own
+        .split(' ')
+        .chain(also_own.iter().copied())
+        .chain(worker_flags.iter().map(String::as_str));
     let Err(error) = Arguments::parse_with_config(words.map(Into::into).collect()) else {
         return Ok(());
     };
@@ -87,6 +104,17 @@ fn start_cluster(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Resu
             command.archives.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
     }
     let builds = builds::load_builds(&cluster_dir.saved.archives)?;
+    let saved = &mut cluster_dir.saved;
+    saved.idle_timeout = command.idle_timeout.unwrap_or(saved.idle_timeout);
+    if let Some(provider) =
+        saved.fleet.as_ref().map(|fleet| fleet.provider).or(command.cloud.provider)
+    {
+        return machines::start_cluster(command, provider, cluster_dir, &builds);
+    }
+    ensure!(
+        command.cloud == CloudArgs::default(),
+        "cannot create machines without a cloud: add `--cloud aws`"
+    );
     cluster_dir.saved.hosts.retain(|host| !host.job.as_deref().is_some_and(slurm::has_ended));
     let last_saved_number = cluster_dir.saved.numbers;
     let named = add_hosts(command, cluster_dir)?;
@@ -94,15 +122,27 @@ fn start_cluster(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Resu
         !cluster_dir.saved.hosts.is_empty(),
         "cannot start a cluster without hosts: name them, as in `allhands up node-a node-b`"
     );
+    let started = start_hosts(command, cluster_dir, &builds, &named, last_saved_number)?;
+    finish(cluster_dir, started)
+}
+
+fn start_hosts(
+    command: &UpArgs,
+    cluster_dir: &mut ClusterDir,
+    builds: &Builds,
+    named: &[u32],
+    last_saved_number: u32,
+) -> anyhow::Result<StartedHosts> {
     // Save the hosts before writing any file to them, so that `down` can clean up all of them.
     cluster_dir.save()?;
     let connected = map_concurrently(cluster_dir.saved.hosts.clone(), |host| {
-        connect(cluster_dir, &host, &builds)
+        connect(cluster_dir, &host, builds)
             .inspect_err(|error| report_failure("start", &host, error))
             .ok()
     });
     let mut connected: Vec<ConnectedHost> = connected.into_iter().flatten().collect();
-    let wanted = decide_membership(command, cluster_dir, &mut connected, &named, last_saved_number);
+    cluster_dir.saved.is_restoring = connected.iter().any(|one| one.info.has_kept_results);
+    let wanted = decide_membership(command, cluster_dir, &mut connected, named, last_saved_number);
     cluster_dir.save()?;
     let wanted = wanted?;
     write_gateways(cluster_dir, &connected)?;
@@ -119,6 +159,17 @@ fn start_cluster(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Resu
             .then_some(one)
     });
     let joined = ready::wait_for_hosts(cluster_dir, started.into_iter().flatten().collect())?;
+    Ok(StartedHosts { connected, joined, wanted })
+}
+
+/// Waits for kept results, logs out, and tells the user how to use the cluster.
+fn finish(cluster_dir: &mut ClusterDir, started: StartedHosts) -> anyhow::Result<()> {
+    let StartedHosts { mut connected, joined, wanted } = started;
+    cluster_dir.saved.is_restoring = false;
+    for one in &mut connected {
+        cluster_dir.saved.is_restoring |= !restore_results(cluster_dir, one);
+    }
+    cluster_dir.save()?;
     map_concurrently(connected, drop);
     output::notice(format_args!(
         "ready. The cluster stops at `allhands down`, or after {} without a job. For programs and for `allhands status`:",
@@ -129,6 +180,27 @@ fn start_cluster(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Resu
     Ok(())
 }
 
+/// Returns whether the cluster has all results that this host has kept for it.
+fn restore_results(cluster_dir: &ClusterDir, one: &mut ConnectedHost) -> bool {
+    let name = one.host.name.clone();
+    let say = |text: &str| output::notice(output::printable(&format!("{name}: {text}")));
+    if let Some(cause) = &one.info.export_failure {
+        say(&format!(
+            "large results of named runs could not be saved when the cluster was idle: {cause}"
+        ));
+    }
+    if !one.info.has_kept_results {
+        return true;
+    }
+    say("restoring the results of named runs");
+    cluster_dir
+        .with_admin_client(async |operator| ready::wait_for_kept_results(operator, one).await)
+        .inspect_err(|error| {
+            say(&format!("some results stay on its disk until it can restore them: {error:#}"))
+        })
+        .is_ok()
+}
+
 /// Adds the hosts from the command line or the Slurm allocation to the saved hosts. Returns the
 /// numbers of the given hosts.
 fn add_hosts(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u32>> {
@@ -137,7 +209,6 @@ fn add_hosts(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Result<V
     let nodes = nodes.into_iter().map(|(name, gpus)| (Destination { name, address: None }, gpus));
     let hosts = command.hosts.iter().map(|host| (host.clone(), 0));
     let saved = &mut cluster_dir.saved;
-    saved.idle_timeout = command.idle_timeout.unwrap_or(saved.idle_timeout);
     saved.dedicated |= command.dedicated;
     let mut named = Vec::new();
     for (Destination { name, address }, gpus) in nodes.chain(hosts) {
@@ -152,6 +223,7 @@ fn add_hosts(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Result<V
         let host = &mut saved.hosts[at];
         host.address = address.or_else(|| host.address.take());
         host.port = command.port.or(host.port);
+        host.powers_off |= command.power_off;
         if !command.worker_flags.is_empty() {
             host.worker_flags.clone_from(&command.worker_flags);
         }
@@ -168,11 +240,13 @@ fn connect(
     let table = builds.iter().map(|(machine, build)| {
         format!("{machine} {} {} ", build.executable_hash, build.executable.len())
     });
+    let watchdog = host.powers_off.then(|| watchdog::script(cluster_dir.saved.idle_timeout));
     let variables = [
         ("builds", &*table.collect::<String>()),
         ("version", env!("CARGO_PKG_VERSION")),
         ("spare", &FREE_DISK_BYTES_MIN.to_string()),
         ("address", host.address.as_deref().unwrap_or_default()),
+        ("watchdog", watchdog.as_deref().unwrap_or_default()),
     ];
     let script = include_str!("up/up.sh");
     let mut login =
@@ -225,7 +299,8 @@ fn decide_membership(
         }
         found.is_some() || host.number <= last_saved_number
     });
-    let asked = command.coordinators.map(|asked| asked as usize);
+    let asked = saved.fleet.as_ref().map(|fleet| fleet.coordinators).or(command.coordinators);
+    let asked = asked.map(|asked| asked as usize);
     if exists && asked.is_none_or(|asked| asked == had) {
         check_addresses_unchanged(command, cluster_dir)?;
         return Ok(wanted);
@@ -300,7 +375,13 @@ fn write_gateways(cluster_dir: &ClusterDir, connected: &[ConnectedHost]) -> anyh
     };
     let lines = connected.iter().filter(usable).map(|one| {
         let command = output::quote_path(&one.info.dir.join("allhands"));
-        format!("{}\n", Gateway { host: Some(one.host.name.clone()), command })
+        let gateway = match one.host.ssh_config {
+            Some(_) => {
+                Gateway { host: None, command: format!("ssh {} {command}", one.host.destination()) }
+            }
+            None => Gateway { host: Some(one.host.name.clone()), command },
+        };
+        format!("{gateway}\n")
     });
     match lines.collect::<String>() {
         text if text.is_empty() => Ok(()),
@@ -308,38 +389,9 @@ fn write_gateways(cluster_dir: &ClusterDir, connected: &[ConnectedHost]) -> anyh
     }
 }
 
-pub(crate) fn down(command: &ClusterDirArgs) -> anyhow::Result<()> {
-    let dir = command.path()?;
-    if !ClusterDir::exists_at(&dir) {
-        output::notice(format_args!(
-            "{} has no cluster created by `allhands up`: nothing to do",
-            dir.display()
-        ));
-        return Ok(());
-    }
-    let mut cluster_dir = ClusterDir::open(&dir)?;
-    let left = map_concurrently(cluster_dir.saved.hosts.clone(), |host| {
-        let end = || {
-            let script = include_str!("up/down.sh");
-            Login::run(&host, &cluster_dir.saved.id, &cluster_dir.logs_dir(), &[], script)?
-                .receive::<()>(&[])
-        };
-        let is_gone = host.job.as_deref().is_some_and(slurm::has_ended);
-        let failed = (!is_gone).then(end)?.err()?;
-        report_failure("stop", &host, &failed);
-        Some(host)
-    });
-    cluster_dir.saved.hosts = left.into_iter().flatten().collect();
-    if cluster_dir.saved.hosts.is_empty() {
-        return cluster_dir.remove();
-    }
-    // The remaining hosts do not form a cluster that `up` could repair.
-    cluster_dir.saved.coordinators.clear();
-    cluster_dir.save()?;
-    bail!(
-        "the daemons on some hosts could not be stopped (see above): run `allhands down` again later, or remove {} and let those daemons exit at the idle timeout",
-        cluster_dir.dir.display()
-    )
+/// Formats a count with its noun, as in `1 worker` and `2 workers`.
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn report_failure(verb: &str, host: &Host, error: &anyhow::Error) {

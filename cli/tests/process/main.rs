@@ -6,6 +6,7 @@
 mod support;
 
 mod blobs;
+mod cloud;
 mod containers;
 mod daemons;
 mod dev;

@@ -1,19 +1,21 @@
 //! Detects that a cluster is no longer in use.
 //!
 //! Coordinator hosts poll the list of jobs. Other hosts have no admin identity, so they stop once
-//! the coordinators are gone.
+//! the coordinators are gone. Before a coordinator stops, promised results are [`kept`].
 
+use std::fs;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use allhands_common::id::JobId;
 use allhands_common::net::host_port::ADMIN_IDENTITY;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use tokio::time::{Instant, sleep};
 
-use super::{Plan, admin_client};
+use super::{KeptResults, Plan, VISIT_FILE, admin_client, kept};
 use crate::launch::supervisor::Role;
-use crate::operator::AdminClient;
+use crate::operator::{AdminClient, AdminError};
+use crate::saved_results::summarize;
 
 /// The longest interval between two polls.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -23,10 +25,15 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const UNREACHABLE_TIMEOUT_BOUNDS: (Duration, Duration) =
     (Duration::from_secs(10), Duration::from_secs(600));
 
+/// How often a host tries to export the promised results of an idle cluster.
+const EXPORT_TRIES: u32 = 3;
+
 /// Why a host stops its daemons.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum StopReason {
     Idle,
+    /// The cluster is idle, but has promised to keep results of named runs.
+    IdleWithResults,
     /// Without a leader it is unknown whether there are jobs, so the coordinator's data may still
     /// be needed.
     NoLeader,
@@ -42,27 +49,96 @@ pub(super) async fn wait_until_unneeded(dir: &Path, plan: &Plan) -> anyhow::Resu
             plan.idle_timeout.clamp(UNREACHABLE_TIMEOUT_BOUNDS.0, UNREACHABLE_TIMEOUT_BOUNDS.1),
         ),
     };
-    let operator = admin_client(dir, plan, name)?;
-    let mut last_needed_at = Instant::now();
-    let mut unused = Duration::ZERO;
-    let mut last_job = None;
+    let mut watch = Watch {
+        dir,
+        operator: admin_client(dir, plan, name)?,
+        has_coordinator,
+        timeout,
+        last_job: None,
+        last_visit: None,
+        has_promised: has_coordinator,
+    };
     loop {
-        sleep(poll_interval(timeout)).await;
-        let is_needed = match has_coordinator {
-            true => has_recent_jobs(&operator, &mut last_job).await,
-            false => Some(operator.any_reachable().await),
-        };
-        match is_needed {
-            Some(true) => {
-                last_needed_at = Instant::now();
-                unused = Duration::ZERO;
+        let reason = watch.wait_for_timeout().await;
+        let has_results = watch.has_promised || kept::state(dir) != KeptResults::None;
+        if reason == StopReason::NoLeader || !has_results {
+            return Ok(reason);
+        }
+        // The disk of a Slurm job keeps nothing, so there the cluster lasts as long as the job.
+        if !plan.in_step && watch.prepare_to_stop(plan).await {
+            return Ok(StopReason::IdleWithResults);
+        }
+    }
+}
+
+struct Watch<'a> {
+    dir: &'a Path,
+    operator: AdminClient,
+    has_coordinator: bool,
+    timeout: Duration,
+    last_job: Option<JobId>,
+    last_visit: Option<SystemTime>,
+    /// Whether the cluster may have promised results. Each idle poll updates this, because the last
+    /// coordinator to stop has no leader to ask.
+    has_promised: bool,
+}
+
+impl Watch<'_> {
+    async fn wait_for_timeout(&mut self) -> StopReason {
+        let mut last_needed_at = Instant::now();
+        let mut unused = Duration::ZERO;
+        while last_needed_at.elapsed() < self.timeout {
+            sleep(poll_interval(self.timeout)).await;
+            match self.is_needed().await {
+                Some(true) => {
+                    last_needed_at = Instant::now();
+                    unused = Duration::ZERO;
+                }
+                Some(false) => unused = last_needed_at.elapsed(),
+                None => {}
             }
-            Some(false) => unused = last_needed_at.elapsed(),
-            None => {}
         }
-        if last_needed_at.elapsed() >= timeout {
-            return Ok(stop_reason(unused, timeout));
+        stop_reason(unused, self.timeout)
+    }
+
+    /// Whether the host was needed since the last call. Returns `None` if no leader responds.
+    async fn is_needed(&mut self) -> Option<bool> {
+        if !self.has_coordinator {
+            return Some(self.operator.any_reachable().await);
         }
+        let has_jobs = has_recent_jobs(&self.operator, &mut self.last_job).await?;
+        let visit = fs::metadata(self.dir.join(VISIT_FILE)).and_then(|file| file.modified()).ok();
+        let is_needed = std::mem::replace(&mut self.last_visit, visit) != visit || has_jobs;
+        if is_needed {
+            self.has_promised = true;
+        } else if let Ok(summary) = summarize(&self.operator).await {
+            self.has_promised = summary.promised.results > 0;
+        }
+        Some(is_needed)
+    }
+
+    /// Exports the promised results. Returns whether the host may stop.
+    async fn prepare_to_stop(&mut self, plan: &Plan) -> bool {
+        let mut exported = kept::export(self.dir, &self.operator).await;
+        for _ in 1..EXPORT_TRIES {
+            if exported.is_err() {
+                sleep(poll_interval(self.timeout)).await;
+                exported = kept::export(self.dir, &self.operator).await;
+            }
+        }
+        if self.is_needed().await == Some(true) {
+            // A job has come meanwhile. A file that stays is merely imported once too often.
+            _ = exported.map(fs::remove_file);
+            return false;
+        }
+        let Err(error) = exported else { return true };
+        let is_leaderless = matches!(error.downcast_ref(), Some(AdminError::NoLeader { .. }));
+        // Other coordinators stop as soon as they have a copy of their own.
+        if !is_leaderless || plan.coordinators.len() == 1 {
+            kept::record_export_failure(self.dir, &error);
+        }
+        // Computing the large results again is cheaper than a week of idle machines.
+        is_leaderless || plan.is_rented
     }
 }
 

@@ -3,8 +3,9 @@
 //!
 //! When the cluster is [idle](super::idle) or its Slurm job ends, the supervisor stops the daemons
 //! and removes the host's directory. Outside Slurm, a SIGTERM may mean a reboot, so the files are
-//! kept.
+//! kept. So are those of a coordinator that has [promised results](super::kept).
 
+use std::convert::Infallible;
 use std::fs::{self, File};
 use std::path::Path;
 use std::pin::pin;
@@ -13,15 +14,17 @@ use std::time::{Duration, Instant};
 
 use allhands_store::scratch::Directory;
 use anyhow::{Context, bail, ensure};
+use rustix::fs::{Timespec, Timestamps, UTIME_NOW, futimens};
 use rustix::process::{Pid, Signal, kill_process, setsid};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::idle::StopReason;
-use super::{FAILURE_FILE, PLAN_FILE, Plan, STATE_DIR, idle, orphans, read_plan};
+use super::{FAILURE_FILE, PLAN_FILE, Plan, STATE_DIR, idle, kept, orphans, read_plan};
 use crate::invocation::Invocation;
 use crate::launch::supervisor::{DaemonSpec, Supervisor};
+use crate::launch::watchdog::HEARTBEAT_INTERVAL;
 use crate::{directory, output};
 
 /// The signal that stops the supervisor but keeps the files for its successor.
@@ -37,7 +40,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 /// Runs on the main thread only, because children are killed when the thread that started them
 /// ends.
 pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
-    let _lock = directory::lock(dir, "lock", "another allhands process")?;
+    let lock = directory::lock(dir, "lock", "another allhands process")?;
     let plan = read_plan(dir).with_context(|| {
         format!(
             "cannot read {} (run `allhands up` again to rewrite it)",
@@ -61,11 +64,14 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
             let arguments = arguments.iter().map(Into::into).collect();
             supervisor.start(DaemonSpec { role: *role, name, arguments, log_path })?;
         }
-        output::print_line("ready")?;
+        let restoring = kept::restore(dir, &plan);
+output::print_line("ready")?;
         let is_over = tokio::select! {
             _ = end.recv() => plan.in_step,
             _ = handover.recv() => false,
-            kept = supervise(dir, &plan, &mut supervisor) => kept? == StopReason::Idle || plan.in_step,
+            never = restoring => match never {},
+            never = send_heartbeats(&lock) => match never {},
+            reason = supervise(dir, &plan, &mut supervisor) => reason? == StopReason::Idle || plan.in_step,
         };
         supervisor.stop_all().await;
         orphans::kill_all();
@@ -74,6 +80,16 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         _ = Directory::for_sockets();
         if is_over { force_remove_dir(dir) } else { Ok(()) }
     })
+}
+
+/// Keeps touching a file for the [watchdog](crate::launch::watchdog). That works on a full disk too.
+async fn send_heartbeats(file: &File) -> Infallible {
+    let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+    loop {
+        // A machine whose disk has failed may as well power off.
+        _ = futimens(file, &Timestamps { last_access: now, last_modification: now });
+        sleep(HEARTBEAT_INTERVAL).await;
+    }
 }
 
 /// Restarts daemons that exit and reaps orphans, until the daemons are no longer needed.

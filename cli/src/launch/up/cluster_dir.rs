@@ -5,6 +5,7 @@
 //! DIR/ssh         the hosts through which programs go if UDP gets no answer
 //! DIR/up.json     the hosts, and which of them are coordinators
 //! DIR/up.lock     locked while `allhands up` or `allhands down` runs
+//! DIR/cloud/      the SSH keys of machines in a cloud
 //! DIR/logs/N.log  what `ssh` or `srun` has said about each host
 //! ```
 
@@ -13,17 +14,22 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use allhands_common::net::host_port::{
-    ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY, CLUSTER_VARIABLE,
+    self, ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY, CLUSTER_VARIABLE,
 };
+use allhands_common::net::identity::Identity;
 use allhands_common::net::tunnel::GATEWAYS_FILE;
 use allhands_common::net::{issuing, random};
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
+use tokio::runtime::Builder;
 
 use crate::args::ClusterDirArgs;
 use crate::directory::{self, PRIVATE_MODE};
 use crate::init::{coordinator_name, is_missing_or_empty, worker_name};
+use crate::launch::cloud::fleet::Fleet;
+use crate::launch::cloud::keys::KEYS_DIR;
 use crate::launch::slurm;
+use crate::operator::AdminClient;
 
 const STATE_FILE: &str = "up.json";
 const LOCK_FILE: &str = "up.lock";
@@ -31,6 +37,9 @@ const LOGS_DIR: &str = "logs";
 
 /// The default of `--idle-timeout`.
 const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The timeout of a request to the coordinators. It is longer than a leader election.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The content of `up.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,6 +58,11 @@ pub(super) struct SavedCluster {
     /// The release archives for hosts with other processors.
     #[serde(default)]
     pub(super) archives: Vec<PathBuf>,
+    /// Set before anything is created in a cloud. The hosts are then its coordinators.
+    pub(super) fleet: Option<Fleet>,
+    /// Whether the last `up` has left kept results on a host that were not imported yet.
+    #[serde(default)]
+    pub(super) is_restoring: bool,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -67,6 +81,11 @@ pub(super) struct Host {
     pub(super) base: Option<String>,
     pub(super) port: Option<u16>,
     pub(super) worker_flags: Vec<String>,
+    /// The file that `ssh` reads instead of the user's configuration.
+    pub(super) ssh_config: Option<PathBuf>,
+    /// Whether `--power-off` applies to this host.
+    #[serde(default)]
+    pub(super) powers_off: bool,
 }
 
 /// The directory, locked while this value lives.
@@ -75,6 +94,15 @@ pub(super) struct ClusterDir {
     pub(super) dir: PathBuf,
     pub(super) saved: SavedCluster,
     _lock: File,
+}
+
+impl SavedCluster {
+    /// This needs no lock, because the file is replaced atomically.
+    pub(super) fn read(dir: &Path) -> anyhow::Result<Self> {
+        let file = dir.join(STATE_FILE);
+        let read = || anyhow::Ok(serde_json::from_slice(&fs::read(&file)?)?);
+        read().with_context(|| format!("cannot read {}", file.display()))
+    }
 }
 
 impl ClusterDirArgs {
@@ -108,10 +136,8 @@ impl ClusterDir {
             dir.canonicalize().context("cannot resolve the path of the cluster's directory")?;
         let lock = directory::lock(&dir, LOCK_FILE, "`allhands up` or `allhands down`")?;
         directory::create(&dir.join(LOGS_DIR), PRIVATE_MODE)?;
-        let file = dir.join(STATE_FILE);
-        let saved = if file.exists() {
-            let read = || anyhow::Ok(serde_json::from_slice(&fs::read(&file)?)?);
-            read().with_context(|| format!("cannot read {}", file.display()))?
+        let saved = if Self::exists_at(&dir) {
+            SavedCluster::read(&dir)?
         } else {
             let id = format!("{:08x}", u32::from_le_bytes(random::bytes()?));
             SavedCluster {
@@ -122,9 +148,28 @@ impl ClusterDir {
                 dedicated: false,
                 idle_timeout: DEFAULT_IDLE_TIMEOUT,
                 archives: vec![],
+                fleet: None,
+                is_restoring: false,
             }
         };
         Ok(Self { dir, saved, _lock: lock })
+    }
+
+    /// Runs `work` with the cluster's admin identity.
+    pub(super) fn with_admin_client<T>(
+        &self,
+        work: impl AsyncFnOnce(&AdminClient) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        // The connections need their own thread, because `work` blocks while it queries hosts.
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        runtime.block_on(async {
+            let identity = Identity::load(&self.dir.join(ADMIN_IDENTITY))?;
+            let places = host_port::parse(&self.coordinator_addresses().join(","))?;
+            let operator = AdminClient::new(identity, places, REQUEST_TIMEOUT)?;
+            let done = work(&operator).await;
+            operator.close().await;
+            done
+        })
     }
 
     pub(super) fn logs_dir(&self) -> PathBuf {
@@ -157,7 +202,7 @@ impl ClusterDir {
     /// Removes what `allhands up` has made. The directory stays if it has other files.
     pub(super) fn remove(self) -> anyhow::Result<()> {
         self.remove_cluster_files()?;
-        [LOGS_DIR, STATE_FILE, LOCK_FILE]
+        [KEYS_DIR, LOGS_DIR, STATE_FILE, LOCK_FILE]
             .into_iter()
             .try_for_each(|name| self.remove_entry(name))?;
         let Self { dir, _lock: lock, .. } = self;

@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 
 use super::cluster_dir::Host;
 use crate::launch::host::RESPONSE_LINE_PREFIX;
-use crate::output::quote;
+use crate::output::{quote, quote_path};
 
 /// How long to wait for a host's response. This leaves time for the user to type a two-factor code,
 /// or for the host to stop its daemons.
@@ -95,7 +95,7 @@ impl Login {
             anyhow!("cannot run `{program}` on this machine: {error}; is it installed?")
         })?;
         drop(command);
-        let host_name = host.name.clone();
+        let host_name = host.destination();
         let is_slurm_step = host.job.is_some();
         let machine_id = String::new();
         let stream = BufReader::new(ours);
@@ -218,6 +218,16 @@ impl Drop for Login {
     }
 }
 
+impl Host {
+    /// What a user would type after `ssh` to reach this host.
+    pub(super) fn destination(&self) -> String {
+        match &self.ssh_config {
+            Some(config) => format!("-F {} {}", quote_path(config), self.name),
+            None => self.name.clone(),
+        }
+    }
+}
+
 fn may_prompt() -> bool {
     io::stdin().is_terminal()
 }
@@ -225,6 +235,9 @@ fn may_prompt() -> bool {
 fn remote_shell_command(host: &Host) -> Command {
     let Some(job) = &host.job else {
         let mut ssh = Command::new("ssh");
+        if let Some(config) = &host.ssh_config {
+            ssh.arg("-F").arg(config);
+        }
         ssh.args(["-T", "-o", "ConnectTimeout=20", "-o", "ClearAllForwardings=yes"]);
         ssh.args(["-o", "RemoteCommand=none"]);
         if !may_prompt() {

@@ -103,6 +103,8 @@ impl ClusterDir {
             daemons,
             idle_timeout: self.saved.idle_timeout,
             in_step: host.job.is_some(),
+            is_rented: self.saved.fleet.is_some()
+                || self.saved.hosts.iter().any(|host| host.powers_off),
         })
     }
 

@@ -11,7 +11,7 @@ use tokio::runtime::Builder;
 
 use super::cluster_dir::{ClusterDir, Host};
 use super::{ConnectedHost, report_failure};
-use crate::launch::host::{Report, STATE_DIR};
+use crate::launch::host::{KeptResults, Report, STATE_DIR, ready_workers};
 use crate::operator::{AdminClient, AdminError};
 use crate::output;
 
@@ -23,6 +23,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The interval between two polls for something that may take minutes.
+pub(super) const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A coordinator counts as up if the leader has heard from it within this time.
 const HEARTBEAT_AGE_MS_MAX: u64 = 2_000;
@@ -75,7 +78,7 @@ pub(super) fn wait_for_hosts(
                 Ok(_) | Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
-        if let Some(gateway) = operator.gateway().await {
+        if let Some(gateway) = operator.gateway().await && cluster_dir.saved.fleet.is_none() {
             output::notice(format_args!("the coordinators do not answer over UDP, so programs go through `{}`", gateway.name()));
         }
         report_relocation(&operator).await;
@@ -84,8 +87,26 @@ pub(super) fn wait_for_hosts(
     })
 }
 
+/// Waits while `host` imports the results that it has kept, so that no program computes them again.
+/// Fails if they stay on its disk for now.
+pub(super) async fn wait_for_kept_results(
+    operator: &AdminClient,
+    host: &mut ConnectedHost,
+) -> anyhow::Result<()> {
+    loop {
+        match host.login.request::<Report>(&())?.kept {
+            KeptResults::None => return Ok(()),
+            KeptResults::ImportFailed(cause) => bail!("{cause}"),
+            KeptResults::Waiting if ready_workers(operator).await? == 0 => {
+                bail!("the cluster has no worker to hold them")
+            }
+            KeptResults::Waiting => tokio::time::sleep(SLOW_POLL_INTERVAL).await,
+        }
+    }
+}
+
 /// Says if absolute paths do not lead to the program's files on some workers.
-async fn report_relocation(operator: &AdminClient) {
+pub(super) async fn report_relocation(operator: &AdminClient) {
     let request = InspectRequest { workers: Some(true), ..InspectRequest::default() };
     let workers = operator.inspect(request).await.unwrap_or_default().workers.unwrap_or_default();
     let mut reasons = workers.values().filter_map(|worker| match &worker.paths {
@@ -129,7 +150,7 @@ fn check_host(
     is_late: bool,
 ) -> anyhow::Result<()> {
     let logs = connected.info.dir.join(STATE_DIR);
-    if let Report { trouble: Some(trouble) } = connected.login.request(&())? {
+    if let Report { trouble: Some(trouble), .. } = connected.login.request(&())? {
         bail!("{trouble}; its log is in {}", logs.display());
     }
     if is_late {

@@ -36,5 +36,14 @@ else
 fi
 ln -sf "$command" "$dir/allhands"
 
+as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n "$@"; fi; }
+arm() {
+    printf %s "$watchdog" | as_root tee /run/allhands-watchdog >/dev/null || return
+    as_root systemctl stop allhands-watchdog 2>/dev/null
+    as_root systemd-run --unit=allhands-watchdog --collect --property=Restart=on-failure /bin/sh /run/allhands-watchdog files "$base"
+}
+[ -z "$watchdog" ] || output=$(arm 2>&1 </dev/null) ||
+    fail "--power-off needs systemd, and sudo without a password ($output); allow that, or leave the flag out"
+
 # The step of a Slurm job ends with this shell, so it waits for the command also at SIGTERM.
 "$command" host answer "$dir" ${address:+"$address"}

@@ -1,0 +1,146 @@
+//! Machines that `allhands up --cloud` rents.
+//!
+//! A [`Cloud`] only creates, lists, starts and deletes machines, and [`aws`] is all that knows AWS.
+//! The rest is the same for every cloud: what a cluster consists of ([`fleet`]), how one logs in
+//! ([`keys`]), and what a machine does at its first [`boot`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::args::Provider;
+
+mod aws;
+pub(crate) mod boot;
+pub(crate) mod fleet;
+pub(crate) mod keys;
+
+/// The pause before a cloud, or a booting machine, is asked again.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// One region of an account. `cluster` is always the id with which a cluster's parts are tagged.
+/// What was just created may be missing from the lists for some seconds.
+pub(crate) trait Cloud {
+    fn account(&self) -> &Account;
+    /// A small type of machine with this processor.
+    fn default_type(&self, arch: &str) -> &'static str;
+    fn find_type(&self, name: &str) -> anyhow::Result<MachineType>;
+    /// The image with this id, or else the default one.
+    fn find_image(&self, id: Option<&str>, arch: &str) -> anyhow::Result<Image>;
+    fn find_network(&self) -> anyhow::Result<Network>;
+
+    /// Creates or completes a firewall that admits SSH, and everything among the cluster's
+    /// machines. Returns its id.
+    fn create_firewall(
+        &self,
+        cluster: &str,
+        origin: &str,
+        network: &Network,
+    ) -> anyhow::Result<String>;
+    /// Creates at least one machine. Fails with a [`Shortage`] if another order might succeed.
+    fn create(&self, order: &Order<'_>) -> anyhow::Result<Vec<Machine>>;
+    /// The origin of each cluster, by its id.
+    fn clusters(&self) -> anyhow::Result<BTreeMap<String, String>>;
+    /// Leaves out the machines that are being deleted.
+    fn machines(&self, cluster: &str) -> anyhow::Result<Vec<Machine>>;
+    fn start(&self, machine: &Machine) -> anyhow::Result<()>;
+    fn delete(&self, machines: &[Machine]) -> anyhow::Result<()>;
+    /// Returns `false` while any machine of the cluster exists, even one that is not listed.
+    fn delete_firewall(&self, cluster: &str) -> anyhow::Result<bool>;
+}
+
+/// Checks the user's login. Without a `region`, the user's default applies. `profile` applies unless
+/// the environment selects a login.
+pub(crate) fn log_in(
+    provider: Provider,
+    region: Option<&str>,
+    profile: Option<&str>,
+) -> anyhow::Result<Box<dyn Cloud>> {
+    match provider {
+        Provider::Aws => Ok(Box::new(aws::Aws::log_in(region, profile)?)),
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "a cloud can only be polled")]
+pub(crate) fn pause() {
+    std::thread::sleep(POLL_INTERVAL);
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Account {
+    pub(crate) id: String,
+    pub(crate) user: String,
+    pub(crate) region: String,
+    pub(crate) profile: Option<String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct MachineType {
+    pub(crate) name: String,
+    /// The processor, as `uname -m` prints it.
+    pub(crate) arch: String,
+    pub(crate) cores: u32,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Image {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) root_device: String,
+    pub(crate) disk_gib: u32,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Network {
+    pub(crate) id: String,
+    /// The subnet of each zone.
+    pub(crate) subnets: BTreeMap<String, String>,
+}
+
+/// A request for up to `count` equal machines in one subnet.
+#[derive(Debug)]
+pub(crate) struct Order<'a> {
+    pub(crate) cluster: &'a str,
+    pub(crate) name: &'a str,
+    pub(crate) count: u32,
+    pub(crate) machine_type: &'a str,
+    pub(crate) lifetime: Lifetime,
+    pub(crate) image: &'a Image,
+    pub(crate) disk_gib: u32,
+    pub(crate) firewall: &'a str,
+    pub(crate) subnet: &'a str,
+    pub(crate) private_address: Option<&'a str>,
+    pub(crate) boot_script: &'a str,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lifetime {
+    /// The machine keeps its disk and its private address while it is powered off.
+    UntilDeleted,
+    UntilPoweredOff,
+    /// Like `UntilPoweredOff`, but the cloud may take the machine back at any time.
+    Spot,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct Machine {
+    pub(crate) id: String,
+    /// The name of its [`Order`].
+    pub(crate) name: String,
+    pub(crate) is_stopped: bool,
+    pub(crate) zone: String,
+    pub(crate) private_address: Option<String>,
+    pub(crate) public_address: Option<String>,
+}
+
+/// Why a cloud gives no machine. The text includes the remedy.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Shortage {
+    /// A smaller order might succeed.
+    #[error("{0}")]
+    Quota(String),
+    /// An order in another zone might succeed.
+    #[error("{0}")]
+    Capacity(String),
+}

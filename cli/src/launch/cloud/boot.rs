@@ -1,0 +1,78 @@
+//! The scripts that machines run as root at their first boot. Each begins by arming the
+//! [`watchdog`].
+//!
+//! A coordinator's machine then waits for `up`, like any host. A worker copies the command from a
+//! coordinator and joins with a token, so it needs nothing more from the user's machine.
+
+use std::time::Duration;
+
+use allhands_common::net::join::JoinToken;
+
+use super::fleet::Fleet;
+use super::keys::Keys;
+use crate::args::{Provider, SpotProvider};
+use crate::join;
+use crate::launch::watchdog;
+use crate::output::quote;
+
+/// The home of the user that `boot.sh` creates.
+pub(crate) const HOME: &str = "/home/allhands";
+
+/// How long a machine may take from its creation until it can be used.
+pub(crate) const BOOT_TIMEOUT: Duration = Duration::from_mins(10);
+
+#[derive(Debug)]
+pub(crate) struct BootScripts {
+    pub(crate) keys: Keys,
+    /// The idle timeout of the cluster.
+    pub(crate) idle_timeout: Duration,
+}
+
+impl BootScripts {
+    pub(crate) fn for_coordinator(&self) -> anyhow::Result<String> {
+        let variables = [
+            ("watched", format!("files {HOME}")),
+            ("host_key", self.keys.read("host")?),
+            ("fetch_public", self.keys.read("fetch.pub")?),
+        ];
+        self.script(&variables, include_str!("coordinator.sh"))
+    }
+
+    /// `flags` go into the worker's configuration file, so those of the fleet take precedence.
+    pub(crate) fn for_worker(
+        &self,
+        fleet: &Fleet,
+        coordinators: &str,
+        token: &JoinToken,
+        mut flags: toml::Table,
+    ) -> anyhow::Result<String> {
+        let addresses = coordinators.replace(',', " ");
+        let variables = [
+            ("watched", format!("worker {addresses}")),
+            ("coordinators", addresses),
+            ("fetch_key", self.keys.read("fetch")?),
+            ("flags", Vec::from_iter(fleet.worker_flags.iter().map(|flag| quote(flag))).join(" ")),
+        ];
+        let spot = fleet.spot.then_some(match fleet.provider {
+            Provider::Aws => SpotProvider::Aws,
+        });
+        // This outlasts an election, and hardly delays a machine whose cluster is gone.
+        flags.insert("leave-after".into(), "10s".into());
+        let join = join::cloud_init_script(coordinators, token, None, spot, flags);
+        Ok(self.script(&variables, include_str!("worker.sh"))? + &join)
+    }
+
+    fn script(&self, variables: &[(&str, String)], body: &str) -> anyhow::Result<String> {
+        let common = [
+            ("watchdog", watchdog::script(self.idle_timeout)),
+            ("home", HOME.to_owned()),
+            ("login_public", self.keys.read("login.pub")?),
+            ("host_public", self.keys.read("host.pub")?),
+        ];
+        let lines = common
+            .iter()
+            .chain(variables)
+            .map(|(name, value)| format!("{name}={}\n", quote(value)));
+        Ok(format!("#!/bin/sh\n{}{}{body}", lines.collect::<String>(), include_str!("boot.sh")))
+    }
+}

@@ -1,0 +1,46 @@
+# Tasks need user namespaces for their program's paths and files, which Ubuntu restricts.
+if [ -w /proc/sys/kernel/apparmor_restrict_unprivileged_userns ]; then
+    echo kernel.apparmor_restrict_unprivileged_userns=0 >/etc/sysctl.d/99-allhands.conf
+    sysctl -p /etc/sysctl.d/99-allhands.conf
+fi
+
+(umask 077 && echo "$fetch_key" >/etc/allhands/fetch)
+echo "* $host_public" >/etc/allhands/known_hosts
+fetch() {
+    for address in $coordinators; do
+        ssh -nT -F /dev/null -i /etc/allhands/fetch -o UserKnownHostsFile=/etc/allhands/known_hosts \
+            -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=10 \
+            "allhands@${address%:*}" >/usr/bin/allhands && return
+    done
+}
+# sshd refuses some of many simultaneous logins. The watchdog limits how long this goes on.
+until fetch; do sleep 2; done
+chmod 755 /usr/bin/allhands
+
+# The user's flags are quoted for a shell, and systemd would read them differently.
+printf 'exec /usr/bin/allhands worker --config /etc/allhands/worker.toml %s\n' "$flags" >/etc/allhands/worker
+# packaging/units explains these settings. This unit gives up sooner, and ends its machine.
+cat >/etc/systemd/system/allhands-worker.service <<'END'
+[Unit]
+Description=allhands worker
+StartLimitIntervalSec=30min
+StartLimitBurst=5
+SuccessAction=poweroff
+
+[Service]
+Type=notify
+ExecStart=/bin/sh /etc/allhands/worker
+WatchdogSec=60s
+Restart=on-failure
+RestartSec=5s
+KillMode=mixed
+TimeoutStopSec=2min
+Delegate=yes
+OOMPolicy=continue
+TasksMax=infinity
+LimitNOFILE=1024:524288
+NoNewPrivileges=yes
+
+[Install]
+WantedBy=multi-user.target
+END

@@ -1,0 +1,68 @@
+//! `allhands scale` without a command: creates machines like the workers of `allhands up --cloud`.
+
+use std::io::{self, stdin};
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use clap::error::ErrorKind;
+
+use crate::args::{ScaleArgs, WORKER_NAME_VARIABLE};
+use crate::invocation::Invocation;
+use crate::launch::cloud::boot::BootScripts;
+use crate::launch::cloud::fleet::Fleet;
+use crate::launch::up::load_fleet;
+
+/// Fills in the start command, and what the cluster's directory says about the workers.
+pub(super) fn complete_arguments(
+    command: &mut ScaleArgs,
+    invocation: &Invocation,
+) -> anyhow::Result<(Fleet, BootScripts)> {
+    let dir = command.query.cluster.clone().unwrap_or_default();
+    let (mut fleet, scripts) = load_fleet(Path::new(&dir))?.ok_or_else(|| {
+        clap::Error::raw(
+            ErrorKind::MissingRequiredArgument,
+            "give the <COMMAND> that starts a worker after `--`: only a cluster of `allhands up \
+             --cloud` needs none\n",
+        )
+    })?;
+    ensure!(
+        !command.cloud && command.arch.is_none(),
+        "without a command, workers are like those of `allhands up`: leave out --cloud and --arch"
+    );
+    // The user should hear of an expired login now, and not when the first task waits.
+    fleet.log_in(None)?;
+    let (executable, arguments) = invocation.command_line(&["create-worker".into(), dir])?;
+    let words = std::iter::once(executable.into_os_string()).chain(arguments);
+    command.command = words.map(|word| word.to_string_lossy().into_owned()).collect();
+    command.cloud = true;
+    command.arch = Some(fleet.worker_type.arch.clone());
+    // The pool must know what its workers offer, and its own flags take precedence.
+    let slots =
+        take_flag(&mut fleet.worker_flags, "--slots").pop().and_then(|text| text.parse().ok());
+    command.slots = command.slots.or(slots).or(Some(fleet.worker_type.cores));
+    command.resources.splice(..0, take_flag(&mut fleet.worker_flags, "--resource"));
+    take_flag(&mut fleet.worker_flags, "--idle-timeout");
+    Ok((fleet, scripts))
+}
+
+/// Removes each `NAME VALUE` and `NAME=VALUE` from `words`, and returns the values.
+fn take_flag(words: &mut Vec<String>, name: &str) -> Vec<String> {
+    let mut values = Vec::new();
+    let mut unread = std::mem::take(words).into_iter();
+    while let Some(word) = unread.next() {
+        match word.split_once('=') {
+            Some((flag, value)) if flag == name => values.push(value.to_owned()),
+            None if word == name => values.extend(unread.next()),
+            _ => words.push(word),
+        }
+    }
+    values
+}
+
+/// The start command. It reads the machine's boot script from standard input.
+pub(crate) fn create_worker(dir: &Path) -> anyhow::Result<()> {
+    let (fleet, _) = load_fleet(dir)?.context("the cluster has been deleted")?;
+    let name = std::env::var(WORKER_NAME_VARIABLE).context("only `allhands scale` runs this")?;
+    let script = io::read_to_string(stdin())?;
+    fleet.create_workers(&*fleet.log_in(None)?, &name, 1, &script).shortfall.map_or(Ok(()), Err)
+}

@@ -1,0 +1,380 @@
+//! `allhands up --cloud`: creates the machines that the cluster lacks.
+//!
+//! The coordinators come first, and are started like any hosts. So the expensive machines are
+//! ordered only for a cluster that works.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use allhands_common::net::authority::IDENTITY_VALID_DAYS;
+use allhands_common::role::Role;
+use allhands_common::trust::Token;
+use anyhow::{Context, anyhow, ensure};
+use humantime::format_duration;
+
+use super::builds::Builds;
+use super::cluster_dir::{ClusterDir, Host, SavedCluster};
+use super::{ConnectedHost, StartedHosts, check_worker_flags, counted, finish, ready, start_hosts};
+use crate::args::{Provider, UpArgs};
+use crate::init::coordinator_name;
+use crate::launch::cloud::boot::{BOOT_TIMEOUT, BootScripts, HOME};
+use crate::launch::cloud::fleet::{self, Delivery, Fleet};
+use crate::launch::cloud::keys::Keys;
+use crate::launch::cloud::{self, Cloud, Machine};
+use crate::launch::host::{Report, ready_workers};
+use crate::operator::AdminClient;
+use crate::output::notice;
+use crate::query::{add_token, expiry_after};
+
+/// The machines of workers have this name, followed by the id in their cluster's certificates.
+const WORKER_PREFIX: &str = "worker of ";
+
+/// It is below the ports that Linux hands out, so it is still free after a reboot.
+const COORDINATOR_PORT: u16 = 7100;
+
+/// How long a new machine may be missing from the cloud's list before it counts as lost.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How often the cloud is asked whether the booting workers still exist.
+const LISTING_INTERVAL: Duration = Duration::from_secs(15);
+
+/// What it takes to add workers to the cluster of `dir`, if that is in a cloud.
+pub(crate) fn load_fleet(dir: &Path) -> anyhow::Result<Option<(Fleet, BootScripts)>> {
+    if !ClusterDir::exists_at(dir) {
+        return Ok(None);
+    }
+    let saved = SavedCluster::read(dir)?;
+    let scripts = boot_scripts(dir, &saved);
+    Ok(saved.fleet.map(|fleet| (fleet, scripts)))
+}
+
+fn boot_scripts(dir: &Path, saved: &SavedCluster) -> BootScripts {
+    BootScripts { keys: Keys::in_cluster_dir(dir), idle_timeout: saved.idle_timeout }
+}
+
+pub(super) fn start_cluster(
+    command: &UpArgs,
+    provider: Provider,
+    cluster_dir: &mut ClusterDir,
+    builds: &Builds,
+) -> anyhow::Result<()> {
+    let mut launch = Launch::plan(command, provider, cluster_dir, builds)?;
+    let is_new = cluster_dir.saved.fleet.is_none();
+    let existing = if is_new { Vec::new() } else { launch.machines()? };
+    launch.describe(&existing, command.cloud.dry_run);
+    if command.cloud.dry_run {
+        return Ok(());
+    }
+    match launch.run(command, cluster_dir, builds, &existing) {
+        Ok(started) => {
+            notice(
+                "when the cluster ends by itself, its workers are deleted, but a coordinator's \
+                 machine is only stopped: its disk costs money until `allhands down`",
+            );
+            finish(cluster_dir, started)
+        }
+        Err(error) => {
+            if is_new {
+                launch.undo(cluster_dir);
+            }
+            Err(error)
+        }
+    }
+}
+
+struct Launch {
+    cloud: Box<dyn Cloud>,
+    fleet: Fleet,
+    scripts: BootScripts,
+}
+
+impl Launch {
+    fn plan(
+        command: &UpArgs,
+        provider: Provider,
+        cluster_dir: &ClusterDir,
+        builds: &Builds,
+    ) -> anyhow::Result<Self> {
+        let ClusterDir { dir, saved, .. } = cluster_dir;
+        let is_for_hosts =
+            !command.hosts.is_empty() || command.host_dir.is_some() || command.port.is_some();
+        ensure!(
+            !is_for_hosts && (saved.fleet.is_some() || saved.hosts.is_empty()),
+            "the cluster in {} cannot have both your own hosts and a cloud's machines: run \
+             `allhands down` first, or give another --dir",
+            dir.display()
+        );
+        check_worker_flags(&command.worker_flags, &["--user-ids=70000-79999"])?;
+        let region = command.cloud.region.as_deref();
+        let cloud = match &saved.fleet {
+            Some(fleet) => fleet.log_in(region)?,
+            None => cloud::log_in(provider, region, None)?,
+        };
+        let archs = Vec::from_iter(builds.keys().map(String::as_str));
+        let fleet =
+            Fleet::plan(&*cloud, provider, &saved.id, command, saved.fleet.as_ref(), &archs)?;
+        Ok(Self { cloud, fleet, scripts: boot_scripts(dir, saved) })
+    }
+
+    fn machines(&self) -> anyhow::Result<Vec<Machine>> {
+        self.cloud.machines(&self.fleet.cluster)
+    }
+
+    fn describe(&self, existing: &[Machine], is_dry_run: bool) {
+        let Fleet { account, coordinator_type, worker_type, image, disk_gib, .. } = &self.fleet;
+        let is_missing = |name: &String| existing.iter().all(|machine| machine.name != *name);
+        let coordinators =
+            (1..=self.fleet.coordinators).map(coordinator_name).filter(is_missing).count();
+        let present = existing.iter().filter(|machine| is_worker(machine)).count();
+        let workers = (self.fleet.workers as usize).saturating_sub(present);
+        let stopped = existing.iter().filter(|machine| machine.is_stopped).count();
+        let (create, start) =
+            if is_dry_run { ("would create", "would start") } else { ("creating", "starting") };
+        notice(format_args!("account {} in {}:", account.id, account.region));
+        if self.fleet.firewall.is_none() {
+            notice(format_args!(
+                "  {create} a firewall in {} that admits only SSH",
+                self.fleet.network.id
+            ));
+        }
+        if stopped > 0 {
+            notice(format_args!("  {start} {}", counted(stopped as u64, "stopped machine")));
+        }
+        let worker = if self.fleet.spot { "spot worker" } else { "worker" };
+        for (count, noun, kind) in
+            [(coordinators, "coordinator", coordinator_type), (workers, worker, worker_type)]
+        {
+            if count > 0 {
+                notice(format_args!(
+                    "  {create} {} of type {}, with {} and a disk of {disk_gib} GiB",
+                    counted(count as u64, noun),
+                    kind.name,
+                    counted(kind.cores.into(), "core"),
+                ));
+            }
+        }
+        match coordinators + workers {
+            0 => notice(format_args!(
+                "  no machine is missing; keeping {}",
+                counted(present as u64, "worker")
+            )),
+            _ => notice(format_args!("  from the image {} ({})", image.id, image.name)),
+        }
+    }
+
+    fn run(
+        &mut self,
+        command: &UpArgs,
+        cluster_dir: &mut ClusterDir,
+        builds: &Builds,
+        existing: &[Machine],
+    ) -> anyhow::Result<StartedHosts> {
+        self.scripts.keys.create_missing()?;
+        self.save(cluster_dir)?;
+        if self.fleet.firewall.is_none() || existing.is_empty() {
+            let origin = fleet::origin(&*self.cloud, &cluster_dir.dir);
+            let Fleet { cluster, network, .. } = &self.fleet;
+            self.fleet.firewall = Some(self.cloud.create_firewall(cluster, &origin, network)?);
+        }
+        let ids = self.create_coordinators(cluster_dir, existing)?;
+        self.save(cluster_dir)?;
+        self.wait_for_logins(&ids)?;
+        let mut started = start_hosts(command, cluster_dir, builds, &[], self.fleet.coordinators)?;
+        cluster_dir.with_admin_client(async |operator| {
+            self.start_workers(operator, &mut started.connected).await
+        })?;
+        Ok(started)
+    }
+
+    fn save(&self, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
+        cluster_dir.saved.fleet = Some(self.fleet.clone());
+        cluster_dir.save()
+    }
+
+    /// Deletes a cluster that has never worked.
+    fn undo(&self, cluster_dir: &mut ClusterDir) {
+        notice("the cluster cannot start, so what was created for it is being deleted");
+        match fleet::delete_cluster(&*self.cloud, &self.fleet.cluster) {
+            Ok(()) => {
+                cluster_dir.saved.fleet = None;
+                cluster_dir.saved.hosts.clear();
+            }
+            Err(error) => notice(format_args!("run `allhands down` to delete the rest: {error:#}")),
+        }
+    }
+
+    /// Creates the missing coordinators' machines, and makes all of them the cluster's hosts. Returns
+    /// their ids.
+    fn create_coordinators(
+        &mut self,
+        cluster_dir: &mut ClusterDir,
+        existing: &[Machine],
+    ) -> anyhow::Result<Vec<String>> {
+        let saved = &mut cluster_dir.saved;
+        let address_of =
+            |name: &str| saved.hosts.iter().find(|host| host.name == name)?.address.as_deref();
+        // An interrupted run may have created a second machine with the same name.
+        let find = |name: &str| {
+            let named = existing.iter().filter(|machine| machine.name == name);
+            named.max_by_key(|machine| machine.private_address.as_deref() == address_of(name))
+        };
+        let names = Vec::from_iter((1..=self.fleet.coordinators).map(coordinator_name));
+        let survivor = names.iter().find_map(|name| find(name));
+        self.fleet.zone = survivor.map(|machine| machine.zone.clone());
+        let script = self.scripts.for_coordinator()?;
+        let (mut ids, mut hosts) = (Vec::new(), Vec::new());
+        for (number, name) in (1..).zip(names) {
+            // The other coordinators and the workers know a coordinator by its address.
+            let address = address_of(&name).filter(|_| survivor.is_some());
+            let machine = match find(&name) {
+                Some(machine) => machine.clone(),
+                None => self.fleet.create_coordinator(&*self.cloud, &name, address, &script)?,
+            };
+            self.fleet.zone = Some(machine.zone);
+            ids.push(machine.id);
+            hosts.push(Host {
+                number,
+                name,
+                address: machine.private_address,
+                base: Some(HOME.to_owned()),
+                port: Some(COORDINATOR_PORT),
+                ssh_config: Some(self.scripts.keys.config_path()),
+                ..Host::default()
+            });
+        }
+        saved.hosts = hosts;
+        saved.numbers = self.fleet.coordinators;
+        saved.dedicated = true;
+        Ok(ids)
+    }
+
+    /// Waits until these machines accept logins, and starts those that are stopped.
+    fn wait_for_logins(&self, ids: &[String]) -> anyhow::Result<()> {
+        let start = Instant::now();
+        loop {
+            let machines = self.machines()?;
+            let listed = Vec::from_iter(machines.iter().filter(|one| ids.contains(&one.id)));
+            ensure!(
+                listed.len() == ids.len() || start.elapsed() < LISTING_TIMEOUT,
+                "the cloud has deleted a coordinator's machine while it booted: its web console \
+                 says why, under {}",
+                ids.join(" or ")
+            );
+            listed.iter().filter(|one| one.is_stopped).try_for_each(|one| self.cloud.start(one))?;
+            self.scripts.keys.write_config(&listed)?;
+            let reachable =
+                listed.iter().filter(|one| !one.is_stopped && one.public_address.is_some());
+            let tried = match reachable.count() == ids.len() {
+                true => listed.iter().try_for_each(|one| self.scripts.keys.try_login(&one.name)),
+                false => Err(anyhow!("it has no public address")),
+            };
+            let Err(cause) = tried else { return Ok(()) };
+            ensure!(
+                start.elapsed() < BOOT_TIMEOUT,
+                "cannot log in to a coordinator's machine within {} ({cause:#}): your network must \
+                 allow SSH to the cloud, and an --image must run user-data",
+                format_duration(BOOT_TIMEOUT)
+            );
+            cloud::pause();
+        }
+    }
+
+    /// Creates the missing workers, and returns when the cluster has one.
+    async fn start_workers(
+        &self,
+        operator: &AdminClient,
+        coordinators: &mut [ConnectedHost],
+    ) -> anyhow::Result<()> {
+        let name = format!("{WORKER_PREFIX}{}", operator.cluster_id());
+        // The workers of an earlier cluster cannot join this one.
+        let (present, stale): (Vec<_>, Vec<_>) =
+            self.machines()?.into_iter().filter(is_worker).partition(|one| one.name == name);
+        self.cloud.delete(&stale)?;
+        let mut flags = toml::Table::new();
+        let mut wanted = self.fleet.workers;
+        if wanted == 0 {
+            if !coordinators.iter().any(|one| one.info.has_kept_results) {
+                return Ok(());
+            }
+            notice("one worker is needed for the kept results, and leaves when it holds none");
+            flags.insert("idle-timeout".into(), "5min".into());
+            wanted = 1;
+        }
+        let mut count = present.len();
+        if let uses @ 1.. = wanted.saturating_sub(count as u32) {
+            let expires_at = expiry_after(2 * BOOT_TIMEOUT);
+            let token = Token {
+                role: Role::Worker,
+                name: None,
+                uses,
+                expires_at,
+                validity_days: IDENTITY_VALID_DAYS,
+            };
+            let token = add_token(operator, token).await.context("cannot create a join token")?;
+            let script =
+                self.scripts.for_worker(&self.fleet, &operator.addresses(), &token, flags)?;
+            let Delivery { machines, shortfall } =
+                self.fleet.create_workers(&*self.cloud, &name, uses, &script);
+            count += machines.len();
+            if let Some(cause) = shortfall {
+                ensure!(count > 0, cause);
+                notice(format_args!(
+                    "going on with {count} of {wanted} workers, because {cause:#}"
+                ));
+            }
+            self.wait_until_listed(&machines)?;
+        }
+        let ready = self.wait_for_a_worker(operator, coordinators).await?;
+        if ready < count {
+            notice(format_args!("workers: {ready} of {count} ready; the others join as they boot"));
+        }
+        ready::report_relocation(operator).await;
+        Ok(())
+    }
+
+    /// Without this wait, the next `up` might replace machines that are merely new.
+    fn wait_until_listed(&self, created: &[Machine]) -> anyhow::Result<()> {
+        let deadline = Instant::now() + LISTING_TIMEOUT;
+        loop {
+            let listed = self.machines()?;
+            let is_listed = |new: &Machine| listed.iter().any(|one| one.id == new.id);
+            if created.iter().all(is_listed) || Instant::now() >= deadline {
+                return Ok(());
+            }
+            cloud::pause();
+        }
+    }
+
+    /// Returns how many workers are ready.
+    async fn wait_for_a_worker(
+        &self,
+        operator: &AdminClient,
+        coordinators: &mut [ConnectedHost],
+    ) -> anyhow::Result<usize> {
+        let start = Instant::now();
+        let mut listed_at = start;
+        loop {
+            for one in &mut *coordinators {
+                // This keeps the cluster from counting as idle. One lost host does not matter here.
+                _ = one.login.request::<Report>(&());
+            }
+            if let Ok(ready @ 1..) = ready_workers(operator).await {
+                return Ok(ready);
+            }
+            if listed_at.elapsed() >= LISTING_INTERVAL {
+                listed_at = Instant::now();
+                ensure!(
+                    start.elapsed() < BOOT_TIMEOUT && self.machines()?.iter().any(is_worker),
+                    "no worker has joined: the console output of its machine says why; check \
+                     --image and the flags after `--`"
+                );
+            }
+            tokio::time::sleep(ready::SLOW_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Whether `up` has created this machine as a worker. Those of `allhands scale` have other names.
+fn is_worker(machine: &Machine) -> bool {
+    machine.name.starts_with(WORKER_PREFIX)
+}

@@ -1,0 +1,30 @@
+# Powers the machine off when the check in the arguments has failed for $grace seconds.
+# shellcheck disable=SC2317 # checks are called by their names
+
+# files DIR: a supervisor or `allhands up` has touched a file of a cluster since the last check.
+files() {
+    before=${times-}
+    times=$(stat -c %Y "$1"/.allhands-*/* 2>/dev/null)
+    [ "$times" != "$before" ]
+}
+
+# worker IP:PORT...: the worker runs, and so does one of these coordinators.
+worker() {
+    [ "$(systemctl show --property=MainPID --value allhands-worker)" != 0 ] || return
+    for address; do
+        timeout 3 bash -c ": </dev/tcp/${address%:*}/${address##*:}" 2>/dev/null && return
+    done
+}
+
+# Unlike the date, the uptime never jumps.
+now() { cut -d . -f 1 /proc/uptime; }
+
+seen=$(now)
+while sleep 5; do
+    if "$@"; then
+        seen=$(now)
+    elif [ $(($(now) - seen)) -ge "$grace" ]; then
+        exec systemctl poweroff
+    fi
+done
+exit 1

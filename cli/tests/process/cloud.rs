@@ -1,0 +1,137 @@
+//! The plans and refusals of `allhands up --cloud`, with a stand-in for `aws`. `tests/cloud` has the
+//! real command and booted machines.
+
+use std::fs;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::support::{allhands, run, with_stand_in};
+
+/// Prints what the real command prints after `--query`. The operation `$FAILS` fails with `$ERROR`.
+const AWS: &str = r#"
+echo "$*" >>"$HOME/calls"
+[ "$2" != "$FAILS" ] || { printf '\n%s\n' "$ERROR" >&2; exit 254; }
+case $(uname -m) in x86_64) own=x86_64 other=arm64 ;; *) own=arm64 other=x86_64 ;; esac
+case "$2 $4" in
+"get "*) exit 1 ;;
+get-caller-identity*) echo "[\"${ACCOUNT:-111}\", \"ann\"]" ;;
+"describe-instance-types other") echo "[[\"$other\"], 4]" ;;
+describe-instance-types*) echo "[[\"$own\"], 16]" ;;
+describe-subnets*) echo "[${SUBNETS-[\"vpc-1\", \"a\", \"subnet-a\"], [\"vpc-1\", \"b\", \"subnet-b\"]}]" ;;
+describe-images*) echo '{"id": "ami-1", "name": "ubuntu", "root_device": "/dev/sda1", "disk_gib": 8}' ;;
+create-security-group*) echo '"sg-1"' | tee "$HOME/group" ;;
+"describe-security-groups Name=tag-key"*) echo '[["0000beef", "0123 bob at desk:/home/bob"]]' ;;
+describe-security-groups*) echo "[$(cat "$HOME/group")]" ;;
+delete-security-group*) rm "$HOME/group" ;;
+describe-instances*) echo '[]' ;;
+run-instances*) kill -9 $PPID ;;
+esac
+"#;
+
+const KEYGEN: &str = r#"for file; do :; done; echo key | tee "$file" >"$file.pub""#;
+
+struct Laptop(TempDir);
+
+impl Laptop {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn command(&self, words: &str) -> Command {
+        let mut command = allhands(words.split(' '));
+        command.env_clear().env("HOME", self.0.path()).env("TMPDIR", self.0.path());
+        command.env("AWS_REGION", "north");
+        with_stand_in(&mut command, self.0.path(), "aws", AWS);
+        with_stand_in(&mut command, self.0.path(), "ssh-keygen", KEYGEN);
+        command
+    }
+
+    fn calls(&self) -> String {
+        fs::read_to_string(self.0.path().join("calls")).unwrap()
+    }
+
+    fn is_clean(&self) -> bool {
+        ["group", ".allhands-up"].iter().all(|name| !self.0.path().join(name).exists())
+    }
+
+    fn assert_refusal(&self, flags: &str, variables: &[(&str, &str)], remedy: &str) {
+        let mut command = self.command(format!("up --cloud aws {flags}").trim_end());
+        let (code, out, stderr) = run(command.envs(variables.iter().copied()));
+        let sentence = stderr.lines().last().unwrap();
+        assert!(sentence.starts_with("error: ") && sentence.contains(remedy), "{stderr}");
+        assert!(code == Some(1) && out == "false\n" && self.is_clean(), "{stderr}");
+    }
+}
+
+#[test]
+fn dry_run_names_the_machines_and_only_reads() {
+    let laptop = Laptop::new();
+    let (code, out, stderr) =
+        run(&mut laptop.command("up --cloud aws --workers 20 --type big --spot --dry-run"));
+    assert!(code == Some(0) && out.is_empty() && laptop.is_clean(), "{stderr}");
+    for part in [
+        "account 111 in north",
+        "would create 1 coordinator",
+        "20 spot workers of type big, with 16 cores",
+    ] {
+        assert!(stderr.contains(part), "{stderr}");
+    }
+    let reads = |call: &str| call.starts_with("sts get-") || call.starts_with("ec2 describe-");
+    assert!(laptop.calls().lines().all(reads));
+}
+
+#[test]
+fn unusable_account_or_type_is_refused_with_the_remedy() {
+    let laptop = Laptop::new();
+    laptop.assert_refusal("", &[("PATH", "/nowhere")], "install the AWS command line");
+    laptop.assert_refusal("", &[("AWS_REGION", "")], "--region eu-central-1");
+    laptop.assert_refusal("", &[("SUBNETS", "")], "create-default-vpc --region north");
+    let expired = "Error when retrieving token from sso: Token has expired and refresh failed";
+    laptop.assert_refusal(
+        "",
+        &[("FAILS", "get-caller-identity"), ("ERROR", expired)],
+        "aws sso login",
+    );
+    laptop.assert_refusal("--type other", &[], "as --archive");
+    laptop.assert_refusal("--coordinator-type other", &[], "different processors");
+}
+
+#[test]
+fn refused_machine_leaves_nothing_and_only_capacity_is_sought_in_other_zones() {
+    for (code, remedy, tries) in [
+        ("VcpuLimitExceeded", "Service Quotas", 1),
+        ("InsufficientInstanceCapacity", "give another --coordinator-type", 2),
+        ("UnauthorizedOperation", "administrator", 1),
+    ] {
+        let laptop = Laptop::new();
+        let error =
+            format!("An error occurred ({code}) when calling the RunInstances operation: No.");
+        laptop.assert_refusal("--spot", &[("FAILS", "run-instances"), ("ERROR", &error)], remedy);
+        assert_eq!(laptop.calls().matches("run-instances").count(), tries);
+        assert!(!laptop.calls().contains("MarketType"), "a coordinator is a spot machine");
+    }
+}
+
+#[test]
+fn down_cleans_up_after_a_killed_up_unless_the_account_differs_or_saving_fails() {
+    let laptop = Laptop::new();
+    assert_eq!(run(&mut laptop.command("up --cloud aws")).0, None);
+    let (code, _, stderr) = run(laptop.command("down").env("ACCOUNT", "222"));
+    assert!(code == Some(1) && stderr.contains("is in account 111"), "{stderr}");
+    let (code, _, stderr) = run(&mut laptop.command("down --save /nowhere/results"));
+    assert!(code == Some(1) && stderr.contains("nothing was deleted"), "{stderr}");
+    assert!(!laptop.calls().contains("delete-"));
+    let (code, _, stderr) = run(&mut laptop.command("down"));
+    assert!(code == Some(0) && laptop.is_clean(), "{stderr}");
+}
+
+#[test]
+fn down_without_a_directory_only_lists_the_clusters_of_others() {
+    let laptop = Laptop::new();
+    for words in ["down --cloud aws", "down --cloud aws --id *"] {
+        let (code, _, stderr) = run(&mut laptop.command(words));
+        assert!(code == Some(1) && stderr.contains("leaving cluster 0000beef of bob"), "{stderr}");
+    }
+    assert!(!laptop.calls().contains("describe-instances"));
+}
