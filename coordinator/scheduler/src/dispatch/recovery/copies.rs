@@ -83,6 +83,9 @@ impl Dispatcher {
             self.hand_over_values(state, worker);
             self.blob_handler().request_adoptions(worker, out);
         }
+        for worker in self.workers.leaving().collect::<Vec<_>>() {
+            self.hand_over_values(state, worker);
+        }
         self.blob_handler().review_rescues(now, out);
         self.store_values_of_silent_programs(now, state);
     }
@@ -100,16 +103,17 @@ impl Dispatcher {
                 .all(|blob| self.blobs.staying_replicas(&self.workers, &blob.id) >= wanted)
     }
 
-    /// Has the blobs of the values on a draining worker kept elsewhere, and then releases them.
+    /// Has the blobs of the values on a draining or leaving worker kept elsewhere, and then
+    /// releases them.
     pub(in crate::dispatch) fn hand_over_values(&mut self, state: &State, worker: WorkerId) {
         let producers =
             self.blobs.stored_by(worker).flat_map(|blob| state.producers_of(DataId::Blob(blob)));
-        for task in producers.filter(|task| state.is_wanted(*task)).collect::<BTreeSet<_>>() {
+        for task in producers.collect::<BTreeSet<_>>() {
             // The calls that take an array have their own claim on it.
             let Some(value) = state.tracked_value(task).filter(|it| it.call_array.is_none()) else {
                 continue;
             };
-            if !self.blobs.has_value_claim(task) {
+            if state.is_wanted(task) && !self.blobs.has_value_claim(task) {
                 self.claim_value(state, task, value);
             }
             if value

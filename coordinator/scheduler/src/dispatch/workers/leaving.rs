@@ -14,6 +14,10 @@ impl Workers {
     pub(in crate::dispatch) fn is_staying(&self, id: WorkerId) -> bool {
         self.is_usable(id) && !self.leaving.contains(&id)
     }
+
+    pub(in crate::dispatch) fn leaving(&self) -> impl Iterator<Item = WorkerId> {
+        self.leaving.iter().copied()
+    }
 }
 
 impl Dispatcher {
