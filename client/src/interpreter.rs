@@ -37,7 +37,7 @@ pub use allhands_common::policy::Backoff;
 pub use allhands_common::wire::report::Exit;
 pub use allhands_executor::last_error::{note_failed_call, record_verbatim as note_error};
 pub use allhands_executor::program::{CallFn, CallStatus, Codec};
-pub use allhands_executor::tasks::retire;
+pub use allhands_executor::tasks::{retire, set_importing};
 pub use allhands_executor::{is_executor, store_pieces, workspace};
 pub use allhands_os::observe::observe_new_libraries;
 pub use allhands_os::variables;

@@ -393,6 +393,9 @@ def follow_loader() -> None:
 def add_module(path: str, text: bytes) -> None:
     """Write a module's source to `path`, if that is in a private directory and does not exist."""
 
+def set_importing(is_importing: bool) -> None:
+    """Tell the worker whether this executor process imports a module."""
+
 def retire() -> None:
     """Make this executor process exit after its current task.
 

@@ -35,7 +35,15 @@ from allhands._shipping import _settings, _workspace
 from allhands._submit import _coroutines, _session
 from allhands._submit._calls import name_of, unpack_call
 from allhands._submit._context import ContextApplier
-from allhands._worker import _exceptions, _lookup_hooks, _nesting, _output, _shutdown, _template
+from allhands._worker import (
+    _exceptions,
+    _imports,
+    _lookup_hooks,
+    _nesting,
+    _output,
+    _shutdown,
+    _template,
+)
 from allhands._worker._prelude import LoadedBatch
 from allhands._wrapper import as_scheduled
 
@@ -63,6 +71,7 @@ def main() -> None:
     reduce = partial(_reduce_for_child, os.getpid())
     ForkingPickler.reducer_override = staticmethod(reduce)  # type: ignore[method-assign]
     _lookup_hooks.watch()
+    _imports.watch()
     if not _native.enter(_Runner()):
         sys.exit(
             f"cannot run tasks: {sys.executable} is a wrapper that starts Python as a child "

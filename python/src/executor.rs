@@ -59,6 +59,11 @@ pub(crate) fn retire() {
 }
 
 #[pyfunction]
+pub(crate) fn set_importing(is_importing: bool) {
+    interpreter::set_importing(is_importing);
+}
+
+#[pyfunction]
 pub(crate) fn note_failed_call(text: &Bound<'_, PyString>) {
     interpreter::note_failed_call(&text.to_string_lossy());
 }

@@ -303,7 +303,9 @@ impl Pool {
         let subjects = self.handles.values().filter_map(|handle| {
             let executor = handle.executor;
             let (running, _) = postmortem::running_tasks(handle);
-            let sample = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
+            let is_importing = handle.cell.is_importing();
+            let sample =
+                ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running, is_importing };
             Some((sample, handle.pid.get()?))
         });
         subjects.collect()

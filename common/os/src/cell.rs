@@ -214,6 +214,15 @@ impl Cell {
         self.lane(lane).set_running(running);
     }
 
+    /// Notes whether an interpreter imports a module. Executor only.
+    pub fn set_importing(&self, is_importing: bool) {
+        self.cache_lines()[0].is_importing.store(is_importing.into(), Ordering::Relaxed);
+    }
+
+    pub fn is_importing(&self) -> bool {
+        self.cache_lines()[0].is_importing.load(Ordering::Relaxed) != 0
+    }
+
     /// Notes the thread that runs the tasks of `lane`. Executor only.
     ///
     /// # Panics

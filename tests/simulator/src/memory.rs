@@ -41,6 +41,7 @@ impl World {
                 free_bytes -= memory_bytes;
                 let running = executor.running().map(|one| (one.attempt, one.index)).collect();
                 executors.push(ExecutorSample {
+                    is_importing: false,
                     executor: *id,
                     memory_bytes,
                     cpu_us: self.now,

@@ -29,6 +29,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a captured stack is kept for its requester.
 const STACK_RETENTION: Duration = Duration::from_secs(10);
 
+/// An executor's imports do not count towards the age of its tasks for this long. Longer ones may
+/// hang.
+const IMPORT_TIME_MAX: Duration = Duration::from_secs(60);
+
 /// The most call descriptions that are kept for one executor between two samples.
 const CALL_TEXTS_MAX: usize = 512;
 
@@ -54,6 +58,8 @@ pub struct ExecutorSample {
     pub cpu_us: u64,
     /// The tasks that it runs.
     pub running: Vec<(AttemptId, u32)>,
+    /// Whether its interpreter imports a module.
+    pub is_importing: bool,
 }
 
 /// Resource usage that has not been reported to the leader yet.
@@ -67,7 +73,8 @@ pub(crate) struct UnreportedUsage {
 /// What is known of the tasks that an executor runs.
 #[derive(Debug, Default)]
 pub(crate) struct SampledTasks {
-    /// The tasks of the last sample, each with the time at which a sample first showed it.
+    /// The tasks of the last sample, each with the time at which a sample first showed it, plus
+    /// the time of imports since.
     tasks: SortedMap<TaskKey, Instant>,
     call_texts: SortedMap<TaskKey, String>,
     stacks: SortedMap<TaskKey, (Instant, String)>,
@@ -77,6 +84,7 @@ pub(crate) struct SampledTasks {
     /// The time and the processor time at the start of the current interval.
     interval_start: Option<(Instant, u64)>,
     cpu_percent: Option<u32>,
+    import_time: Duration,
 }
 
 impl SampledTasks {
@@ -98,7 +106,11 @@ impl SampledTasks {
 
     /// Returns what the executor has used since the last sample.
     fn update(&mut self, now: Instant, sample: &ExecutorSample) -> FunctionUsage {
-        let since = |task: &TaskKey| (*task, self.tasks.get(task).copied().unwrap_or(now));
+        let importing =
+            self.last_sample.filter(|_| sample.is_importing && self.import_time < IMPORT_TIME_MAX);
+        let pause = importing.map_or(Duration::ZERO, |(at, _)| now.since(at).min(REPORT_INTERVAL));
+        self.import_time += pause;
+        let since = |task: &TaskKey| (*task, self.tasks.get(task).map_or(now, |at| *at + pause));
         self.tasks = sample.running.iter().map(since).collect();
         self.stacks.retain(|_, (at, _)| now < *at + STACK_RETENTION);
         let used_since = |(at, cpu_us): (Instant, u64)| FunctionUsage {
@@ -269,5 +281,29 @@ impl Agent {
         tasks.sort_by_key(|task| Reverse(task.age_ms));
         tasks.truncate(TASKS_SHOWN_MAX);
         (!tasks.is_empty()).then_some(Measurement::Running(load, tasks))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn task_does_not_age_during_the_first_minute_of_imports() {
+        let mut sampled = SampledTasks::default();
+        let running = [TaskKey::default()].into();
+        let sample = ExecutorSample {
+            executor: ExecutorId(0),
+            memory_bytes: 0,
+            cpu_us: 0,
+            running,
+            is_importing: true,
+        };
+        for seconds in 0..70 {
+            let now = Instant::default() + Duration::from_secs(seconds);
+            sampled.update(now, &sample);
+            let age = now.since(sampled.oldest_start().unwrap());
+            assert_eq!(age.as_secs(), seconds.saturating_sub(60));
+        }
     }
 }

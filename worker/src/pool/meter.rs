@@ -221,7 +221,8 @@ mod tests {
         let id = Pid::from_child(&shell);
         let executor = ExecutorId(0);
         let running = vec![Default::default()];
-        let empty = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
+        let empty =
+            ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running, is_importing: false };
         let mut meter =
             Meter { is_daemon: true, sampler: None, pending_sample: None, next_sample_at: None };
         let niceness = || rustix::process::getpriority_process(Some(id)).unwrap();
@@ -246,7 +247,8 @@ mod tests {
         BufReader::new(shell.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
         let executor = ExecutorId(0);
         let running = Vec::new();
-        let empty = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
+        let empty =
+            ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running, is_importing: false };
         let sample = Sampler::new().read(&[(empty, Pid::from_child(&shell))]);
         assert!(sample.executors[0].memory_bytes >= 8_000_000, "{sample:?}");
         shell.wait().unwrap();

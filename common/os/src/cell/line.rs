@@ -6,8 +6,7 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
 use super::{AtomicU64, Running};
 
-/// One cache line of the cell: the header, a slot or a lane. Only a lane uses more than the first
-/// word.
+/// One cache line of the cell: the header, a slot or a lane. A slot uses only the first word.
 #[derive(Default)]
 #[repr(C, align(64))]
 pub(super) struct Line {
@@ -15,6 +14,8 @@ pub(super) struct Line {
     pub(super) started_us: AtomicU64,
     /// The id of the lane's thread, or 0 if the executor provides no stack traces.
     thread: AtomicU64,
+    /// In the header: 1 while the executor imports a module.
+    pub(super) is_importing: AtomicU64,
 }
 
 const fn pack_word(high: u32, low: u32) -> u64 {

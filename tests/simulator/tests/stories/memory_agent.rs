@@ -83,6 +83,7 @@ impl Host {
     /// killed.
     pub(crate) fn sample(&mut self, held: &[(u32, u64)], others: u64) -> Vec<u32> {
         let executors = held.iter().map(|&(id, mebibytes)| ExecutorSample {
+            is_importing: false,
             executor: ExecutorId(id),
             memory_bytes: mebibytes << 20,
             cpu_us: self.now.0 / 2,

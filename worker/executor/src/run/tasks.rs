@@ -467,6 +467,13 @@ pub fn retire() {
     }
 }
 
+/// Tells the worker whether this process imports a module, which makes no task slow.
+pub fn set_importing(is_importing: bool) {
+    if let Some(executor) = EXECUTOR.get() {
+        executor.cell.set_importing(is_importing);
+    }
+}
+
 /// Stops the timeout of this thread's task: it has returned, and storing its value does not count.
 pub(super) fn stop_timeout() {
     _ = with_task(|guard| guard.lane().map(|lane| guard.executor.cell.stop_timeout_clock(lane)));

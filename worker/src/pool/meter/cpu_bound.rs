@@ -47,6 +47,7 @@ mod tests {
         let began = Instant::now();
         (0..100).find(|&second| {
             let one = ExecutorSample {
+                is_importing: false,
                 executor: ExecutorId(0),
                 memory_bytes: 0,
                 cpu_us: (second.min(1) * 900 + second * cpu_ms) * 1000,
