@@ -228,3 +228,13 @@ def test_failed_run_is_resumed_by_the_same_program(cluster, tmp_path):
 def test_invalid_options_for_a_resumable_run_are_refused(options):
     with pytest.raises(ValueError, match="name"):
         Parallel(**options)
+
+
+def test_run_that_can_use_no_earlier_result_says_so_once(program):
+    text = """
+        import sys, allhands
+        for step in range(3):
+            allhands.Parallel(2, name="unmatched")([allhands.delayed(len)([step, sys.argv[1]])])
+    """
+    notice = "no call matches its earlier results (3)"
+    assert [program(text, word).stderr.count(notice) for word in "aab"] == [0, 0, 1]

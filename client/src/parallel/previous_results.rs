@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use allhands_common::caching::{
@@ -28,6 +28,14 @@ use crate::payload::Arguments;
 
 /// The environment variable that applies if the program does not call `resume_any_build`.
 const RESUME_VARIABLE: &str = "ALLHANDS_RESUME";
+
+/// For each run, how many results of earlier starts this process has neither reused nor reported.
+/// Those of other builds have notices of their own.
+static UNUSED_RESULTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
+
+fn unused_results() -> MutexGuard<'static, BTreeMap<String, u64>> {
+    UNUSED_RESULTS.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 impl<M> Parallel<M> {
     /// Sets whether a [named run](Self::resume) also uses results that other builds of the program
@@ -63,6 +71,7 @@ pub(super) struct PreviousResults {
     /// The keys of calls that were sent without a lookup, and the time when the first such call was
     /// sent.
     uncounted_keys: Option<(Vec<CacheKey>, Instant)>,
+    has_reported: bool,
 }
 
 /// A function for which another build of the program has cached results.
@@ -128,6 +137,7 @@ impl PreviousResults {
             reused_count: 0,
             miss_count: 0,
             uncounted_keys: None,
+            has_reported: false,
         }
     }
 
@@ -159,6 +169,8 @@ impl PreviousResults {
         let is_other = |it: &&CachedFunction| {
             build_id(it).is_some() && build_id(it) != own_build_id.as_deref()
         };
+        let earlier = functions.iter().filter(|it| !is_other(it)).map(|it| it.results).sum();
+        unused_results().entry(self.run_name.clone()).or_insert(earlier);
         for listed in functions.iter().filter(is_other) {
             let CachedFunction { function, version, .. } = listed;
             let is_alike = |it: &&CachedFunction| {
@@ -335,8 +347,29 @@ impl PreviousResults {
         }
     }
 
+    /// Tells the user if no call has matched, although earlier results are left.
+    fn report_unused(&self) {
+        let mut all = unused_results();
+        let Some(left) = all.get_mut(&self.run_name) else { return };
+        *left = left.saturating_sub(self.reused_count);
+        if *left > 0
+            && self.reused_count == 0
+            && self.other_builds.iter().all(|it| it.reused_count == 0)
+        {
+            notice(format_args!(
+                "run `{}`: no call matches its earlier results ({}), so all calls run. Those have \
+                 expired, or the code, an argument, a global, the directory, `env` or a file differs",
+                self.run_name,
+                std::mem::take(left)
+            ));
+        }
+    }
+
     /// Tells the user, once, how many of the run's `calls` have reused a result.
     pub(super) fn report_reuse(&mut self, calls: usize) {
+        if calls > 0 && !std::mem::replace(&mut self.has_reported, true) {
+            self.report_unused();
+        }
         let mut reused = std::mem::take(&mut self.reused_count);
         let mut origins = String::new();
         for OtherBuildFunction { listing, reused_count: theirs, .. } in

@@ -10,6 +10,7 @@
 
 mod folders;
 pub mod late_files;
+mod pack_cache;
 mod parts;
 mod progress;
 mod sources;
@@ -25,12 +26,14 @@ use allhands_calls::error::{Error, chain};
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{PackId, TreeId, WorkerId};
+use allhands_common::net::host_port::cache_directory;
 use allhands_common::options;
 use allhands_common::wire::tree::{FromProgram, LISTING_PACK_ID, ToProgram};
 use allhands_os::machine;
 pub use allhands_store::folder::Check;
 pub use allhands_store::folder::runs::RunLog;
 use allhands_store::folder::{Part, runs, split_tree_id};
+use allhands_store::tree::scan::ScannedFile;
 use allhands_store::tree::{pack, stamp};
 
 use super::DataPlane;
@@ -39,6 +42,7 @@ pub use folders::{NamedPaths, expand_home, resolved};
 pub(crate) use folders::{
     SharedVersion, is_left_out, listed_user_files, scan_time, shared_paths, stored_outputs,
 };
+use pack_cache::PackCache;
 use parts::Parts;
 use progress::Progress;
 use sources::TreeSource;
@@ -161,7 +165,7 @@ impl DataPlane {
             let served = Arc::clone(&served);
             let plane = Arc::clone(self);
             let thread = std::thread::Builder::new().name("allhands-pack".into());
-            match thread.spawn(move || served.pack_queued(&plane)) {
+            match thread.spawn(move || served.pack_queued(&plane, None)) {
                 Ok(_) => state.running_threads += 1,
                 Err(error) => {
                     state.failure = Some(format!(
@@ -219,15 +223,12 @@ impl ServedTree {
     }
 
     /// Encodes the queued packs and stores them as blobs, until the queue is empty.
-    fn pack_queued(&self, plane: &DataPlane) {
+    fn pack_queued(&self, plane: &DataPlane, cache: Option<&PackCache>) {
         let mut state = self.state();
         while let Some(id) = state.to_pack.pop_front() {
             drop(state);
             let made = self.source.scan().and_then(|scan| match scan.packs.get(&id) {
-                Some(entries) => store_and_offer(
-                    plane,
-                    pack::encode_files(entries).map_err(|error| chain(&error))?,
-                ),
+                Some(files) => offer_pack(plane, id, files, cache),
                 None => store_and_offer(plane, pack::encode_listing(&scan.listing, &[])),
             });
             state = self.state();
@@ -262,9 +263,11 @@ impl ServedTree {
         state.to_pack.extend(new);
         state.running_threads += pack_thread_count();
         drop(state);
+        let cache = self.source.is_environment().then(|| cache_directory().join("packs"));
+        let cache = cache.and_then(PackCache::open);
         std::thread::scope(|scope| {
             for _ in 0..pack_thread_count() {
-                scope.spawn(|| self.pack_queued(plane));
+                scope.spawn(|| self.pack_queued(plane, cache.as_ref()));
             }
         });
         let state = self.state();
@@ -287,6 +290,28 @@ impl ServedTree {
 
 fn pack_thread_count() -> usize {
     PACK_THREADS_MAX.min(machine::cores() as usize)
+}
+
+fn offer_pack(
+    plane: &DataPlane,
+    id: PackId,
+    files: &[ScannedFile],
+    cache: Option<&PackCache>,
+) -> Result<(BlobRef, Arc<OfferGuard>), String> {
+    if let Some((file, expected)) = cache.and_then(|cache| cache.get(id))
+        && let Ok((blob, offer)) = store_and_offer(plane, file)
+        && blob.id == expected
+    {
+        return Ok((blob, offer));
+    }
+    let encoded = pack::encode_files(files).map_err(|error| chain(&error))?;
+    let (blob, offer) = store_and_offer(plane, encoded)?;
+    if let Some(cache) = cache
+        && let Some(Ok(bytes)) = offer.stored_blob().map(|stored| stored.map(0..blob.bytes))
+    {
+        cache.add(id, blob.id, &bytes);
+    }
+    Ok((blob, offer))
 }
 
 fn store_and_offer(

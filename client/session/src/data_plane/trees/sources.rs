@@ -44,6 +44,10 @@ impl TreeSource {
         }
     }
 
+    pub(super) const fn is_environment(&self) -> bool {
+        matches!(self.origin, Origin::Environment(_))
+    }
+
     pub(super) const fn is_folder(&self) -> bool {
         matches!(self.origin, Origin::Folder(..))
     }
@@ -106,7 +110,7 @@ pub(super) fn register_glibc() -> Option<String> {
 fn register(id: TreeId, origin: Origin) {
     let mut all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
     if all.len() == REGISTERED_TREES_MAX
-        && let Some(oldest) = all.iter().position(|it| matches!(it.origin, Origin::Environment(_)))
+        && let Some(oldest) = all.iter().position(|source| source.is_environment())
     {
         all.remove(oldest);
     }
