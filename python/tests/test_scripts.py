@@ -591,3 +591,11 @@ def test_ipython_autoreload_updates_a_task_function_that_was_imported_by_name(pr
             assert shell.run_cell("price()", silent=False).result == price
     """
     program(text, IPYTHONDIR=str(project))
+
+
+def test_module_of_its_own_class_is_sent_by_name(program, project):
+    (project / "switches.py").write_text(
+        "import sys\nclass Own(type(sys)): fast = 1\nsys.modules[__name__].__class__ = Own"
+    )
+    text = "import allhands, switches; print(allhands.task(lambda: switches.fast)())"
+    assert program(text).stdout == "1\n"

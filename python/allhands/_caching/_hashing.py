@@ -24,7 +24,7 @@ import joblib
 from joblib.hashing import Hasher, NumpyHasher
 
 from allhands._caching._hashed_code import hashed_code
-from allhands._serialize import _script
+from allhands._serialize import _script, _tensors
 from allhands._shipping._bytecode import bytecode_digest, code_metadata_digest
 from allhands._shipping._sources import is_installed
 from allhands._wrapper import Wrapper
@@ -343,6 +343,8 @@ def _hasher(has_numpy: bool) -> Any:
                 return list, (["frozenset", set(part)],)
             if type(part) is _script.LRU_CACHE_TYPE and not scope.is_hashed_by_name(part):
                 return list, (["memoized", part.__wrapped__],)
+            if contents := _tensors.contents_of(part):
+                return list, (contents,)
             return NotImplemented
 
         def save(self, value: Any) -> None:

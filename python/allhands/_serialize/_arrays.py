@@ -11,7 +11,7 @@ import pickle
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from allhands._errors import ClusterError
 from allhands._native import Array, Copies, Map, address_of
@@ -40,6 +40,12 @@ UNHASHED_ARGUMENT_BYTES_MIN = 1 << 20
 recent_copies: dict[int, tuple[weakref.ref[Any], Array]] = {}
 RECENT_MAX = 16
 RECENT_BYTES_MAX = 2 << 30
+
+#: The same for the storages of tensors, of which one model has hundreds.
+tensor_copies: dict[int, tuple[weakref.ref[Any], Array]] = {}
+TENSOR_COPIES_MAX = 4096
+#: A model's layers are often below `INLINE_BYTES_MAX`, so calls have a lower limit for tensors.
+INLINE_TENSOR_BYTES_MAX = 64 << 10
 
 #: The stored copies of other buffers that calls still use, keyed by length and a sample of the
 #: bytes.
@@ -99,7 +105,7 @@ class Arrays:
         #: The program's `n_jobs` or `max_workers`, or 0 if it has given none.
         self.workers = 0
         self._as_memmap = as_memmap
-        self._parts = parts
+        self.is_for_calls = parts
         self._directory = directory
         self.same_machine = same_machine
         #: Keeps alive the objects that calls refer to only indirectly, such as locks. Keyed by
@@ -126,10 +132,11 @@ class Arrays:
         try:
             return Array.put(content)
         except ClusterError:
-            if not recent_copies:
+            if not (recent_copies or tensor_copies):
                 raise
         # The store may be full, so drop the cached copies and try again.
         recent_copies.clear()
+        tensor_copies.clear()
         return Array.put(content)
 
     def put_once(self, content: bytes | memoryview) -> Array:
@@ -152,10 +159,42 @@ class Arrays:
             self._copied[array] = view
         return array
 
+    def store_tensor(self, storage: object, content: memoryview, span: slice) -> object:
+        """Return a tensor's storage as bytes or as an array. The tensor reaches only `span`.
+
+        Training changes a model between calls, so an earlier copy is compared each time.
+        """
+        limit = self.inline_bytes_max
+        if self.is_for_calls and limit == INLINE_BYTES_MAX:
+            limit = INLINE_TENSOR_BYTES_MAX
+        if len(content) <= limit:
+            return bytes(content)
+        if not self.is_for_calls:
+            return self._store(storage, lambda: content)
+        copies = tensor_copies if self._directory else self._stored
+        key = id(storage)
+        _, array = copies.pop(key, (None, None))
+        if (
+            array is None
+            or array.nbytes != len(content)
+            or not array.slice(span.start, span.stop).equals(content[span])
+        ):
+            array = self.put(content, needs_hash=True)
+        copies[key] = weakref.ref(storage, lambda _: copies.pop(key, None)), array
+        if len(copies) > TENSOR_COPIES_MAX:
+            copies.pop(next(iter(copies.copy())), None)
+        return array
+
     def reduce_view(self, view: memoryview) -> Any:
         owner = view.obj
         source: Array | bytes
-        if self._parts and isinstance(owner, Map) and owner.array and view.c_contiguous and view:
+        if (
+            self.is_for_calls
+            and isinstance(owner, Map)
+            and owner.array
+            and view.c_contiguous
+            and view
+        ):
             start = address_of(view.cast("B")) - owner.address
             source = owner.array.slice(start, start + view.nbytes)
         elif view.nbytes > self.inline_bytes_max:
@@ -180,8 +219,8 @@ class Arrays:
         ):
             return part
         # A copy of an `np.memmap` is read-only, because writes would silently miss the file.
-        writable = self.writable and not (is_file and self._parts)
-        if array.nbytes <= self.inline_bytes_max and not (is_file and self._parts):
+        writable = self.writable and not (is_file and self.is_for_calls)
+        if array.nbytes <= self.inline_bytes_max and not (is_file and self.is_for_calls):
             return NotImplemented
         order: Any = "F" if array.flags.f_contiguous else "C"
         source: Array | bytes
@@ -196,7 +235,7 @@ class Arrays:
 
         Returns a `__reduce__` tuple, or None if the view's data must be copied instead.
         """
-        if not self._parts:
+        if not self.is_for_calls:
             return None
         reach = [(n - 1) * stride for n, stride in zip(array.shape, array.strides, strict=True)]
         before = -sum(step for step in reach if step < 0)
@@ -217,7 +256,8 @@ class Arrays:
 
     def _open(self, root: Any) -> Array | None:
         if root.base not in self._opened:
-            is_same_file = _mapped_path(_address(root)) == os.path.realpath(root.filename or "")
+            mapping = mapping_at(_address(root))
+            is_same_file = mapping and mapping.path == os.path.realpath(root.filename or "")
             is_stable = is_same_file and (self.same_machine or _flush_for_mtime(root.filename))
             self._opened[root.base] = Array.open(root.filename) if is_stable else None
         return self._opened[root.base]
@@ -296,13 +336,21 @@ def _address(array: NDArray[Any]) -> int:
     return int(array.__array_interface__["data"][0])
 
 
-def _mapped_path(address: int) -> str | None:
-    """Return the path of the file that is memory-mapped at `address`, or None."""
+class Mapping(NamedTuple):
+    mode: str
+    #: The position in the file of the address that was asked for.
+    offset: int
+    path: str
+
+
+def mapping_at(address: int) -> Mapping | None:
+    """Return what is memory-mapped at `address`, or None."""
     with open("/proc/self/maps", errors="surrogateescape") as maps:
         for line in maps:
             start, end = line.partition(" ")[0].split("-")
             if int(start, 16) <= address < int(end, 16):
-                return line.rstrip("\n").split(maxsplit=5)[-1]
+                _, mode, offset, *_, path = line.rstrip("\n").split(maxsplit=5)
+                return Mapping(mode, int(offset, 16) + address - int(start, 16), path)
     return None
 
 
@@ -321,7 +369,7 @@ def _flush_for_mtime(path: str) -> bool:
     return True
 
 
-def _buffer(source: Any, writable: bool) -> Any:
+def buffer_of(source: Any, writable: bool) -> Any:
     if isinstance(source, Array):
         return source.map(writable)
     if isinstance(source, bytes):
@@ -331,7 +379,7 @@ def _buffer(source: Any, writable: bool) -> Any:
 
 
 def _view(source: Array | bytes, writable: bool, format: Any, shape: tuple[int, ...]) -> Any:
-    view = memoryview(_buffer(source, writable))
+    view = memoryview(buffer_of(source, writable))
     return view.cast(format, shape) if view else view
 
 
@@ -340,7 +388,7 @@ def _ndarray(
 ) -> Any:
     import numpy as np
 
-    return np.ndarray.__new__(kind, shape, dtype, _buffer(source, writable), *rest)
+    return np.ndarray.__new__(kind, shape, dtype, buffer_of(source, writable), *rest)
 
 
 def _writable_file(path: str, start: int, length: int, shape: Any, dtype: Any, *rest: Any) -> Any:

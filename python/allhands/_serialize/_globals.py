@@ -18,7 +18,7 @@ from collections import deque
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from allhands._serialize import _script, _submodules
+from allhands._serialize import _script, _submodules, _tensors
 from allhands._serialize._arrays import Arrays
 from allhands._serialize._installer import Key, Version, as_arrived, install, outlasting, refill
 from allhands._serialize._pickling import (
@@ -454,9 +454,9 @@ def has_identity(value: object) -> bool:
     kind = type(value)
     if kind is object or isinstance(value, dict | list | set | bytearray | deque | SimpleNamespace):
         return True
-    if isinstance(value, (*DEFINITION_TYPES, enum.Enum, Reduced)):
+    if isinstance(value, (*DEFINITION_TYPES, enum.Enum, ModuleType, Reduced)):
         return False
-    if _script.namespace(kind.__module__) is not None:
+    if _script.namespace(kind.__module__) is not None or _tensors.is_tensor(value):
         return True
     if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
         return kind.__module__ in ("random", "array", "argparse")

@@ -7,6 +7,7 @@ parameters.
 import enum
 import functools
 import hashlib
+import importlib
 import io
 import marshal
 import math
@@ -18,7 +19,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, TypeAlias
 
 import cloudpickle
@@ -29,6 +30,7 @@ from allhands._errors import ClusterError
 from allhands._native import Array, Execution
 from allhands._serialize import _script
 from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, AttachedArrays
+from allhands._serialize._tensors import TensorReducer
 from allhands._wrapper import Wrapper
 
 Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]
@@ -78,6 +80,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             data = pickle.dumps(outer)
         return data, named, executions
 
+    @functools.cached_property
+    def _tensors(self) -> TensorReducer:
+        return TensorReducer(self.arrays)
+
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
         if kind is Array or kind is Execution:
@@ -91,6 +97,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return self.arrays.reduce_view(value)
         if kind.__module__ == "numpy" and kind.__name__ in ("ndarray", "memmap"):
             return self.arrays.reduce_ndarray(value)
+        if kind.__module__ in ("torch", "torch.storage") and not issubclass(kind, type):
+            return self._tensors.reduce(value)
+        if issubclass(kind, ModuleType) and _is_imported_with_own_class(value):
+            return importlib.import_module, (value.__name__,)
         if type(kind).__name__ == "_DTypeMeta" and value.char in ("g", "G"):
             return _long_double, (os.uname().machine, pickle.dumps(value))
         if kind.__module__ in ("functools", "typing"):
@@ -140,6 +150,11 @@ def _long_double(machine: str, dtype: bytes) -> Any:
     if machine != os.uname().machine:
         raise ClusterError(f"a longdouble from {machine} has another format here: use float64")
     return pickle.loads(dtype)
+
+
+def _is_imported_with_own_class(module: ModuleType) -> bool:
+    """cloudpickle sends a module by name only if its class is exactly `ModuleType`."""
+    return type(module) is not ModuleType and sys.modules.get(module.__name__) is module
 
 
 def _is_script_class(cls: type) -> bool:

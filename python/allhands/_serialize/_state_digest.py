@@ -9,6 +9,8 @@ from contextlib import suppress
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
+from allhands._serialize import _tensors
+
 #: Objects from these packages are not inspected: pickling one could run a lazy database query, or
 #: would capture only a cache.
 OPAQUE_PACKAGES = frozenset({"allhands", "django", "_pytest", "weakref", "_weakrefset"})
@@ -40,6 +42,8 @@ class _StatePickler(pickle.Pickler):
                     parts += vars(value), [cell.cell_contents for cell in value.__closure__ or ()]
             elif kind.__module__.partition(".")[0] in OPAQUE_PACKAGES or kind.__name__ == "memmap":
                 pass
+            elif contents := _tensors.contents_of(value):
+                parts += contents
             elif id(value) not in self._singletons[id(kind)]:
                 by_table = copyreg.dispatch_table.get(kind)
                 reduced = by_table(value) if by_table else value.__reduce_ex__(5)

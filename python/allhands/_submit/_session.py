@@ -21,7 +21,7 @@ from allhands import _native
 from allhands._errors import ClusterError
 from allhands._formatting import error_text
 from allhands._serialize import _script
-from allhands._serialize._arrays import Arrays, in_flight, recent_copies
+from allhands._serialize._arrays import Arrays, in_flight, recent_copies, tensor_copies
 from allhands._serialize._pickling import Parcel, pack, unpack
 from allhands._shipping import _launcher, _workspace
 from allhands._shipping._environment import Environment
@@ -293,6 +293,7 @@ def _end(leave: Callable[[], None]) -> None:
         if ended is not None:
             ended.has_ended = True
             recent_copies.clear()
+            tensor_copies.clear()
             in_flight.clear()
             del ended._observer
             leave()
@@ -305,6 +306,7 @@ def _forked() -> None:
     global _lock, _session, parent_opened_cache
     _native.forked()
     recent_copies.clear()
+    tensor_copies.clear()
     if _session is not None:
         _session.has_ended = True
         parent_opened_cache |= _session.is_embedded and _session.has_cached

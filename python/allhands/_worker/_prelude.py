@@ -15,7 +15,7 @@ from time import perf_counter
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from allhands._serialize import _installer, _script
+from allhands._serialize import _installer, _script, _tensors
 from allhands._serialize._arrays import INLINE_BYTES_MAX
 from allhands._serialize._pickling import Parcel
 from allhands._worker import _nesting
@@ -192,6 +192,8 @@ class _StatePickler(pickle.Pickler):
             cells = [cell.cell_contents for cell in value.__closure__ or ()]
             inside = cells, value.__defaults__, value.__kwdefaults__, vars(value)
             return list, (), None, iter(inside)
+        if _tensors.is_tensor(value):
+            raise OverflowError("mapping a tensor again is cheaper than checking it for changes")
         return NotImplemented
 
 
