@@ -2,7 +2,8 @@
 
 Calls run on the cluster that `ALLHANDS_CLUSTER` names, or on this machine if it is not set.
 Start with `Parallel` and `delayed` for many calls, `task` for single calls, `Executor` for
-futures, or `Memory` for caching. `with allhands.joblib():` runs existing joblib code unchanged.
+futures, `Pool` in place of `multiprocessing`, or `Memory` for caching.
+`with allhands.joblib():` runs existing joblib code unchanged.
 """
 
 # `_aliases` must be imported first: its import hook loads the modules of the subpackages.
@@ -29,6 +30,7 @@ from allhands._native import delayed
 from allhands._parallel import Parallel
 from allhands._plugin import joblib as joblib
 from allhands._policy import Retries
+from allhands._process_pool import Pool
 from allhands._submit._session import init, put, shutdown, wait_all
 from allhands._task import Cache, Task, task
 from allhands._task_context import Context, cancel_group, context
@@ -50,6 +52,7 @@ __all__ = [
     "NotMemorizedFunc",
     "NotMemorizedResult",
     "Parallel",
+    "Pool",
     "Retries",
     "Task",
     "TaskCancelledError",

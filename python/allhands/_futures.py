@@ -18,7 +18,7 @@ from allhands._submit import _session, _warnings
 from allhands._submit._calls import Call, Caller, name_of
 from allhands._submit._chunking import chunked
 from allhands._submit._executor_map import ExecutorMap
-from allhands._submit._pool import Pool, concurrency_limit, executor_pools
+from allhands._submit._pool import FuturePool, concurrency_limit, executor_pools
 from allhands._worker import _nesting
 from allhands._worker._shutdown import PIPES_VARIABLE, ShutdownPipes
 
@@ -141,7 +141,7 @@ class Executor(futures.Executor):
         )
         # Keep the processes alive for pending futures, even if the executor is garbage-collected.
         caller.arrays.in_use[id(self._shutdown_pipes)] = self._shutdown_pipes
-        self._pool = Pool(caller, 1 if max_workers == 1 else settings.get("n_jobs"))
+        self._pool = FuturePool(caller, 1 if max_workers == 1 else settings.get("n_jobs"))
         self._limit = max_workers
         self._lock = threading.RLock()
         self._is_shut_down = False
@@ -184,6 +184,11 @@ class Executor(futures.Executor):
         ...     executor.submit(int, "ff", base=16).result()
         255
         """
+        return self._submit((fn, args, kwargs))
+
+    def _submit(
+        self, call: Call, done: Callable[[Any], object] | None = None
+    ) -> futures.Future[Any]:
         with self._lock:
             self._check_open()
             try:
@@ -191,9 +196,14 @@ class Executor(futures.Executor):
                     # An unfinished `map` may have stored copies of arrays that have since changed.
                     self._pool.caller.arrays.forget()
                 self._pool.caller.check_files(is_single_call=True)
-                return self._pool.submit(name_of(fn), (fn, args, kwargs))
+                return self._pool.submit(name_of(call[0]), call, done)
             finally:
                 self._pool.caller.arrays.forget()
+
+    def _open_map(self, chunksize: int, is_self_contained: bool) -> ExecutorMap:
+        with self._lock:
+            self._check_open()
+            return self._pool.map(chunksize, is_self_contained, self._lock)
 
     def _feed(self, mapping: ExecutorMap, calls: Iterator[Call], chunks: int | None) -> None:
         with self._lock:
@@ -275,9 +285,7 @@ class Executor(futures.Executor):
         self._check_open()
         pool = self._pool
         source, calls_per_task = chunked(calls(), chunksize if self._may_chunk else 1)
-        with self._lock:
-            self._check_open()
-            mapping = pool.map(chunksize // calls_per_task, calls_per_task > 1, self._lock)
+        mapping = self._open_map(chunksize // calls_per_task, calls_per_task > 1)
         self._feed(mapping, source, buffersize)
 
         def results() -> Iterator[T]:

@@ -31,7 +31,7 @@ from allhands._serialize._globals import Lifetime
 from allhands._submit import _coroutines, _session, _warnings
 from allhands._submit._calls import Call, Caller, name_of, validate_call
 from allhands._submit._chunking import run_all
-from allhands._submit._pool import AHEAD_MIN, Future, Pool
+from allhands._submit._pool import AHEAD_MIN, Future, FuturePool
 
 
 class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -39,7 +39,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
     supports_inner_max_num_threads = True
 
     #: The queue of batches for the one `joblib.Parallel` that this backend object serves.
-    _pool: Pool | None = None
+    _pool: FuturePool | None = None
     _is_own = False
 
     def __reduce__(self) -> Any:
@@ -82,7 +82,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         if n_jobs != -1:
             settings |= {"n_jobs": n_jobs, "cap": _native.Cap()}
         caller = Caller(as_memmap=True, lifetime=Lifetime.CALL, **settings)
-        self._pool = Pool(caller, n_jobs if n_jobs > 0 else None)
+        self._pool = FuturePool(caller, n_jobs if n_jobs > 0 else None)
         # joblib submits more batches as earlier ones finish, so the total is not known yet.
         self._pool.expect_more(True)
         #: The number of batches in flight beyond those that joblib would have submitted.
@@ -93,7 +93,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
             if _joblib_config.is_default_pre_dispatch(self.parallel.pre_dispatch):
                 self._pool.submit_more = partial(self._submit_extra_batch, self._pool)
 
-    def _submit_extra_batch(self, pool: Pool) -> bool:
+    def _submit_extra_batch(self, pool: FuturePool) -> bool:
         """Submit a batch for slots that joblib does not know. Returns False if there is none."""
         parallel = self.parallel
         with parallel._lock:

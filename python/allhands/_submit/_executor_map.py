@@ -2,11 +2,13 @@
 
 import threading
 import time
+from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterator
 from concurrent import futures
 from contextlib import AbstractContextManager
 from itertools import islice
-from typing import Any
+from operator import itemgetter
+from typing import Any, Protocol
 
 from allhands import _native
 from allhands._errors import TaskCancelledError
@@ -18,6 +20,14 @@ from allhands._submit._unread import Unread
 #: The limit on calls in flight, for `_native.Run`: two per slot at first, raised automatically.
 #: Calls in flight cannot be cancelled, except the spare ones for workers that may yet join.
 IN_FLIGHT_LIMIT = 2, 0, True, True
+
+
+class Listener(Protocol):
+    def _on_outcomes(self, outcomes: list[tuple[int, Any, BaseException | None]]) -> None:
+        """Take the position, result and exception of some calls."""
+
+    def _on_end(self, error: BaseException | None) -> None:
+        """No outcome follows. `error` has ended the map early."""
 
 
 class ExecutorMap:
@@ -38,7 +48,7 @@ class ExecutorMap:
         lock: AbstractContextManager[Any],
         unread: Unread,
     ) -> None:
-        self._unread = unread
+        self.unread = unread
         self.run = _native.Run(caller.run_options(), None, None, IN_FLIGHT_LIMIT)
         self._encoder = CallEncoder(
             caller,
@@ -53,9 +63,11 @@ class ExecutorMap:
         #: Maps a call's index to its exception, or to the results of consecutive calls from there
         #: on.
         self._outcomes: dict[int, list[Any] | BaseException] = {}
-        #: The index and error of the first call that could not be sent. Later calls have shifted
-        #: indices, but their results are never read.
-        self._first_unsendable: tuple[int, BaseException] | None = None
+        #: The index and error of each call that could not be sent. The next call gets its index.
+        self._unsendable: list[tuple[int, BaseException]] = []
+        self._reported_unsendable = 0
+        #: Gets all outcomes as they arrive, in place of `results`.
+        self.listener: Listener | None = None
         #: The index of the first spare call, if those were cancelled.
         self._first_cancelled: int | None = None
         #: The error that ended this map early. It is raised for calls that have no outcome.
@@ -87,7 +99,8 @@ class ExecutorMap:
                 self._encoder.feed(source)
                 break
             except Exception as error:
-                self._first_unsendable = self._first_unsendable or (self._appended(), error)
+                if self.listener or not self._unsendable:
+                    self._unsendable.append((self._appended(), error))
                 skipped += 1
         self._calls = self._appended()
         if count is None or failures or self._calls - before + skipped < count:
@@ -118,11 +131,31 @@ class ExecutorMap:
             self.run.cancel()
         with self._changed:
             for piece in *pieces.values(), end:
-                self._unread.add(piece)
+                self.unread.add(piece)
             self._fatal_error = self._fatal_error or end
             if not self._is_abandoned:
                 self._outcomes |= pieces
         return [piece for piece in pieces.values() if isinstance(piece, BaseException)]
+
+    def report(self, is_over: bool) -> None:
+        """Pass the new outcomes to the listener. The map's chunks must have one call each."""
+        if (listener := self.listener) is None:
+            return
+        pieces, self._outcomes = self._outcomes, {}
+        unsendable = self._unsendable
+        first, self._reported_unsendable = self._reported_unsendable, len(unsendable)
+        new = enumerate(unsendable[first : self._reported_unsendable], first)
+        outcomes: list[Any] = [(index + before, None, error) for before, (index, error) in new]
+        for start, piece in pieces.items():
+            values, error = (piece, None) if isinstance(piece, list) else ([None], piece)
+            outcomes += [
+                (index + bisect_right(unsendable, index, key=itemgetter(0)), value, error)
+                for index, value in enumerate(values, start)
+            ]
+        listener._on_outcomes(outcomes)
+        if is_over or self._fatal_error:
+            self.listener = None
+            listener._on_end(self._fatal_error)
 
     def cancel(self, *, running: bool) -> None:
         """Drop the queued and the spare calls. With `running`, cancel the others too."""
@@ -162,7 +195,7 @@ class ExecutorMap:
             while values:
                 yield values.pop()
         except Exception:
-            self._unread.mark_read()
+            self.unread.mark_read()
             raise
         finally:
             self._is_abandoned = True
@@ -175,7 +208,7 @@ class ExecutorMap:
         """
         with self._changed:
             while True:
-                limit, refusal = self._first_unsendable or (self._calls, None)
+                limit, refusal = self._unsendable[0] if self._unsendable else (self._calls, None)
                 if index >= limit:
                     if refusal is None and self._is_exhausted:
                         return []

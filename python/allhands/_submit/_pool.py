@@ -1,7 +1,7 @@
 """Runs calls as futures: a limited number are sent to the cluster, and the others queue here.
 
 An `Executor.map` is one item of the same queue. A background thread completes the futures, except
-inside a task, where `Pool.wait` completes them on the task's own thread.
+inside a task, where `FuturePool.wait` completes them on the task's own thread.
 
 An autoscaler sees only the calls that have reached the cluster. So while calls keep waiting here,
 more and more are sent as *spare* calls, by the rule of `client/src/parallel/growth.rs`. Their
@@ -63,8 +63,13 @@ _THREAD_NAME = "allhands-pool"
 #: The state of a future's call: pickled and queued, sent, failed to send, or finished (None).
 _CallState = tuple[PackedCall, str] | SubmittedCall | Exception | None
 
-executor_pools: "weakref.WeakSet[Pool]" = weakref.WeakSet()
+executor_pools: "weakref.WeakSet[FuturePool]" = weakref.WeakSet()
 os.register_at_fork(after_in_child=executor_pools.clear)
+
+
+def is_in_callback() -> bool:
+    """Whether this is the thread that completes futures, which must not wait for one."""
+    return threading.current_thread().name == _THREAD_NAME
 
 
 def cancel_group(name: str) -> None:
@@ -78,7 +83,7 @@ class Future(futures.Future[Any]):
     #: The record of its failure, if it has failed.
     _unread: Unread | None = None
 
-    def __init__(self, pool: "Pool", number: int, name: str) -> None:
+    def __init__(self, pool: "FuturePool", number: int, name: str) -> None:
         super().__init__()
         self._pool = pool
         self._number = number
@@ -123,7 +128,7 @@ def concurrency_limit(running_max: int | None) -> dict[str, Any]:
     return {"n_jobs": running_max, "cap": _native.Cap()}
 
 
-class Pool:
+class FuturePool:
     """Queues calls, sends them through `caller`, and runs at most `running_max` at once."""
 
     def __init__(self, caller: Caller, running_max: int | None) -> None:
@@ -284,9 +289,7 @@ class Pool:
         does not wait at all when called from a future's callback.
         """
         with self._lock:
-            while threading.current_thread().name != _THREAD_NAME and not all(
-                mapping.is_feeding for mapping in self._busy
-            ):
+            while not is_in_callback() and not all(mapping.is_feeding for mapping in self._busy):
                 self._changed.wait()
 
     def cancel(self, *, running: bool) -> None:
@@ -559,8 +562,15 @@ class Pool:
                 self._busy.discard(mapping)
                 if mapping.is_complete:
                     del self._maps[number]
+            # Like a future, a map counts until its callbacks have returned.
+            self._unfinished += 1
             self._send()
-            self._changed.notify_all()
+        try:
+            mapping.report(is_over=number not in self._maps)
+        finally:
+            with self._lock:
+                self._unfinished -= 1
+                self._changed.notify_all()
 
     def _complete(self, future: Future, outcome: Outcome) -> None:
         error = outcome.error

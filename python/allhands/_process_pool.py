@@ -1,0 +1,390 @@
+"""`multiprocessing.Pool` on the cluster, as a layer over `Executor`."""
+
+import atexit
+import math
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice, starmap
+from typing import Any, Self, TypeVar, Unpack
+
+from allhands import _policy
+from allhands._futures import Executor
+from allhands._submit import _session, _warnings
+from allhands._submit._calls import Call, unwrapped
+from allhands._submit._executor_map import ExecutorMap
+from allhands._submit._pool import SPARE_CALLS_PER_SLOT_MAX, is_in_callback
+from allhands._submit._pool_results import AsyncResult, Callback, MapResult, ResultIterator
+from allhands._wrapper import as_scheduled
+
+T = TypeVar("T")
+
+#: The standard pool cuts a `map` into this many chunks for each process.
+CHUNKS_PER_PROCESS = 4
+#: A cluster may grow, so its maps are cut for at least this many processes.
+CLUSTER_PROCESSES_MIN = 256
+
+#: `imap` reads its input in portions. They double up to this size while they take less time.
+PORTION_CHUNKS_MAX = 1024
+PORTION_SECONDS = 0.1
+
+_pools: "weakref.WeakSet[Pool]" = weakref.WeakSet()
+os.register_at_fork(after_in_child=_pools.clear)
+
+
+@atexit.register
+def _terminate_at_exit() -> None:
+    """Unlike executors, the standard pools do not wait for their calls at exit."""
+    for pool in list(_pools):
+        pool._cancel()
+
+
+class Pool:
+    """A replacement for `multiprocessing.Pool` that runs on the cluster.
+
+    Its processes are those of an `Executor`, and so are no forks of the program. If one dies, its
+    call runs again, and fails at the third time.
+
+    Parameters
+    ----------
+    processes : int, optional
+        The maximum number of calls that run at once. The default is all slots of the cluster.
+    initializer : callable, optional
+        Runs once in each process, before its first call.
+    initargs : tuple
+        The arguments of `initializer`.
+    maxtasksperchild : int, optional
+        Replace each process after this many calls or chunks.
+    context : multiprocessing context, optional
+        The same as `mp_context` of `Executor`.
+    **policy
+        `resources`, `retries`, `timeout` and the other policy options of `allhands.task`. They
+        apply to each call.
+
+    Examples
+    --------
+    >>> import allhands
+    >>> with allhands.Pool() as pool:
+    ...     pool.map(abs, [-1, -2])
+    [1, 2]
+    """
+
+    def __init__(
+        self,
+        processes: int | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
+        maxtasksperchild: int | None = None,
+        context: object = None,
+        **policy: Unpack[_policy.Policy],
+    ) -> None:
+        if processes is not None and processes < 1:
+            raise ValueError("Number of processes must be at least 1")
+        if maxtasksperchild is not None and not (
+            isinstance(maxtasksperchild, int) and maxtasksperchild > 0
+        ):
+            raise ValueError("maxtasksperchild must be a positive int or None")
+        self._executor = Executor(
+            processes,
+            context,
+            initializer,
+            tuple(initargs),
+            max_tasks_per_child=maxtasksperchild,
+            **policy,
+        )
+        self._may_grow = processes is None and not _session.is_embedded()
+        self._is_closed = self._was_terminated = False
+        #: The threads that read the inputs of `imap`.
+        self._feeders: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+        _pools.add(self)
+
+    @property
+    def _processes(self) -> int:
+        """Libraries read this attribute of the standard pool."""
+        return self._executor._max_workers
+
+    def apply(
+        self, func: Callable[..., T], args: Iterable[Any] = (), kwds: Mapping[str, Any] = {}
+    ) -> T:
+        """Run `func(*args, **kwds)`, and return its result.
+
+        >>> import allhands
+        >>> with allhands.Pool(2) as pool:
+        ...     pool.apply(pow, (2, 10))
+        1024
+        """
+        return self.apply_async(func, args, kwds).get()
+
+    def apply_async(
+        self,
+        func: Callable[..., T],
+        args: Iterable[Any] = (),
+        kwds: Mapping[str, Any] = {},
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> AsyncResult[T]:
+        """Start `func(*args, **kwds)`. The result has `get`, `wait`, `ready` and `successful`.
+
+        `callback` gets the value, or `error_callback` the exception, on the pool's one thread.
+
+        >>> import allhands
+        >>> with allhands.Pool(2) as pool:
+        ...     pool.apply_async(pow, (2, 10), callback=print).wait()
+        1024
+        """
+        self._check_running()
+        result = AsyncResult[T](self._is_terminated, callback, error_callback)
+        self._executor._submit((func, tuple(args), dict(kwds)), result._on_done)
+        return result
+
+    def map(
+        self, func: Callable[[Any], T], iterable: Iterable[Any], chunksize: int | None = None
+    ) -> list[T]:
+        """Return `[func(item) for item in iterable]`. A task runs `chunksize` of these calls.
+
+        >>> import allhands
+        >>> with allhands.Pool(2) as pool:
+        ...     pool.map(abs, [-1, -2])
+        [1, 2]
+        """
+        return self.map_async(func, iterable, chunksize).get()
+
+    def starmap(
+        self,
+        func: Callable[..., T],
+        iterable: Iterable[Iterable[Any]],
+        chunksize: int | None = None,
+    ) -> list[T]:
+        """Return `[func(*item) for item in iterable]`. A task runs `chunksize` of these calls.
+
+        >>> import allhands
+        >>> with allhands.Pool(2) as pool:
+        ...     pool.starmap(pow, [(2, 3), (3, 2)])
+        [8, 9]
+        """
+        return self.starmap_async(func, iterable, chunksize).get()
+
+    def map_async(
+        self,
+        func: Callable[[Any], T],
+        iterable: Iterable[Any],
+        chunksize: int | None = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> MapResult[T]:
+        """Start `map(func, iterable, chunksize)`, with a `callback` and an `error_callback`.
+
+        >>> import allhands
+        >>> with allhands.Pool(2) as pool:
+        ...     pool.map_async(abs, [-1, -2]).get(timeout=600)
+        [1, 2]
+        """
+        return self._map(_Each(func, is_star=False), iterable, chunksize, callback, error_callback)
+
+    def starmap_async(
+        self,
+        func: Callable[..., T],
+        iterable: Iterable[Iterable[Any]],
+        chunksize: int | None = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> MapResult[T]:
+        """Start `starmap(func, iterable, chunksize)`, with a `callback` and an `error_callback`.
+
+        >>> import allhands
+        >>> with allhands.Pool(2) as pool:
+        ...     pool.starmap_async(pow, [(2, 3)]).get()
+        [8]
+        """
+        return self._map(_Each(func, is_star=True), iterable, chunksize, callback, error_callback)
+
+    def imap(
+        self, func: Callable[[Any], T], iterable: Iterable[Any], chunksize: int = 1
+    ) -> ResultIterator[T]:
+        """Yield `func(item)` in order, while a thread reads `iterable` in chunks of `chunksize`.
+
+        >>> import allhands
+        >>> with allhands.Pool(2) as pool:
+        ...     list(pool.imap(abs, [-1, -2]))
+        [1, 2]
+        """
+        return self._imap(_Each(func, is_star=False), iterable, chunksize, is_ordered=True)
+
+    def imap_unordered(
+        self, func: Callable[[Any], T], iterable: Iterable[Any], chunksize: int = 1
+    ) -> ResultIterator[T]:
+        """Like `imap(func, iterable, chunksize)`, but in the order in which results arrive.
+
+        >>> import allhands
+        >>> with allhands.Pool(2) as pool:
+        ...     sum(pool.imap_unordered(abs, [-1, -2]))
+        3
+        """
+        return self._imap(_Each(func, is_star=False), iterable, chunksize, is_ordered=False)
+
+    def close(self) -> None:
+        """Accept no more calls. Those that were made still run.
+
+        >>> import allhands
+        >>> with allhands.Pool(2) as pool:
+        ...     result = pool.apply_async(abs, [-1])
+        ...     pool.close()
+        ...     result.get()
+        1
+        """
+        self._is_closed = True
+
+    def terminate(self) -> None:
+        """Stop all calls. Leaving a `with` block does this too.
+
+        >>> import allhands
+        >>> with allhands.Pool(2) as pool:
+        ...     pool.terminate()
+        """
+        if not self._was_terminated:
+            self._cancel()
+            self._executor.shutdown(wait=False)
+            _warnings.warn_of_unread(self._executor._pool.token)
+
+    def join(self) -> None:
+        """Wait for all calls and their callbacks, after `close` or `terminate`.
+
+        >>> import allhands
+        >>> with allhands.Pool(2) as pool:
+        ...     result = pool.apply_async(abs, [-1], callback=print)
+        ...     pool.close()
+        ...     pool.join()
+        1
+        """
+        if not self._is_closed:
+            raise ValueError("Pool is still running")
+        if is_in_callback():
+            raise RuntimeError("cannot join a Pool in a callback, which it would wait for")
+        for feeder in list(self._feeders):
+            feeder.join()
+        self._executor.shutdown()
+
+    def __enter__(self) -> Self:
+        self._check_running()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.terminate()
+
+    def __reduce__(self) -> Any:
+        raise NotImplementedError("pool objects cannot be passed between processes or pickled")
+
+    def _cancel(self) -> None:
+        self._is_closed = self._was_terminated = True
+        self._executor._pool.cancel(running=True)
+
+    def _check_running(self) -> None:
+        if self._is_closed:
+            raise ValueError("Pool not running")
+
+    def _is_terminated(self) -> bool:
+        return self._was_terminated
+
+    def _chunk_size(self, wanted: int) -> int:
+        if wanted < 1:
+            raise ValueError(f"Chunksize must be 1+, not {wanted}")
+        return wanted if self._executor._may_chunk else 1
+
+    def _map(
+        self, each: "_Each", iterable: Iterable[Any], size: int | None, *callbacks: Callback
+    ) -> MapResult[Any]:
+        self._check_running()
+        items = list(iterable)
+        if size is None or not items:
+            processes = max(self._processes, CLUSTER_PROCESSES_MIN * self._may_grow)
+            size = math.ceil(len(items) / (CHUNKS_PER_PROCESS * processes)) or 1
+        size = self._chunk_size(size)
+        calls = list(each.calls(items, size))
+        # The standard pool calls no callback for an empty input.
+        callbacks = callbacks if calls else (None, None)
+        result = MapResult[Any](
+            self._is_terminated, *callbacks, chunk_count=len(calls), is_chunked=size > 1
+        )
+        if not calls:
+            result._on_end(None)
+            return result
+        mapping = self._executor._open_map(1, False)
+        mapping.listener = result
+        result._unread = mapping.unread
+        self._executor._feed(mapping, iter(calls), None)
+        return result
+
+    def _imap(
+        self, each: "_Each", iterable: Iterable[Any], size: int, *, is_ordered: bool
+    ) -> ResultIterator[Any]:
+        self._check_running()
+        size = self._chunk_size(size)
+        mapping = self._executor._open_map(1, False)
+        mapping.listener = results = ResultIterator[Any](
+            self._is_terminated, mapping.unread, is_ordered=is_ordered, is_chunked=size > 1
+        )
+        arguments = mapping, each.calls(iterable, size), results
+        feeder = threading.Thread(None, self._feed, "allhands-imap", arguments, daemon=True)
+        feeder.start()
+        self._feeders.add(feeder)
+        return results
+
+    def _feed(
+        self, mapping: ExecutorMap, calls: Iterator[Call], results: ResultIterator[Any]
+    ) -> None:
+        """Send the calls of an `imap` as earlier ones end. Its input may block, or be endless."""
+
+        def counted() -> Iterator[Call]:
+            try:
+                for call in calls:
+                    if self._was_terminated:
+                        return
+                    results._sent += 1
+                    yield call
+            except Exception as error:
+                results._last_error = error
+            results._is_input_exhausted = True
+
+        source = counted()
+        portion = 0
+        fed_at = time.monotonic()
+        try:
+            while results._wait_for_room(portion):
+                is_quick = time.monotonic() - fed_at < PORTION_SECONDS
+                portion = min(2 * portion, PORTION_CHUNKS_MAX) if is_quick else portion // 2
+                portion = max(portion, SPARE_CALLS_PER_SLOT_MAX * self._processes)
+                fed_at = time.monotonic()
+                self._executor._feed(mapping, source, portion)
+        except BaseException as error:
+            results._on_end(error)
+
+
+class _Each:
+    """Applies a function to each item of a chunk, in one task."""
+
+    def __init__(self, function: Callable[..., Any], *, is_star: bool) -> None:
+        self._function = function
+        self._is_star = is_star
+
+    @property
+    def func(self) -> object:
+        """The function that gives the task its name."""
+        return unwrapped(self._function)
+
+    def calls(self, iterable: Iterable[Any], size: int) -> Iterator[Call]:
+        items = iter(iterable)
+        if size == 1:
+            for item in items:
+                yield self._function, tuple(item) if self._is_star else (item,), {}
+        else:
+            while chunk := list(islice(items, size)):
+                yield self, (chunk,), {}
+
+    def __call__(self, chunk: list[Any]) -> list[Any]:
+        function = as_scheduled(self._function)
+        results = list(starmap(function, chunk) if self._is_star else map(function, chunk))
+        if len(results) < len(chunk):
+            raise RuntimeError("the function raised StopIteration")
+        return results
