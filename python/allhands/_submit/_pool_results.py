@@ -33,9 +33,8 @@ def _as_standard(error: BaseException) -> BaseException:
     is_unpicklable = type(error) is pickle.PicklingError
     if isinstance(cause, RemoteTraceback):
         if is_unpicklable and str(error).startswith("Could not pickle the result"):
-            error = vars(multiprocessing.pool)["MaybeEncodingError"](error, "the result")
-            return error
-        error.__cause__ = vars(multiprocessing.pool)["RemoteTraceback"](str(cause))
+            return _MaybeEncodingError(error, "the result")
+        error.__cause__ = _RemoteTraceback(str(cause))
     elif is_unpicklable and cause is not None:
         cause.add_note(str(error))
         return cause
