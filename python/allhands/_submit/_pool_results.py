@@ -19,6 +19,10 @@ T = TypeVar("T")
 Callback: TypeAlias = Callable[[Any], object] | None
 Outcomes: TypeAlias = list[tuple[int, Any, BaseException | None]]
 
+# The stubs of the standard library lack these.
+_MaybeEncodingError: type[Exception] = vars(multiprocessing.pool)["MaybeEncodingError"]
+_RemoteTraceback: type[Exception] = vars(multiprocessing.pool)["RemoteTraceback"]
+
 
 def terminated() -> TaskCancelledError:
     return TaskCancelledError(

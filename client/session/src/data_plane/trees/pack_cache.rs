@@ -10,8 +10,8 @@ use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
 
+use allhands_calls::outputs::change::file_clock;
 use allhands_common::id::{BlobId, PackId};
 
 const BYTES_MAX: u64 = 4 << 30;
@@ -41,7 +41,7 @@ impl PackCache {
     pub(super) fn get(&self, pack: PackId) -> Option<(File, BlobId)> {
         let blob = *self.blobs.get(&pack)?;
         let file = File::open(self.path(pack, blob)).ok()?;
-        _ = file.set_modified(SystemTime::now());
+        _ = file.set_modified(file_clock());
         Some((file, blob))
     }
 
