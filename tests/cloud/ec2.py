@@ -1,0 +1,210 @@
+"""moto on loopback, with a machine behind each instance.
+
+This adds what EC2's reference describes and moto lacks: partial orders, client tokens, new ids that
+are unknown at first, short pages, firewalls that are in use, and what powering off does.
+"""
+
+import base64
+import itertools
+import logging
+import os
+import platform
+import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from ipaddress import ip_network
+
+from moto.core import DEFAULT_ACCOUNT_ID
+from moto.core.responses import ActionResult
+from moto.ec2.exceptions import EC2ClientError
+from moto.ec2.models import ec2_backends, elastic_network_interfaces
+from moto.ec2.models.amis import Ami
+from moto.ec2.responses import EC2Response
+from moto.server import ThreadedMotoServer
+
+from machine import METADATA, Machine
+
+REGION = "eu-central-1"
+USER_DATA_BYTES_MAX = 16 * 1024
+
+hosts = itertools.count(10)
+
+
+def new_public_address():
+    return str(ip_network("198.18.0.0/16")[next(hosts)])
+
+
+def new_private_address(subnet="172.31.0.0/20"):
+    return str(ip_network(subnet)[next(hosts)])
+
+
+class Ec2:
+    def __init__(self):
+        os.environ["MOTO_EC2_LOAD_DEFAULT_AMIS"] = "false"
+        self.backend = ec2_backends[DEFAULT_ACCOUNT_ID][REGION]
+        self.backend.amis["ami-0000000a"] = Ami(
+            self.backend,
+            "ami-0000000a",
+            name="ubuntu/images/hvm-ssd-gp3/ubuntu-noble-24.04-any-server-20260101",
+            owner_id="099720109477",
+            architecture=platform.machine().replace("aarch64", "arm64"),
+            public=True,
+        )
+        self.lock = threading.RLock()
+        self.machines = {}
+        self.orders = {}
+        self.mentioned = set()
+        self.reset()
+
+    def reset(self):
+        self.quota = self.zone_capacity = 99
+        self.after = lambda _action: None
+        for instance in self.instances():
+            instance.terminate()
+        while self.machines:
+            self.machines.popitem()[1].remove()
+
+    def serve(self):
+        # These fail outside the machines' namespace. Packets for private addresses go nowhere.
+        for words in (
+            "address add 198.18.0.1/16",
+            f"address add {METADATA}/32",
+            "route add 172.31.0.0/16 via 198.18.0.2",
+        ):
+            subprocess.run(["ip", *words.split(), "dev", "machines"], check=True)
+        metadata = ThreadingHTTPServer((METADATA, 80), Metadata)
+        metadata.machines = self.machines
+        threading.Thread(target=metadata.serve_forever, daemon=True).start()
+        elastic_network_interfaces.random_public_ip = new_public_address
+        for name in dir(self):
+            if name.startswith("on_"):
+                self.intercept(name.removeprefix("on_"))
+        logging.getLogger("werkzeug").setLevel(logging.ERROR)
+        ThreadedMotoServer("127.0.0.1", 5000).start()
+
+    def intercept(self, action):
+        original = getattr(EC2Response, action)
+
+        def handle(request):
+            get = request._get_param
+
+            def proceed(**changed):
+                request._get_param = lambda key, *a, **k: changed.get(key) or get(key, *a, **k)
+                return original(request)
+
+            with self.lock:
+                self.instances()
+                response = getattr(self, f"on_{action}")(get, proceed)
+                self.after(action)
+                return response
+
+        setattr(EC2Response, action, handle)
+
+    def instances(self, name="", states=("running", "stopped")):
+        """Those whose names begin with `name`, after noticing which have powered off."""
+        with self.lock:
+            for one in self.backend.all_instances():
+                if one.is_running() and not self.machines[one.id].is_on():
+                    getattr(one, one.instance_initiated_shutdown_behavior)()
+            return [
+                one
+                for one in self.backend.all_instances()
+                if one._state.name in states
+                and self.backend.tags[one.id]["allhands-name"].startswith(name)
+            ]
+
+    def running(self, name=""):
+        return [self.machines[one.id] for one in self.instances(name, ["running"])]
+
+    def inventory(self):
+        instances = {one.id for one in self.instances()}
+        groups = {one.id for one in self.backend.describe_security_groups()}
+        return instances.union(groups, self.backend.volumes, self.backend.enis)
+
+    def is_first_mention(self, *what):
+        is_first = what not in self.mentioned
+        self.mentioned.add(what)
+        return is_first
+
+    def on_create_security_group(self, _get, proceed):
+        return proceed()
+
+    def on_authorize_security_group_ingress(self, get, proceed):
+        if self.is_first_mention("rules", get("GroupId")):
+            raise EC2ClientError("InvalidGroup.NotFound", "The security group does not exist")
+        return proceed()
+
+    def on_run_instances(self, get, proceed):
+        if created := self.orders.get(get("ClientToken")):
+            return ActionResult({"Instances": created})
+        [interface] = get("NetworkInterfaces")
+        if self.is_first_mention("machines", *interface["Groups"]):
+            raise EC2ClientError("InvalidGroup.NotFound", "The security group does not exist")
+        if get("InstanceMarketOptions.MarketType"):
+            assert get("InstanceMarketOptions.SpotOptions.SpotInstanceType") == "one-time"
+            assert get("InstanceInitiatedShutdownBehavior") == "terminate"
+        user_data = base64.b64decode(get("UserData"))
+        assert len(user_data) <= USER_DATA_BYTES_MAX
+        running = self.instances(states=["running"])
+        if len(running) + int(get("MaxCount")) > self.quota:
+            raise EC2ClientError("VcpuLimitExceeded", "You have requested more vCPU capacity.")
+        taken = sum(one.nics[0].subnet.id == interface["SubnetId"] for one in running)
+        count = min(int(get("MaxCount")), self.zone_capacity - taken)
+        if count < int(get("MinCount")):
+            raise EC2ClientError("InsufficientInstanceCapacity", "Insufficient capacity.")
+        created = self.orders[get("ClientToken")] = []
+        subnet = self.backend.get_subnet(interface["SubnetId"]).cidr_block
+        for _ in range(count):
+            own = {"PrivateIpAddress": new_private_address(subnet), **interface}
+            [instance] = proceed(MinCount=1, NetworkInterfaces=[own]).result.instances
+            self.machines[instance.id] = Machine(user_data.decode())
+            self.boot(instance)
+            created.append(instance)
+        # The command repeats the request after this code, as it does after a lost response.
+        raise EC2ClientError("Throttling", "The machines exist nevertheless.")
+
+    def boot(self, instance):
+        self.machines[instance.id].boot(instance.private_ip, instance.public_ip)
+
+    def on_describe_instances(self, _get, proceed):
+        page = proceed(MaxResults=2).result
+        known = [one for one in page["Reservations"] if not self.is_first_mention(one.id)]
+        return ActionResult({**page, "Reservations": known})
+
+    def on_start_instances(self, get, proceed):
+        response = proceed()
+        for one in get("InstanceIds"):
+            self.boot(self.backend.get_instance(one))
+        return response
+
+    def on_terminate_instances(self, get, proceed):
+        for one in get("InstanceIds"):
+            self.machines[one].kill()
+        return proceed()
+
+    def on_delete_security_group(self, get, proceed):
+        used = {group.id for one in self.instances() for group in one.nics[0].group_set}
+        if get("GroupId") in used:
+            raise EC2ClientError("DependencyViolation", "The group has a dependent object")
+        return proceed()
+
+
+class Metadata(BaseHTTPRequestHandler):
+    """The spot notices of the metadata service, in its version 2."""
+
+    def do_PUT(self):
+        self.answer(self.path == "/latest/api/token", b"token")
+
+    def do_GET(self):
+        noticed = [one.public for one in list(self.server.machines.values()) if one.has_notice]
+        self.answer(
+            self.path == "/latest/meta-data/spot/instance-action"
+            and self.headers["X-aws-ec2-metadata-token"] == "token"
+            and self.client_address[0] in noticed,
+            b'{"action": "terminate"}',
+        )
+
+    def answer(self, exists, body):
+        self.send_response_only(200 if exists else 404)
+        self.end_headers()
+        self.wfile.write(body)

@@ -1,0 +1,85 @@
+"""The user's programs. The first argument names one, and each checks its own results."""
+
+import json
+import shutil
+import sys
+import time
+import uuid
+from pathlib import Path
+
+import allhands
+from allhands import Parallel, delayed
+
+
+def search():
+    from sklearn import datasets, model_selection, svm
+
+    def scores():
+        grid = model_selection.GridSearchCV(svm.SVC(), {"C": [0.1, 1, 3, 10]})
+        return list(grid.fit(*datasets.load_iris(return_X_y=True)).cv_results_["mean_test_score"])
+
+    with allhands.joblib():
+        found = scores()
+    assert found == scores()
+
+
+@allhands.task
+def load(n):
+    time.sleep(2)
+    return bytes([n]) * 2_000_000
+
+
+@allhands.task(wait=True)
+def total(part):
+    return sum(part.result())
+
+
+def pipeline():
+    """Keeps 20 pipelines under way until the file `enough` exists."""
+    under_way = [(n, total.submit(load.submit(n))) for n in range(20)]
+    while under_way:
+        n, execution = under_way.pop(0)
+        assert execution.result() == n * 2_000_000
+        Path("begun").touch()
+        if not Path("enough").exists():
+            under_way.append((n, total.submit(load.submit(n))))
+
+
+def value(n):
+    return bytes([n]) * (2_000_000 if n % 2 else 100)
+
+
+def trial(n):
+    """A call that runs again has another mark."""
+    mark = uuid.uuid4().hex
+    Path(f"out/{n}").write_bytes(mark.encode() + value(n // 2))
+    return mark, value(n)
+
+
+def sweep(count):
+    """Runs the first calls of a named run. None that has finished before may run again."""
+    shutil.rmtree("out", ignore_errors=True)
+    Path("out").mkdir()
+    allhands.init(outputs=["out"])
+    results = Parallel(name="sweep")(delayed(trial)(n) for n in range(int(count)))
+    for n, (mark, data) in enumerate(results):
+        assert data == value(n)
+        assert Path(f"out/{n}").read_bytes() == mark.encode() + value(n // 2)
+    marks = [mark for mark, _ in results]
+    file = Path("marks.json")
+    before = json.loads(file.read_text()) if file.exists() else []
+    assert marks[: len(before)] == before, (before, marks)
+    file.write_text(json.dumps(marks))
+
+
+def night():
+    """Is killed in the middle of a named run, and of a call that would take all night."""
+    naps = Parallel(name="night", return_as="generator")(delayed(time.sleep)(n) for n in range(6))
+    next(naps)
+    endless = allhands.task(time.sleep).submit(36_000)
+    Path("begun").touch()
+    endless.result()
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](*sys.argv[2:])
