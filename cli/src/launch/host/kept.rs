@@ -58,6 +58,8 @@ pub(super) async fn export(dir: &Path, operator: &AdminClient) -> anyhow::Result
     let file = dir.join(STATE_DIR).join(name);
     let filter = ResultFilter { only_promised: true, ..ResultFilter::default() };
     output::notice(saved_results::export(operator, filter, &file).await?);
+    // An earlier failure has done no harm.
+    take_export_failure(dir);
     Ok(file)
 }
 
