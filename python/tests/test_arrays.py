@@ -15,7 +15,7 @@ from support import until
 
 import allhands
 from allhands import Parallel, delayed
-from allhands._serialize._arrays import UNHASHED_BYTES_MIN, ArrayDirectory, Arrays, _mapped_path
+from allhands._serialize._arrays import UNHASHED_BYTES_MIN, ArrayDirectory, Arrays, mapping_at
 from allhands._serialize._pickling import pack, unpack
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -55,7 +55,7 @@ def test_large_array_is_stored_once_until_it_changes(matrix, stored):
 
 def test_stored_copy_of_an_array_is_removed_when_the_array_is_freed(cluster):
     def where(a):
-        return a[-1], _mapped_path(a.ctypes.data), os.getpid()
+        return a[-1], mapping_at(a.ctypes.data).path, os.getpid()
 
     large = np.ones(UNHASHED_BYTES_MIN // 8)
     last, path, pid = call(where, large)
@@ -145,7 +145,7 @@ def test_read_only_memmap_reaches_tasks_without_storing_a_copy(matrix, tmp_path,
         np.testing.assert_array_equal(call(lambda a: a, mapped[view]), matrix[view])
     assert stored == []
     if cluster == "embedded":
-        assert call(lambda a: _mapped_path(a.ctypes.data), mapped) == str(tmp_path / "m.npy")
+        assert call(lambda a: mapping_at(a.ctypes.data).path, mapped) == str(tmp_path / "m.npy")
     assert call(lambda a: call(np.sum, a[100:]), mapped) == matrix[100:].sum()
     np.save(tmp_path / "other.npy", -matrix)
     (tmp_path / "other.npy").replace(tmp_path / "m.npy")
