@@ -103,7 +103,7 @@ impl Executable {
         Ok(Self { file, manifest: None, program: describe_program(id, data.size(), None) })
     }
 
-    /// A placeholder for a session that runs no tasks.
+    /// The executable of a session that runs no tasks, and so uploads nothing.
     pub(crate) fn empty() -> io::Result<Self> {
         let program = describe_program(ProgramId([0; 32]), 0, None);
         Ok(Self { file: memory_file(&[])?, manifest: None, program })

@@ -88,7 +88,7 @@ pub(super) fn wait_for_hosts(
 }
 
 /// Waits while `host` imports the results that it has kept, so that no program computes them again.
-/// Fails if they stay on its disk for now.
+/// Fails if the import fails, or no worker can hold them. They then stay on its disk.
 pub(super) async fn wait_for_kept_results(
     operator: &AdminClient,
     host: &mut ConnectedHost,
