@@ -199,6 +199,32 @@ def test_files_that_an_iterator_writes_cause_a_warning(laptop):
         assert ("collect the calls in a list" in laptop.stderr) == (read == "iter")
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("change", "call", "warns"),
+    [
+        ("os.remove('data')", "Parallel(2)(map(delayed(abs), numbers(3)))", True),
+        ("data.write(b'new')", "list(Executor(2).map(abs, numbers(3)))", True),
+        ("data.write(b'new')", "next(streamed(map(delayed(abs), numbers(10**9))))", True),
+        ("log.write(b'line')", "Parallel(2)(map(delayed(abs), numbers(3)))", False),
+    ],
+)
+def test_an_iterator_may_only_change_logs_without_a_warning(laptop, change, call, warns):
+    laptop.run(f"""
+        import os
+        from allhands import Executor, Parallel, delayed, init
+        data, log = open("data", "wb", 0), open("log", "ab", 0)
+        init(share=".")
+        streamed = Parallel(2, return_as="generator")
+        def numbers(count):
+            yield from [0, 1]
+            {change}
+            yield from range(count)
+        {call}
+    """)
+    assert ("collect the calls in a list" in laptop.stderr) == warns
+
+
 @pytest.mark.gate(laptop="dev")
 def test_files_may_change_once_a_task_has_begun(laptop):
     printed = laptop.run("""

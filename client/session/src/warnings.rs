@@ -48,7 +48,7 @@ impl Warnings {
     /// Warns, unless there was already a warning on the subject `about`.
     pub(crate) fn warn(&self, about: String, text: String) {
         if insert_bounded(&self.warned_subjects, about, WARNINGS_MAX) {
-            print_or_queue(PendingWarning::Warning(text));
+            warn(text);
         }
     }
 
@@ -81,9 +81,7 @@ impl Warnings {
                     self.warn("relocated".into(), text);
                 }
                 Kind::MissingInput if !trees::is_left_out(&lookup.path) => {
-                    if let Some(text) = late_files::warning_for_missing(&lookup.path) {
-                        self.warn(late_files::SUBJECT.into(), text);
-                    }
+                    late_files::on_missing_file(&lookup.path);
                 }
                 Kind::Unobservable if glob_matches(&lookup.path, "*").any(|it| !is_output(&it)) => {
                     let advice = extend_advice(|_| {});
@@ -178,6 +176,10 @@ impl PendingWarning {
 fn insert_bounded(all: &Mutex<BTreeSet<String>>, one: String, most: usize) -> bool {
     let mut all = lock(all);
     all.len() < most && all.insert(one)
+}
+
+pub(crate) fn warn(text: String) {
+    print_or_queue(PendingWarning::Warning(text));
 }
 
 fn print_or_queue(pending: PendingWarning) {

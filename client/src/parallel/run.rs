@@ -739,6 +739,9 @@ impl Drop for Run {
     /// Cancels the unfinished parts. Outcomes that were not taken count as consumed.
     fn drop(&mut self) {
         self.finalize_total();
+        if let Some(files) = &self.late_files {
+            files.on_last_call();
+        }
         let inbox_state = self.inbox.lock_state();
         let hold = self.inbox.rules().holds_all_outcomes;
         let over = |outbox: &Outbox| {

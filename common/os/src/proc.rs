@@ -7,8 +7,9 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Pid, test_kill_process};
@@ -119,9 +120,28 @@ pub(crate) fn environment_range() -> Option<Range<usize>> {
 
 /// The devices and inodes of the files that this process has open for writing.
 pub fn files_open_for_writing() -> Vec<(u64, u64)> {
+    writable_files(|_| true)
+}
+
+/// The same for this process's logs: its standard streams, and the files that it appends to.
+pub fn log_files() -> Vec<(u64, u64)> {
+    let flags = |descriptor: &OsStr| {
+        let info = fs::read_to_string(Path::new("/proc/self/fdinfo").join(descriptor)).ok()?;
+        let octal = info.lines().find_map(|line| line.strip_prefix("flags:"))?;
+        u32::from_str_radix(octal.trim(), 8).ok().map(OFlags::from_bits_retain)
+    };
+    writable_files(|descriptor| {
+        descriptor == "1"
+            || descriptor == "2"
+            || flags(descriptor).is_some_and(|it| it.contains(OFlags::APPEND))
+    })
+}
+
+fn writable_files(is_wanted: impl Fn(&OsStr) -> bool) -> Vec<(u64, u64)> {
     let links = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     // The mode of the link tells how its file was opened.
     let links = links.filter(|link| link.metadata().is_ok_and(|stat| stat.mode() & 0o200 != 0));
+    let links = links.filter(|link| is_wanted(&link.file_name()));
     let files = links.filter_map(|link| fs::metadata(link.path()).ok());
     files.map(|stat| (stat.dev(), stat.ino())).collect()
 }

@@ -17,7 +17,6 @@ mod sources;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::Read;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -141,7 +140,7 @@ impl DataPlane {
             }
         };
         if let Some(folder) = folders::Folder::get(split_tree_id(tree).0) {
-            folder.is_requested.store(true, Ordering::Relaxed);
+            folder.late_file_warning.on_request();
             runs::note_remote_worker();
         }
         if let Some(part) = packs.first().and_then(|id| Part::from_id(*id)) {

@@ -16,7 +16,7 @@ use allhands_os::hex;
 use allhands_protocol::{Event, JobKind};
 
 use super::Shell;
-use crate::data_plane::trees::{SharedVersion, late_files, scan_time, stored_outputs};
+use crate::data_plane::trees::{SharedVersion, scan_time, stored_outputs};
 use crate::outputs::{self, Arrival, WriterCommand};
 use crate::pipelines::Pipelines;
 use crate::warnings::Warnings;
@@ -200,9 +200,6 @@ impl Shell {
     /// Delivers `arrival` to the caller, after its output files and those of earlier outcomes have
     /// been written.
     pub(super) fn route_arrival(&mut self, arrival: Arrival) {
-        if let Some(text) = late_files::take_warning() {
-            self.output_writer.warnings.warn(late_files::SUBJECT.into(), text);
-        }
         if self.output_writer.pipelines.is_idle() {
             return self.write_or_deliver(arrival);
         }

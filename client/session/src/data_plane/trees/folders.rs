@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::Metadata;
 use std::io;
 use std::path::{self, Component, Path, PathBuf};
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -25,6 +24,7 @@ use allhands_store::folder::runs::{self, RunLog};
 use allhands_store::folder::{Check, Contents, FolderId, Roots, Tracker, split_tree_id, tree_id};
 use allhands_store::tree::{Kind, Selection, scan, stamp};
 
+use super::late_files::LateFileWarning;
 use crate::notice::notice;
 
 /// Calls fail if this many other sets of paths are named before workers have their files.
@@ -59,11 +59,14 @@ pub(super) struct Folder {
     tracker: Mutex<Tracker>,
     /// For each version, the start of the last scan that has found it.
     scan_times: Mutex<BTreeMap<u32, Instant>>,
-    /// Whether a worker has asked for it, instead of using it in place.
-    pub(super) is_requested: AtomicBool,
+    pub(super) late_file_warning: LateFileWarning,
 }
 
 impl Folder {
+    pub(super) fn is_of_this_process(&self) -> bool {
+        self.process == std::process::id()
+    }
+
     pub(super) fn tracker(&self) -> MutexGuard<'_, Tracker> {
         self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -92,7 +95,7 @@ impl Folder {
                     roots,
                     tracker,
                     scan_times: Mutex::default(),
-                    is_requested: AtomicBool::default(),
+                    late_file_warning: LateFileWarning::default(),
                 })
             }
         };

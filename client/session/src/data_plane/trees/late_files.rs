@@ -5,23 +5,54 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Instant;
 
 use allhands_common::options::BatchOptions;
 use allhands_os::proc;
-use allhands_store::folder::{Check, has_output_arrived};
+use allhands_store::folder::{Check, Entry, has_output_arrived};
 
 use super::folders::{Folder, scan_time, version_of};
-
-/// The subject of the warning.
-pub(crate) const SUBJECT: &str = "late files";
+use crate::warnings;
 
 static RUNS: Mutex<Vec<Weak<LateFiles>>> = Mutex::new(Vec::new());
 
-/// A file that has been rewritten, until the user is told.
-static REWRITTEN: Mutex<Option<(Arc<Folder>, PathBuf)>> = Mutex::new(None);
+/// Warns once for each folder, and only if a worker has a copy of it. Workers that use the folder in
+/// place see every change.
+#[derive(Debug, Default)]
+pub(super) struct LateFileWarning {
+    path: OnceLock<PathBuf>,
+    is_copied: Mutex<bool>,
+    given: OnceLock<()>,
+}
+
+impl LateFileWarning {
+    /// A worker has asked for the folder.
+    pub(super) fn on_request(&self) {
+        *lock(&self.is_copied) = true;
+        self.give_if_due();
+    }
+
+    fn on_late_file(&self, path: &Path) {
+        self.path.get_or_init(|| path.into());
+        self.give_if_due();
+    }
+
+    fn give_if_due(&self) {
+        if *lock(&self.is_copied)
+            && let Some(path) = self.path.get()
+        {
+            self.given.get_or_init(|| {
+                warnings::warn(format!(
+                    "{} was changed while the calls of a `Parallel` or `map` were being read, but \
+                 their tasks see the folder as it was before. If they need that change, \
+                 collect the calls in a list first",
+                    path.display()
+                ))
+            });
+        }
+    }
+}
 
 /// What has been written to the folder of one `Parallel` while its calls were read.
 #[derive(Debug)]
@@ -45,24 +76,28 @@ impl LateFiles {
         Some(run)
     }
 
-    /// Looks for changes, now that all calls have been read.
+    /// Looks for changes, now that no further call will be read.
     pub fn on_last_call(&self) {
+        if !self.folder.is_of_this_process() {
+            return;
+        }
         self.paths.get_or_init(|| {
             let mut tracker = self.folder.tracker();
             let newest = tracker.update(Check::Events).unwrap_or(self.version);
-            let files = tracker.files_of(self.version + 1..newest + 1).iter().map(|it| it.path());
-            let paths: Vec<_> =
-                files.filter(|it| !has_output_arrived(it, self.scanned_at)).collect();
-            // The program's log changes all the time.
-            let open = LazyCell::new(proc::files_open_for_writing);
-            let rewritten = paths.iter().find(|path| {
-                tracker.history().get(self.version, path).is_some()
-                    && path.metadata().is_ok_and(|it| !open.contains(&(it.dev(), it.ino())))
+            let history = tracker.history();
+            let mut paths = history.differences(self.version, newest);
+            paths.retain(|path| !has_output_arrived(path, self.scanned_at));
+            // A log changes all the time.
+            let logs = LazyCell::new(proc::log_files);
+            let stale = paths.iter().find(|path| {
+                matches!(history.get(self.version, path), Some(Entry::File(_)))
+                    && !path.metadata().is_ok_and(|it| logs.contains(&(it.dev(), it.ino())))
             });
-            if let Some(path) = rewritten {
-                *lock(&REWRITTEN) = Some((Arc::clone(&self.folder), path.into()));
+            if let Some(path) = stale {
+                self.folder.late_file_warning.on_late_file(path);
             }
-            paths.into_iter().map(PathBuf::from).collect()
+            paths.retain(|path| matches!(history.get(newest, path), Some(Entry::File(_))));
+            paths.into_iter().collect()
         });
     }
 
@@ -74,24 +109,12 @@ impl LateFiles {
     }
 }
 
-/// The warning about a rewritten file. Workers that use the folder in place need none.
-pub(crate) fn take_warning() -> Option<String> {
-    let due = lock(&REWRITTEN).take_if(|(folder, _)| folder.is_requested.load(Ordering::Relaxed));
-    due.map(|(_, path)| warning(&path))
-}
-
-/// The warning for a file that a task has missed in its folder, if it has been written too late.
-pub(crate) fn warning_for_missing(path: &Path) -> Option<String> {
+/// Warns if a task has missed a file in its folder because that has been written too late.
+pub(crate) fn on_missing_file(path: &Path) {
     let runs: Vec<_> = lock(&RUNS).iter().filter_map(Weak::upgrade).collect();
-    runs.iter().any(|run| run.has(path)).then(|| warning(path))
-}
-
-fn warning(path: &Path) -> String {
-    format!(
-        "{} was written while the calls of a `Parallel` or `map` were being read, but their tasks \
-         see the folder as it was before. If they need that file, collect the calls in a list first",
-        path.display()
-    )
+    if let Some(run) = runs.iter().find(|run| run.has(path)) {
+        run.folder.late_file_warning.on_late_file(path);
+    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
