@@ -154,7 +154,7 @@ class Run:
         part: Part,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        digest: Callable[[], bytes | None] | None,
+        digest: Callable[[], tuple[bytes, bytes | None] | None] | None,
         may_queue: bool,
     ) -> bool: ...
     def append(
@@ -162,7 +162,7 @@ class Run:
         part: Part,
         parcel: _Parcel,
         text_and_place: tuple[str, bytes],
-        digest: bytes | None,
+        digest: tuple[bytes, bytes | None] | None,
         stored: int,
         may_queue: bool,
     ) -> None: ...
@@ -348,6 +348,9 @@ class RunFiles:
     def digest(self) -> bytes:
         """A digest of their paths and contents, without what the run itself has written."""
     def end(self, is_complete: bool) -> None: ...
+
+def allow_stored_outputs(outputs: list[str]) -> None:
+    """Let results that were imported into the embedded cache write their files to these paths."""
 
 def name_files(
     paths: tuple[list[str], list[str], list[str]], is_single_call: bool

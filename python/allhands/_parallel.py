@@ -460,9 +460,11 @@ class Parallel:
 
         env = caller.current_setup().env
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
-        outputs = _session.outputs(of_named_run=True)
         initializer = self._settings["initializer"], self._settings["initargs"]
-        return CallHasher((env, own_variables(), files, initializer, *[outputs] * bool(outputs)))
+        shared = env, own_variables(), files, initializer
+        if not (outputs := _session.outputs()):
+            return CallHasher(shared)
+        return CallHasher((*shared, outputs), shared if _session.has_legacy_keys() else None)
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
         """Run the calls and yield their results, several at a time, as lists.

@@ -300,8 +300,13 @@ class Task(Wrapper, Generic[P, T]):
         # Output paths are part of the key: a result cached without them could not restore the
         # files.
         outputs = _session.outputs()
-        if key.legacy_digest is not None and not outputs:
-            call = packed(_recall_or_invoke, key.legacy_digest)
+        legacy_keys = [key.legacy_digest] if key.legacy_digest else []
+        if outputs:
+            # A recalled result is stored again, and would outlive its maximum age.
+            may_recall = _session.has_legacy_keys() and not self._caching.expires
+            legacy_keys = [key.digest, *legacy_keys] if may_recall else []
+        if legacy_keys:
+            call = packed(_recall_or_invoke, legacy_keys)
         function = self._caching.function(self._namespace)
         return caller.send(function, call, text, key=key.digest + outputs, job=job)
 
@@ -316,12 +321,14 @@ def _accepts_arguments(
     return True
 
 
-def _recall_or_invoke(key: str, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Return the result that allhands 0.1.0 cached under `key`. If there is none, run the task."""
+def _recall_or_invoke(keys: list[str], task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Return the result that an earlier release cached under one of `keys`, or run the task."""
     assert task._caching is not None
-    entry = Entry(task._caching.function(task._namespace), task._caching.name, key)
-    found = entry.read(entry.find())
-    return task.func(*args, **kwargs) if found is None else found[0]
+    for key in keys:
+        entry = Entry(task._caching.function(task._namespace), task._caching.name, key)
+        if found := entry.read(entry.find()):
+            return found[0]
+    return task.func(*args, **kwargs)
 
 
 def _caching(

@@ -64,7 +64,7 @@ mod _native {
     #[pymodule_export]
     use crate::session::{Lines, directory, resize, round_trip, shutdown, slots, start, wait_all};
     #[pymodule_export]
-    use crate::trees::{RunFiles, name_environment, name_files};
+    use crate::trees::{RunFiles, allow_stored_outputs, name_environment, name_files};
     #[pymodule_export]
     use crate::wait::poll_with;
 

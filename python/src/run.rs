@@ -125,7 +125,7 @@ impl Run {
             return Ok(Some(run.has_room()));
         }
         let digest = digest.map(|digest| digest.call0()?.extract()).transpose()?;
-        let call = part.part.get()?.call(&[buffer]).with_digest(digest);
+        let call = with_digests(part.part.get()?.call(&[buffer]), digest);
         // In a task, appending may wait for the worker, so the GIL is released.
         match is_executor() {
             true => self.without_gil(py, |state| state.append(call, may_queue)).map(Some),
@@ -227,7 +227,7 @@ impl Run {
         part: &Part,
         parcel: ParcelFromPython<'_>,
         text_and_place: (PyBackedStr, PyBackedBytes),
-        digest: Option<[u8; 32]>,
+        digest: Option<Digests>,
         stored_bytes: usize,
         may_queue: bool,
     ) -> PyResult<()> {
@@ -241,7 +241,7 @@ impl Run {
         }
         let handles = Handles::new(&arrays, &executions)?;
         self.without_gil(py, |state| {
-            let call = call.with_handles(&handles, stored_bytes).with_digest(digest);
+            let call = with_digests(call.with_handles(&handles, stored_bytes), digest);
             state.append(call, may_queue).map(drop)
         })
     }
@@ -389,4 +389,12 @@ impl Wake for WatchWaker {
     fn wake(self: Arc<Self>) {
         self.0.give(self.1);
     }
+}
+
+/// The digest of a named run's call, and the one that earlier releases gave it, if that differs.
+type Digests = ([u8; 32], Option<[u8; 32]>);
+
+fn with_digests(call: UntypedCall, digests: Option<Digests>) -> UntypedCall {
+    let (digest, legacy) = digests.unzip();
+    call.with_digest(digest).with_legacy_digest(legacy.flatten())
 }

@@ -48,6 +48,11 @@ pub(crate) fn name_files(
     py.detach(|| interpreter::name_files(&named(paths), check)).map_err(from_cluster_error)
 }
 
+#[pyfunction]
+pub(crate) fn allow_stored_outputs(outputs: Vec<PathBuf>) {
+    NamedPaths { outputs, ..NamedPaths::default() }.allow_stored_outputs();
+}
+
 /// The files that a named run reads.
 #[pyclass(module = "allhands._native")]
 pub(crate) struct RunFiles {

@@ -32,7 +32,7 @@ SWEEP = """
 SWEEP_WITH_FILES = """
     import sys, uuid
     from pathlib import Path
-    from allhands import Parallel, delayed, init
+    from allhands import Parallel, delayed, init, task
 
     def content(n):
         return bytes([n]) * [100, 2_000_000][n % 2]
@@ -53,9 +53,20 @@ SWEEP_WITH_FILES = """
 """
 
 
+SCRIPTS = {
+    "values": SWEEP,
+    "share": SWEEP_WITH_FILES,
+    "outputs": SWEEP_WITH_FILES.replace('share=["data"], ', ""),
+    "cached with files": SWEEP_WITH_FILES.replace(
+        'Parallel(2, name="sweep")(delayed(save)(n) for n in calls)',
+        "map(task(cache=True)(save), calls)",
+    ),
+}
+
+
 @pytest.mark.nightly
 @pytest.mark.usefixtures("_user_namespaces")
-@pytest.mark.parametrize("script", [SWEEP, SWEEP_WITH_FILES], ids=["values", "files"])
+@pytest.mark.parametrize("script", SCRIPTS.values(), ids=SCRIPTS)
 def test_no_finished_call_runs_again_after_an_import(
     monkeypatch, program, project, tmp_path, script
 ):
@@ -80,3 +91,15 @@ def test_no_finished_call_runs_again_after_an_import(
             assert stamps[: len(earlier)] == earlier, step
             earlier = stamps
             subprocess.run([COMMAND, "cache", "export", file, "--overwrite"], check=True)
+
+
+def test_tasks_find_what_a_program_with_outputs_has_cached(program):
+    program("""
+        import uuid
+        from allhands import init, task
+        init(outputs=["out"])
+        @task(cache=True)
+        def stamp():
+            return uuid.uuid4()
+        assert stamp() == task(lambda: stamp())()
+    """)

@@ -67,6 +67,8 @@ struct RareFields {
     cluster: Option<Cluster>,
     /// Decides whether a cached result may be used.
     cache_validator: Option<CacheValidator>,
+    /// The digest that earlier releases gave an interpreter's call, if it differs.
+    legacy_digest: Option<[u8; 32]>,
 }
 
 /// The cache settings that a `Memory` (the user's handle on the result cache) applies to the calls
@@ -205,6 +207,17 @@ impl Call {
         self.arguments
             .set_cache_key(Some(digest))
             .unwrap_or_else(|error| self.set_encode_error(&error));
+    }
+
+    pub(crate) fn set_legacy_digest(&mut self, digest: [u8; 32]) {
+        self.rare_fields.get_or_insert_default().legacy_digest = Some(digest);
+    }
+
+    /// The cache key that [`derive_cache_key`](Self::derive_cache_key) would compute from the legacy
+    /// digest, before any change.
+    pub(crate) fn legacy_cache_key(&self) -> Option<CacheKey> {
+        let digest = self.rare_fields.as_ref()?.legacy_digest?;
+        Some(self.cache_settings()?.cache_key(&digest))
     }
 
     /// Enables caching for a call whose arguments are already encoded. The cache key is computed as

@@ -41,6 +41,8 @@ impl Run {
     ) -> Result<AppendStatus, RunFailure> {
         self.finalize_cache_key(call, self.appended_count)?;
         if let (Some(keys), Some(cluster)) = (&mut self.resume_keys, self.backend.cluster()) {
+            let occurrence = keys.last_occurrence();
+            keys.previous_results.adopt_legacy_key(call, occurrence, cluster)?;
             keys.previous_results.defer_reuse_count(call, cluster);
         }
         self.append_keyed(call, false)

@@ -19,6 +19,7 @@ use allhands_session::program;
 use allhands_session::thread::LEADER_TIMEOUT;
 
 use super::lookup::LOOKUP_CALLS_MAX;
+use super::resume::occurrence_key;
 use super::{Options, Parallel};
 use crate::cluster::Cluster;
 use crate::error::RunFailure;
@@ -282,6 +283,25 @@ impl PreviousResults {
         Ok(())
     }
 
+    /// Gives `call` the key that earlier releases gave it, if only that key has a result. Such keys
+    /// exist only in the embedded cache, where a lookup for each call is cheap.
+    pub(super) fn adopt_legacy_key(
+        &mut self,
+        call: &mut Call,
+        occurrence: u32,
+        cluster: &Cluster,
+    ) -> Result<(), RunFailure> {
+        if let Some((legacy, key)) = call.legacy_cache_key().zip(call.arguments.cache_key())
+            && self.may_have_results(cluster)
+        {
+            let legacy = occurrence_key(legacy, occurrence);
+            if let [None, Some(_)] = self.result_ages(vec![key, legacy], cluster)?[..] {
+                call.set_key_digest(legacy);
+            }
+        }
+        Ok(())
+    }
+
     /// Remembers the key of a call that is sent without [`find_reusable`](Self::find_reusable). A
     /// later lookup checks many such keys at once, to count the reused results.
     #[cold]
@@ -424,7 +444,7 @@ impl OtherBuildFunction {
             return None;
         }
         let mut call = Call::with_arguments(keyed.call.entry, keyed.arguments.clone()?);
-        let numbered = &mut |call| super::resume::occurrence_key(call, keyed.occurrence);
+        let numbered = &mut |call| occurrence_key(call, keyed.occurrence);
         call.derive_cache_key(Arc::clone(&self.cache_settings), numbered).ok()?;
         call.arguments.cache_key()
     }

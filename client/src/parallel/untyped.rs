@@ -377,6 +377,15 @@ impl UntypedCall {
         self
     }
 
+    /// Lets a named run also use a result that an earlier release has stored under this digest.
+    #[must_use]
+    pub fn with_legacy_digest(mut self, digest: Option<[u8; 32]>) -> Self {
+        if let Some(digest) = digest {
+            self.call.set_legacy_digest(digest);
+        }
+        self
+    }
+
     /// Appends `handles` as a further argument, so that the cluster keeps their arrays and
     /// executions alive for the task. `stored_bytes` is the size of the arrays that were stored
     /// just for this call.

@@ -67,6 +67,7 @@ class Caching:
         ).digest()
         max_age_ms = None if max_age in (None, math.inf) else math.ceil(max_age * 1000)
         self._version = int.from_bytes(digest[:16]), max_age_ms
+        self.expires = max_age_ms is not None
 
     def function(self, namespace: str) -> _native.Function:
         return native_function(self.name, (namespace, *self._version) if is_usable() else None)

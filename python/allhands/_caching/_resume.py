@@ -40,26 +40,37 @@ class _HashedDefinition(NamedTuple):
 #: The hashes of functions and classes at one point in time, keyed by `id()`.
 DefinitionHashes = dict[int, _HashedDefinition]
 
+#: The digest of a call, and the one that earlier releases gave it, if that differs.
+Digests = tuple[bytes, bytes | None]
+
 
 class CallHasher:
     """Hashes the calls of a `Parallel(name=...)`, so a restarted program can skip finished ones.
 
     `shared` holds the settings that affect all calls, and is included in every hash.
+    `legacy_shared` is what earlier releases had in its place, if that differs.
     """
 
-    def __init__(self, shared: object) -> None:
+    def __init__(self, shared: object, legacy_shared: object = None) -> None:
         #: The hashes of importable functions and classes. They are computed only once, because
         #: executors import their own copies and never see the program's later changes.
         self._imported: DefinitionHashes = {}
         self._sources: dict[str, tuple[str, set[str]]] = {}
         self._shared = self.hash_value((_launcher.PYTHON, shared), {})
+        self._legacy_shared = (
+            self.hash_value((_launcher.PYTHON, legacy_shared), {}) if legacy_shared else None
+        )
 
     def hash_call(
         self, function: str, args: object, kwargs: object, hashes: DefinitionHashes
-    ) -> bytes:
-        """Return the digest of a call, given the digest of its function."""
-        combined = self._shared + function + self.hash_value((args, kwargs), hashes)
-        return hashlib.sha256(combined.encode()).digest()
+    ) -> Digests:
+        """Return the digests of a call, given the digest of its function."""
+        call = function + self.hash_value((args, kwargs), hashes)
+
+        def digest(shared: str) -> bytes:
+            return hashlib.sha256((shared + call).encode()).digest()
+
+        return digest(self._shared), digest(self._legacy_shared) if self._legacy_shared else None
 
     def hash_value(self, value: object, hashes: DefinitionHashes) -> str:
         """Hash a value together with all functions and classes that it uses, directly or not.

@@ -45,7 +45,7 @@ from allhands._submit._context import REPEATED_BYTES_MAX
 from allhands._worker import _prelude
 
 if TYPE_CHECKING:
-    from allhands._caching._resume import CallHasher, DefinitionHashes
+    from allhands._caching._resume import CallHasher, Digests, DefinitionHashes
 
 #: Up to this many functions get a batch each. The calls of any further functions share one batch.
 FUNCTIONS_MAX = 32
@@ -304,7 +304,7 @@ class CallEncoder:
             return part
         return self._open_part(part.label, part.function, part.definitions)
 
-    def _key(self, part: _Part, has_function: bool, call: Call) -> bytes | None:
+    def _key(self, part: _Part, has_function: bool, call: Call) -> "Digests | None":
         """Return the hash by which a resumed `Parallel(name=...)` recognizes this call."""
         if not (self._digests and part.identity):
             return None
@@ -367,7 +367,13 @@ class CallEncoder:
             )
 
     def _send(
-        self, part: _Part, parcel: Parcel, call: Call, place: bytes, key: bytes | None, stored: int
+        self,
+        part: _Part,
+        parcel: Parcel,
+        call: Call,
+        place: bytes,
+        key: "Digests | None",
+        stored: int,
     ) -> None:
         text = arguments_text(call[1], call[2])
         self._run.append(part.native, parcel, (text, place), key, stored, self._may_queue)

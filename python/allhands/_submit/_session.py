@@ -44,6 +44,9 @@ LEASE_SECONDS_MIN = 2
 #: The protocol holds a lease as 32 bits of milliseconds.
 LEASE_SECONDS_MAX = 49 * 24 * 3600
 
+#: Tells tasks the outputs of a program without a cluster, whose calls name none.
+EMBEDDED_OUTPUTS = "ALLHANDS_PYTHON_OUTPUTS"
+
 SESSION_ENDED_MESSAGE = (
     "cannot submit the call: this Parallel or Executor was created before allhands.shutdown() or "
     "a fork. Create a new one"
@@ -82,6 +85,8 @@ class Session:
         env = dict(env)
         if not self.is_embedded:
             env[_template.TEMPLATE_VARIABLE] = _template.CHILD_ONLY_VARIABLES
+        elif paths := files.outputs + files.shared:
+            env[EMBEDDED_OUTPUTS] = _encode_paths(paths)
         if metadata:
             env.setdefault("ALLHANDS_START_SECONDS", str(INSTALL_SECONDS_MAX))
         # A unique value keeps other runs of the program from reusing our executors or fork server.
@@ -230,15 +235,23 @@ def _absolute(paths: os.PathLike[str] | Iterable[str | os.PathLike[str]]) -> lis
     return [os.path.abspath(os.path.expanduser(path)) for path in listed]
 
 
-def outputs(*, of_named_run: bool = False) -> str:
+def outputs() -> str:
     """Encode the paths that tasks write to, for use in cache keys. Empty if there are none."""
     if entered is not None:
-        return posix.environ.get(b"ALLHANDS_OUTPUT_PATHS", b"").decode()
+        name = EMBEDDED_OUTPUTS.encode() if has_legacy_keys() else b"ALLHANDS_OUTPUT_PATHS"
+        return posix.environ.get(name, b"").decode()
     files = session().files
-    # Without a cluster, released keys have no paths. No release had `share`, so a run that shares a
-    # folder can have the same keys as on a cluster, and continue there after an export.
-    has_paths = not session().is_embedded or (of_named_run and files.shared)
-    paths = files.outputs + files.shared if has_paths else []
+    if paths := files.outputs + files.shared:
+        _native.allow_stored_outputs(paths)
+    return _encode_paths(paths)
+
+
+def has_legacy_keys() -> bool:
+    """Whether the cache may have keys that lack `outputs()`, as embedded ones up to 0.1.2 did."""
+    return session().is_embedded if entered is None else EMBEDDED_OUTPUTS.encode() in posix.environ
+
+
+def _encode_paths(paths: list[str]) -> str:
     return os.fsencode("\0".join(map(os.path.realpath, paths))).hex()
 
 
