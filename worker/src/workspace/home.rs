@@ -28,10 +28,17 @@ pub(super) fn aliases(home: &Path, paths: &[PathBuf]) -> Vec<(PathBuf, PathBuf)>
 /// Makes the directories that are required in `home`. Where that fails, the parent is opened.
 pub(super) fn make_mount_points(home: &Path, requirements: &Requirements, user: Option<User>) {
     let Ok(directory) = open(home, DIRECTORY_FLAGS, Mode::empty()) else { return };
-    if requirements.is_private(home) || !requirements.required_names_in(home).is_empty() {
+    make_below(&directory, home, requirements, user);
+    let lacks_mount_point = |name| {
+        let path = home.join(name);
+        !(requirements.needs_directory(&path)
+            && path.symlink_metadata().is_ok_and(|it| it.is_dir()))
+    };
+    if requirements.is_private(home)
+        || requirements.required_names_in(home).into_iter().any(lacks_mount_point)
+    {
         // Even if the home is opened, its existing directories are the real ones.
         open_or_make(&directory, ".cache".as_ref(), user);
-        make_below(&directory, home, requirements, user);
     }
 }
 
