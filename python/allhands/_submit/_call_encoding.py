@@ -45,7 +45,7 @@ from allhands._submit._context import REPEATED_BYTES_MAX
 from allhands._worker import _prelude
 
 if TYPE_CHECKING:
-    from allhands._caching._resume import CallHasher, Digests, DefinitionHashes
+    from allhands._caching._resume import CallHasher, DefinitionHashes, Digests
 
 #: Up to this many functions get a batch each. The calls of any further functions share one batch.
 FUNCTIONS_MAX = 32
