@@ -388,6 +388,8 @@ step_slurm() {
 time eval "$(allhands up)"
 allhands status
 touch runs; (sleep 8; rm runs) & /usr/local/bin/examples/steady runs | tail -n 1
+# The program's own cache is not the cluster's to delete.
+rm -r .cache
 allhands down
 END
     await is_clean
