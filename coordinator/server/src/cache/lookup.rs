@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::chain::chain;
+use allhands_common::result_refs::ResultRefs;
 use allhands_store::blobs::Blob;
 use bytes::Bytes;
 
@@ -81,6 +82,10 @@ impl Lookup {
         let (head, outcome) = reader
             .get(&key, &mut buffer)
             .filter(|(head, _)| is_young_enough(caching, head, now_ms))?;
+        // An imported result may have output files, which only the result of a batch writes.
+        if ResultRefs::decode_with_outputs(outcome.blob_refs).is_ok_and(|(_, it)| !it.is_empty()) {
+            return None;
+        }
         let blobs = match &*outcome.blobs()? {
             [] => Vec::new(),
             needs => reader.load_blobs(needs, &self.local_store.store()?)?,
