@@ -5,6 +5,8 @@
 //! ```text
 //! touch runs && ALLHANDS_CLUSTER=… cargo run --release --example steady -- runs & … rm runs
 //! ```
+//!
+//! With `--light` after the file, the job leaves most of the processor to others.
 
 use std::fmt::Display;
 use std::hash::BuildHasher;
@@ -17,6 +19,8 @@ use anyhow::{Context as _, ensure};
 
 /// How long a call takes.
 const NAP: Duration = Duration::from_millis(20);
+/// What `--light` adds to each call and each sum.
+const REST: Duration = Duration::from_millis(500);
 /// Between two lines that say how far it is.
 const LINE: Duration = Duration::from_secs(1);
 /// Of an array, which is longer than what travels at once.
@@ -30,8 +34,8 @@ fn text(n: u64, kilobytes: usize) -> String {
 
 /// This task's argument and result are large enough to travel directly between the program and the
 /// worker.
-fn next(number: String) -> String {
-    std::thread::sleep(NAP);
+fn next(number: String, nap: Duration) -> String {
+    std::thread::sleep(nap);
     text(number[..20].parse::<u64>().map_or(0, |n| n + 1), 100)
 }
 
@@ -125,6 +129,7 @@ impl Tally {
 #[allhands::main]
 fn main() -> anyhow::Result<()> {
     let runs: PathBuf = std::env::args_os().nth(1).context("say which file must be there")?.into();
+    let rest = if std::env::args_os().any(|it| it == "--light") { REST } else { Duration::ZERO };
     let is_on = move |_: &u64| runs.exists();
     let (tell, told) = mpsc::channel();
 
@@ -133,7 +138,10 @@ fn main() -> anyhow::Result<()> {
     let goes_on = is_on.clone();
     std::thread::spawn(move || {
         let begin = move |n: &u64| _ = begin.send((0, *n as usize, Event::Begun));
-        let calls = (0..).take_while(goes_on).inspect(begin).map(|n| delayed(next)(text(n, 10)));
+        let calls = (0..)
+            .take_while(goes_on)
+            .inspect(begin)
+            .map(move |n| delayed(next)(text(n, 10), NAP + rest));
         let parallel = Parallel::new().on_error(Collect);
         for (index, result) in parallel.run_unordered(calls) {
             _ = end.send((0, index, ended(result, text(index as u64 + 1, 100))));
@@ -145,6 +153,7 @@ fn main() -> anyhow::Result<()> {
             _ = tell.send((1, n as usize, Event::Begun));
             let is_right = readers_agree(|| Ok(sum(n)? == expected));
             _ = tell.send((1, n as usize, ended(is_right, true)));
+            std::thread::sleep(rest);
         }
     });
 

@@ -102,7 +102,7 @@ bare() {
 begin_job() {
     job_log=$dir/logs/steady-$1.log
     touch "$dir/runs"
-    "$examples/steady" "$dir/runs" > "$job_log" 2>&1 &
+    "$examples/steady" "$dir/runs" --light > "$job_log" 2>&1 &
     job=$!
     trap 'kill "$job"' EXIT
     for _ in {1..120}; do
