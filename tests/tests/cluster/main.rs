@@ -203,6 +203,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         results::result_of_a_lost_worker_is_recomputed,
         results::lost_result_that_may_not_be_recomputed_is_an_error,
         results::result_survives_a_worker_restart,
+        results::new_leader_does_not_recompute_what_may_not_run_twice,
         remote_arrays::returned_arrays_are_read_from_workers,
         remote_arrays::returned_arrays_outlive_their_call_and_a_leader,
         remote_arrays::array_with_two_replicas_survives_losing_one,

@@ -80,6 +80,8 @@ fn short_or_long(n: usize, gate: PathBuf) -> Vec<u8> {
     while !gate.exists() {
         std::thread::sleep(Duration::from_millis(10));
     }
+    // The gate's length counts the runs.
+    std::fs::write(&gate, std::fs::read_to_string(&gate).unwrap() + "x").unwrap();
     [std::process::id().to_le_bytes().to_vec(), vec![7; 8 << 20]].concat()
 }
 
@@ -129,18 +131,17 @@ pub(crate) fn result_of_a_lost_worker_is_recomputed() {
 }
 
 pub(crate) fn lost_result_that_may_not_be_recomputed_is_an_error() {
-    let dev = cluster();
+    // After an election the program may get the result before its worker is killed.
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster).idempotent(false);
     let error = with_a_result_held_back(&dev, &parallel, |replica| kill_9(dev.pid(replica)));
-    let error = error.unwrap_err();
+    assert_eq!(runs_of_the_last(&dev), 1);
+    let error = error.map(drop).unwrap_err();
     let text = error.to_string();
-    for part in [
-        "its result is lost",
-        "is gone or has lost it",
-        "not rerun automatically",
-        "call the task again",
-    ] {
+    for part in
+        ["its result is lost", "was lost with worker", "not idempotent", "call the task again"]
+    {
         assert!(text.contains(part), "{text}");
     }
     assert!(error.retry_can_help());
@@ -154,6 +155,22 @@ pub(crate) fn lost_result_that_may_not_be_recomputed_is_an_error() {
     }
     // The other worker goes on.
     assert!(Parallel::new().on(&cluster).run([delayed(numbers)(3)]).unwrap() == [numbers(3)]);
+}
+
+pub(crate) fn new_leader_does_not_recompute_what_may_not_run_twice() {
+    let dev = cluster();
+    let cluster = connect(&dev);
+    let parallel = Parallel::new().on(&cluster).idempotent(false);
+    let outcome = with_a_result_held_back(&dev, &parallel, |replica| {
+        let leader = eventually("a leader", || dev.leader());
+        kill_9(dev.pid(replica));
+        kill_9(dev.pid(&format!("coordinator-{leader}")));
+    });
+    assert_eq!(runs_of_the_last(&dev), 1, "{:?}", outcome.err());
+}
+
+fn runs_of_the_last(dev: &Dev) -> u64 {
+    dev.dir().join("gate").metadata().unwrap().len()
 }
 
 pub(crate) fn result_survives_a_worker_restart() {
