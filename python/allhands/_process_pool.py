@@ -6,9 +6,9 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice, starmap
-from typing import Any, Self, TypeVar, Unpack
+from typing import Any, Self, TypeGuard, TypeVar, Unpack
 
 from allhands import _policy
 from allhands._futures import Executor
@@ -296,7 +296,7 @@ class Pool:
         self, each: "_Each", iterable: Iterable[Any], size: int | None, *callbacks: Callback
     ) -> MapResult[Any]:
         self._check_running()
-        items = list(iterable)
+        items = iterable if _is_sliceable(iterable) else list(iterable)
         if size is None or not items:
             processes = max(self._processes, CLUSTER_PROCESSES_MIN * self._may_grow)
             size = math.ceil(len(items) / (CHUNKS_PER_PROCESS * processes)) or 1
@@ -361,6 +361,11 @@ class Pool:
             results._on_end(error)
 
 
+def _is_sliceable(items: Iterable[T]) -> TypeGuard[Sequence[T]]:
+    """Slicing is faster than iterating. In a subclass, the two may give different items."""
+    return type(items) in (list, tuple, range)
+
+
 class _Each:
     """Applies a function to each item of a chunk, in one task."""
 
@@ -378,11 +383,16 @@ class _Each:
         if size == 1:
             for item in items:
                 yield self._function, tuple(item) if self._is_star else (item,), {}
+        elif _is_sliceable(iterable):
+            start = 0
+            while part := iterable[start : start + size]:
+                start += len(part)
+                yield self, (part,), {}
         else:
             while chunk := list(islice(items, size)):
                 yield self, (chunk,), {}
 
-    def __call__(self, chunk: list[Any]) -> list[Any]:
+    def __call__(self, chunk: Sequence[Any]) -> list[Any]:
         function = as_scheduled(self._function)
         results = list(starmap(function, chunk) if self._is_star else map(function, chunk))
         if len(results) < len(chunk):

@@ -7,7 +7,8 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent import futures
-from itertools import chain
+from functools import reduce
+from operator import iconcat
 from typing import Any, Generic, Self, TypeAlias, TypeVar
 
 from allhands._errors import RemoteTraceback, TaskCancelledError
@@ -123,7 +124,7 @@ class MapResult(AsyncResult[list[T]]):
         elif self._number_left:
             self._finish(None, error or TaskCancelledError("the Pool's calls were cancelled"))
         else:
-            self._finish([*chain.from_iterable(chunks)] if self._is_chunked else chunks, None)
+            self._finish(reduce(iconcat, chunks, []) if self._is_chunked else chunks, None)
 
 
 class ResultIterator(Generic[T]):
