@@ -41,6 +41,7 @@ mod shell;
 pub mod submits;
 pub mod thread;
 mod usage;
+mod warning_queue;
 pub mod warnings;
 mod workers;
 

@@ -1,9 +1,7 @@
-//! Warnings about files and environment variables that tasks lack. A Rust program prints the
-//! warnings. Python collects them on a user thread, and reports them itself.
+//! Warnings about files and environment variables that tasks lack.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::lookups::{Kind, Lookup, glob_matches};
@@ -11,8 +9,9 @@ use allhands_calls::lookups::{Kind, Lookup, glob_matches};
 use crate::advice::Advice;
 use crate::data_plane::trees::{self, late_files};
 use crate::lookups::{Problem, env_variable_warning, has_other_file, problem_of};
-use crate::notice::notice;
 use crate::program::SCRIPT;
+pub use crate::warning_queue::take_pending;
+use crate::warning_queue::{check_and_warn, warn};
 
 /// The maximum number of warnings about files in one session.
 const WARNINGS_MAX: usize = 16;
@@ -26,22 +25,11 @@ const EXAMPLES_MAX: usize = 8;
 /// What this process has advised so far. Later advice includes it, so the last is complete.
 static ADVICE: Mutex<Option<Advice>> = Mutex::new(None);
 
-static PENDING_WARNINGS: Mutex<Vec<PendingWarning>> = Mutex::new(Vec::new());
-static HAS_PENDING_WARNINGS: AtomicBool = AtomicBool::new(false);
-
 /// What a session has warned about.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
     warned_subjects: Mutex<BTreeSet<String>>,
     checked_variables: Mutex<BTreeSet<String>>,
-}
-
-#[derive(Debug)]
-enum PendingWarning {
-    Warning(String),
-    /// A task found this environment variable unset. Only the Python thread may check whether the
-    /// program has it, because Python sets environment variables without Rust's lock.
-    UnsetVariable(String),
 }
 
 impl Warnings {
@@ -59,7 +47,7 @@ impl Warnings {
         for variable in all.extract_if(.., |lookup| lookup.kind == Kind::UnsetVariable) {
             let name = variable.path.display().to_string();
             if insert_bounded(&self.checked_variables, name.clone(), ENV_VARIABLES_MAX) {
-                print_or_queue(PendingWarning::UnsetVariable(name));
+                check_and_warn(move || env_variable_warning(&name));
             }
         }
         all
@@ -164,42 +152,9 @@ pub fn advice_for(path: &Path, is_write: bool) -> Option<String> {
     Some(text_of(&advice))
 }
 
-impl PendingWarning {
-    fn into_text(self) -> Option<String> {
-        match self {
-            Self::Warning(text) => Some(text),
-            Self::UnsetVariable(name) => env_variable_warning(&name),
-        }
-    }
-}
-
 fn insert_bounded(all: &Mutex<BTreeSet<String>>, one: String, most: usize) -> bool {
     let mut all = lock(all);
     all.len() < most && all.insert(one)
-}
-
-pub(crate) fn warn(text: String) {
-    print_or_queue(PendingWarning::Warning(text));
-}
-
-fn print_or_queue(pending: PendingWarning) {
-    if SCRIPT.get().is_none() {
-        if let Some(text) = pending.into_text() {
-            notice(text);
-        }
-        return;
-    }
-    lock(&PENDING_WARNINGS).push(pending);
-    HAS_PENDING_WARNINGS.store(true, Ordering::Release);
-}
-
-/// Takes the warnings that were queued since the last call. A task's warnings arrive before its
-/// outcome.
-pub fn take_pending() -> Vec<String> {
-    let waiting = HAS_PENDING_WARNINGS
-        .swap(false, Ordering::Acquire)
-        .then(|| std::mem::take(&mut *lock(&PENDING_WARNINGS)));
-    waiting.into_iter().flatten().filter_map(PendingWarning::into_text).collect()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

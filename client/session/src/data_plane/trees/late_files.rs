@@ -13,7 +13,7 @@ use allhands_os::proc;
 use allhands_store::folder::{Check, Entry, has_output_arrived};
 
 use super::folders::{Folder, scan_time, version_of};
-use crate::warnings;
+use crate::warning_queue;
 
 static RUNS: Mutex<Vec<Weak<LateFiles>>> = Mutex::new(Vec::new());
 
@@ -43,7 +43,7 @@ impl LateFileWarning {
             && let Some(path) = self.path.get()
         {
             self.given.get_or_init(|| {
-                warnings::warn(format!(
+                warning_queue::warn(format!(
                     "{} was changed while the calls of a `Parallel` or `map` were being read, but \
                  their tasks see the folder as it was before. If they need that change, \
                  collect the calls in a list first",
