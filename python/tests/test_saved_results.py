@@ -93,11 +93,12 @@ def test_no_finished_call_runs_again_after_an_import(
             subprocess.run([COMMAND, "cache", "export", file, "--overwrite"], check=True)
 
 
-def test_tasks_find_what_a_program_with_outputs_has_cached(program):
-    program("""
+@pytest.mark.parametrize("count", [1, 5000])
+def test_tasks_find_what_a_program_with_outputs_has_cached(program, count):
+    program(f"""
         import uuid
         from allhands import init, task
-        init(outputs=["out"])
+        init(outputs=map(str, range({count})))
         @task(cache=True)
         def stamp():
             return uuid.uuid4()

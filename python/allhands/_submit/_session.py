@@ -45,7 +45,10 @@ LEASE_SECONDS_MIN = 2
 LEASE_SECONDS_MAX = 49 * 24 * 3600
 
 #: Tells tasks the outputs of a program without a cluster, whose calls name none.
-EMBEDDED_OUTPUTS = "ALLHANDS_PYTHON_OUTPUTS"
+EMBEDDED_OUTPUTS = "ALLHANDS_KEY_OUTPUTS"
+
+#: More does not fit into a variable. A cluster refuses such calls, so no keys need to match theirs.
+OUTPUT_PATHS_BYTES_MAX = 65_524
 
 SESSION_ENDED_MESSAGE = (
     "cannot submit the call: this Parallel or Executor was created before allhands.shutdown() or "
@@ -252,7 +255,8 @@ def has_legacy_keys() -> bool:
 
 
 def _encode_paths(paths: list[str]) -> str:
-    return os.fsencode("\0".join(map(os.path.realpath, paths))).hex()
+    encoded = os.fsencode("\0".join(map(os.path.realpath, paths)))
+    return encoded.hex() if len(encoded) <= OUTPUT_PATHS_BYTES_MAX else ""
 
 
 def session() -> Session:
