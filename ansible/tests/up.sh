@@ -392,6 +392,8 @@ touch runs; (sleep 8; rm runs) & /usr/local/bin/examples/steady runs | tail -n 1
 rm -r .cache
 allhands down
 END
+    # A worker makes this for a program whose working directory is the home, and leaves it.
+    root node-3 'test ! -e /home/ann/.cache || rmdir /home/ann/.cache'
     await is_clean
     echo "an allocation that ends without \`down\`"
     ssh node-4 salloc --nodes 2 --ntasks 2 --mem 600 allhands up --dir cluster
