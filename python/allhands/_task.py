@@ -300,14 +300,17 @@ class Task(Wrapper, Generic[P, T]):
         # Output paths are part of the key: a result cached without them could not restore the
         # files.
         outputs = _session.outputs()
+        function = self._caching.function(self._namespace)
         legacy_keys = [key.legacy_digest] if key.legacy_digest else []
-        if outputs:
-            # A recalled result is stored again, and would outlive its maximum age.
-            may_recall = _session.has_legacy_keys() and not self._caching.expires
-            legacy_keys = [key.digest, *legacy_keys] if may_recall else []
+        if outputs and not _session.has_legacy_keys():
+            legacy_keys = []
+        elif outputs and not self._caching.expires:
+            legacy_keys.insert(0, key.digest)
+        elif outputs and Entry(function, self._caching.name, key.digest).find():
+            # Recalling would store the result again, and let it outlive its maximum age.
+            outputs = ""
         if legacy_keys:
             call = packed(_recall_or_invoke, legacy_keys)
-        function = self._caching.function(self._namespace)
         return caller.send(function, call, text, key=key.digest + outputs, job=job)
 
 

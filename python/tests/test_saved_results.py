@@ -104,3 +104,20 @@ def test_tasks_find_what_a_program_with_outputs_has_cached(program, count):
             return uuid.uuid4()
         assert stamp() == task(lambda: stamp())()
     """)
+
+
+@pytest.mark.parametrize("cache", [True, 3600])
+def test_results_under_the_released_keys_without_outputs_are_found(program, cache):
+    program(f"""
+        import uuid
+        from allhands import init, shutdown, task
+        @task(cache={cache})
+        def stamp(n):
+            return uuid.uuid4()
+        earlier = stamp(0)
+        shutdown()
+        init(outputs=["out"])
+        nested = task(lambda n: stamp(n))
+        assert earlier == stamp(0) == nested(0)
+        assert earlier != nested(1) == stamp(1)
+    """)

@@ -244,7 +244,8 @@ def outputs() -> str:
         name = EMBEDDED_OUTPUTS.encode() if has_legacy_keys() else b"ALLHANDS_OUTPUT_PATHS"
         return posix.environ.get(name, b"").decode()
     files = session().files
-    if paths := files.outputs + files.shared:
+    paths = files.outputs + files.shared
+    if paths and session().is_embedded:
         _native.allow_stored_outputs(paths)
     return _encode_paths(paths)
 
