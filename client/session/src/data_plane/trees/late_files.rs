@@ -45,8 +45,8 @@ impl LateFileWarning {
             self.given.get_or_init(|| {
                 warning_queue::warn(format!(
                     "{} was changed while the calls of a `Parallel` or `map` were being read, but \
-                 their tasks see the folder as it was before. If they need that change, \
-                 collect the calls in a list first",
+                     their tasks see the folder as it was before. If they need that change, \
+                     collect the calls in a list first",
                     path.display()
                 ))
             });
