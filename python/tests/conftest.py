@@ -166,6 +166,15 @@ def cluster(request):
         allhands.shutdown()
 
 
+@pytest.fixture(autouse=True)
+def _no_cluster_unless_requested(request):
+    """`cluster` outlives the tests that use it. The programs of later tests must not find it."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not {"cluster", "place"}.intersection(request.fixturenames):
+            patch.delenv("ALLHANDS_CLUSTER", raising=False)
+        yield
+
+
 @pytest.fixture
 def _shared_disk(request, cluster):
     """Uses `sharing` as the remote cluster, for a test of named runs or detached jobs.

@@ -118,7 +118,6 @@ def test_job_names_the_failed_call_of_a_joblib_batch(start, job):
 def test_local_job_is_recorded_as_done_if_the_program_handles_a_task_error(
     monkeypatch, program, tmp_path
 ):
-    monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
     monkeypatch.setenv("ALLHANDS_CACHE", str(tmp_path / "cache"))
     program("import allhands; allhands.Executor().submit(int, 'typo').exception()")
     [ended] = json.loads(subprocess.check_output([COMMAND, "jobs", "--json"]))["over"]

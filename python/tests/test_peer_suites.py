@@ -87,10 +87,9 @@ FUTURES_EXCEPTIONS = {
 def run(directory, chosen, conftest):
     """The names of the cases that have passed, and of those that have failed."""
     (directory / "conftest.py").write_text(conftest)
-    env = {name: value for name, value in os.environ.items() if name != "ALLHANDS_CLUSTER"}
     flags = ["-q", "--timeout=120", "--tb=short", "--junit-xml=cases.xml", "-k", chosen]
     command = [sys.executable, "-m", "pytest", *flags]
-    ended = subprocess.run(command, cwd=directory, env=env | {"PYTHONPATH": str(directory)})
+    ended = subprocess.run(command, cwd=directory, env=os.environ | {"PYTHONPATH": str(directory)})
     assert ended.returncode in (0, 1), "the suite has not run to its end"
     passed = set()
     failed = set()

@@ -33,9 +33,8 @@ def parameters(name):
 
 def run_examples(names, directory, **env):
     command = [sys.executable, doctests.__file__, *names]
-    inherited = {name: value for name, value in os.environ.items() if name != "ALLHANDS_CLUSTER"}
     ended = subprocess.run(
-        command, cwd=directory, env=inherited | env, capture_output=True, text=True
+        command, cwd=directory, env=os.environ | env, capture_output=True, text=True
     )
     assert ended.returncode == 0, ended.stdout + ended.stderr
 

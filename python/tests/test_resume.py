@@ -60,7 +60,6 @@ def test_killed_run_is_resumed(cluster, program, project, tmp_path):
 def test_resumed_run_skips_finished_calls_unless_the_cache_was_cleared(
     monkeypatch, program, project, is_cleared
 ):
-    monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
     monkeypatch.setenv("ALLHANDS_CACHE", str(project / "cache"))
     script = textwrap.dedent("""
         import os, signal
@@ -89,8 +88,7 @@ def test_resumed_run_skips_finished_calls_unless_the_cache_was_cleared(
     assert not list((project / "cache/spools").iterdir())
 
 
-def test_changed_call_is_rerun_on_resume(monkeypatch, program, project):
-    monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
+def test_changed_call_is_rerun_on_resume(program, project):
     script = """
         import dataclasses, random
         import numpy as np
@@ -131,10 +129,7 @@ def test_changed_call_is_rerun_on_resume(monkeypatch, program, project):
 
 
 @pytest.mark.nightly
-def test_resumed_run_recomputes_calls_whose_indirect_dependencies_changed(
-    monkeypatch, program, project
-):
-    monkeypatch.delenv("ALLHANDS_CLUSTER", raising=False)
+def test_resumed_run_recomputes_calls_whose_indirect_dependencies_changed(program, project):
     files = {
         "wrapped.py": "import functools\ndef get(_): return @\nget = functools.singledispatch(get)",
         "effect.py": "import math\nmath.own = @\ndef get(): return math.own",
