@@ -5,8 +5,8 @@
 //! because its program may exit first. Such a program uploads the whole tree in advance, unless all
 //! workers share its file system.
 //!
-//! The files that the user names are [`folders`]. Each version of one is a tree, but most workers
-//! ask only for the [`parts`] that their tasks read.
+//! The files that the user names are `folders`. Each version of one is a tree, but most workers
+//! ask only for the `parts` that their tasks read.
 
 mod folders;
 pub mod late_files;
