@@ -19,6 +19,7 @@ import time
 from collections import defaultdict
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from statistics import median
 
 import envelope_shapes
 import psutil
@@ -27,6 +28,10 @@ GROWTH_MAX = 15
 
 #: A shorter processor time counts as this long, because it is mostly noise.
 CPU_SECONDS_MIN = 0.2
+
+#: How many pairs of runs judge a shape whose first pair exceeds the bound. Equal short runs can
+#: differ by a factor of two.
+PAIRS_IN_DOUBT = 5
 
 SAMPLE_SECONDS = 0.25
 EXIT_SECONDS_MAX = 120
@@ -168,19 +173,30 @@ def measure(shape, n, options):
     return figures
 
 
+def excess_growth(shape, times):
+    """Describe each role whose median time grows too much. `times` has the runs of each size."""
+    small, large = min(times), max(times)
+    faults = []
+    for role in times[small][0]:
+        short, long = (median(run[role] for run in times[size]) for size in (small, large))
+        if long > GROWTH_MAX * max(short, CPU_SECONDS_MIN):
+            faults.append(f"{shape}: {role} took {short} s at {small}, and {long} s at {large}")
+    return faults
+
+
 def faults_of(shape, options):
     n = options.n or envelope_shapes.SIZES[shape]
-    times = []
-    for size in [n] if options.once else [n, 10 * n]:
-        figures = measure(shape, size, options)
-        if "error" in figures:
-            return [f"{shape} {size}: {figures['error']}"]
-        times.append(figures["cpu"])
-    return [
-        f"{shape}: {role} took {seconds} s at {n}, and {times[-1][role]} s at {10 * n}"
-        for role, seconds in times[0].items()
-        if times[-1][role] > GROWTH_MAX * max(seconds, CPU_SECONDS_MIN)
-    ]
+    sizes = [n] if options.once else [n, 10 * n]
+    times = defaultdict(list)
+    for pair in range(PAIRS_IN_DOUBT):
+        for size in sizes:
+            figures = measure(shape, size, options)
+            if "error" in figures:
+                return [f"{shape} {size}: {figures['error']}"]
+            times[size].append(figures["cpu"])
+        if pair == 0 and not excess_growth(shape, times):
+            return []
+    return excess_growth(shape, times)
 
 
 def main():
