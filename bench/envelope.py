@@ -26,6 +26,10 @@ import psutil
 
 GROWTH_MAX = 15
 
+#: By shape and role. With ten times the calls, this program passes a hundred times as many
+#: executions to `wait`, which must look at each.
+GROWTH_MAX_EXCEPTIONS = {("wait_first", "program"): 25}
+
 #: A shorter processor time counts as this long, because it is mostly noise.
 CPU_SECONDS_MIN = 0.2
 
@@ -179,7 +183,8 @@ def excess_growth(shape, times):
     faults = []
     for role in times[small][0]:
         short, long = (median(run[role] for run in times[size]) for size in (small, large))
-        if long > GROWTH_MAX * max(short, CPU_SECONDS_MIN):
+        growth_max = GROWTH_MAX_EXCEPTIONS.get((shape, role), GROWTH_MAX)
+        if long > growth_max * max(short, CPU_SECONDS_MIN):
             faults.append(f"{shape}: {role} took {short} s at {small}, and {long} s at {large}")
     return faults
 

@@ -111,6 +111,19 @@ def wait_first(n):
     return {"rounds": rounds}
 
 
+@shape(300)
+def wait_window(n):
+    """The same loop, with at most 20 unfinished calls."""
+    nap = task(lambda i: time.sleep(0.01) or i)
+    left, got = set(), []
+    for i in range(n):
+        left.add(nap.submit(i))
+        if len(left) == 20:
+            done, left = allhands.wait(left, return_when=futures.FIRST_COMPLETED)
+            got += values(done)
+    assert sorted(got + values(left)) == [*range(n)]
+
+
 @shape(1_000)
 def cancel(n):
     sleep = task(time.sleep)
