@@ -19,23 +19,14 @@ import time
 from collections import defaultdict
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from statistics import median
 
 import envelope_shapes
 import psutil
 
 GROWTH_MAX = 15
 
-#: By shape and role. With ten times the calls, this program passes a hundred times as many
-#: executions to `wait`, which must look at each.
-GROWTH_MAX_EXCEPTIONS = {("wait_first", "program"): 25}
-
 #: A shorter processor time counts as this long, because it is mostly noise.
 CPU_SECONDS_MIN = 0.2
-
-#: How many pairs of runs judge a shape whose first pair exceeds the bound. Equal short runs can
-#: differ by a factor of two.
-PAIRS_IN_DOUBT = 5
 
 SAMPLE_SECONDS = 0.25
 EXIT_SECONDS_MAX = 120
@@ -177,31 +168,19 @@ def measure(shape, n, options):
     return figures
 
 
-def excess_growth(shape, times):
-    """Describe each role whose median time grows too much. `times` has the runs of each size."""
-    small, large = min(times), max(times)
-    faults = []
-    for role in times[small][0]:
-        short, long = (median(run[role] for run in times[size]) for size in (small, large))
-        growth_max = GROWTH_MAX_EXCEPTIONS.get((shape, role), GROWTH_MAX)
-        if long > growth_max * max(short, CPU_SECONDS_MIN):
-            faults.append(f"{shape}: {role} took {short} s at {small}, and {long} s at {large}")
-    return faults
-
-
 def faults_of(shape, options):
     n = options.n or envelope_shapes.SIZES[shape]
-    sizes = [n] if options.once else [n, 10 * n]
-    times = defaultdict(list)
-    for pair in range(PAIRS_IN_DOUBT):
-        for size in sizes:
-            figures = measure(shape, size, options)
-            if "error" in figures:
-                return [f"{shape} {size}: {figures['error']}"]
-            times[size].append(figures["cpu"])
-        if pair == 0 and not excess_growth(shape, times):
-            return []
-    return excess_growth(shape, times)
+    times = []
+    for size in [n] if options.once else [n, 10 * n]:
+        figures = measure(shape, size, options)
+        if "error" in figures:
+            return [f"{shape} {size}: {figures['error']}"]
+        times.append(figures["cpu"])
+    return [
+        f"{shape}: {role} took {seconds} s at {n}, and {times[-1][role]} s at {10 * n}"
+        for role, seconds in times[0].items()
+        if times[-1][role] > GROWTH_MAX * max(seconds, CPU_SECONDS_MIN)
+    ]
 
 
 def main():
