@@ -1,12 +1,14 @@
 """`Execution`, a handle on a submitted task, and functions that wait for several."""
 
+import threading
 import time
+import weakref
 from collections.abc import Generator, Iterable, Iterator
 from concurrent import futures
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from allhands import _native
-from allhands._submit import _coroutines
+from allhands._submit import _coroutines, _session
 from allhands._submit._calls import Outcome, SubmittedCall
 
 T = TypeVar("T", covariant=True)
@@ -26,6 +28,9 @@ class Execution(Generic[T]):
     >>> asyncio.run(main())
     8
     """
+
+    #: The watch of the last `wait` that has left this execution unfinished.
+    _watch: "_ReusableWatch | None" = None
 
     def __init__(self, handle: _native.Execution) -> None:
         self._handle = handle
@@ -189,23 +194,77 @@ def wait(
     if return_when not in conditions:
         raise ValueError(f"return_when must be one of {conditions}, not {return_when!r}")
     deadline = None if timeout is None else time.monotonic() + timeout
-    # Programs call this once for each result, so it does as little as possible per execution.
     left, done = set(executions), set[Execution[Any]]()
-    given = list(left)
-    watch = _native.Watch(_handles(given))
+    watch = _ReusableWatch.acquire(left)
     while left:
-        numbers = watch.wait(None if deadline is None else deadline - time.monotonic())
+        reported = watch.wait(None if deadline is None else deadline - time.monotonic())
         # After a timeout, a task must still ask for the outcomes that have not reached it.
-        ended = [given[number] for number in numbers] or [one for one in left if one.done()]
+        ended = reported or [one for one in left if one.done()]
         done.update(ended)
         left.difference_update(ended)
-        if not numbers or return_when == futures.FIRST_COMPLETED:
+        if not reported or return_when == futures.FIRST_COMPLETED:
             break
         if return_when == futures.FIRST_EXCEPTION and any(
             one.exception() is not None for one in ended
         ):
             break
+    watch.release()
     return Waited(done, left)
+
+
+class _ReusableWatch:
+    """Watches the executions of one `wait`, and of the next if that has all the unfinished ones.
+
+    Programs call `wait` once for each result, and adding an execution to a watch costs several
+    times as much as finding it there. Executions keep their watch alive, but not the other way
+    round, so a dropped execution still frees its result.
+    """
+
+    def __init__(self, executions: list[Execution[Any]]) -> None:
+        self._native = _native.Watch(_handles(executions))
+        self._members = dict(enumerate(map(weakref.ref, executions)))
+        self._next_number = len(executions)
+        self._in_use = threading.Lock()
+        self._in_use.acquire()
+        # A task's requests for outcomes end with it, so only the program reuses watches.
+        if _session.entered is None:
+            for one in executions:
+                one._watch = self
+
+    @staticmethod
+    def acquire(executions: set[Execution[Any]]) -> "_ReusableWatch":
+        """Return a watch of exactly `executions`, which no other thread uses."""
+        watches = (one._watch for one in executions if isinstance(one, Execution))
+        earlier = next(filter(None, watches), None)
+        if earlier and earlier._in_use.acquire(blocking=False) and earlier._grow_to(executions):
+            return earlier
+        return _ReusableWatch(list(executions))
+
+    def release(self) -> None:
+        """Allow reuse. An interrupted wait must not, because it may have lost a report."""
+        self._in_use.release()
+
+    def wait(self, timeout: float | None) -> list[Execution[Any]]:
+        """Remove and return the executions that have ended. There are none after a timeout."""
+        members = (self._members.pop(number)() for number in self._native.wait(timeout))
+        ended = [one for one in members if one is not None]
+        for one in ended:
+            one._watch = None
+        return ended
+
+    def _grow_to(self, executions: set[Execution[Any]]) -> bool:
+        """Add the missing `executions`, or return `False` if the watch also has others."""
+        new = [
+            one for one in executions if not isinstance(one, Execution) or one._watch is not self
+        ]
+        if len(self._members) + len(new) != len(executions):
+            return False
+        for one, handle in zip(new, _handles(new), strict=True):
+            self._native.add(self._next_number, handle)
+            self._members[self._next_number] = weakref.ref(one)
+            self._next_number += 1
+            one._watch = self
+        return True
 
 
 def _handles(executions: list[Execution[Any]]) -> list[_native.Execution]:

@@ -122,7 +122,8 @@ class Detached:
         self._job.leave()
         # Drop the executions' native handles, which would keep this program attached to the job.
         while self._executions:
-            self._executions.pop()._attached_handle = None
+            execution = self._executions.pop()
+            execution._attached_handle = execution._watch = None
         return self.id
 
     def __enter__(self) -> Self:
