@@ -28,6 +28,26 @@ fn names(dev: &Dev, state: &str) -> Vec<String> {
     all.map(|one| one["name"].as_str().unwrap().to_owned()).collect()
 }
 
+/// Starts a worker, and waits until this very process has joined. The cluster's status cannot tell
+/// that, because it shows a killed predecessor as ready until the connection times out.
+fn start_and_join(worker: &mut Command, log: &Path) -> Again {
+    let mut running = Again::start(worker, log);
+    eventually("the worker has joined", || {
+        let ended = running.0.try_wait().unwrap();
+        let printed = std::fs::read_to_string(log).unwrap();
+        assert_eq!(ended, None, "{printed}");
+        printed.contains("joined the cluster")
+    });
+    running
+}
+
+fn assert_exits_as_revoked(mut running: Again, log: &Path) {
+    let ended = eventually("the worker ends", || running.0.try_wait().unwrap());
+    let printed = std::fs::read_to_string(log).unwrap();
+    assert_eq!(ended.code(), Some(1), "{printed}");
+    assert!(printed.contains("was revoked; ask for a new identity"), "{printed}");
+}
+
 #[test]
 #[ignore = "slow"]
 fn worker_can_rejoin_with_the_same_command_until_its_certificate_is_revoked() {
@@ -38,27 +58,25 @@ fn worker_can_rejoin_with_the_same_command_until_its_certificate_is_revoked() {
     let mut worker = line(&dev, &["--role", "worker"], &dir);
     worker.args(["--name", "Rack-7", "--slots", "1"]);
     for _ in 0..2 {
-        let _running = Again::start(&mut worker, &log);
+        let _running = start_and_join(&mut worker, &log);
         eventually("the worker is there", || (dev.workers_ready() == 1).then_some(()));
         assert_eq!(names(&dev, "connected"), ["rack-7"]);
     }
     let tokens = json(&mut dev.ask(["token", "ls", "--json"]));
     assert_eq!(tokens["tokens"][0]["uses"], 0);
 
-    let mut running = Again::start(&mut worker, &log);
+    let running = start_and_join(&mut worker, &log);
     eventually("the worker is there", || (dev.workers_ready() == 1).then_some(()));
     let printed = output(&mut dev.ask(["identity", "revoke", "rack-7"]));
     assert!(printed.starts_with("rack-7 is revoked"), "{printed}");
-    let ended = eventually("the worker ends", || running.0.try_wait().unwrap());
-    let printed = std::fs::read_to_string(&log).unwrap();
-    assert_eq!(ended.code(), Some(1), "{printed}");
-    assert!(printed.contains("was revoked; ask for a new identity"), "{printed}");
+    assert_exits_as_revoked(running, &log);
+    assert_exits_as_revoked(Again::start(&mut worker, &log), &log);
     assert_eq!(names(&dev, "revoked"), ["rack-7"]);
 
     // With another token it may come back.
     std::fs::remove_dir_all(&dir).unwrap();
     let mut worker = line(&dev, &[], &dir);
-    let _running = Again::start(worker.args(["--name", "rack-7"]), &log);
+    let _running = start_and_join(worker.args(["--name", "rack-7"]), &log);
     eventually("the worker is back", || (names(&dev, "connected") == ["rack-7"]).then_some(()));
 }
 
