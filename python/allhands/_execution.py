@@ -115,6 +115,8 @@ class Execution(Generic[T]):
             self._ended = SubmittedCall(self._handle).wait(timeout)
         if self._ended is None:
             raise TimeoutError(f"execution {self.id} did not finish within {timeout} s")
+        # The watch may not have heard of the end yet, so the next `wait` must not rely on it.
+        self._watch = None
         return self._ended
 
     def done(self) -> bool:

@@ -40,6 +40,17 @@ def test_waits_for_overlapping_sets_report_exactly_their_own_executions():
             assert allhands.wait(given, timeout=0) == (given & ended, given - ended)
 
 
+def test_execution_whose_outcome_was_read_is_done_before_its_watch_has_heard():
+    executions = unfinished(2)
+    allhands.wait(executions, timeout=0)
+    # The thread that delivers outcomes may wake a reader before it tells the watch.
+    assert executions[0]._watch._native.remove(0)
+    for one in executions:
+        one.cancel()
+        one.exception()
+    assert allhands.wait(executions, return_when=FIRST_COMPLETED).done == set(executions)
+
+
 def test_each_thread_learns_of_every_execution():
     executions = unfinished(30)
 
