@@ -197,7 +197,7 @@ def wait(
         raise ValueError(f"return_when must be one of {conditions}, not {return_when!r}")
     deadline = None if timeout is None else time.monotonic() + timeout
     left, done = set(executions), set[Execution[Any]]()
-    watch = _ReusableWatch.acquire(left)
+    watch = _ReusableWatch.acquire(left) if _session.entered is None else _TaskWatch(left)
     while left:
         reported = watch.wait(None if deadline is None else deadline - time.monotonic())
         # After a timeout, a task must still ask for the outcomes that have not reached it.
@@ -210,8 +210,23 @@ def wait(
             one.exception() is not None for one in ended
         ):
             break
-    watch.release()
+    if isinstance(watch, _ReusableWatch):
+        watch.release()
     return Waited(done, left)
+
+
+class _TaskWatch:
+    """Watches the executions of one `wait` in a task.
+
+    It is never reused, because a task's requests for outcomes end with the task.
+    """
+
+    def __init__(self, executions: set[Execution[Any]]) -> None:
+        self._members = list(executions)
+        self._native = _native.Watch(_handles(self._members))
+
+    def wait(self, timeout: float | None) -> list[Execution[Any]]:
+        return [self._members[number] for number in self._native.wait(timeout)]
 
 
 class _ReusableWatch:
@@ -228,10 +243,8 @@ class _ReusableWatch:
         self._next_number = len(executions)
         self._in_use = threading.Lock()
         self._in_use.acquire()
-        # A task's requests for outcomes end with it, so only the program reuses watches.
-        if _session.entered is None:
-            for one in executions:
-                one._watch = self
+        for one in executions:
+            one._watch = self
 
     @staticmethod
     def acquire(executions: set[Execution[Any]]) -> "_ReusableWatch":
