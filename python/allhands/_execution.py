@@ -29,12 +29,14 @@ class Execution(Generic[T]):
     8
     """
 
-    #: The watch of the last `wait` that has left this execution unfinished.
-    _watch: "_ReusableWatch | None" = None
+    # Each `wait` reads the `_watch` of all its executions, which takes half as long from a slot.
+    __slots__ = ("__dict__", "__weakref__", "_watch")
 
     def __init__(self, handle: _native.Execution) -> None:
         self._handle = handle
         self._ended: Outcome | None = None
+        #: The watch of the last `wait` that has left this execution unfinished.
+        self._watch: _ReusableWatch | None = None
 
     def __reduce__(self) -> Any:
         return Execution, (self._handle,)
@@ -269,9 +271,11 @@ class _ReusableWatch:
 
     def _grow_to(self, executions: set[Execution[Any]]) -> bool:
         """Add the missing `executions`, or return `False` if the watch also has others."""
-        new = [
-            one for one in executions if not isinstance(one, Execution) or one._watch is not self
-        ]
+        try:
+            new = [one for one in executions if one._watch is not self]
+        except AttributeError:
+            # This is much cheaper than checking each item's type. A new watch names the wrong item.
+            return False
         if len(self._members) + len(new) != len(executions):
             return False
         for one, handle in zip(new, _handles(new), strict=True):

@@ -28,6 +28,7 @@ class _JobExecution(Execution[T]):
         self._job_id = job_id
         self._job = job
         self._ended = None
+        self._watch = None
 
     @property
     def id(self) -> str:
