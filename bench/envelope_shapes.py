@@ -82,7 +82,7 @@ def queued(n):
     assert values(calls) == [*range(n)]
 
 
-@shape(2_000)
+@shape(10_000)
 def executor(n):
     with Executor() as pool:
         done = futures.as_completed([pool.submit(same, i) for i in range(n)])
@@ -373,7 +373,7 @@ def cached_memory(n):
     twice(n, lambda: Parallel()(delayed(cached)(i) for i in range(n)))
 
 
-@shape(3_000)
+@shape(15_000)
 def named(n):
     assert Parallel(name="run")(delayed(same)(i) for i in range(n)) == [*range(n)]
 
