@@ -62,7 +62,9 @@ is_clean() { [[ -z $(leftovers) ]]; }
 down() {
     allhands down
     [[ ! -e $ALLHANDS_CLUSTER ]] || fail "the directory is left"
-    is_clean || fail "left behind: $(leftovers)"
+    local left
+    left=$(leftovers)
+    [[ -z $left ]] || fail "left behind: $left"
 }
 
 # refused PATTERN ARGUMENT…: `up` fails, and says what PATTERN matches.
@@ -335,6 +337,8 @@ END
 
 step_daemons() {
     up node-1 -- --slots 1
+    # The program outlives the cluster. With a gateway, it would log in again during the check.
+    rm "$ALLHANDS_CLUSTER/ssh"
     program - <<'END' &
 import allhands, os
 allhands.task(os.system)("env -i setsid -f sleep 1000; touch $TMPDIR/file; sleep 999")
