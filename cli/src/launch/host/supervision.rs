@@ -65,7 +65,7 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
             supervisor.start(DaemonSpec { role: *role, name, arguments, log_path })?;
         }
         let restoring = kept::restore(dir, &plan);
-output::print_line("ready")?;
+        output::print_line("ready")?;
         let is_over = tokio::select! {
             _ = end.recv() => plan.in_step,
             _ = handover.recv() => false,
