@@ -12,7 +12,8 @@
 //!   directory to its executors, using [`hex`]. [`abort_message`] prints the message of a panic
 //!   that aborts.
 //! * [`disk`] has the operations on files that must be durable. [`lock`] locks a directory,
-//!   and [`file_system`] tells whether other machines may use it.
+//!   and [`file_system`] tells whether other machines may use it. [`writers`] tells whether a file
+//!   is open for writing, and a [`shield`] keeps Ctrl-C from interrupting a change of several files.
 //! * [`elf`] and [`glibc`] read glibc versions, and [`loaded`] asks which shared libraries this
 //!   process has.
 //! * [`variables`] reports which environment variables the program has set itself. [`view`] mounts
@@ -22,7 +23,8 @@
 //!   record them.
 //!
 //! Only `abort_message`, `account`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `glibc`,
-//! `interpose`, `journal`, `loaded`, `observe`, `stack`, `variables` and `view` use `unsafe`.
+//! `interpose`, `journal`, `loaded`, `observe`, `shield`, `stack`, `variables`, `view` and
+//! `writers` use `unsafe`.
 
 pub mod abort_message;
 pub mod account;
@@ -51,6 +53,8 @@ pub mod own_threads;
 pub mod printer;
 pub mod priority;
 pub mod proc;
+pub mod shield;
 pub mod stack;
 pub mod variables;
 pub mod view;
+pub mod writers;

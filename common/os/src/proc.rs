@@ -138,23 +138,43 @@ pub fn log_files() -> Vec<(u64, u64)> {
 }
 
 fn writable_files(is_wanted: impl Fn(&OsStr) -> bool) -> Vec<(u64, u64)> {
-    let links = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
-    // The mode of the link tells how its file was opened.
-    let links = links.filter(|link| link.metadata().is_ok_and(|stat| stat.mode() & 0o200 != 0));
-    let links = links.filter(|link| is_wanted(&link.file_name()));
+    let links = writable_descriptors("self").filter(|link| is_wanted(&link.file_name()));
     let files = links.filter_map(|link| fs::metadata(link.path()).ok());
     files.map(|stat| (stat.dev(), stat.ino())).collect()
 }
 
+fn writable_descriptors(process: &str) -> impl Iterator<Item = fs::DirEntry> {
+    let links = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
+    // The mode of the link tells how its file was opened.
+    links.filter(|link| link.metadata().is_ok_and(|stat| stat.mode() & 0o200 != 0))
+}
+
+/// The files that `process` can change through a descriptor or a memory map.
+pub(crate) fn paths_open_for_writing(process: &str) -> Vec<PathBuf> {
+    let open = writable_descriptors(process).filter_map(|link| link.path().read_link().ok());
+    open.chain(writable_maps(process)).collect()
+}
+
 /// The files that this process can change through a memory map.
 pub fn files_mapped_for_writing() -> Vec<PathBuf> {
-    let maps = fs::read("/proc/self/maps").unwrap_or_default();
+    writable_maps("self")
+}
+
+fn writable_maps(process: &str) -> Vec<PathBuf> {
+    let maps = fs::read(format!("/proc/{process}/maps")).unwrap_or_default();
     let path = |line: &[u8]| {
         let mut fields = line.splitn(6, |byte| *byte == b' ');
         fields.nth(1).filter(|flags| matches!(flags, [_, b'w', _, b's']))?;
         Some(OsStr::from_bytes(fields.nth(3)?.trim_ascii_start()).into())
     };
     maps.split(|byte| *byte == b'\n').filter_map(path).collect()
+}
+
+/// This process's umask. The system call can only read it by changing it.
+pub fn umask() -> Option<u32> {
+    let status = read_text("self/status")?;
+    let octal = status.lines().find_map(|line| line.strip_prefix("Umask:"))?;
+    u32::from_str_radix(octal.trim(), 8).ok()
 }
 
 /// Some fields of `/proc/PID/stat`.
