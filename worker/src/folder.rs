@@ -103,7 +103,7 @@ impl Folder {
             for (name, entry) in history.list(version, &directory) {
                 let path = directory.join(name);
                 match entry {
-                    Entry::Directory { is_whole: false }
+                    Entry::Directory { is_whole: false, .. }
                         if history.list(version, &path).next().is_some() =>
                     {
                         unseen.push(path)

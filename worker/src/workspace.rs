@@ -36,10 +36,10 @@ use std::sync::Arc;
 
 use allhands_agent::SpawnParams;
 use allhands_common::options::environment::{
-    COPIED_FILES_LIST, FOLDER_SOCKET, HOME_PATHS, MODULE_DIRECTORIES, MOUNT_HOLDER,
-    MOUNT_SETUP_DIRECTORY, MOUNTED_FILES_LIST, PRIVATE_DIRECTORIES_LIST, RELOCATION_REASON,
-    SHADOWED_PACKAGES, SHARED_PATHS, SUBPROCESS_LIBRARY_PATH, WORKER_FILES_LIST, WORKSPACE,
-    WORKSPACE_ROOT,
+    COPIED_FILES_LIST, FOLDER_ATTRIBUTES, FOLDER_SOCKET, HOME_PATHS, MODULE_DIRECTORIES,
+    MOUNT_HOLDER, MOUNT_SETUP_DIRECTORY, MOUNTED_FILES_LIST, PRIVATE_DIRECTORIES_LIST,
+    RELOCATION_REASON, SHADOWED_PACKAGES, SHARED_PATHS, SUBPROCESS_LIBRARY_PATH, WORKER_FILES_LIST,
+    WORKSPACE, WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, GLIBC_TREE, Variables, tree_root_variable};
 use allhands_common::wire::measurement::PathMode;
@@ -159,6 +159,7 @@ impl Workspace {
     ) -> io::Result<Option<oneshot::Receiver<Fault>>> {
         let Some(access) = self.folder.clone() else { return Ok(None) };
         self.set_path_variable(FOLDER_SOCKET, std::slice::from_ref(&socket));
+        self.variables.push((FOLDER_ATTRIBUTES.into(), "1".into()));
         socket::serve(socket, access, self.layer.clone(), self.alarm.clone()).map(Some)
     }
 
@@ -210,6 +211,7 @@ impl Workspace {
             requirements.add_mounted(access.folder.outline(access.version))?;
         } else if let Some(files) = &plan.files {
             requirements.add_tree(files)?;
+            requirements.named_files = Some(Arc::clone(&files.listing));
             requirements.changing_tree = self.folder.is_some().then(|| files.item.root());
         }
         private_directories.iter().try_for_each(|path| requirements.add_private(path))?;

@@ -25,8 +25,7 @@ pub const LIBRARY_PATH: &str = "ALLHANDS_LIBRARY_PATH";
 /// is set only by programs that receive printed output over a [direct link](crate::wire::direct).
 pub const SESSION: &str = "ALLHANDS_SESSION";
 
-/// How often the program has removed directories that its tasks had created. Executors keep such
-/// directories, so a changed count makes workers start new executors.
+/// Programs of 0.1.3 and earlier raise this count to get new executors.
 pub const DIRECTORY_REMOVAL_COUNT: &str = "ALLHANDS_REMOVALS";
 
 /// Calls with the same value may share a process although their files differ, because the worker
@@ -35,6 +34,9 @@ pub const FOLDER_EPOCH: &str = "ALLHANDS_FOLDER_EPOCH";
 
 /// The paths of the option `share`, as a hex-encoded list.
 pub const SHARED_PATHS: &str = "ALLHANDS_SHARED_PATHS";
+
+/// The program's umask in octal, which tasks with outputs use in a workspace.
+pub const UMASK: &str = "ALLHANDS_UMASK";
 
 /// The named paths that tasks also find in their worker's home, as a hex-encoded list. Each has two
 /// items: its path relative to the program's home, and its real path.
@@ -69,6 +71,9 @@ pub const WORKSPACE: &str = "ALLHANDS_WORKSPACE";
 
 /// Set by the worker to a socket for [requests about the folder](crate::wire::folder).
 pub const FOLDER_SOCKET: &str = "ALLHANDS_FOLDER_SOCKET";
+
+/// Set by a worker that tells the attributes of files on that socket.
+pub const FOLDER_ATTRIBUTES: &str = "ALLHANDS_FOLDER_ATTRIBUTES";
 
 /// Set by the worker if the workspace is mounted. The value is the id of the process in whose
 /// namespaces the mount is.

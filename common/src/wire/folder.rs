@@ -20,10 +20,36 @@ pub enum Request {
     /// Undoes the changes to these paths of a mounted workspace, apart from making the
     /// `kept_directories`.
     Revert { paths: Vec<Vec<u8>>, kept_directories: Vec<Vec<u8>> },
+    /// Makes this and each later reply a [`FullReply`]. The reply to `Show` then lists the changed
+    /// paths of a mounted workspace too. This request and the later ones need
+    /// [`FOLDER_ATTRIBUTES`](crate::options::environment::FOLDER_ATTRIBUTES).
+    WantAttributes,
+    /// Asks for the worker's copy of a file, also in a mounted workspace. It stays until the next
+    /// `Revert`.
+    Original { path: Vec<u8> },
+    /// Has the executor killed, because its tasks need a new process.
+    Replace,
 }
 
 /// A list of paths, with parents before their children.
 pub type Reply = Result<Vec<(Vec<u8>, Item)>, Cause>;
+
+/// A reply, with the attributes of each of its paths, as far as the program has sent them.
+pub type FullReply = (Reply, Vec<Option<Attributes>>);
+
+/// The permissions and the modification time of a file or directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attributes {
+    pub mode: u16,
+    pub modified: Option<FileTime>,
+}
+
+/// A time since the start of 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileTime {
+    pub seconds: i64,
+    pub nanoseconds: u32,
+}
 
 /// What the folder has at a path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

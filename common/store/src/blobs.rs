@@ -68,7 +68,7 @@ pub use external::link_or_copy;
 pub use gather::GatherError;
 pub use in_use::InUse;
 pub use index::Usage;
-pub(crate) use index::round_to_blocks;
+pub use index::round_to_blocks;
 use index::{Index, IndexedBlob};
 use layout::Layout;
 pub use owner::{Owner, ParseOwnerError};

@@ -23,6 +23,7 @@ use std::time::Instant;
 use allhands_common::id::{PackId, TreeId};
 
 pub use crate::tree::kept::VersionReader;
+pub use crate::tree::scan::ORIGINALS_DIRECTORY;
 use crate::tree::scan::ScannedFile;
 use crate::tree::{digest, kept};
 pub use history::{Entry, FileEntry, History};

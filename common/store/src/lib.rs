@@ -4,13 +4,15 @@
 //!   ([`map`]). It reaches the file system through [`disk`](allhands_os::disk). [`pieces`] frames
 //!   an array that is streamed while it is written.
 //! * [`in_place`] maps a user's files without copying them, [`program`] stores executables, and
-//!   [`tree`] the files that they need. [`folder`] has the versions of the files that a user names.
+//!   [`tree`] the files that they need. [`folder`] has the versions of the files that a user names,
+//!   whose permissions and times are their [`attributes`].
 //! * [`table`] opens key-value tables, and [`scratch`] makes temporary directories.
 //! * [`frames`] is the record format of the job history's files, and of the [`spool`] files that
 //!   protect recent results from a crash.
 //!
 //! Only `map.rs`, `mapped.rs` and `table.rs` use `unsafe`.
 
+pub mod attributes;
 pub mod blobs;
 mod buffer;
 pub mod folder;

@@ -189,7 +189,31 @@ impl Drop for Directory {
     fn drop(&mut self) {
         // Stop the remover first: once the name is free, another process may reuse it.
         self.remover = None;
-        _ = std::fs::remove_dir_all(&self.path);
+        _ = remove_all(&self.path);
+    }
+}
+
+/// Removes a directory with all that is in it, even if some of that is read-only.
+///
+/// # Errors
+/// It does not exist, or has files of another user.
+pub fn remove_all(directory: &Path) -> io::Result<()> {
+    std::fs::remove_dir_all(directory).or_else(|_| {
+        make_writable(directory);
+        std::fs::remove_dir_all(directory)
+    })
+}
+
+/// Makes directories writable so that they can be emptied. Root does not need this, and skips it
+/// because a task could replace a directory with a symbolic link.
+fn make_writable(directory: &Path) {
+    if !geteuid().is_root() {
+        _ = std::fs::set_permissions(directory, PermissionsExt::from_mode(0o700));
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        for entry in directories {
+            make_writable(&entry.path());
+        }
     }
 }
 
@@ -214,7 +238,7 @@ fn try_lock_directory(path: &Path) -> io::Result<Option<File>> {
 fn remove_stale_directories(parent: &Path) {
     for path in own_directories(parent, file_system::is_shared(parent)) {
         if let Ok(Some(_lock)) = try_lock_directory(&path) {
-            _ = std::fs::remove_dir_all(path);
+            _ = remove_all(&path);
         }
     }
 }

@@ -16,6 +16,7 @@ pub mod stamp;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,6 +24,7 @@ use std::path::{Path, PathBuf};
 use allhands_common::blob::ChunkId;
 use allhands_common::codec;
 use allhands_common::id::PackId;
+use allhands_common::wire::folder::Attributes;
 use serde::{Deserialize, Serialize};
 
 use allhands_os::elf::Version;
@@ -79,6 +81,10 @@ pub struct Listing {
     pub library_directories: Vec<OsString>,
     /// The newest glibc that a file needs, and that file.
     pub required_glibc: Option<(Version, OsString)>,
+    /// The attributes of what tasks may change. They follow the listing in its blob, where workers
+    /// of earlier releases do not look.
+    #[serde(skip)]
+    pub attributes: BTreeMap<OsString, Attributes>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

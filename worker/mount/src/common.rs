@@ -9,12 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_store::folder::FileEntry;
-use fuser::{FileAttr, INodeNo};
+use fuser::FileAttr;
 
 use crate::node::{LayerState, NodeId};
-
-/// Common inodes are numbered from here on.
-const FIRST_INODE: u64 = 1 << 48;
 
 /// The lookups are forgotten when more threads than this have made one.
 const THREADS_MAX: usize = 1 << 16;
@@ -35,15 +32,21 @@ impl CommonFiles {
         self.files.get(&inode).copied()
     }
 
-    /// Records that `thread` has looked up the node with the attributes `own`. Returns those of its
-    /// common inode.
-    pub(crate) fn look_up(&mut self, thread: u32, file: FileEntry, own: FileAttr) -> FileAttr {
-        let inode = FIRST_INODE + u64::from(file.number);
+    /// Records that `thread` has looked up `node`, which has the attributes `own`. Returns those of
+    /// its common inode.
+    pub(crate) fn look_up(
+        &mut self,
+        thread: u32,
+        node: NodeId,
+        file: FileEntry,
+        own: FileAttr,
+    ) -> FileAttr {
+        let inode = own.ino.0;
         if self.last_lookups.len() >= THREADS_MAX {
             self.last_lookups.clear();
         }
-        self.last_lookups.insert(thread, (inode, own.ino.0));
-        self.files.entry(inode).or_insert((file, FileAttr { ino: INodeNo(inode), ..own })).1
+        self.last_lookups.insert(thread, (inode, node));
+        self.files.entry(inode).or_insert((file, own)).1
     }
 
     /// The node through which `thread` has reached `inode`. There is none if the file is mounted by

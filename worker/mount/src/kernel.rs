@@ -2,7 +2,7 @@
 //! locks itself, and does without the operations that are missing here.
 
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -18,17 +18,12 @@ use fuser::{
 
 use crate::files::Change;
 use crate::node::{Body, Directory, NodeId, lock, now};
-use crate::tree::{Result, SharedTree, Tree};
+use crate::tree::{Caching, Listing, Result, SharedTree, Tree};
 
 const CACHE_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The inode number in a listing for a name that has no node yet, as libfuse has it.
-const UNKNOWN_INODE: u64 = u32::MAX as u64;
-
 /// How many reads and writes the kernel may have open. It lowers this for users other than root.
 const BACKGROUND_REQUESTS_MAX: u16 = 1024;
-
-type Listing = Vec<(OsString, FileType, Option<NodeId>)>;
 
 #[derive(Debug)]
 pub(crate) struct Requests {
@@ -49,9 +44,13 @@ impl Requests {
         find: impl FnOnce(&mut Tree) -> Result<NodeId>,
     ) {
         match self.tree.with(|tree| find(tree).and_then(|id| tree.hand_out(request.pid(), id))) {
-            Ok((attributes, may_cache)) => {
-                let name_time = if may_cache { CACHE_TIME } else { Duration::ZERO };
-                reply.entry_with_ttls(&CACHE_TIME, &name_time, &attributes, Generation(0));
+            Ok((attributes, caching)) => {
+                let (attribute_time, name_time) = match caching {
+                    Caching::All => (CACHE_TIME, CACHE_TIME),
+                    Caching::Attributes => (CACHE_TIME, Duration::ZERO),
+                    Caching::Name => (Duration::ZERO, CACHE_TIME),
+                };
+                reply.entry_with_ttls(&attribute_time, &name_time, &attributes, Generation(0));
             }
             Err(errno) => reply.error(errno),
         }
@@ -105,10 +104,10 @@ impl Filesystem for Requests {
         request: &Request,
         INodeNo(inode): INodeNo,
         mode: Option<u32>,
-        _user: Option<u32>,
-        _group: Option<u32>,
+        user: Option<u32>,
+        group: Option<u32>,
         size: Option<u64>,
-        _accessed: Option<TimeOrNow>,
+        accessed: Option<TimeOrNow>,
         modified: Option<TimeOrNow>,
         _: Option<SystemTime>,
         _: Option<FileHandle>,
@@ -122,16 +121,19 @@ impl Filesystem for Requests {
         let set = self.tree.with(|tree| {
             let before = tree.attributes(inode)?;
             let mode = mode.map_or(before.perm, |mode| mode as u16 & 0o7777);
-            let modified = match modified {
-                Some(TimeOrNow::SpecificTime(time)) => time,
-                Some(TimeOrNow::Now) => now(),
-                None => before.mtime,
-            };
+            let to_time =
+                |time| if let TimeOrNow::SpecificTime(time) = time { time } else { now() };
+            let modified = modified.map_or(before.mtime, to_time);
+            let owner = (user.unwrap_or(before.uid), group.unwrap_or(before.gid));
             // The kernel sends the times of each file that is renamed or linked.
-            if size.is_some() || (mode, modified) != (before.perm, before.mtime) {
+            if size.is_some()
+                || accessed.is_some_and(|time| to_time(time) != before.atime)
+                || (mode, modified, owner) != (before.perm, before.mtime, (before.uid, before.gid))
+            {
                 let node = tree.writable_node(request.pid(), inode)?;
-                node.mode = mode;
-                node.modified = modified;
+                node.accessed = Some(accessed.map_or(before.atime, to_time));
+                (node.mode, node.modified, node.changed) = (mode, modified, now());
+                node.owner = Some(owner);
                 tree.note_change(inode);
             }
             Ok(())
@@ -341,13 +343,14 @@ impl Filesystem for Requests {
         mut reply: ReplyDirectory,
     ) {
         let known = lock(&self.listings).remove(&handle.0).filter(|_| offset > 0);
-        let listing = known.unwrap_or_else(|| {
-            let dots = [".", ".."].map(|name| (name.into(), FileType::Directory, None));
-            dots.into_iter().chain(self.tree.with(|tree| tree.list(inode.0))).collect()
-        });
+        let list = || self.tree.with(|tree| tree.list_with_numbers(inode.0));
+        let listing = match known.map_or_else(list, Ok) {
+            Ok(listing) => listing,
+            Err(errno) => return reply.error(errno),
+        };
         let rest = listing.get(offset as usize..).unwrap_or_default();
         for (next, (name, kind, node)) in (offset + 1..).zip(rest) {
-            if reply.add(INodeNo(node.unwrap_or(UNKNOWN_INODE)), next, *kind, name) {
+            if reply.add(INodeNo(*node), next, *kind, name) {
                 break;
             }
         }

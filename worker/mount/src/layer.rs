@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
+use allhands_store::attributes::to_system_time;
 use allhands_store::folder::Entry;
 use allhands_store::tree::under_root;
 use allhands_worker::folder::mount::{FileSystem, Layer, LayerConfig};
@@ -75,13 +76,18 @@ impl MountedLayer {
         } else {
             Body::File(Data::Disk { path: place.as_path().into(), bytes: stat.len() })
         };
-        let node = Node {
+        let mut node = Node {
             modified: stat.modified()?,
             // Such a file may be a hard link into the worker's copy of the environment.
             is_read_only: stat.permissions().readonly(),
             ..Node::new(Arc::clone(&self.state), body, stat.mode() as u16 & 0o777)
         };
-        let id = self.layers.tree.with(|tree| tree.insert((parent, name), |_| node));
+        let id = self.layers.tree.with(|tree| {
+            if let Some(entry @ Entry::Directory { .. }) = tree.entry(&self.state, path) {
+                node.take_attributes(entry.attributes());
+            }
+            tree.insert((parent, name), |_| node)
+        });
         let id = id.map_err(|errno| io::Error::from_raw_os_error(errno.code()))?;
         for entry in stat.is_dir().then(|| fs::read_dir(place)).transpose()?.into_iter().flatten() {
             let name = entry?.file_name();
@@ -102,16 +108,22 @@ impl MountedLayer {
         let parent = self.find(tree, path.parent()?)?;
         let current = tree.directory(parent).ok()?.entries.get(name).copied();
         // Python's importer lists a directory again only if its time has changed.
-        tree.node(parent).ok()?.modified = now();
+        let above =
+            tree.entry(&self.state, path.parent()?).and_then(|it| it.attributes()?.modified);
+        tree.node(parent).ok()?.set_times(above.map_or_else(now, to_system_time));
         stale.directories.insert(parent);
         let entry = tree.entry(&self.state, path);
         // A directory keeps its node, since it may be a mount point or a working directory.
         if let Some(id) = current?
             && let Ok(directory) = tree.directory(id)
-            && entry.map_or(directory.is_kept, |entry| matches!(entry, Entry::Directory { .. }))
+            && entry
+                .as_ref()
+                .map_or(directory.is_kept, |entry| matches!(entry, Entry::Directory { .. }))
         {
             directory.source = Some(path.into());
-            tree.node(id).ok()?.mode = DIRECTORY_MODE;
+            let node = tree.node(id).ok()?;
+            (node.mode, node.owner) = (DIRECTORY_MODE, None);
+            node.take_attributes(entry.and_then(|entry| entry.attributes()));
             stale.directories.insert(id);
         } else {
             tree.discard((parent, name));
@@ -120,9 +132,9 @@ impl MountedLayer {
         Some(())
     }
 
-    fn change(&self, change: impl FnOnce(&mut Tree, &mut Stale)) {
+    fn change<T>(&self, change: impl FnOnce(&mut Tree, &mut Stale) -> T) -> T {
         let mut stale = Stale::default();
-        self.layers.tree.with(|tree| change(tree, &mut stale));
+        let done = self.layers.tree.with(|tree| change(tree, &mut stale));
         // These fail only if the mount is gone.
         for (parent, name) in stale.names {
             _ = self.layers.notifier.inval_entry(INodeNo(parent), &name);
@@ -130,18 +142,20 @@ impl MountedLayer {
         for directory in stale.directories {
             _ = self.layers.notifier.inval_inode(INodeNo(directory), ATTRIBUTES_ONLY, 0);
         }
+        done
     }
 }
 
 impl Layer for MountedLayer {
-    fn show(&self, version: u32) {
+    fn show(&self, version: u32) -> Vec<PathBuf> {
         self.change(|tree, stale| {
             let before = self.state.version.swap(version, Ordering::Relaxed);
             let paths = self.layers.tree.contents.history().differences(before, version);
-            for path in paths {
-                self.reset(tree, &path, stale);
+            for path in &paths {
+                self.reset(tree, path, stale);
             }
-        });
+            paths
+        })
     }
 
     fn take_changes(&self) -> BTreeSet<PathBuf> {

@@ -7,15 +7,23 @@ use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
+use allhands_common::wire::folder::{Attributes, FileTime};
+use allhands_store::attributes::to_system_time;
 use allhands_store::folder::{Entry, FileEntry, pack};
 use allhands_store::tree::stamp::User;
 use allhands_worker::folder::mount::LayerConfig;
 use fuser::{FileAttr, FileType, INodeNo};
+use rustix::time::{ClockId, clock_gettime};
 
 /// The inode number of a node.
 pub(crate) type NodeId = u64;
 
 pub(crate) const DIRECTORY_MODE: u16 = 0o755;
+
+/// The number of a file's [common inode](crate::common), if it is large enough to have one.
+pub(crate) fn common_inode(file: FileEntry) -> Option<u64> {
+    (file.size_bytes > pack::BYTES_MAX).then(|| (1 << 48) + u64::from(file.number))
+}
 
 /// What the nodes of a layer share.
 #[derive(Debug)]
@@ -35,6 +43,13 @@ pub(crate) struct Node {
     pub(crate) body: Body,
     pub(crate) mode: u16,
     pub(crate) modified: SystemTime,
+    /// When the node itself has last changed. For a regular file, the kernel keeps that.
+    pub(crate) changed: SystemTime,
+    /// What a task has set. Neither travels.
+    pub(crate) accessed: Option<SystemTime>,
+    pub(crate) owner: Option<User>,
+    /// The number of a large file's [common inode](crate::common), which `stat` always shows.
+    pub(crate) common_inode: Option<u64>,
     /// Its names, each with its directory.
     pub(crate) links: Vec<(NodeId, OsString)>,
     /// How many references the kernel has. A node lives while it has a reference or a name.
@@ -68,6 +83,8 @@ pub(crate) struct Directory {
     pub(crate) source: Option<PathBuf>,
     /// The names that were looked up or made, and with `None` those that were removed.
     pub(crate) entries: BTreeMap<OsString, Option<NodeId>>,
+    /// The numbers that listings have given to names without a node.
+    pub(crate) listed: BTreeMap<OsString, NodeId>,
     /// Whether it stays even in a version that lacks it.
     pub(crate) is_kept: bool,
 }
@@ -96,9 +113,10 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-#[expect(clippy::disallowed_methods, reason = "files are dated by the wall clock")]
+/// The clock by which the kernel dates files. A finer one would be ahead of it.
 pub(crate) fn now() -> SystemTime {
-    SystemTime::now()
+    let now = clock_gettime(ClockId::RealtimeCoarse);
+    to_system_time(FileTime { seconds: now.tv_sec, nanoseconds: now.tv_nsec as u32 })
 }
 
 impl LayerState {
@@ -114,6 +132,10 @@ impl Node {
             body,
             mode,
             modified: now(),
+            changed: now(),
+            accessed: None,
+            owner: None,
+            common_inode: None,
             links: Vec::new(),
             references: 0,
             is_read_only: false,
@@ -124,8 +146,11 @@ impl Node {
     /// The node for what the folder has at `path`.
     pub(crate) fn from_entry(layer: Arc<LayerState>, path: PathBuf, entry: Entry) -> Self {
         let is_read_only = !path.ancestors().any(|it| layer.config.outputs.contains(it));
-        let node = match entry {
+        let mut sent = entry.attributes();
+        let mut node = match entry {
             Entry::Directory { .. } => {
+                // Tasks may make new files beside read-only ones.
+                sent.iter_mut().filter(|_| is_read_only).for_each(|it| it.mode |= 0o700);
                 let directory = Directory { source: Some(path), ..Directory::default() };
                 Self::new(layer, Body::Directory(directory), DIRECTORY_MODE)
             }
@@ -133,18 +158,34 @@ impl Node {
             Entry::File(file) => {
                 let mode = if file.is_executable { 0o555 } else { 0o444 };
                 let mode = if is_read_only { mode } else { mode | 0o200 };
-                Self {
-                    modified: file.modified(path.as_os_str()),
-                    pages: if file.size_bytes > pack::BYTES_MAX {
-                        Pages::Common
-                    } else {
-                        Pages::Own
-                    },
-                    ..Self::new(layer, Body::File(Data::Folder(file)), mode)
+                if is_read_only {
+                    sent = sent.map(|it| Attributes { mode: it.mode & 0o555, modified: None });
                 }
+                let common_inode = common_inode(file);
+                let mut node = Self {
+                    pages: if common_inode.is_some() { Pages::Common } else { Pages::Own },
+                    common_inode,
+                    ..Self::new(layer, Body::File(Data::Folder(file)), mode)
+                };
+                node.set_times(file.modified(path.as_os_str()));
+                node
             }
         };
+        node.take_attributes(sent);
         Self { is_read_only, ..node }
+    }
+
+    /// Takes the attributes that the program has sent, if any.
+    pub(crate) fn take_attributes(&mut self, sent: Option<Attributes>) {
+        let Some(Attributes { mode, modified }) = sent else { return };
+        self.mode = mode & 0o777;
+        if let Some(time) = modified {
+            self.set_times(to_system_time(time));
+        }
+    }
+
+    pub(crate) const fn set_times(&mut self, time: SystemTime) {
+        (self.modified, self.changed) = (time, time);
     }
 
     pub(crate) const fn kind(&self) -> FileType {
@@ -168,7 +209,13 @@ impl Node {
             kind: self.kind(),
             perm: self.mode,
             nlink: self.links.len() as u32,
-            ..directory_attributes(id, user, self.modified)
+            atime: self.accessed.unwrap_or(self.modified),
+            ctime: self.changed,
+            ..directory_attributes(
+                self.common_inode.unwrap_or(id),
+                self.owner.unwrap_or(user),
+                self.modified,
+            )
         }
     }
 }

@@ -14,7 +14,8 @@ use fuser::{Errno, FileAttr, FileType, INodeNo};
 
 use crate::common::CommonFiles;
 use crate::node::{
-    Body, Data, Directory, LayerState, Node, NodeId, Pages, directory_attributes, lock, now,
+    Body, Data, Directory, LayerState, Node, NodeId, Pages, common_inode, directory_attributes,
+    lock, now,
 };
 
 /// The directory of the layers, which is no node.
@@ -26,6 +27,17 @@ pub(crate) type Result<T> = std::result::Result<T, Errno>;
 
 /// A directory and a name in it.
 pub(crate) type Place<'a> = (NodeId, &'a OsStr);
+
+/// What the kernel may remember of a lookup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caching {
+    All,
+    Attributes,
+    Name,
+}
+
+/// The names in a directory, with their types and inode numbers.
+pub(crate) type Listing = Vec<(OsString, FileType, u64)>;
 
 #[derive(Debug, Clone)]
 pub(crate) struct SharedTree {
@@ -115,16 +127,17 @@ impl Tree {
         }
     }
 
-    /// Gives the kernel a reference to a node, or to its common inode. Returns the attributes, and
-    /// whether the name may be cached.
-    pub(crate) fn hand_out(&mut self, thread: u32, id: NodeId) -> Result<(FileAttr, bool)> {
+    /// Gives the kernel a reference to a node, or to its common inode.
+    pub(crate) fn hand_out(&mut self, thread: u32, id: NodeId) -> Result<(FileAttr, Caching)> {
         let attributes = self.attributes(id)?;
         let node = self.node(id)?;
         if let (Pages::Common, &Body::File(Data::Folder(file))) = (node.pages, &node.body) {
-            return Ok((self.common.look_up(thread, file, attributes), false));
+            return Ok((self.common.look_up(thread, id, file, attributes), Caching::Attributes));
         }
         node.references += 1;
-        Ok((attributes, true))
+        // A lookup has one number for both the node and `stat`. The kernel asks again for the latter.
+        let caching = if attributes.ino.0 == id { Caching::All } else { Caching::Name };
+        Ok((FileAttr { ino: INodeNo(id), ..attributes }, caching))
     }
 
     pub(crate) fn forget(&mut self, id: NodeId, references: u64) {
@@ -154,7 +167,9 @@ impl Tree {
         if self.common.excludes_outputs && !node.is_read_only {
             node.pages = Pages::Own;
         }
-        self.insert((parent, name), |_| node)
+        let id = self.directory(parent)?.listed.remove(name).unwrap_or_else(|| self.next_number());
+        self.nodes.insert(id, node);
+        self.attach((parent, name), id).map(|()| id)
     }
 
     /// What the version that `layer` shows has at `path`.
@@ -162,8 +177,27 @@ impl Tree {
         self.contents.history().get(layer.version.load(Ordering::Relaxed), path).cloned()
     }
 
-    /// The names in a directory, with their types and the nodes that they have so far.
-    pub(crate) fn list(&self, id: NodeId) -> Vec<(OsString, FileType, Option<NodeId>)> {
+    /// Lists a directory for the kernel. A name without a node gets the number that it will have.
+    pub(crate) fn list_with_numbers(&mut self, id: NodeId) -> Result<Listing> {
+        let parent = self.nodes.get(&id).and_then(|it| it.links.first()).map_or(id, |link| link.0);
+        let dots =
+            [(".", id), ("..", parent)].map(|(name, id)| (name.into(), FileType::Directory, id));
+        let mut listing = Vec::from(dots);
+        for (name, kind, known) in self.list(id) {
+            let number = match known {
+                Some(number) => number,
+                None => {
+                    let unused = self.next_number();
+                    *self.directory(id)?.listed.entry(name.clone()).or_insert(unused)
+                }
+            };
+            listing.push((name, kind, number));
+        }
+        Ok(listing)
+    }
+
+    /// The names in a directory, with their types and the inode numbers that they have so far.
+    fn list(&self, id: NodeId) -> Vec<(OsString, FileType, Option<NodeId>)> {
         let Some(Node { body: Body::Directory(directory), layer, .. }) = self.nodes.get(&id) else {
             return Vec::new();
         };
@@ -177,13 +211,14 @@ impl Tree {
                     Entry::Link(_) => FileType::Symlink,
                     Entry::File(_) => FileType::RegularFile,
                 };
-                (name.into(), kind, None)
+                let large = if let Entry::File(file) = entry { common_inode(*file) } else { None };
+                (name.into(), kind, large)
             },
         );
-        let known = directory
-            .entries
-            .iter()
-            .filter_map(|(name, id)| Some((name.clone(), self.nodes.get(&(*id)?)?.kind(), *id)));
+        let known = directory.entries.iter().filter_map(|(name, id)| {
+            let node = self.nodes.get(&(*id)?)?;
+            Some((name.clone(), node.kind(), node.common_inode.or(*id)))
+        });
         let mut all: Vec<_> = unknown.chain(known).collect();
         // The order must not depend on what earlier tasks have looked up.
         all.sort_by(|(one, ..), (other, ..)| one.cmp(other));
@@ -267,7 +302,7 @@ impl Tree {
     fn note_name_change(&mut self, place: Place<'_>) -> Result<()> {
         let path = self.path_of(place).ok_or(Errno::ENOENT)?;
         let parent = self.node(place.0)?;
-        parent.modified = now();
+        parent.set_times(now());
         lock(&parent.layer.changes).insert(path);
         Ok(())
     }
@@ -329,6 +364,7 @@ impl Tree {
         }
         self.note_name_change(to)?;
         self.note_name_change(from)?;
+        self.node(id)?.changed = now();
         let moved = self.take_over_contents(id)?;
         moved.iter().for_each(|id| self.note_change(*id));
         self.detach(from);

@@ -38,8 +38,8 @@ pub trait FileSystem: Debug + Send + Sync {
 
 /// One executor's writable version of the folder. Its directory stands for `/`. All methods block.
 pub trait Layer: Debug + Send + Sync {
-    /// Shows another version, which the history must have.
-    fn show(&self, version: u32);
+    /// Shows another version, which the history must have. Returns the paths that differ.
+    fn show(&self, version: u32) -> Vec<PathBuf>;
     /// The paths that were written, made or removed since the last call.
     fn take_changes(&self) -> BTreeSet<PathBuf>;
     /// Makes these paths as they are in the shown version. The `kept_directories` stay even if that

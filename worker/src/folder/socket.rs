@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 
 use allhands_common::codec;
 use allhands_common::failure::Cause;
-use allhands_common::wire::folder::{Item, Reply, Request};
+use allhands_common::wire::folder::{FullReply, Item, Request};
 use allhands_store::folder::Entry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -34,6 +34,8 @@ struct Server {
     alarm: Alarm,
     /// The originals of the files that a copied workspace has now.
     originals: BTreeMap<PathBuf, Arc<Original>>,
+    /// Whether the executor has sent [`Request::WantAttributes`].
+    sends_attributes: bool,
 }
 
 /// Serves the executor that connects to `socket`, until it is killed. The returned channel gets a
@@ -50,7 +52,13 @@ pub(crate) fn serve(
     // The directory's permissions restrict who can connect.
     std::fs::set_permissions(&socket, PermissionsExt::from_mode(0o666))?;
     let mut faults = alarm.fault.subscribe();
-    let mut server = Server { access, layer, alarm: alarm.clone(), originals: BTreeMap::new() };
+    let mut server = Server {
+        access,
+        layer,
+        alarm: alarm.clone(),
+        originals: BTreeMap::new(),
+        sends_attributes: false,
+    };
     let (report, reported) = oneshot::channel();
     runtime.spawn(async move {
         let mut connection = None;
@@ -86,12 +94,16 @@ impl Server {
             let mut bytes = Vec::new();
             (&mut *stream).take(length.into()).read_to_end(&mut bytes).await?;
             let request = codec::decode_snapshot(&bytes).map_err(io::Error::other)?;
-            let reply: Reply = match self.handle(request).await {
-                Ok(paths) => Ok(self.describe(paths)),
-                Err(error) => Err(Cause::Unlent { message: error.to_string() }),
+            let reply: FullReply = match self.handle(request).await {
+                Ok(paths) => self.describe(paths),
+                Err(error) => (Err(Cause::Unlent { message: error.to_string() }), Vec::new()),
             };
             bytes.clear();
-            codec::encode(&reply, &mut bytes).map_err(io::Error::other)?;
+            let encoded = match self.sends_attributes {
+                true => codec::encode(&reply, &mut bytes),
+                false => codec::encode(&reply.0, &mut bytes),
+            };
+            encoded.map_err(io::Error::other)?;
             stream.write_all(&[&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat()).await?;
         }
     }
@@ -100,13 +112,36 @@ impl Server {
     async fn handle(&mut self, request: Request) -> io::Result<Vec<PathBuf>> {
         match (request, self.layer.clone()) {
             (Request::Show { version }, _) => self.show(version).await,
+            (Request::WantAttributes, _) => {
+                self.sends_attributes = true;
+                Ok(Vec::new())
+            }
+            (Request::Replace, _) => {
+                self.alarm.raise(Fault::Outdated).await;
+                Ok(Vec::new())
+            }
+            (Request::Original { path }, _) => {
+                let path = PathBuf::from(OsString::from_vec(path));
+                let folder = Arc::clone(&self.access.folder);
+                let entry = folder.contents.history().get(self.access.version, &path).cloned();
+                if let Some(Entry::File(file)) = entry {
+                    let original = folder.originals.get(&folder.contents, path.as_ref(), file);
+                    self.originals.insert(path.clone(), original.await?);
+                }
+                Ok(vec![path])
+            }
             (Request::TakeChanges, Some(layer)) => {
                 Ok(Vec::from_iter(run_blocking(move || layer.take_changes()).await))
             }
             (Request::Revert { paths, kept_directories }, Some(layer)) => {
                 let [paths, kept] = [paths, kept_directories]
                     .map(|all| all.into_iter().map(|it| OsString::from_vec(it).into()).collect());
-                run_blocking(move || layer.revert(paths, kept)).await;
+                let originals = std::mem::take(&mut self.originals);
+                run_blocking(move || {
+                    drop(originals);
+                    layer.revert(paths, kept);
+                })
+                .await;
                 Ok(Vec::new())
             }
             (_, None) => Err(io::Error::other("the workspace is not mounted")),
@@ -122,8 +157,8 @@ impl Server {
         folder.contents.fetch_history(version).await.map_err(io::Error::other)?;
         let updates = match self.layer.clone() {
             Some(layer) => {
-                run_blocking(move || layer.show(version)).await;
-                Vec::new()
+                let changed = run_blocking(move || layer.show(version)).await;
+                if self.sends_attributes { changed } else { Vec::new() }
             }
             None => self.fetch_originals(version).await?,
         };
@@ -159,7 +194,7 @@ impl Server {
         Ok(paths)
     }
 
-    fn describe(&self, paths: Vec<PathBuf>) -> Vec<(Vec<u8>, Item)> {
+    fn describe(&self, paths: Vec<PathBuf>) -> FullReply {
         let history = self.access.folder.contents.history();
         let item = |path: &Path| match history.get(self.access.version, path) {
             None => Item::Nothing,
@@ -170,6 +205,8 @@ impl Server {
                 Item::File { original: original.unwrap_or_default().into() }
             }
         };
-        paths.iter().map(|path| (path.as_os_str().as_bytes().into(), item(path))).collect()
+        let items = paths.iter().map(|path| (path.as_os_str().as_bytes().into(), item(path)));
+        let attributes = paths.iter().map(|it| history.get(self.access.version, it)?.attributes());
+        (Ok(items.collect()), attributes.collect())
     }
 }

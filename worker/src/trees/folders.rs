@@ -95,7 +95,7 @@ impl Trees {
         }
         // Outputs alone are written faster to a plain directory.
         let is_input = |(_, entry): &(_, Entry)| {
-            matches!(entry, Entry::File(_) | Entry::Directory { is_whole: true })
+            matches!(entry, Entry::File(_) | Entry::Directory { is_whole: true, .. })
         };
         let has_inputs = spawn.options.env_value(SHARED_PATHS).is_some()
             || folder.outline(version).iter().any(is_input);

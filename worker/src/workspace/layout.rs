@@ -22,6 +22,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use allhands_os::view::{Bind, Kind};
+use allhands_store::attributes;
 use allhands_store::tree::stamp::{User, may_enter};
 use allhands_store::tree::under_root;
 use rustix::process::geteuid;
@@ -218,7 +219,14 @@ impl<'a> Layout<'a> {
                 self.worker_entries.push(entry.clone());
             }
             self.expose(&entry, below, true)
-        })
+        })?;
+        self.apply_attributes(path)
+    }
+
+    /// Gives a copy in an output the permissions and the time that it has in the program's folder.
+    fn apply_attributes(&self, path: &Path) -> io::Result<()> {
+        let sent = self.requirements.attributes(path);
+        sent.map_or(Ok(()), |sent| attributes::apply(&under_root(self.root, path), sent))
     }
 
     /// Makes all of `source` visible at `path`.
@@ -238,7 +246,7 @@ impl<'a> Layout<'a> {
                 // A link of the worker may have been removed meanwhile.
                 return from.read_link().map_or(Ok(()), |target| self.link(path, &target));
             } else if is_copied && self.requirements.is_output(path) {
-                return self.copy(source, &place, 0o200);
+                return self.copy(source, &place, 0o200).and_then(|()| self.apply_attributes(path));
             } else if is_copied && !is_root && fs::hard_link(from, &place).is_ok() {
                 return Ok(());
             } else if is_copied

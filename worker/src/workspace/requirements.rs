@@ -8,9 +8,11 @@ use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 
+use allhands_common::wire::folder::Attributes;
 use allhands_store::folder::Entry;
-use allhands_store::tree::{Kind, is_system_path, under_root};
+use allhands_store::tree::{Kind, Listing, is_system_path, under_root};
 
 use crate::trees::TreeCopy;
 
@@ -50,6 +52,8 @@ pub(super) struct Requirements {
     installed: BTreeSet<PathBuf>,
     /// The root of the tree whose directories the executor updates for other versions.
     pub(super) changing_tree: Option<PathBuf>,
+    /// The listing of the named files, if they are copied.
+    pub(super) named_files: Option<Arc<Listing>>,
 }
 
 impl Requirements {
@@ -108,6 +112,12 @@ impl Requirements {
         nearest.is_some_and(|directory| self.outputs.contains(directory))
     }
 
+    /// The attributes that the program has sent for a copied output.
+    pub(super) fn attributes(&self, path: &Path) -> Option<Attributes> {
+        let sent = self.named_files.as_ref()?.attributes.get(path.as_os_str())?;
+        self.is_output(path).then_some(*sent)
+    }
+
     /// Drops the requirements in outputs for whose paths `is_replaced` holds.
     pub(super) fn remove_outputs(&mut self, is_replaced: impl Fn(&Path) -> bool) {
         let mut all = std::mem::take(&mut self.by_path);
@@ -157,12 +167,12 @@ impl Requirements {
     pub(super) fn add_mounted(&mut self, outline: Vec<(PathBuf, Entry)>) -> io::Result<()> {
         outline.into_iter().try_for_each(|(path, entry)| match entry {
             Entry::File(_) => self.add(&path, Requirement::Mounted { is_directory: false }),
-            Entry::Directory { is_whole: true } => {
+            Entry::Directory { is_whole: true, .. } => {
                 self.add(&path, Requirement::Mounted { is_directory: true })
             }
             // All of an output is in the layer, which shows these by itself.
             _ if self.is_output(&path) => Ok(()),
-            Entry::Directory { is_whole: false } => self.add(&path, Requirement::Directory),
+            Entry::Directory { is_whole: false, .. } => self.add(&path, Requirement::Directory),
             Entry::Link(target) => self.add_link(&path, target.into()),
         })
     }

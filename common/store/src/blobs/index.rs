@@ -22,7 +22,7 @@ const BLOCK_BYTES: u64 = 4096;
 const CHUNK_SOURCES_MAX: usize = 4;
 
 /// Rounds up to whole blocks.
-pub(crate) fn round_to_blocks(bytes: u64) -> u64 {
+pub fn round_to_blocks(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
 }
 

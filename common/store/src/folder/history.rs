@@ -1,4 +1,5 @@
-//! The names and sizes in all versions of a folder. A version costs only as much as its changes.
+//! The names, sizes and attributes in all versions of a folder. A version costs only as much as its
+//! changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -9,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use allhands_common::codec;
+use allhands_common::wire::folder::{Attributes, FileTime};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::tree::pack::damaged_archive_error;
@@ -17,11 +20,17 @@ use crate::tree::{digest, encoded};
 /// The most bytes that encoded versions may unpack to.
 const ENCODED_BYTES_MAX: u64 = 1 << 30;
 
+/// Begins a frame that zstd skips. The attributes are in one, since earlier releases know none.
+const SKIPPABLE_MAGIC: [u8; 4] = 0x184d_2a50_u32.to_le_bytes();
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
     /// A directory that is not whole has only what leads to named paths, and no other contents.
     Directory {
         is_whole: bool,
+        /// Only a whole directory has them, and a time only if tasks may change it.
+        #[serde(skip)]
+        attributes: Option<Attributes>,
     },
     Link(OsString),
     File(FileEntry),
@@ -36,10 +45,26 @@ pub struct FileEntry {
     pub size_bytes: u64,
     pub is_executable: bool,
     pub(super) mtime: (i64, i64),
+    /// `None` from a program of an earlier release.
+    #[serde(skip)]
+    pub(super) mode: Option<u16>,
+}
+
+impl Entry {
+    pub fn attributes(&self) -> Option<Attributes> {
+        match *self {
+            Self::Directory { attributes, .. } => attributes,
+            Self::Link(_) => None,
+            Self::File(FileEntry { mtime: (seconds, nanoseconds), mode, .. }) => {
+                let modified = Some(FileTime { seconds, nanoseconds: nanoseconds as u32 });
+                mode.map(|mode| Attributes { mode, modified })
+            }
+        }
+    }
 }
 
 impl FileEntry {
-    /// The modification time that tasks see for a file of this `name`.
+    /// The modification time that tasks see for a read-only file of this `name`.
     pub fn modified(&self, name: &OsStr) -> SystemTime {
         let (seconds, nanoseconds) = self.mtime;
         SystemTime::UNIX_EPOCH
@@ -168,7 +193,15 @@ impl History {
                 paths.iter().map(|it| (it, self.get(version, it.as_ref()))).collect()
             })
             .collect();
-        zstd::bulk::compress(&encoded(&(versions.start, changes)), 3)
+        let attributes = changes.iter().flatten().map(|(_, entry)| match entry {
+            // The entry has the time already.
+            Some(Entry::File(file)) => file.mode.map(|mode| Attributes { mode, modified: None }),
+            entry => entry.and_then(Entry::attributes),
+        });
+        let attributes = zstd::bulk::compress(&encoded(&Vec::from_iter(attributes)), 3)?;
+        let changes = zstd::bulk::compress(&encoded(&(versions.start, changes)), 3)?;
+        let length = (attributes.len() as u32).to_le_bytes();
+        Ok([&SKIPPABLE_MAGIC[..], &length, &attributes, &changes].concat())
     }
 
     /// Adds the versions that follow the known ones.
@@ -176,10 +209,19 @@ impl History {
     /// # Errors
     /// The bytes are damaged, or have other versions.
     pub fn extend(&mut self, compressed: &[u8]) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        zstd::Decoder::new(compressed)?.take(ENCODED_BYTES_MAX).read_to_end(&mut bytes)?;
-        let (first, versions): (u32, Vec<Changes>) =
-            codec::decode_snapshot(&bytes).map_err(damaged_archive_error)?;
+        let (first, mut versions): (u32, Vec<Changes>) = decompress(compressed)?;
+        let skipped = compressed.strip_prefix(&SKIPPABLE_MAGIC).and_then(|frame| {
+            let (length, rest) = frame.split_first_chunk()?;
+            rest.get(..u32::from_le_bytes(*length) as usize)
+        });
+        let all: Vec<Option<Attributes>> = skipped.map(decompress).transpose()?.unwrap_or_default();
+        for ((_, entry), sent) in versions.iter_mut().flatten().zip(all) {
+            match entry {
+                Some(Entry::Directory { attributes, .. }) => *attributes = sent,
+                Some(Entry::File(file)) => file.mode = sent.map(|it| it.mode),
+                Some(Entry::Link(_)) | None => {}
+            }
+        }
         if first != self.version_count() || versions.is_empty() {
             return Err(damaged_archive_error("it has other versions of the folder"));
         }
@@ -188,4 +230,10 @@ impl History {
         }
         Ok(())
     }
+}
+
+fn decompress<T: DeserializeOwned>(compressed: &[u8]) -> io::Result<T> {
+    let mut bytes = Vec::new();
+    zstd::Decoder::new(compressed)?.take(ENCODED_BYTES_MAX).read_to_end(&mut bytes)?;
+    codec::decode_snapshot(&bytes).map_err(damaged_archive_error)
 }

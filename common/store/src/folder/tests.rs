@@ -1,8 +1,10 @@
 //! Tests of a folder's versions, and of the named runs that change it.
 
 use std::fs;
+use std::io::Read;
 use std::time::Duration;
 
+use allhands_common::wire::folder::{Attributes, FileTime};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use tempfile::TempDir;
@@ -190,4 +192,28 @@ fn restored_input_gets_no_results_of_a_start_that_has_read_an_output() {
     let afresh = project.begin_run().digest;
     assert_ne!(afresh, first.digest);
     assert_eq!(project.begin_run().digest, afresh);
+}
+
+#[test]
+fn worker_gets_the_attributes_of_files_and_directories() {
+    let mut project = Project::new(Kind::Shared);
+    project.write("closed/key", "1");
+    let paths = ["closed", "closed/key"].map(|name| project.root.join(name));
+    for (version, mode) in [0o700, 0o750].into_iter().enumerate() {
+        let sent =
+            Attributes { mode, modified: Some(FileTime { seconds: mode.into(), nanoseconds: 7 }) };
+        paths.iter().for_each(|path| crate::attributes::apply(path, sent).unwrap());
+        let version = version as u32;
+        assert_eq!(project.update(), version);
+        let mut history = History::default();
+        history.extend(&project.tracker.history().encode(0..version + 1).unwrap()).unwrap();
+        let listing = project.tracker.to_tree(version).listing;
+        let mut blob = Vec::new();
+        crate::tree::pack::encode_listing(&listing, &[]).read_to_end(&mut blob).unwrap();
+        let (listing, _) = crate::tree::pack::decode_listing(&blob).unwrap();
+        for path in &paths {
+            assert_eq!(history.get(version, path).unwrap().attributes(), Some(sent));
+            assert_eq!(listing.attributes[path.as_os_str()], sent);
+        }
+    }
 }

@@ -12,9 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::id::BlobId;
+use allhands_common::wire::folder::Attributes;
 
 use super::watch::Watch;
 use super::{Entry, FileEntry, History, INPUT_ROOTS, lock};
+use crate::attributes;
 use crate::program::manifest_of;
 use crate::tree::scan::{self, PackedFile, Scan, ScannedFile, TreeWalker, Visitor};
 use crate::tree::{Kind, Selection, digest, error_context, kept};
@@ -26,6 +28,10 @@ const OUTPUT_DIRECTORIES_MAX: usize = 1000;
 /// How many of a version's newest small files are kept in memory, and how many bytes of them.
 const KEPT_FILES_MAX: usize = 1000;
 const KEPT_BYTES_MAX: u64 = 16 << 20;
+
+/// Tasks own their copies, and must be able to read what the program may read as another user.
+const FILE_MODE_MIN: u16 = 0o400;
+const DIRECTORY_MODE_MIN: u16 = 0o500;
 
 /// Stands for the newest version.
 const LATEST: u32 = u32::MAX;
@@ -106,7 +112,7 @@ struct Survey {
 
 struct Surveyor<'a> {
     tracker: &'a mut Tracker,
-    entered: Vec<OsString>,
+    entered: Vec<(OsString, Entry)>,
 }
 
 impl Visitor for Surveyor<'_> {
@@ -119,10 +125,10 @@ impl Visitor for Surveyor<'_> {
     }
 
     fn enter(&mut self, directory: &Path) {
-        self.entered.push(directory.into());
         if let Some(watch) = &mut self.tracker.watch {
             watch.add(directory);
         }
+        self.entered.push((directory.into(), self.tracker.whole_directory(directory)));
     }
 
     fn knows(&self, file: &ScannedFile) -> bool {
@@ -166,11 +172,16 @@ impl Tracker {
         self.change_times.get(version as usize).copied()
     }
 
-    /// Whether `version` has the file that is at `path` now.
+    /// Whether `version` has the file or link that is at `path` now.
     pub fn has_file(&self, version: u32, path: &Path, stat: &Metadata) -> bool {
-        let Some(Entry::File(entry)) = self.history.get(version, path) else { return false };
-        let file = &self.files[entry.number as usize];
-        file.is_unchanged(stat) && kept::has_same_contents(file)
+        match self.history.get(version, path) {
+            Some(Entry::File(entry)) => {
+                let file = &self.files[entry.number as usize];
+                file.is_unchanged(stat) && kept::has_same_contents(file)
+            }
+            Some(Entry::Link(target)) => path.read_link().is_ok_and(|now| now == *target),
+            Some(Entry::Directory { .. }) | None => false,
+        }
     }
 
     /// Gives back the kernel's watches, of which a user has only so many.
@@ -237,7 +248,18 @@ impl Tracker {
     }
 
     fn is_in_whole_directory(&self, path: &Path) -> bool {
-        path.parent().and_then(|it| self.latest(it)) == Some(&Entry::Directory { is_whole: true })
+        let parent = path.parent().and_then(|it| self.latest(it));
+        matches!(parent, Some(Entry::Directory { is_whole: true, .. }))
+    }
+
+    /// The time of a read-only directory is left out: each new file in it would need new processes.
+    fn whole_directory(&self, path: &Path) -> Entry {
+        let attributes = path.symlink_metadata().ok().filter(Metadata::is_dir).map(|stat| {
+            let Attributes { mode, modified } = attributes::of(&stat);
+            let modified = modified.filter(|_| self.roots.is_output(path));
+            Attributes { mode: mode | DIRECTORY_MODE_MIN, modified }
+        });
+        Entry::Directory { is_whole: true, attributes }
     }
 
     fn survey_all(&mut self) -> io::Result<Survey> {
@@ -280,8 +302,11 @@ impl Tracker {
             }
         }
         let TreeWalker { roots, files_by_package, .. } = walker;
-        let found = to_found(files_by_package, surveyor.entered);
+        let mut found = to_found(files_by_package, surveyor.entered);
         self.resolved_roots = roots;
+        for parent in BTreeSet::from_iter(walked.iter().filter_map(|path| path.parent())) {
+            found.insert(parent.into(), Found::Other(self.whole_directory(parent)));
+        }
         Ok(Some(Survey { walked, found }))
     }
 
@@ -318,8 +343,9 @@ impl Tracker {
                 Found::File(file) => {
                     let PackedFile { size_bytes, is_executable, mtime, .. } = file.file;
                     change_time = change_time.max(file.changed_at());
+                    let mode = Some(file.mode | FILE_MODE_MIN);
                     self.files.push(file);
-                    Entry::File(FileEntry { number: 0, size_bytes, is_executable, mtime })
+                    Entry::File(FileEntry { number: 0, size_bytes, is_executable, mtime, mode })
                 }
             };
             changes.push((path, Some(entry)));
@@ -344,7 +370,10 @@ impl Tracker {
         let roots =
             inputs.map(|(path, kind)| (path, if kind == Kind::Shared { Kind::Own } else { kind }));
         let mut selection = Selection { roots: roots.collect(), library_path: None };
+        let mut attributes = BTreeMap::new();
         for (path, entry) in self.history.walk(version, "/".as_ref()) {
+            let of_output = entry.attributes().filter(|_| self.roots.is_output(&path));
+            attributes.extend(of_output.map(|it| (path.clone().into(), it)));
             match entry {
                 Entry::File(file) => {
                     let root = path.ancestors().find(|it| self.resolved_roots.contains_key(*it));
@@ -353,13 +382,15 @@ impl Tracker {
                 }
                 Entry::Link(target) => _ = walker.links.insert(path.into(), target.clone()),
                 Entry::Directory { .. } if self.history.list(version, &path).next().is_some() => {}
-                Entry::Directory { is_whole } => {
+                Entry::Directory { is_whole, .. } => {
                     selection.roots.extend((!is_whole).then(|| (path.clone().into(), Kind::Empty)));
                     walker.directories.insert(path.into());
                 }
             }
         }
-        walker.into_scan(&selection)
+        let mut scan = walker.into_scan(&selection);
+        scan.listing.attributes = attributes;
+        scan
     }
 
     /// The contents of the newest version. Blocks while it reads the files that are new to it.
@@ -397,11 +428,10 @@ impl Tracker {
 
 fn to_found(
     files: BTreeMap<PathBuf, Vec<ScannedFile>>,
-    directories: Vec<OsString>,
+    directories: Vec<(OsString, Entry)>,
 ) -> BTreeMap<OsString, Found> {
     let files = files.into_values().flatten().map(|it| (it.file.path.clone(), Found::File(it)));
-    let whole = |path| (path, Found::Other(Entry::Directory { is_whole: true }));
-    files.chain(directories.into_iter().map(whole)).collect()
+    files.chain(directories.into_iter().map(|(path, it)| (path, Found::Other(it)))).collect()
 }
 
 /// The entries of these directories and links, and of the directories above them.
@@ -413,7 +443,10 @@ fn with_ancestors(
     let parents = links.keys().filter_map(|link| Some(Path::new(link).parent()?.into()));
     for directory in directories.chain(parents) {
         for path in Path::new(&directory).ancestors() {
-            if all.insert(path.into(), Entry::Directory { is_whole: false }).is_some() {
+            if all
+                .insert(path.into(), Entry::Directory { is_whole: false, attributes: None })
+                .is_some()
+            {
                 break;
             }
         }

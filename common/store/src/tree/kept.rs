@@ -38,8 +38,9 @@ static COPIES: Mutex<Queue> = Mutex::new(Queue::new(COPIES_BYTES_MAX));
 static OPEN_FILES: Mutex<Queue> = Mutex::new(Queue::new(OPEN_FILES_BYTES_MAX));
 static SNAPSHOTS: Mutex<Queue> = Mutex::new(Queue::new(SNAPSHOTS_BYTES_MAX));
 
-/// The path, inode, size, modification time and hash of a version.
-type Key = (OsString, u64, u64, (i64, i64), Option<u64>);
+/// The path, inode, size, times and hash of a version. Tasks choose the modification time, and inodes
+/// are reused, so it takes the time of change too.
+type Key = (OsString, u64, u64, [(i64, i64); 2], Option<u64>);
 
 #[derive(Debug, Clone)]
 enum Source {
@@ -82,7 +83,7 @@ fn lock(queue: &Mutex<Queue>) -> MutexGuard<'_, Queue> {
 }
 
 fn key(file: &ScannedFile, hash: Option<u64>) -> Key {
-    (file.file.path.clone(), file.inode, file.size_bytes(), file.file.mtime, hash)
+    (file.file.path.clone(), file.inode, file.size_bytes(), [file.file.mtime, file.ctime], hash)
 }
 
 /// Keeps a copy of a small file that was just scanned. If the file is too new for its times to

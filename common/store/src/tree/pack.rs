@@ -4,6 +4,7 @@
 //! ```text
 //! pack     = length u64 LE | encoded list of its files | the bytes of each file
 //! listing  = length u64 LE | encoded listing, and the blobs of its packs if the cluster keeps them
+//!            | the same for the attributes of its files, if it has any
 //! blob     = one of these in blocks, each: length u32 LE | stored length u32 LE | stored bytes
 //! ```
 //!
@@ -66,7 +67,11 @@ pub fn encode_files(entries: &[ScannedFile]) -> io::Result<impl Read + Send> {
 /// Returns a reader of a listing's blob. `blobs` holds the blobs of the listed packs if the cluster
 /// keeps them, and is empty otherwise.
 pub fn encode_listing(listing: &Listing, blobs: &[BlobRef]) -> impl Read + Send + use<> {
-    BlockReader::new(encode_head(&(listing, blobs)), compress_block)
+    let attributes = (!listing.attributes.is_empty()).then(|| encode_head(&listing.attributes));
+    BlockReader::new(
+        encode_head(&(listing, blobs)).chain(attributes.unwrap_or_default()),
+        compress_block,
+    )
 }
 
 /// The inverse of [`encode_listing`].
@@ -74,7 +79,9 @@ pub fn encode_listing(listing: &Listing, blobs: &[BlobRef]) -> impl Read + Send 
 /// # Errors
 /// The blob is not a valid listing.
 pub fn decode_listing(blob: &[u8]) -> io::Result<(Listing, Vec<BlobRef>)> {
-    read_head(&mut BlockReader::new(blob, decompress_block))
+    let mut stream = BlockReader::new(blob, decompress_block);
+    let (listing, blobs) = read_head(&mut stream)?;
+    Ok((Listing { attributes: read_head(&mut stream).unwrap_or_default(), ..listing }, blobs))
 }
 
 /// Writes the files of a pack, read-only, into an empty `directory`. First calls `claim` to reserve

@@ -18,7 +18,7 @@ use twox_hash::XxHash3_64;
 use super::libraries::{self, LibraryLocation, LoaderSearchPath};
 use super::{Kind, ListedPack, Listing, Selection, digest, error_context, secrets, stamp};
 use crate::blobs::round_to_blocks;
-use crate::scratch;
+use crate::{attributes, scratch};
 
 /// The size limit of a pack, which lets packing, sending and unpacking overlap. A larger file gets
 /// a pack of its own.
@@ -37,6 +37,9 @@ const SYMLINK_HOPS_MAX: u32 = 40;
 /// changing.
 const UNSHARED_DIRECTORY_MARKS: [&str; 3] = ["pyvenv.cfg", ".rustc_info.json", "dev.lock"];
 
+/// The name of the directories that keep the user's files which tasks have replaced.
+pub const ORIGINALS_DIRECTORY: &str = ".allhands-originals";
+
 /// The result of scanning a tree: its listing, and the files of each pack as they were at the time
 /// of the scan.
 #[derive(Debug)]
@@ -53,6 +56,8 @@ pub struct ScannedFile {
     /// so one of the two differs after any change.
     pub(crate) ctime: (i64, i64),
     pub(super) inode: u64,
+    #[serde(skip)]
+    pub(crate) mode: u16,
     /// Whether the file may change between the scan and packing without causing an error. This is
     /// true for files of editable Python packages, which the program may not even use.
     pub(super) may_change: bool,
@@ -79,6 +84,7 @@ impl ScannedFile {
             file: PackedFile { path: path.into(), size_bytes: stat.len(), is_executable, mtime },
             ctime: (stat.ctime(), stat.ctime_nsec()),
             inode: stat.ino(),
+            mode: attributes::of(stat).mode,
             may_change,
             fresh_hash: None,
         }
@@ -106,7 +112,8 @@ impl ScannedFile {
 
     /// Whether two scans have found the same metadata.
     pub(crate) fn has_metadata_of(&self, other: &Self) -> bool {
-        (self.ctime, self.inode, &self.file) == (other.ctime, other.inode, &other.file)
+        (self.ctime, self.inode, self.mode, &self.file)
+            == (other.ctime, other.inode, other.mode, &other.file)
     }
 
     /// Whether a pack ends after this file. The boundary depends only on the file's path and size,
@@ -399,6 +406,7 @@ impl<'a> TreeWalker<'a> {
         let is_library = kind == Kind::StandardLibrary;
         // Bytecode comes and goes as the program runs, and each worker makes its own.
         name == "__pycache__"
+            || name == ORIGINALS_DIRECTORY
             || secrets::is_secret_name(name)
             || scratch::is_scratch_name(name)
             || is_library && is_top && matches!(name, "test" | "site-packages" | "dist-packages")

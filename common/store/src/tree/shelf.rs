@@ -30,6 +30,7 @@ use twox_hash::XxHash3_64;
 use super::stamp::User;
 use super::{ListedPack, Listing, PathStyle, encoded, error_context, pack};
 use crate::blobs::{Claim, ReserveError, Store};
+use crate::scratch;
 
 /// The maximum number of unused trees to keep. Each edit of an editable Python package creates a
 /// new tree.
@@ -305,23 +306,9 @@ fn make_directory(path: &Path, mode: u32) -> io::Result<()> {
         .map_err(error_context("make", path))
 }
 
-/// Makes directories writable so that they can be emptied. Root does not need this, and skips it
-/// because a task could replace a directory with a symbolic link.
-fn make_writable(directory: &Path) {
-    if !rustix::process::geteuid().is_root() {
-        _ = fs::set_permissions(directory, Permissions::from_mode(0o755));
-        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-        let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        for entry in directories {
-            make_writable(&entry.path());
-        }
-    }
-}
-
 pub(super) fn remove_directory(directory: &Path) {
     _ = fs::remove_file(directory.join("seal"));
-    make_writable(directory);
-    if let Err(error) = fs::remove_dir_all(directory)
+    if let Err(error) = scratch::remove_all(directory)
         && error.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!(folder = ?directory, %error, "cannot remove files of a program");
