@@ -3,10 +3,12 @@
 //!
 //! The observer cannot change a call. It learns of one that may change a file beforehand, and of a
 //! mere query or a failure afterwards. Other programs, and system calls that bypass the C library,
-//! are not observed.
+//! are not observed. Only [`repair`] can make a failed call succeed.
 
 #![expect(unsafe_code, reason = "it stands in for functions of the C library")]
 #![deny(ffi_unwind_calls, reason = "a program could not be linked with `-Cpanic=abort`")]
+
+pub mod repair;
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int};
@@ -16,11 +18,15 @@ use std::ptr::with_exposed_provenance;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 
-use libc::{AT_FDCWD, O_ACCMODE, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
+use libc::{
+    AT_FDCWD, F_OFD_SETLK, F_OFD_SETLKW, F_SETLK, F_SETLKW, LOCK_EX, LOCK_NB, LOCK_SH, O_ACCMODE,
+    O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY,
+};
 use rustix::fs::{CWD, fstat, readlinkat_raw};
 
 use crate::disk::is_full;
 use crate::interpose::{self, RedirectState, Replacement};
+use repair::Repair;
 
 /// What an observed call of the C library does. Relative paths begin at the working directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +43,11 @@ pub enum Call<'a> {
     Lists(&'a [u8]),
     /// The call searches for this glob pattern.
     Searches(&'a [u8]),
+    /// The call has locked this file.
+    Locks {
+        path: &'a [u8],
+        has_contents: bool,
+    },
     /// The call starts a command.
     StartsCommand,
     /// The command that is being started has this argument.
@@ -81,9 +92,15 @@ enum Shape {
     Create,
     MakeDirectory,
     MakeDirectoryAt,
-    /// The file at the first path is linked or renamed to the second.
+    /// The file at the first path is linked to the second.
     Link,
     LinkAt,
+    Rename,
+    RenameAt {
+        has_flags: bool,
+    },
+    /// The arguments are a descriptor and a command, which may be one of these that take a lock.
+    Lock(&'static [c_int]),
     List,
     ListAt,
     Search,
@@ -145,7 +162,9 @@ impl Shape {
             | Self::MakeDirectory
             | Self::MakeDirectoryAt
             | Self::Link
-            | Self::LinkAt => Some(Failure::Errno),
+            | Self::LinkAt
+            | Self::Rename
+            | Self::RenameAt { .. } => Some(Failure::Errno),
             Self::Fopen => Some(Failure::Null),
             Self::System => Some(Failure::Status),
             _ => None,
@@ -221,8 +240,14 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
         c"creat" c"creat64" => Shape::Create,
         c"mkdir" => Shape::MakeDirectory,
         c"mkdirat" => Shape::MakeDirectoryAt,
-        c"link" c"rename" => Shape::Link,
-        c"linkat" c"renameat" c"renameat2" => Shape::LinkAt,
+        c"link" => Shape::Link,
+        c"linkat" => Shape::LinkAt,
+        c"rename" => Shape::Rename,
+        c"renameat" => Shape::RenameAt { has_flags: false },
+        c"renameat2" => Shape::RenameAt { has_flags: true },
+        c"flock" => Shape::Lock(&[LOCK_EX, LOCK_EX | LOCK_NB, LOCK_SH, LOCK_SH | LOCK_NB]),
+        c"fcntl" c"fcntl64" => Shape::Lock(&[F_SETLK, F_SETLKW, F_OFD_SETLK, F_OFD_SETLKW]),
+        c"lockf" c"lockf64" => Shape::Lock(&[libc::F_LOCK, libc::F_TLOCK]),
         c"opendir" c"scandir" c"scandir64" c"ftw" c"ftw64" c"nftw" c"nftw64" => Shape::List,
         c"fdopendir" => Shape::ListAt,
         c"glob" c"glob64" => Shape::Search,
@@ -291,18 +316,26 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
     let [a, b, c, d, e, f] = arguments;
     // SAFETY: the caller guarantees valid arguments. A function with fewer than six ignores the
     // other registers.
-    let result = unsafe { original(a, b, c, d, e, f) };
+    let run = || unsafe { original(a, b, c, d, e, f) };
+    let result = run();
+    // SAFETY: the caller guarantees that `shape` describes the function.
+    let result = match unsafe { repair::attempt(shape, arguments, result) } {
+        Repair::Nothing => result,
+        Repair::Repeat => run(),
+        Repair::Succeeded => 0,
+    };
     // SAFETY: the caller guarantees that `shape` describes the function.
     unsafe { after_call(shape, arguments, result) };
     result
 }
 
 /// The observer, if it is to learn the arguments of such a call on this thread.
-fn observer_of(shape: Shape) -> Option<Observer> {
+fn observer_of(shape: Shape, arguments: Arguments) -> Option<Observer> {
     let state = OBSERVER_STATE.get()?;
     let is_wanted = match shape {
         // Signal handlers call `write`, and must not touch a thread-local, which may allocate.
         Shape::Fallible(_) => false,
+        Shape::Lock(commands) => commands.contains(&(arguments[1] as c_int)),
         Shape::Load | Shape::Variable => true,
         _ => state.with_files,
     };
@@ -314,8 +347,11 @@ fn observer_of(shape: Shape) -> Option<Observer> {
 #[inline(never)]
 unsafe fn before_call(shape: Shape, arguments: Arguments) {
     let is_reported_later = shape.is_query(arguments)
-        || matches!(shape, Shape::MakeDirectory | Shape::MakeDirectoryAt | Shape::Variable);
-    if !is_reported_later && let Some(observer) = observer_of(shape) {
+        || matches!(
+            shape,
+            Shape::MakeDirectory | Shape::MakeDirectoryAt | Shape::Variable | Shape::Lock(_)
+        );
+    if !is_reported_later && let Some(observer) = observer_of(shape, arguments) {
         // SAFETY: the caller guarantees that `shape` describes the arguments.
         unobserved(|| unsafe { report_call(shape, arguments, &observer) });
     }
@@ -335,7 +371,7 @@ unsafe fn after_call(shape: Shape, arguments: Arguments, result: usize) {
     }
     if matches!(shape, Shape::Load) && result != 0 {
         observe_new_libraries();
-    } else if let Some(observer) = observer_of(shape) {
+    } else if let Some(observer) = observer_of(shape, arguments) {
         let report = |observer: &dyn Fn(Call<'_>)| {
             // SAFETY: the caller guarantees that `shape` describes the arguments.
             unobserved(|| unsafe { report_call(shape, arguments, observer) });
@@ -357,6 +393,7 @@ unsafe fn after_call(shape: Shape, arguments: Arguments, result: usize) {
                 }
             }),
             (true, true) if error != libc::EFAULT => report(&observer),
+            (false, false) if matches!(shape, Shape::Lock(_)) => report(&observer),
             (false, true) if matches!(shape, Shape::Variable) => report(&observer),
             (false, true) if is_refused => report(&|call| {
                 if let Call::Writes(path) = call {
@@ -443,14 +480,20 @@ unsafe fn report_call(
         },
         Shape::Create | Shape::MakeDirectory => observer(Call::Writes(string(0)?)),
         Shape::MakeDirectoryAt => path_at(1, &|path| observer(Call::Writes(path)))?,
-        Shape::Link => {
+        Shape::Link | Shape::Rename => {
             for call in [Call::ChecksExistence(string(0)?), Call::Writes(string(1)?)] {
                 observer(call);
             }
         }
-        Shape::LinkAt => {
+        Shape::LinkAt | Shape::RenameAt { .. } => {
             path_at(1, &|path| observer(Call::ChecksExistence(path)));
             path_at(3, &|path| observer(Call::Writes(path)));
+        }
+        Shape::Lock(_) => {
+            let file = Some(arguments[0] as c_int).filter(|file| *file >= 0)?;
+            // SAFETY: the descriptor is only looked at, while its owner is in this call.
+            let has_contents = fstat(unsafe { BorrowedFd::borrow_raw(file) }).ok()?.st_size > 0;
+            resolve_path_at(file, b".", &|path| observer(Call::Locks { path, has_contents }))?;
         }
         Shape::List => observer(Call::Lists(string(0)?)),
         Shape::ListAt => {
