@@ -393,6 +393,9 @@ def skip_listing() -> None:
 def follow_loader() -> None:
     """Start observing the file accesses of shared libraries loaded since the last call."""
 
+def note_initialized() -> None:
+    """Keep the empty directories that the initializer has made in the outputs for later tasks."""
+
 def add_module(path: str, text: bytes) -> None:
     """Write a module's source to `path`, if that is in a private directory and does not exist."""
 

@@ -282,10 +282,13 @@ class _Runner:
                 logger.critical("Exception in initializer:", exc_info=True)
             message = f"the initializer {name_of(function)} raised {error!r}"
             raise InitializerError(message) from error
+        _native.note_initialized()
 
 
 def _end_task() -> None:
     _session.thread.inherited = _nesting.thread.link = None
+    if "sqlite3" in sys.modules:
+        _workspace.close_forgotten_databases()
     _output.end()
     _flush()
 

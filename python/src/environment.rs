@@ -69,6 +69,11 @@ pub(crate) fn follow_loader() {
 }
 
 #[pyfunction]
+pub(crate) fn note_initialized() {
+    workspace::note_initialized();
+}
+
+#[pyfunction]
 pub(crate) fn add_module(path: PathBuf, text: &[u8]) -> PyResult<()> {
     Ok(workspace::add_module(&path, text)?)
 }

@@ -38,7 +38,8 @@ mod _native {
     #[pymodule_export]
     use crate::environment::{
         add_module, advice_for, assigned, assignments, enter_view, follow_loader, is_of_machine,
-        named_by_variables, note_command, note_miss, note_variable, skip_listing, take_warnings,
+        named_by_variables, note_command, note_initialized, note_miss, note_variable, skip_listing,
+        take_warnings,
     };
     #[pymodule_export]
     use crate::execution::{Execution, TentativeRead, Watch};

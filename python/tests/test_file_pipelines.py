@@ -142,7 +142,7 @@ def test_removals_and_renames_come_back_but_spare_what_tasks_have_not_seen(lapto
         task(tidy)()
         print(*sorted(path.relative_to("data") for path in Path("data").rglob("*")))
     """
-    assert run(laptop, text) == "done done/a mixed mixed/.env\n"
+    assert run(laptop, text, warning="allhands originals") == "done done/a mixed mixed/.env\n"
 
 
 def test_stored_removal_spares_a_newer_file(laptop):

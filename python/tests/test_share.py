@@ -156,7 +156,7 @@ def test_task_replaces_no_file_that_it_has_not_seen(laptop):
     assert printed.splitlines() == [
         "edited the program's file has changed since the call",
         "own the program's file is left out of the shared folder",
-        "own the program has it open for writing",
+        "own a process on the program's machine has it open for writing",
     ]
 
 
@@ -268,15 +268,16 @@ def test_collecting_a_detached_job_spares_what_has_changed_since(laptop):
     assert "has changed since the call" in laptop.stderr
 
 
-def test_file_that_a_task_moves_out_of_the_folder_is_not_lost(laptop):
+def test_file_that_a_task_moves_out_of_the_folder_is_not_lost(laptop, tmp_path):
     laptop.write("inbox/letter", "only copy")
-    laptop.run("""
+    text = """
         import shutil, allhands
         allhands.init(share="inbox")
         allhands.task(shutil.move)("inbox/letter", "letter")
-    """)
-    assert (laptop.project / "inbox/letter").read_text() == "only copy"
-    assert "the program keeps it" in laptop.stderr
+    """
+    laptop.run(text, ALLHANDS_CACHE=str(tmp_path))
+    assert [path.read_text() for path in tmp_path.rglob("*-letter")] == ["only copy"]
+    assert "allhands originals" in laptop.stderr
 
 
 @pytest.mark.gate(laptop="relocating")

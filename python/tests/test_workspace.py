@@ -111,7 +111,7 @@ def test_kept_result_brings_its_outputs_again(laptop, call):
     assert file.read_text() == first
 
 
-def test_different_contents_for_one_output_are_an_error_and_the_programs_file_stays(each_laptop):
+def test_different_contents_for_one_output_are_an_error_that_undoes_nothing(each_laptop):
     each_laptop.write("out/total", "before")
     printed = each_laptop.run("""
         import pathlib, allhands
@@ -123,7 +123,8 @@ def test_different_contents_for_one_output_are_an_error_and_the_programs_file_st
             print(error)
     """)
     assert "out/total" in printed
-    assert (each_laptop.project / "out/total").read_text() == "before"
+    assert "--restore" in printed
+    assert (each_laptop.project / "out/total").read_text() in ("one", "another")
 
 
 @pytest.mark.gate(each_laptop="dev")

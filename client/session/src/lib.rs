@@ -31,6 +31,7 @@ pub mod link;
 pub mod listeners;
 mod lookups;
 pub mod notice;
+mod originals;
 mod outputs;
 mod pipelines;
 pub mod plan;
@@ -136,6 +137,7 @@ pub struct Session {
     /// The kind of the session's job. It is set only for a remote cluster, when the session starts.
     job_kind: OnceLock<JobKind>,
     detached_job: DetachedJobs,
+    originals: originals::Originals,
     cache_requests: CacheRequests,
     /// Whether the session's cluster is embedded and records a job history.
     has_embedded_history: OnceLock<bool>,

@@ -5,12 +5,13 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::lookups::Lookup;
+use allhands_calls::originals::Keeper;
 use allhands_calls::outputs::OutputReceiver;
 use allhands_calls::outputs::ancestry::Ancestry;
 use allhands_calls::outputs::edits::SharedFolder;
@@ -23,6 +24,7 @@ use allhands_common::outputs::{Outputs, rows_with_files};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
 
+use crate::notice::notice;
 use crate::remote;
 use crate::warnings::Warnings;
 
@@ -90,12 +92,13 @@ pub(super) enum WriterCommand {
 /// arrival after its files are written, in order. The leader's flow control limits how many
 /// arrivals are queued.
 pub(super) fn start(
+    keeper: Arc<Mutex<Keeper>>,
     warnings: Arc<Warnings>,
     done: impl Fn(Arrival) + Send + 'static,
 ) -> io::Result<Sender<WriterCommand>> {
     let (orders, ordered) = channel();
     let serve = move || {
-        let mut receiver = OutputReceiver::default();
+        let mut receiver = OutputReceiver::with_keeper(Arc::clone(&keeper));
         for order in ordered {
             match order {
                 WriterCommand::AllowPaths(outputs) => receiver.allow(outputs),
@@ -104,7 +107,12 @@ pub(super) fn start(
                 }
                 WriterCommand::CloseBatch(batch) => receiver.on_batch_ended(batch),
                 WriterCommand::Write(arrival) => {
-                    done(process_arrival(&mut receiver, &warnings, arrival))
+                    let arrival = process_arrival(&mut receiver, &warnings, arrival);
+                    let mut keeper = keeper.lock().unwrap_or_else(PoisonError::into_inner);
+                    keeper.tidy();
+                    keeper.take_notices().iter().for_each(notice);
+                    drop(keeper);
+                    done(arrival);
                 }
             }
         }
@@ -146,14 +154,8 @@ fn process_arrival(
             warnings.warn_about_files(lookups, |path| receiver.is_output(path))
         }
     }
-    if let Some(path) = receiver.spared_file.take() {
-        let path = path.display();
-        let text = format!(
-            "a task has written or removed {path}, but the program's file has changed since the \
-             call or was left out, and so it stays: if you do not need it, remove it and get the \
-             task's result again"
-        );
-        warnings.warn("spared".into(), text);
+    for (subject, text) in receiver.warnings.drain(..) {
+        warnings.warn(subject.into(), text);
     }
     arrival
 }

@@ -25,6 +25,7 @@ use super::program::{Executable, JOB_NAME, SCRIPT, program_name};
 use super::{EmbeddedConfig, LoopParameters, Session, link, run};
 use crate::blobs::SessionBlobs;
 use crate::notice::notice;
+use crate::originals::Originals;
 
 /// How long a call waits for a leader before it fails. This is longer than any failover, but short
 /// enough for a waiting user.
@@ -133,7 +134,7 @@ pub fn session_with(id: ClusterId) -> Option<Arc<RunningSession>> {
 /// The thread, socket, executable or embedded cluster is unavailable. Unreachable coordinators are
 /// not an error here: see [`Session::wait_attached`].
 pub fn start(source: ClusterLocation, timeouts: SessionTimeouts) -> Result<RunningSession, Error> {
-    let session = Arc::new(Session::default());
+    let session = Arc::new(Session { originals: Originals::open()?, ..Session::default() });
     let (started, start_result) = mpsc::sync_channel(1);
     let (alive, ended) = mpsc::sync_channel(1);
     let thread_session = Arc::clone(&session);
@@ -211,6 +212,7 @@ impl RunningSession {
             SHUTDOWN_TIMEOUT
         });
         drop(ended);
+        self.session.originals.close();
         self.data.shut_down();
     }
 }

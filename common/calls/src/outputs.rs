@@ -5,26 +5,30 @@
 //! Two calls that overlap in time must not write different contents to one path: the result would
 //! depend on their order. A call that was made after the file had arrived may replace it, and so
 //! may a task that depends on the writer.
+//!
+//! A program gets a task's changes whole or not at all (`delivery`), and only if they undo nothing
+//! of the user's (`edits`). A task gets them in its `workspace`.
 
 pub mod ancestry;
 pub mod archive;
+pub mod attributes;
 pub mod change;
-mod destination;
+mod contents;
+mod delivery;
 pub mod edits;
 pub mod placement;
 pub mod sources;
 pub mod task_set;
 #[cfg(test)]
 mod tests;
+mod workspace;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
@@ -33,35 +37,30 @@ use allhands_common::outputs::{Outputs, rows_with_files};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
+use allhands_store::folder::ORIGINALS_DIRECTORY;
 
 use crate::arrays::mapping::Mapping;
+use crate::originals::Keeper;
 use crate::outcomes::rewrite_rows;
 use ancestry::{Ancestry, Predecessors};
+pub use archive::ReceivedChange;
+use archive::{ArchiveReader, BlobReader, OpenArchive};
+use attributes::{AttributeList, OutputAttributes};
 use change::{Change, truncate_hash};
-use destination::Destination;
+use delivery::{Delivered, Delivery};
 use edits::SharedFolder;
 
-/// The maximum number of replaced files that are kept open, to be restored after a conflict.
-/// Conflicts nearly always occur among the first tasks.
-const ORIGINAL_FILES_MAX: usize = 256;
+/// The subject of the warning about locks, which a program gets once.
+pub const LOCK_SUBJECT: &str = "lock";
 
-/// At most this many directories that tasks have created are watched for removal. An executor keeps
-/// far fewer directories.
-const WATCHED_DIRECTORIES_MAX: usize = 1024;
-
-/// The directories that this program has received from its tasks, and the counter that
-/// [`poll_removal_count`] returns.
-static WATCHED_DIRECTORIES: Mutex<(BTreeSet<PathBuf>, u64)> = Mutex::new((BTreeSet::new(), 0));
-
-/// Checks whether the program has removed any directory that a task created. Returns how many such
-/// checks have found a removal so far. Blocks on the file system.
-pub fn poll_removal_count() -> u64 {
-    let (directories, removals) =
-        &mut *WATCHED_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
-    let before = directories.len();
-    directories.retain(|directory| directory.is_dir());
-    *removals += u64::from(directories.len() < before);
-    *removals
+/// The warning for a file that tasks have locked and changed.
+pub fn lock_warning(path: &Path) -> String {
+    format!(
+        "a task has locked and changed {}, but a lock excludes no other task, since each works on \
+         its own copy of the folder. Give each task a file of its own, or let tasks return their \
+         changes",
+        path.display()
+    )
 }
 
 fn hash_path(path: &Path) -> [u8; 16] {
@@ -74,9 +73,10 @@ pub type FindArchive<'a> = &'a dyn Fn(BlobRef) -> Result<Arc<Mapping>, Cause>;
 /// Writes the output files of tasks, and tracks which task has written each.
 #[derive(Debug, Default)]
 pub struct OutputReceiver {
-    /// The directory below which absolute paths are written. A program leaves it empty, and writes
-    /// to the real paths.
+    /// The directory below which a task writes absolute paths.
     root: PathBuf,
+    /// Set in a program, which writes to the real paths.
+    delivery: Option<Delivery>,
     /// The paths that were declared as outputs. Nothing is written elsewhere.
     allowed_paths: BTreeSet<PathBuf>,
     /// A logical clock, which counts the files that have been written.
@@ -86,13 +86,11 @@ pub struct OutputReceiver {
     written_files: BTreeMap<[u8; 16], WrittenFile>,
     /// Whether tasks can read one of those. Calls that were made before may not have been sent yet.
     has_written_inputs: bool,
-    /// The program's original files at some of the written paths, to be restored after a conflict.
-    original_files: BTreeMap<[u8; 16], File>,
     /// The writers that this receiver has heard of. No file is written twice, by whichever routes
     /// it arrives.
     pub known: Predecessors,
-    /// A file that was left alone because its task has not seen it, until the user is told.
-    pub spared_file: Option<PathBuf>,
+    /// What the user has yet to be warned of: each a subject and a text.
+    pub warnings: Vec<(&'static str, String)>,
 }
 
 #[derive(Debug)]
@@ -112,23 +110,6 @@ struct WrittenFile {
     /// When it has arrived, if it is an input of later calls.
     visible_since: Option<SystemTime>,
 }
-
-/// A change that has arrived.
-#[derive(Debug)]
-pub struct ReceivedChange {
-    pub path: PathBuf,
-    pub change: Change,
-    pub writer: TaskId,
-    /// The blob of its archive, if that is not inline.
-    pub blob: Option<BlobRef>,
-    /// Its position among the archive's entries.
-    pub position: u32,
-    /// How many bytes of unwanted files precede its contents.
-    gap_bytes: u64,
-}
-
-/// An archive whose list has been read, and the changes that are wanted from it.
-type OpenArchive<'a> = (Box<dyn Read + 'a>, Vec<ReceivedChange>);
 
 /// Calls `unpack` for each row of `outcomes` that has files. Returns the outcomes with the files
 /// stripped, since a caller may keep outcomes for a long time. A task whose files cannot be written
@@ -161,9 +142,14 @@ pub fn unpack_rows(
 }
 
 impl OutputReceiver {
-    /// A receiver that writes below `root`.
+    /// A receiver for a task, which writes below `root`.
     pub fn with_root(root: PathBuf) -> Self {
         Self { root, ..Self::default() }
+    }
+
+    /// A receiver for a program, which gives `keeper` what it replaces.
+    pub fn with_keeper(keeper: Arc<Mutex<Keeper>>) -> Self {
+        Self { delivery: Some(Delivery::new(keeper)), ..Self::default() }
     }
 
     fn writes_real_paths(&self) -> bool {
@@ -198,9 +184,7 @@ impl OutputReceiver {
 
     /// Notes that `batch` has ended.
     pub fn on_batch_ended(&mut self, batch: BatchId) {
-        if self.open_batches.remove(&batch).is_some() && self.open_batches.is_empty() {
-            self.original_files.clear();
-        }
+        self.open_batches.remove(&batch);
     }
 
     /// The logical time at which `task` was called. A batch that a task has opened is unknown here,
@@ -243,6 +227,14 @@ impl OutputReceiver {
         for (archive, writers) in inherited.chain(own.map(|own| (own, &all[..]))) {
             archives.extend(self.open_archive(archive, writers, find, is_wanted)?);
         }
+        if let Some(list) = ancestry.attributes().filter(|_| !archives.is_empty()) {
+            let mut encoded = Vec::new();
+            open_reader(list.as_outputs(), find)?.read_to_end(&mut encoded).map_err(bad_result)?;
+            let list = AttributeList::decode(&encoded).map_err(bad_result)?;
+            for received in archives.iter_mut().flat_map(|it| &mut it.changes) {
+                received.attributes = list.get(&received.path).unwrap_or(received.attributes);
+            }
+        }
         let changes = self.apply(task, &ancestry.predecessors, archives).map_err(bad_result)?;
         own.inspect(|_| self.known.included.insert(ancestry.writer));
         self.known.included.add_all(&ancestry.predecessors.included);
@@ -265,11 +257,11 @@ impl OutputReceiver {
         let by_end: BTreeMap<u32, (TaskRange, TaskId)> = new
             .flat_map(|(writer, entries)| entries.iter().map(|run| (run.end, (run, *writer))))
             .collect();
-        let (mut reader, blob): (Box<dyn Read>, _) = match archive {
-            _ if by_end.is_empty() => return Ok(None),
-            Outputs::Inline(bytes) => (Box::new(bytes), None),
-            Outputs::Stored(blob) => (Box::new(archive::BlobReader::new(find(blob)?)), Some(blob)),
-        };
+        if by_end.is_empty() {
+            return Ok(None);
+        }
+        let mut reader = open_reader(archive, find)?;
+        let blob = if let Outputs::Stored(blob) = archive { Some(blob) } else { None };
         let mut wanted = Vec::new();
         let mut gap_bytes = 0_u64;
         for (position, entry) in (0..).zip(archive::read_entries(&mut reader).map_err(bad_result)?)
@@ -277,7 +269,8 @@ impl OutputReceiver {
             let (path, change) = Change::from_entry(&entry);
             let run = by_end.range(position + 1..).next().map(|(_, run)| *run);
             let received = run.filter(|(run, _)| run.contains(position)).map(|(_, writer)| {
-                ReceivedChange { path, change, writer, blob, position, gap_bytes }
+                let attributes = OutputAttributes::implied_by(change);
+                ReceivedChange { path, change, attributes, writer, blob, position, gap_bytes }
             });
             match received.filter(|it| is_wanted(it) && !self.is_overtaken(it)) {
                 Some(received) => {
@@ -287,7 +280,7 @@ impl OutputReceiver {
                 None => gap_bytes = gap_bytes.saturating_add(entry.file.map_or(0, |it| it.bytes)),
             }
         }
-        Ok(Some((reader, wanted)))
+        Ok(Some(OpenArchive { reader, changes: wanted }))
     }
 
     /// Whether a later stage has arrived first, and the path has been written.
@@ -301,41 +294,52 @@ impl OutputReceiver {
         &mut self,
         task: TaskId,
         predecessors: &Predecessors,
-        archives: Vec<OpenArchive<'_>>,
+        mut archives: Vec<OpenArchive<'_>>,
     ) -> io::Result<Vec<ReceivedChange>> {
-        // All entries are checked first, so that a rejected task writes nothing.
-        for received in archives.iter().flat_map(|(_, changes)| changes) {
+        let mut locked = None;
+        for received in archives.iter().flat_map(|archive| &archive.changes) {
             self.declared_output_of(&received.path)?;
-            self.check_conflict(task, predecessors, received)?;
+            let Some(rival) = self.overlapping_write(task, predecessors, received) else {
+                continue;
+            };
+            if rival.digest != received.change.digest() {
+                return Err(self.conflict(task, received, rival));
+            }
+            // Two tasks that add one to a counter leave equal contents.
+            if received.attributes.was_locked {
+                locked = Some(lock_warning(&received.path));
+            }
         }
-        self.check_edits(task, archives.iter().flat_map(|(_, changes)| changes))?;
-        let explain = |verb: &str, path: &Path, error: io::Error| {
-            io::Error::other(format!("cannot {verb} {}: {error}", path.display()))
+        self.warnings.extend(locked.map(|text| (LOCK_SUBJECT, text)));
+        let delivered = match self.delivery.take() {
+            Some(mut delivery) => {
+                let delivered = delivery.deliver(self, task, &mut archives);
+                self.delivery = Some(delivery);
+                delivered?
+            }
+            None => workspace::apply(&self.root, &mut archives).map(|()| Delivered::All)?,
         };
-        let mut all = Vec::new();
-        for (mut archive, changes) in archives {
-            for received in &changes {
-                io::copy(&mut archive.by_ref().take(received.gap_bytes), &mut io::sink())?;
-                self.write_entry(task, received, &mut archive)
-                    .map_err(|error| explain("write", &received.path, error))?;
-            }
-            all.extend(changes);
+        if let Delivered::Spared(path) = delivered {
+            let text = format!(
+                "a task has written or removed {}, but the program's file has changed since the \
+                 call or was left out, and so it stays: if you do not need it, remove it and get \
+                 the task's result again",
+                path.display()
+            );
+            self.warnings.push(("spared", text));
+            return Ok(Vec::new());
         }
-        // Removals come last, so that a rename which fails loses nothing. A directory is removed
-        // after its contents.
-        all.sort_unstable_by(|one, other| other.path.cmp(&one.path));
-        for received in &all {
-            if let Change::Removal(_) = received.change {
-                self.remove_entry(task, received)
-                    .map_err(|error| explain("remove", &received.path, error))?;
-            }
+        let all: Vec<_> = archives.into_iter().flat_map(|archive| archive.changes).collect();
+        for received in all.iter().filter(|it| it.change != Change::Directory) {
+            self.note_written(&received.path, received.change, received.writer);
         }
         Ok(all)
     }
 
     /// The declared output path that contains `path`, or an error if there is none.
     fn declared_output_of<'a>(&self, path: &'a Path) -> io::Result<&'a Path> {
-        let is_plain = path.components().skip(1).all(|one| matches!(one, Component::Normal(_)));
+        let is_name = |one| matches!(one, Component::Normal(name) if name != ORIGINALS_DIRECTORY);
+        let is_plain = path.components().skip(1).all(is_name);
         let output = path.ancestors().find(|directory| self.allowed_paths.contains(*directory));
         output.filter(|_| is_plain).ok_or_else(|| {
             io::Error::other(format!(
@@ -345,123 +349,47 @@ impl OutputReceiver {
         })
     }
 
-    /// Fails if a concurrent task has left something else at the path. The program's original file
-    /// is then restored.
-    fn check_conflict(
+    /// What a concurrent task has left at the path of a change.
+    fn overlapping_write(
         &self,
         task: TaskId,
         predecessors: &Predecessors,
         ReceivedChange { path, change, writer, .. }: &ReceivedChange,
-    ) -> io::Result<()> {
-        let Some(&WrittenFile { digest, written_at, written_by, visible_since }) =
-            self.written_files.get(&hash_path(path)).filter(|_| *change != Change::Directory)
-        else {
-            return Ok(());
-        };
+    ) -> Option<&WrittenFile> {
+        let written = self.written_files.get(&hash_path(path))?;
+        let is_later = self.has_seen(task, written) || predecessors.contains(written.written_by);
+        (!is_later && written.written_by != *writer && *change != Change::Directory)
+            .then_some(written)
+    }
+
+    /// Whether `written` had arrived when `task` was called.
+    fn has_seen(&self, task: TaskId, written: &WrittenFile) -> bool {
         // A call that has waited in the program has read the file as it was before.
         let batch = self.open_batches.get(&task.batch);
-        let has_seen_it = batch.zip(visible_since).is_none_or(|(batch, at)| at <= batch.scanned_at);
-        let is_later =
-            written_at <= self.called_at(task) && has_seen_it || predecessors.contains(written_by);
-        if is_later || written_by == *writer || digest == change.digest() {
-            return Ok(());
-        }
-        let restore = |original: File| {
-            self.before_replacing(path, None);
-            Destination::open(&self.root, self.declared_output_of(path)?, path)?.write(
-                &mut original.try_clone().and_then(rewound)?,
-                None,
-                original.metadata()?.mode() & 0o777,
-            )
-        };
-        let original = self.original_files.get(&hash_path(path)).map(File::try_clone);
-        let has = match original.map(|original| original.and_then(restore)) {
-            Some(Ok(())) => "The program's file stays as it was",
-            Some(Err(_)) | None => "The file has what the first has written",
-        };
-        let what = match [digest, change.digest()].contains(&Change::Removal(UNIX_EPOCH).digest()) {
+        written.written_at <= self.called_at(task)
+            && batch.zip(written.visible_since).is_none_or(|(batch, at)| at <= batch.scanned_at)
+    }
+
+    fn conflict(
+        &self,
+        task: TaskId,
+        ReceivedChange { path, change, writer, .. }: &ReceivedChange,
+        WrittenFile { digest, written_by, .. }: &WrittenFile,
+    ) -> io::Error {
+        let what = match [*digest, change.digest()].contains(&Change::REMOVAL_DIGEST) {
             true => "one task has written and another has removed",
             false => "two tasks have written different contents to",
         };
         let second =
             if *writer == task { "this one".into() } else { format!("execution {writer}") };
-        Err(io::Error::other(format!(
-            "{what} {}: {second} and execution {written_by}. {has}. Give each task a file of its \
-             own, or let tasks return their rows",
-            path.display()
-        )))
-    }
-
-    /// Lets calls that were made earlier still get the old file.
-    fn before_replacing(&self, path: &Path, digest: Option<[u8; 16]>) {
-        if self.writes_real_paths() {
-            allhands_store::folder::before_replacing(path, digest);
-        }
-    }
-
-    fn write_entry(
-        &mut self,
-        task: TaskId,
-        received: &ReceivedChange,
-        archive: &mut dyn Read,
-    ) -> io::Result<()> {
-        let path = &received.path;
-        let open = || Destination::open(&self.root, self.declared_output_of(path)?, path);
-        match received.change {
-            Change::Removal(_) => {}
-            Change::Directory => {
-                open()?.make_directory()?;
-                let (directories, _) =
-                    &mut *WATCHED_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
-                directories
-                    .extend((directories.len() < WATCHED_DIRECTORIES_MAX).then(|| path.clone()));
-            }
-            Change::File { contents, .. } if self.hits_unseen_file(task, received) => {
-                io::copy(&mut archive.take(contents.bytes), &mut io::sink())?;
-                self.spared_file = Some(path.clone());
-            }
-            Change::File { contents, is_private, .. } => {
-                let destination = open()?;
-                let original = destination.existing_file();
-                let mode = if contents.is_executable { 0o777 } else { 0o666 };
-                let mode = if is_private { mode & 0o700 } else { mode };
-                self.before_replacing(path, Some(contents.digest));
-                destination.write(&mut archive.take(contents.bytes), Some(contents.bytes), mode)?;
-                self.record(task, received, original);
-            }
-        }
-        Ok(())
-    }
-
-    /// Removes an empty directory, or a file that the task has seen.
-    fn remove_entry(&mut self, task: TaskId, received: &ReceivedChange) -> io::Result<()> {
-        let path = &received.path;
-        let found = Destination::find(&self.root, self.declared_output_of(path)?, path)?;
-        let Some((destination, stat)) = found else { return Ok(()) };
-        if stat.is_dir() {
-            return destination.remove_directory_if_empty();
-        }
-        let original = destination.existing_file().filter(|_| stat.is_file());
-        if self.hits_unseen_file(task, received) {
-            self.spared_file = Some(path.clone());
-            return Ok(());
-        }
-        self.before_replacing(path, None);
-        destination.remove_file()?;
-        self.record(task, received, original);
-        Ok(())
-    }
-
-    fn record(&mut self, task: TaskId, received: &ReceivedChange, original: Option<File>) {
-        let key = hash_path(&received.path);
-        let earlier = self.written_files.get(&key);
-        let is_first = earlier.is_none_or(|earlier| earlier.written_at <= self.called_at(task));
-        self.note_written(&received.path, received.change, received.writer);
-        if is_first {
-            self.original_files.remove(&key);
-            let has_room = self.original_files.len() < ORIGINAL_FILES_MAX;
-            self.original_files.extend(original.filter(|_| has_room).map(|file| (key, file)));
-        }
+        let command = self.delivery.as_ref().and_then(|it| it.command_to_restore(path));
+        let original = command.map(|it| format!(", and `{it}` puts your original back"));
+        io::Error::other(format!(
+            "{what} {}: {second} and execution {written_by}. The file stays as the first has left \
+             it{}. Give each task a file of its own, or let tasks return their rows",
+            path.display(),
+            original.unwrap_or_default()
+        ))
     }
 
     /// Records who has last changed the file at `path`.
@@ -479,15 +407,21 @@ impl OutputReceiver {
     }
 }
 
-fn bad_result(error: io::Error) -> Cause {
+fn open_reader<'a>(
+    archive: Outputs<'a>,
+    find: FindArchive<'_>,
+) -> Result<ArchiveReader<'a>, Cause> {
+    Ok(match archive {
+        Outputs::Inline(bytes) => ArchiveReader::Inline(bytes),
+        Outputs::Stored(blob) => ArchiveReader::Stored(BlobReader::new(find(blob)?)),
+    })
+}
+
+fn bad_result(error: impl std::error::Error) -> Cause {
     Cause::BadResult { message: error.to_string() }
 }
 
 fn without_outputs(names: &[u8]) -> &[u8] {
     ResultRefs::decode_with_outputs(names)
         .map_or(names, |(_, outputs)| &names[..names.len() - outputs.len()])
-}
-
-fn rewound(mut file: File) -> io::Result<File> {
-    io::Seek::rewind(&mut file).map(|()| file)
 }

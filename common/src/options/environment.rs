@@ -26,7 +26,7 @@ pub const LIBRARY_PATH: &str = "ALLHANDS_LIBRARY_PATH";
 pub const SESSION: &str = "ALLHANDS_SESSION";
 
 /// Programs of 0.1.3 and earlier raise this count to get new executors.
-pub const DIRECTORY_REMOVAL_COUNT: &str = "ALLHANDS_REMOVALS";
+const DIRECTORY_REMOVAL_COUNT: &str = "ALLHANDS_REMOVALS";
 
 /// Calls with the same value may share a process although their files differ, because the worker
 /// can show each call its own version of the program's folder.

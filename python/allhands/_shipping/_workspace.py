@@ -5,10 +5,12 @@ them: `/usr/lib/x` becomes `ROOT/usr/lib/x`. The worker's side is in `worker/src
 """
 
 import functools
+import gc
 import json
 import os
 import shlex
 import shutil
+import site
 import stat
 import sys
 import tempfile
@@ -80,6 +82,44 @@ def enter() -> None:
     relocation_reason = os.environ.get("ALLHANDS_RELOCATES", "it runs an earlier release")
     if IS_COPY or files_root or directory:
         _make_copies_writable()
+    if directory and sys.pycache_prefix and "ALLHANDS_OUTPUT_PATHS" in os.environ:
+        _separate_bytecode(sys.pycache_prefix)
+
+
+def close_forgotten_databases() -> None:
+    """Close the unreferenced connections to SQLite in WAL mode, before the outputs are collected.
+
+    `with sqlite3.connect(...)` closes nothing, and a connection refers to itself.
+    """
+    if not directory or "ALLHANDS_OUTPUT_PATHS" not in os.environ:
+        return
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            path = os.readlink(f"/proc/self/fd/{name}")
+            # An index that earlier tasks have left open has been deleted since.
+            if path.endswith("-shm"):
+                gc.collect()
+                return
+
+
+def _separate_bytecode(shared: str) -> None:
+    """Share only the bytecode of the environment with other processes.
+
+    A module in the outputs has its real time, of which Python compares only the seconds. So another
+    process may have compiled another version that looks the same.
+    """
+    own = None
+    with suppress(OSError):
+        own = tempfile.mkdtemp(prefix=".bytecode-")
+        installed = {os.path.dirname(os.__file__), *site.getsitepackages()}
+        # A directory is linked before those in it.
+        for path in sorted(installed | {site.getusersitepackages()}):
+            os.makedirs(shared + path, exist_ok=True)
+            if not os.path.exists(own + path):
+                os.makedirs(os.path.dirname(own + path), exist_ok=True)
+                os.symlink(shared + path, own + path)
+    sys.pycache_prefix = own
+    os.environ["PYTHONPYCACHEPREFIX"] = own or ""
 
 
 def change_directory(path: str) -> None:

@@ -95,7 +95,8 @@ fn quarreller() {
     let write = |n: u8| fs::write("out/total", [n]).unwrap();
     let error = saving().map(0..4, write).unwrap_err().to_string();
     assert!(error.contains("different contents") && error.contains("out/total"), "{error}");
-    assert_eq!(fs::read_to_string("out/total").unwrap(), "mine");
+    assert!(error.contains("--restore"), "{error}");
+    assert!(matches!(fs::read("out/total").unwrap()[..], [0..4]));
 
     let link = |()| std::os::unix::fs::symlink("../secret", "out/link").unwrap();
     let error = saving().map([()], link).unwrap_err().to_string();
@@ -260,7 +261,7 @@ pub(crate) fn named_runs_cached_calls_and_detached_jobs_keep_their_outputs() {
 fn filler() {
     let error = saving().try_run([delayed(save)(1, 2 << 20)]).unwrap_err().to_string();
     assert!(error.contains("out/deep/1") && error.contains("No space left"), "{error}");
-    assert_eq!(fs::read_dir("out/deep").unwrap().count(), 0);
+    assert_eq!(fs::read_dir("out").unwrap().count(), 0);
 }
 
 pub(crate) fn full_disk_of_the_program_is_an_error_and_leaves_no_half_file() {

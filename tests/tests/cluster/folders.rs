@@ -24,6 +24,8 @@ pub(crate) const PROGRAMS: &[Program] = &[
     ("patcher", patcher),
     ("resumer", resumer),
     ("stalled", stalled),
+    ("renewer", renewer),
+    ("idler", idler),
 ];
 
 /// Larger than a pack.
@@ -122,7 +124,11 @@ fn scrambler() {
 }
 
 pub(crate) fn random_operations_end_as_they_do_on_a_local_disk() {
-    with_each_way(|dev| assert_eq!(Project::new(dev).run("scrambler", &[]).1, ""));
+    with_each_way(|dev| {
+        let (_, errors) = Project::new(dev).run("scrambler", &[]);
+        let lines = Vec::from_iter(errors.lines());
+        assert!(matches!(lines[..], [only] if only.contains("allhands originals")), "{errors}");
+    });
 }
 
 fn grower() {
@@ -281,4 +287,48 @@ pub(crate) fn killed_worker_leaves_no_mount_and_no_waiting_process() {
     eventually("the end of all processes", || has_ended().then_some(()));
     program.kill().and_then(|()| program.wait()).unwrap();
     assert!(before == 1 && !mounts.contains("allhands /"), "{before}: {mounts}");
+}
+
+const RENEWED_FILES: usize = 1000;
+
+fn renewer() {
+    let renew = |()| {
+        for n in 0..RENEWED_FILES {
+            fs::rename(n.to_string(), format!("old-{n}")).unwrap();
+            fs::write(n.to_string(), "task").unwrap();
+        }
+    };
+    sharing().map([()], renew).unwrap();
+}
+
+fn idler() {
+    Parallel::new().map([()], drop).unwrap();
+}
+
+/// The files arrive whole even if the signal comes too late to interrupt that.
+pub(crate) fn program_that_is_stopped_while_files_arrive_leaves_the_task_whole() {
+    let Some(dev) = Reused::hidden(1, "") else { return };
+    for signal in [Signal::TERM, Signal::KILL] {
+        let project = Project::new(&dev);
+        let read = |name: String| fs::read_to_string(project.directory.join(name)).unwrap();
+        for n in 0..RENEWED_FILES {
+            fs::write(project.directory.join(n.to_string()), "own").unwrap();
+        }
+        let mut program = project.command("renewer").stderr(Stdio::null()).spawn().unwrap();
+        while read("0".into()) == "own" {
+            assert!(program.try_wait().unwrap().is_none() || read("0".into()) != "own");
+        }
+        _ = kill_process(Pid::from_child(&program), signal);
+        program.wait().unwrap();
+        if signal == Signal::KILL {
+            project.run("idler", &[]);
+        }
+        for n in 0..RENEWED_FILES {
+            assert_eq!(
+                [n.to_string(), format!("old-{n}")].map(read),
+                ["task", "own"],
+                "{signal:?}"
+            );
+        }
+    }
 }

@@ -147,6 +147,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         folders::file_that_cannot_be_fetched_fails_even_a_task_that_handles_errors,
         folders::change_of_a_large_file_shows_in_all_its_descriptors_and_comes_back,
         folders::named_run_resumes_among_its_own_outputs_but_not_with_other_inputs,
+        folders::program_that_is_stopped_while_files_arrive_leaves_the_task_whole,
         folders::killed_worker_leaves_no_mount_and_no_waiting_process,
         libraries::tasks_use_the_libraries_that_the_program_has_loaded,
         lookups::program_is_told_of_each_file_that_tasks_miss_and_of_no_other,

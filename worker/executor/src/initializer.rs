@@ -24,7 +24,7 @@ use allhands_os::hex;
 use bytes::Bytes;
 
 use crate::program::{self, CallStatus, Codec};
-use crate::{last_error, panics};
+use crate::{last_error, panics, workspace};
 
 /// The environment variable that describes the initializer function and its arguments.
 pub(crate) const INITIALIZER_VARIABLE: &str = "ALLHANDS_INITIALIZER";
@@ -91,6 +91,7 @@ pub(crate) fn run(value: &str, batch: BatchId) -> Result<(), Cause> {
         Cause::Program { message }
     });
     IS_RUNNING.store(false, Ordering::SeqCst);
+    workspace::note_initialized();
     ended.insert((batch, how)).1.clone()
 }
 

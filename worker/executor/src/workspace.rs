@@ -3,7 +3,9 @@
 //!
 //! * `folder` gets the workspace to show each call its version of the program's files.
 //! * `outputs` collects what a task has written to the program's declared output paths, and
-//!   attaches it to the task's outcome. `baseline` finds those changes, and undoes them.
+//!   attaches it to the task's outcome. `baseline` finds those changes, and undoes them. `sqlite`
+//!   drops those of a mere query, `bytecode` follows changed modules, and `locks` notes locked files.
+//! * `repairs` makes calls succeed that fail only in a workspace.
 //! * `inheritance` passes files from task to task. `ledger` records who has written each, and
 //!   `packing` stores the archives.
 //! * `strays` finds files that tasks have left elsewhere, and `lookups` finds files that they have
@@ -15,13 +17,17 @@
 
 mod baseline;
 mod budget;
+mod bytecode;
 mod folder;
 mod inheritance;
 mod ledger;
 mod lists;
+mod locks;
 mod lookups;
 mod outputs;
 mod packing;
+mod repairs;
+mod sqlite;
 mod strays;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +40,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use allhands_calls::lookups::{Kind, Lookup};
+use allhands_calls::lookups::Lookup;
 use allhands_calls::outputs::sources::FileSources;
 use allhands_common::execution::DependencyKind;
 use allhands_common::execution::OutcomeReply;
@@ -42,29 +48,33 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::environment::{
     COPIED_FILES_LIST, FOLDER_TIME, MOUNT_HOLDER, MOUNT_SETUP_DIRECTORY, MOUNTED_FILES_LIST,
-    PRIVATE_DIRECTORIES_LIST, RELOCATION_REASON, SHARED_PATHS, WORKER_FILES_LIST, WORKSPACE,
+    PRIVATE_DIRECTORIES_LIST, RELOCATION_REASON, SHARED_PATHS, UMASK, WORKER_FILES_LIST, WORKSPACE,
     WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, OUTPUT_PATHS, tree_copy_variable};
 use allhands_common::segment::Segment;
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_common::wire::note::{Level, Line, WARNING_TOPIC_FIELD};
-use allhands_os::observe::{self, Call, unobserved};
+use allhands_os::observe::repair::{self, Failed};
+use allhands_os::observe::{self, Call, PATH_BYTES_MAX, unobserved};
 use allhands_os::{hex, view};
 use allhands_store::tree::under_root;
+use rustix::fs::Mode;
 
 use crate::call_batch::CallBatch;
 use crate::environment;
 use crate::full_disk::{self, DiskWatch};
 use crate::program::Program;
-use folder::FolderLink;
 pub(crate) use folder::VersionGuard;
+use folder::{FolderEntry, FolderLink};
 use inheritance::Inheritance;
 pub(crate) use inheritance::OutcomeFiles;
 pub(crate) use lists::LookupLists;
+use locks::LockedFiles;
 pub use lookups::skip_listing;
 use lookups::{LookupRecorder, PathOwner};
 use outputs::OutputTracker;
+use repairs::Repairs;
 use strays::StrayScanner;
 
 /// This executor's workspace. It is set only on a real cluster.
@@ -81,6 +91,8 @@ pub(crate) struct Workspace {
     outputs: Option<Mutex<OutputTracker>>,
     stray_scanner: Mutex<StrayScanner>,
     lookups: LookupRecorder,
+    locks: LockedFiles,
+    repairs: Repairs,
 }
 
 /// How the program's paths map to this worker.
@@ -98,6 +110,7 @@ struct Layout {
     folder: Option<FolderLink>,
     /// Why the worker cannot show the program's files at their original paths. `None` if it can.
     relocation_reason: Option<String>,
+    bytecode_prefix: Option<PathBuf>,
 }
 
 /// Something that the program should be told once.
@@ -171,13 +184,29 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
         folder,
         outputs,
         relocation_reason,
+        bytecode_prefix: bytecode::prefix(),
     };
+    // The modes of new files are then those that they would have on the program's machine.
+    let umask = std::env::var(UMASK).ok().and_then(|octal| u32::from_str_radix(&octal, 8).ok());
+    if let Some(umask) = umask.filter(|_| layout.root.is_some()) {
+        rustix::process::umask(Mode::from_raw_mode(umask & 0o077));
+    }
     let outputs = (!layout.outputs.is_empty()).then(|| OutputTracker::new(&layout).map(Mutex::new));
     let outputs = outputs.transpose()?;
     let stray_scanner = Mutex::new(StrayScanner::new(&layout, private));
     let lookups =
         LookupRecorder::new(&layout, owners.collect(), program.interpreter_directories())?;
-    let workspace = CURRENT.get_or_init(|| Workspace { layout, outputs, stray_scanner, lookups });
+    let workspace = CURRENT.get_or_init(|| Workspace {
+        layout,
+        outputs,
+        stray_scanner,
+        lookups,
+        locks: LockedFiles::new(),
+        repairs: Repairs::new(),
+    });
+    if workspace.layout.root.is_some() && workspace.has_outputs() {
+        repair::set_repairer(repair_call);
+    }
     full_disk::find_directories();
     let with_files = workspace.layout.root.is_some() || workspace.lookups.reports_writes;
     if environment::may_observe() && !observe::start(observe_call, with_files) {
@@ -200,8 +229,34 @@ pub(crate) fn current() -> Option<&'static Workspace> {
 fn observe_call(call: Call<'_>) {
     if let Call::MayLackSpace { device } = call {
         full_disk::check(device);
+    } else if let (Call::Locks { path, has_contents }, Some(workspace)) = (call, current()) {
+        workspace.with_output_path(path, |_, path| workspace.locks.add(path, has_contents));
     } else if let Some(workspace) = current() {
         workspace.lookups.observe(&workspace.layout, call);
+    }
+}
+
+fn repair_call(failed: Failed<'_>) -> Option<io::Result<()>> {
+    let workspace = current()?;
+    match failed {
+        Failed::MissingDirectory(path) => workspace.with_output_path(path, |place, path| {
+            workspace.repairs.remake_directory(path.parent()?, place.parent()?)
+        })?,
+        Failed::CrossDeviceRename { from, to } => {
+            workspace.with_output_path(to, |place, path| {
+                let from = std::path::absolute(OsStr::from_bytes(from)).ok()?;
+                workspace.repairs.move_in(&from, place, path)
+            })?
+        }
+    }
+}
+
+/// Called when an initializer has returned. The empty directories that it has made stay for later
+/// tasks.
+pub fn note_initialized() {
+    if let Some((workspace, outputs)) = current().and_then(|it| Some((it, it.outputs.as_ref()?))) {
+        // If the outputs cannot be listed, the end of the task says so.
+        _ = unobserved(|| lock(outputs).baseline.keep_new_directories(&workspace.layout));
     }
 }
 
@@ -315,6 +370,14 @@ impl Layout {
 }
 
 impl Workspace {
+    /// If a task's `path` is in the outputs, calls `act` with that path made absolute, and with the
+    /// program's name for it. This does not allocate.
+    fn with_output_path<R>(&self, path: &[u8], act: impl FnOnce(&Path, &Path) -> R) -> Option<R> {
+        let mut buffer = [0; PATH_BYTES_MAX];
+        let place = OsStr::from_bytes(observe::absolute_path(path, &mut buffer)?.to_bytes());
+        Some(act(place.as_ref(), self.lookups.output_path(&self.layout, place.as_ref())?))
+    }
+
     /// Whether [`Self::end_task`] must be called after the running task, even if more tasks follow
     /// at once.
     #[inline]
@@ -335,25 +398,46 @@ impl Workspace {
         let Some((link, version)) = layout.folder.as_ref().zip(version) else {
             return Ok(VersionGuard::default());
         };
-        let apply = |path: &Path, item: &_| {
-            let Some(root) = &layout.root else { return Ok(()) };
+        let apply = |path: &Path, entry: &FolderEntry| {
+            if let Some(outputs) = self.outputs.as_ref().filter(|_| layout.is_output(path)) {
+                bytecode::forget(layout, path);
+                let mut outputs = lock(outputs);
+                outputs.is_spoiled |= outputs.is_connected_to(path);
+            }
+            let Some(root) = layout.root.as_ref().filter(|_| !link.is_mounted) else {
+                return Ok(());
+            };
             match self.outputs.as_ref().filter(|_| layout.is_output(path)) {
-                Some(outputs) => lock(outputs).baseline.update(layout, root, path, item),
+                Some(outputs) => lock(outputs).baseline.update(layout, root, path, entry),
                 // The directories above the outputs stay as they are.
                 None if !layout.is_input(path) => Ok(()),
                 None => {
                     let mut scanner = lock(&self.stray_scanner);
-                    folder::put(root, path, item, false, layout.relocation_reason.is_some())?;
+                    folder::put(
+                        root,
+                        path,
+                        &entry.item,
+                        false,
+                        layout.relocation_reason.is_some(),
+                    )?;
                     scanner.add_to_baseline(root, path);
                     Ok(())
                 }
             }
         };
-        unobserved(|| link.show(version, self.outputs.is_some(), apply)).map_err(|error| {
-            Cause::Unlent {
-                message: format!("cannot bring the program's files to the worker: {error}"),
-            }
+        let shown = unobserved(|| link.show(version, self.outputs.is_some(), apply));
+        let shown = shown.and_then(|guard| match self.is_spoiled() {
+            true => link.ask_for_new_process().map(|()| guard),
+            false => Ok(guard),
+        });
+        shown.map_err(|error| Cause::Unlent {
+            message: format!("cannot bring the program's files to the worker: {error}"),
         })
+    }
+
+    /// Whether a task would find an outdated database in this process.
+    pub(crate) fn is_spoiled(&self) -> bool {
+        self.outputs.as_ref().is_some_and(|outputs| lock(outputs).is_spoiled)
     }
 
     /// Notes that tasks of `batch` run now.
@@ -375,6 +459,7 @@ impl Workspace {
             let time = env.iter().rfind(|(name, _)| name == FOLDER_TIME);
             let time = time.and_then(|(_, it)| it.parse().ok());
             let time = time.map(|it| SystemTime::UNIX_EPOCH + Duration::from_nanos(it));
+            self.locks.clear();
             lock(outputs).inheritance = Some(Inheritance::new(&self.layout, task, sources, time));
         }
     }
@@ -403,7 +488,7 @@ impl Workspace {
     ) -> io::Result<Option<TaskId>> {
         let outputs = self.outputs.as_ref().filter(|_| calls.spec.cache_step().is_none());
         let Some(outputs) = outputs else { return Ok(None) };
-        unobserved(|| lock(outputs).hand_over(&self.layout, task, calls, is_native))
+        unobserved(|| lock(outputs).hand_over(&self.layout, &self.locks, task, calls, is_native))
     }
 
     /// Records that the running task has submitted a batch.
@@ -432,16 +517,11 @@ impl Workspace {
                 self.layout.is_output(path)
                     && outputs.is_some_and(|it| !lock(it).baseline.contains(&self.layout, path))
             };
-            let own = self.lookups.take(&self.layout, is_new);
-            let own_start = lookups.len();
-            lookups.extend(own);
-            let find_stray = || {
-                let mut written = lookups[own_start..].iter().filter(|it| it.kind == Kind::Written);
-                let outside = written.find(|it| it.path.is_file()).map(|it| it.path.clone());
-                lock(&self.stray_scanner).report_strays(&self.layout, lookups).or(outside)
-            };
+            lookups.extend(self.lookups.take(&self.layout, is_new));
+            warnings.extend(self.repairs.end_task(&self.layout, end.has_value));
+            let observed = (&self.locks, &self.repairs);
             let collected =
-                outputs.map(|it| lock(it).collect(&self.layout, &end, find_stray, &mut warnings));
+                outputs.map(|it| lock(it).collect(&self.layout, observed, &end, &mut warnings));
             lock(&self.stray_scanner).scan(&self.layout, &end, lookups, &mut warnings);
             collected
         });

@@ -10,6 +10,7 @@ use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::Segment;
 use serde::{Deserialize, Serialize};
 
+use super::attributes::AttributeList;
 use super::task_set::TaskSet;
 
 /// Bytes that travel in a message, or else in a blob.
@@ -40,6 +41,7 @@ impl Packed {
 pub struct InheritedArchive {
     pub archive: Packed,
     /// Each writer, with the positions of its entries. All other entries have been replaced since.
+    /// Without writers this is no archive but an [`AttributeList`], which earlier releases skip.
     pub writers: Vec<(TaskId, RangeSet)>,
 }
 
@@ -83,7 +85,11 @@ impl Ancestry {
         let Some(encoded) = ancestry_of_row(outcomes, row) else { return Ok(empty) };
         let mut ancestry = Self::decode(encoded)?;
         let names = outcomes.result_refs(row).and_then(|names| ResultRefs::decode(names).ok());
-        if names.is_some_and(|names| names.worker.is_some()) {
+        let is_alone =
+            |list: &Packed| matches!(list, Packed::Inline(it) if AttributeList::says_alone(it));
+        if names.is_some_and(|it| it.worker.is_some())
+            && !ancestry.attributes().is_some_and(is_alone)
+        {
             return Ok(ancestry);
         }
         // A result from the cache writes its files anew each time.
@@ -104,6 +110,15 @@ impl Ancestry {
         // Encoding bytes and numbers cannot fail.
         _ = codec::encode(self, &mut encoded);
         encoded
+    }
+
+    /// The encoded [`AttributeList`], which outcomes of earlier releases lack.
+    pub(super) fn attributes(&self) -> Option<&Packed> {
+        self.archives.iter().find(|it| it.writers.is_empty()).map(|it| &it.archive)
+    }
+
+    pub fn set_attributes(&mut self, list: Packed) {
+        self.archives.push(InheritedArchive { archive: list, writers: Vec::new() });
     }
 
     pub fn blobs(&self) -> impl Iterator<Item = BlobRef> {

@@ -5,11 +5,14 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use allhands_common::blob::BlobRef;
 use allhands_common::codec;
+use allhands_common::id::TaskId;
 use allhands_common::outputs::Entry;
 use allhands_store::map::Map;
 use allhands_store::tree::under_root;
 
+use super::attributes::OutputAttributes;
 use super::change::Change;
 use crate::arrays::mapping::Mapping;
 
@@ -64,6 +67,51 @@ impl ArchivePlan {
     }
 }
 
+/// An archive whose list has been read, and the changes that are wanted from it.
+pub(super) struct OpenArchive<'a> {
+    pub(super) reader: ArchiveReader<'a>,
+    pub(super) changes: Vec<ReceivedChange>,
+}
+
+pub(super) enum ArchiveReader<'a> {
+    Inline(&'a [u8]),
+    Stored(BlobReader),
+}
+
+impl ArchiveReader<'_> {
+    /// Passes over `bytes` bytes without fetching them.
+    pub(super) fn skip(&mut self, bytes: u64) {
+        match self {
+            Self::Inline(rest) => *rest = &rest[bytes.min(rest.len() as u64) as usize..],
+            Self::Stored(blob) => blob.position = blob.position.saturating_add(bytes),
+        }
+    }
+}
+
+impl Read for ArchiveReader<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Inline(rest) => rest.read(into),
+            Self::Stored(blob) => blob.read(into),
+        }
+    }
+}
+
+/// A change that has arrived.
+#[derive(Debug)]
+pub struct ReceivedChange {
+    pub path: PathBuf,
+    pub change: Change,
+    pub attributes: OutputAttributes,
+    pub writer: TaskId,
+    /// The blob of its archive, if that is not inline.
+    pub blob: Option<BlobRef>,
+    /// Its position among the archive's entries.
+    pub position: u32,
+    /// How many bytes of unwanted files precede its contents.
+    pub(super) gap_bytes: u64,
+}
+
 /// Reads the list of entries at the start of an archive. The files' contents follow in the same
 /// order.
 pub(super) fn read_entries(archive: &mut dyn Read) -> io::Result<Vec<Entry>> {
@@ -90,8 +138,8 @@ impl BlobReader {
 
 impl Read for BlobReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let range =
-            self.position..self.mapping.mapped_len().min(self.position + FETCH_WINDOW_BYTES);
+        let end = self.mapping.mapped_len().min(self.position.saturating_add(FETCH_WINDOW_BYTES));
+        let range = self.position..end;
         if range.is_empty() {
             return Ok(0);
         }

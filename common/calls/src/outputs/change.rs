@@ -10,20 +10,12 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
 use allhands_common::outputs::{Entry, OutputFileInfo};
 
 /// The permissions of the group and of other users.
-const NON_OWNER_BITS: u32 = 0o077;
-
-/// Whether the worker's umask makes every file private, so that a task has not chosen that.
-static IS_UMASK_PRIVATE: LazyLock<bool> = LazyLock::new(|| {
-    let status = allhands_os::proc::open_status_file(std::process::id().cast_signed());
-    let status = status.and_then(|file| io::read_to_string(file).ok()).unwrap_or_default();
-    status.lines().any(|line| line.starts_with("Umask:") && line.ends_with("77"))
-});
+pub(super) const NON_OWNER_BITS: u16 = 0o077;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
@@ -40,6 +32,8 @@ pub enum Change {
 }
 
 impl Change {
+    pub(super) const REMOVAL_DIGEST: [u8; 16] = [0; 16];
+
     /// Describes what is at `place`. Reads a file to hash it.
     ///
     /// # Errors
@@ -57,8 +51,7 @@ impl Change {
         let (bytes, digest) = length_and_digest(&File::open(place)?)?;
         Ok(Self::File {
             contents: OutputFileInfo { bytes, digest, is_executable: stat.mode() & 0o100 != 0 },
-            is_private: stat.mode() & NON_OWNER_BITS == 0 && !*IS_UMASK_PRIVATE,
-
+            is_private: stat.mode() & u32::from(NON_OWNER_BITS) == 0,
             seen_at: None,
         })
     }
@@ -67,6 +60,15 @@ impl Change {
         match self {
             Self::File { contents, .. } => Some(contents),
             Self::Directory | Self::Removal(_) => None,
+        }
+    }
+
+    /// For a change in a shared folder: the task has seen no file newer than this.
+    pub const fn seen_at(self) -> Option<SystemTime> {
+        match self {
+            Self::File { seen_at, .. } => seen_at,
+            Self::Removal(seen_at) => Some(seen_at),
+            Self::Directory => None,
         }
     }
 
@@ -82,7 +84,7 @@ impl Change {
     /// It is equal for two changes that have the same result.
     pub const fn digest(self) -> [u8; 16] {
         match self {
-            Self::Removal(_) => [0; 16],
+            Self::Removal(_) => Self::REMOVAL_DIGEST,
             Self::Directory => [1; 16],
             Self::File { contents, .. } => contents.digest,
         }
@@ -93,7 +95,7 @@ impl Change {
         if let Self::File { is_private: true, .. } = self {
             path.insert(0, b'/');
         }
-        if let Self::Removal(at) | Self::File { seen_at: Some(at), .. } = self {
+        if let Some(at) = self.seen_at() {
             let since_1970 = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             path.push(0);
             path.extend((since_1970.as_nanos() as u64).to_le_bytes());

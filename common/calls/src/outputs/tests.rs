@@ -1,5 +1,9 @@
 //! What a program writes, and refuses to write, when outputs arrive.
 
+mod keeping;
+mod model;
+mod support;
+
 use std::fs;
 use std::os::unix::fs::symlink;
 
@@ -11,6 +15,7 @@ use allhands_common::segment::{DONE, SegmentBuilder};
 use tempfile::TempDir;
 
 use super::*;
+use crate::originals::Settings;
 
 /// A program whose only output is the directory `out`.
 struct Program {
@@ -22,7 +27,8 @@ struct Program {
 impl Program {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let mut receiver = OutputReceiver::default();
+        let mut receiver =
+            OutputReceiver::with_keeper(Arc::new(Keeper::new(Settings::default()).into()));
         receiver.allow([directory.path().join("out")]);
         receiver.on_batch_opened(BatchId([1; 16]), file_clock(), None);
         Self { directory, receiver, tasks: 0 }
@@ -41,7 +47,7 @@ impl Program {
     fn receive(&mut self, batch: u8, files: &[(&str, &str)], more: u64) -> Result<(), String> {
         let entry = |(name, text): &(&str, &str)| {
             let bytes = text.len() as u64 + more;
-            let digest = hash_path(text.as_ref());
+            let digest = truncate_hash(blake3::hash(text.as_bytes()));
             let file = Some(OutputFileInfo { bytes, digest, is_executable: false });
             let path = self.path(name).into_os_string().into_encoded_bytes();
             Entry { path, file }
@@ -98,7 +104,8 @@ fn calls_that_overlap_may_not_write_different_contents_to_one_path() {
     program.receive(1, &[("out/same", "first")], 0).unwrap();
     let error = program.receive(1, &[("out/new", ""), ("out/same", "second")], 0).unwrap_err();
     assert!(error.contains("different contents to") && error.contains("out/same"), "{error}");
-    assert_eq!([program.read("out/same"), program.read("out/new")], [Some("own".into()), None]);
+    assert!(error.contains("allhands originals") && error.contains("--restore"), "{error}");
+    assert_eq!([program.read("out/same"), program.read("out/new")], [Some("first".into()), None]);
     program.receiver.on_batch_opened(BatchId([2; 16]), file_clock(), None);
     program.receive(2, &[("out/same", "later")], 0).unwrap();
     assert_eq!(program.read("out/same").unwrap(), "later");

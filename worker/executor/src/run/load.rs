@@ -517,6 +517,9 @@ impl Load {
             Ok(None) => {}
             Err(cause) => *ended = call::fail(self.identity, cause, out, array_refs),
         }
+        if workspace.is_spoiled() {
+            super::tasks::retire();
+        }
         executor.outcomes.push_lookups(task, &lookups);
         // Each warning is sent only once, so it bypasses the limit on log lines.
         for some in lines.chunks(NOTES_MAX) {

@@ -10,15 +10,18 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use allhands_common::options::variables::{FILES_TREE, tree_copy_variable};
-use allhands_common::wire::folder::Item;
+use allhands_common::wire::folder::{Attributes, Item};
+use allhands_store::attributes;
 use allhands_store::tree::under_root;
 
-use super::Layout;
-use super::folder::{self, to_path};
+use super::folder::{self, FolderEntry, to_path};
+use super::{Layout, bytecode};
 
-/// The most task-created directories that are kept for later tasks, which may rely on directories
-/// made by an initializer or an import. The limit exists because each is listed after every task.
+/// The most directories of an initializer that are kept. Each is listed after every task.
 const DIRECTORIES_KEPT_MAX: usize = 64;
+
+/// The mode of a directory for which the program has sent none.
+const DIRECTORY_MODE: u16 = 0o755;
 
 /// What is at a path, in enough detail to notice a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,8 +50,10 @@ impl State {
 /// What the running task has changed.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
-    /// The new directories, and the new or changed files.
+    /// The new or changed files, the new directories, and those whose attributes the task has set.
     pub(super) written: BTreeMap<PathBuf, Metadata>,
+    /// The other directories whose time has changed with their names.
+    touched: Vec<PathBuf>,
     /// The paths that are gone, each with whether it was a directory.
     pub(super) removed: BTreeMap<PathBuf, bool>,
 }
@@ -57,11 +62,15 @@ pub(super) struct Changes {
 pub(super) struct Baseline {
     /// All of a copied workspace's baseline.
     states: BTreeMap<PathBuf, State>,
+    attributes: BTreeMap<PathBuf, Attributes>,
     /// The worker's copies of the files that have come after this process started.
     originals: BTreeMap<PathBuf, PathBuf>,
+    /// The empty directories that an initializer has made, which later tasks may rely on.
+    prepared_directories: BTreeSet<PathBuf>,
+    /// Those of them that the program has received, and that are now in the baseline.
     kept_directories: BTreeSet<PathBuf>,
     /// The paths that the running task has changed in a mounted workspace, with their baseline.
-    reported: BTreeMap<PathBuf, Item>,
+    reported: BTreeMap<PathBuf, FolderEntry>,
 }
 
 impl Baseline {
@@ -69,7 +78,7 @@ impl Baseline {
         let mut baseline = Self::default();
         if let Some(root) = layout.root.as_ref().filter(|_| layout.mount().is_none()) {
             for (path, stat) in list_outputs(layout, root)? {
-                baseline.states.insert(path.clone(), State::new(root, &path, &stat));
+                baseline.insert(root, &path, &stat);
             }
         }
         Ok(baseline)
@@ -78,9 +87,39 @@ impl Baseline {
     /// Makes what is at `path` in a copied workspace a part of the baseline.
     pub(super) fn add(&mut self, root: &Path, path: &Path) {
         match under_root(root, path).symlink_metadata() {
-            Ok(stat) => self.states.insert(path.into(), State::new(root, path, &stat)),
-            Err(_) => self.states.remove(path),
-        };
+            Ok(stat) => self.insert(root, path, &stat),
+            Err(_) => {
+                self.states.remove(path);
+                self.attributes.remove(path);
+            }
+        }
+    }
+
+    fn insert(&mut self, root: &Path, path: &Path, stat: &Metadata) {
+        self.states.insert(path.into(), State::new(root, path, stat));
+        self.attributes.insert(path.into(), attributes::of(stat));
+    }
+
+    /// Runs `change`, which replaces `path` in a copied workspace. The directory above may be
+    /// read-only, and keeps its time.
+    fn change_name(
+        &mut self,
+        root: &Path,
+        path: &Path,
+        change: impl FnOnce(&mut Self) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let above =
+            path.parent().and_then(|it| Some((under_root(root, it), *self.attributes.get(it)?)));
+        if let Some((place, Attributes { mode, .. })) =
+            above.as_ref().filter(|it| is_closed(it.1.mode))
+        {
+            attributes::apply(place, Attributes { mode: mode | 0o700, modified: None })?;
+        }
+        let changed = change(self);
+        if let Some((place, before)) = above {
+            _ = attributes::apply(&place, before);
+        }
+        changed
     }
 
     /// Changes a copied workspace and its baseline for another version of the folder.
@@ -89,7 +128,7 @@ impl Baseline {
         layout: &Layout,
         root: &Path,
         path: &Path,
-        item: &Item,
+        FolderEntry { item, attributes }: &FolderEntry,
     ) -> io::Result<()> {
         let mut kept_below = self.kept_directories.iter().filter(|kept| kept.starts_with(path));
         if *item == Item::Nothing && kept_below.next().is_some() {
@@ -100,8 +139,10 @@ impl Baseline {
                 self.states.remove(&kept);
             }
         }
-
-        folder::put(root, path, item, true, layout.relocation_reason.is_some())?;
+        self.change_name(root, path, |_| {
+            folder::put(root, path, item, true, layout.relocation_reason.is_some())?;
+            attributes.map_or(Ok(()), |it| attributes::apply(&under_root(root, path), it))
+        })?;
         if let Item::File { original } = item {
             self.originals.insert(path.into(), to_path(original));
         }
@@ -118,12 +159,61 @@ impl Baseline {
     }
 
     fn state_at_start(&self, path: &Path) -> Option<&State> {
-        match self.reported.get(path) {
+        match self.reported.get(path).map(|entry| &entry.item) {
             _ if self.kept_directories.contains(path) => Some(&State::Directory),
             Some(Item::Directory) => Some(&State::Directory),
             Some(Item::File { .. } | Item::Link { .. }) => Some(&State::Mounted),
             Some(Item::Nothing) | None => self.states.get(path),
         }
+    }
+
+    fn attributes_at_start(&self, path: &Path) -> Option<Attributes> {
+        self.reported
+            .get(path)
+            .and_then(|it| it.attributes)
+            .or_else(|| self.attributes.get(path).copied())
+    }
+
+    /// The mode that the running task has found at `path`, where there is now `stat`. `None` if
+    /// that is new.
+    pub(super) fn mode_at_start(&self, path: &Path, stat: &Metadata) -> Option<u16> {
+        let state = self.state_at_start(path).filter(|it| !matches!(it, State::Link(_)))?;
+        let unknown = if stat.is_dir() { DIRECTORY_MODE } else { attributes::of(stat).mode };
+        let mode = self.attributes_at_start(path).map_or(unknown, |it| it.mode);
+        (stat.is_dir() == (*state == State::Directory)).then_some(mode)
+    }
+
+    /// Where the file is that the running task has found at `path`.
+    pub(super) fn original(&self, layout: &Layout, path: &Path) -> Option<PathBuf> {
+        match layout.mount() {
+            Some(mount) => mount.original(path),
+            None => self.original_of_copy(path),
+        }
+    }
+
+    /// A module that was added later has no original.
+    fn original_of_copy(&self, path: &Path) -> Option<PathBuf> {
+        let tree = std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
+        let in_tree = || Some(under_root(tree?.as_ref(), path));
+        self.originals.get(path).cloned().or_else(in_tree).filter(|it| it.exists())
+    }
+
+    /// Whether the running task has found a file at `path`, which it has changed or removed.
+    pub(super) fn had_file(&self, path: &Path) -> bool {
+        matches!(self.state_at_start(path), Some(State::File(..) | State::Mounted))
+    }
+
+    /// Lets the empty directories that the running task has made so far stay for later tasks.
+    pub(super) fn keep_new_directories(&mut self, layout: &Layout) -> io::Result<()> {
+        let Changes { written, .. } = self.changes(layout)?;
+        let files = written.iter().filter(|(_, stat)| !stat.is_dir());
+        let filled: BTreeSet<_> = files.flat_map(|(path, _)| path.ancestors()).collect();
+        let is_kept =
+            |path: &&PathBuf| self.state_at_start(path).is_none() && !filled.contains(&***path);
+        let kept: Vec<_> = written.keys().filter(is_kept).take(DIRECTORIES_KEPT_MAX).collect();
+        self.prepared_directories =
+            kept.iter().flat_map(|it| it.ancestors()).map(Into::into).collect();
+        Ok(())
     }
 
     /// What the running task has changed so far.
@@ -141,33 +231,52 @@ impl Baseline {
             None => (list_outputs(layout, root)?, self.states.keys().collect()),
         };
         let gone = before.into_iter().filter(|path| !now.contains_key(*path));
-        let removed = gone
+        let removed: BTreeMap<_, _> = gone
             .filter_map(|path| {
                 Some((path.clone(), *self.state_at_start(path)? == State::Directory))
             })
             .collect();
-        now.retain(|path, stat| self.state_at_start(path) != Some(&State::new(root, path, stat)));
-        Ok(Changes { written: now, removed })
+        let added = now.keys().filter(|path| self.state_at_start(path).is_none());
+        let with_other_names: BTreeSet<_> = added
+            .chain(removed.keys())
+            .filter_map(|path| Some(path.parent()?.to_owned()))
+            .collect();
+        let mut touched = Vec::new();
+        now.retain(|path, stat| {
+            let is_same = self.state_at_start(path) == Some(&State::new(root, path, stat));
+            if !is_same || !stat.is_dir() {
+                return !is_same;
+            }
+            let Attributes { mode, modified } = attributes::of(stat);
+            let has_other_time =
+                self.attributes_at_start(path).and_then(|it| it.modified) != modified;
+            let is_set = self.mode_at_start(path, stat) != Some(mode)
+                || (has_other_time || with_other_names.contains(path)) && has_set_time(stat);
+            touched.extend((has_other_time && !is_set).then(|| path.clone()));
+            is_set
+        });
+        Ok(Changes { written: now, touched, removed })
     }
 
-    /// Restores the baseline after a task has made `changes`, but keeps a few new directories.
-    /// `is_sent` means that the program receives them. Those of other tasks are not kept.
+    /// Restores the baseline after a task has made `changes`, but keeps the directories of an
+    /// initializer. `is_sent` means that the program receives them.
     pub(super) fn restore(
         &mut self,
         layout: &Layout,
         changes: &Changes,
         is_sent: bool,
-        is_inherited: impl Fn(&Path) -> bool,
     ) -> io::Result<()> {
         let Some(root) = &layout.root else { return Ok(()) };
         self.kept_directories.retain(|path| !changes.removed.contains_key(path));
+        for path in changes.written.keys().chain(changes.removed.keys()) {
+            bytecode::forget(layout, path);
+        }
         let new = changes.written.iter().filter(|(path, stat)| {
             stat.is_dir()
                 && self.state_at_start(path).is_none()
-                && !path.ancestors().any(&is_inherited)
+                && self.prepared_directories.contains(*path)
         });
-        let room = DIRECTORIES_KEPT_MAX.saturating_sub(self.kept_directories.len());
-        let kept: BTreeSet<_> = new.map(|(path, _)| path).take(room).collect();
+        let kept: BTreeSet<_> = new.map(|(path, _)| path).collect();
         let reported = std::mem::take(&mut self.reported);
         // A directory that was not sent counts as made by the next task.
         for path in kept.iter().copied().cloned() {
@@ -177,7 +286,11 @@ impl Baseline {
                     self.add(root, &path);
                     self.kept_directories.insert(path);
                 }
-                (false, Some(_)) => _ = self.reported.insert(path, Item::Nothing),
+                (false, Some(_)) => {
+                    _ = self
+                        .reported
+                        .insert(path, FolderEntry { item: Item::Nothing, attributes: None })
+                }
                 (false, None) => {}
             }
         }
@@ -190,43 +303,57 @@ impl Baseline {
                 mount.revert(others, kept)
             }
             None => {
-                let paths = changes.written.keys().chain(changes.removed.keys());
+                for (path, stat) in changes.written.iter().filter(|(_, stat)| stat.is_dir()) {
+                    let mode = attributes::of(stat).mode | 0o700;
+                    attributes::apply(
+                        &under_root(root, path),
+                        Attributes { mode, modified: None },
+                    )?;
+                }
+                let paths =
+                    changes.written.keys().chain(changes.removed.keys()).chain(&changes.touched);
                 // New files go first, since a restored link would lead their paths elsewhere.
                 let (old, new): (BTreeSet<_>, _) = paths
                     .filter(|it| !kept.contains(it))
                     .partition(|it| self.states.contains_key(*it));
-                new.into_iter().rev().chain(old).try_for_each(|it| self.restore_copy(root, it))
+                new.into_iter().rev().chain(old).try_for_each(|path| {
+                    self.change_name(root, path, |baseline| baseline.restore_copy(root, path))
+                })
             }
         }
     }
 
     fn restore_copy(&mut self, root: &Path, path: &Path) -> io::Result<()> {
         let place = under_root(root, path);
-        if self.states.get(path) == Some(&State::Directory) {
-            return folder::put(root, path, &Item::Directory, true, false);
+        if self.states.get(path) != Some(&State::Directory) {
+            folder::remove(&place)?;
         }
-        folder::remove(&place)?;
-        match self.states.get(path) {
-            None => return Ok(()),
-            Some(State::Link(target)) => symlink(target, place)?,
-            Some(_) => {
-                let tree =
-                    std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
-                let in_tree = tree.map(|tree| under_root(tree.as_ref(), path));
-                // A module that was added later has no original.
-                if let Some(original) =
-                    self.originals.get(path).or(in_tree.as_ref()).filter(|it| it.exists())
-                {
-                    folder::copy(original, &place, 0o200)?;
-                }
-            }
+        match (self.states.get(path), self.original_of_copy(path)) {
+            (None, _) => return Ok(()),
+            (Some(State::Directory), _) => folder::put(root, path, &Item::Directory, true, false)?,
+            (Some(State::Link(target)), _) => symlink(target, &place)?,
+            (Some(_), Some(original)) => folder::copy(&original, &place, 0o200)?,
+            (Some(_), None) => {}
+        }
+        if let Some(before) = self.attributes.get(path) {
+            _ = attributes::apply(&place, *before);
         }
         self.add(root, path);
         Ok(())
     }
 }
 
-/// Lists all files and directories under the output paths.
+/// Whether the owner lacks a permission that it takes to change a directory's names.
+const fn is_closed(mode: u16) -> bool {
+    mode & 0o700 != 0o700
+}
+
+/// Whether the time of modification was set, and is not just that of the last write.
+pub(super) fn has_set_time(stat: &Metadata) -> bool {
+    (stat.mtime(), stat.mtime_nsec()) != (stat.ctime(), stat.ctime_nsec())
+}
+
+/// Lists all files and directories under the output paths. One that its owner may not list is opened.
 fn list_outputs(layout: &Layout, root: &Path) -> io::Result<BTreeMap<PathBuf, Metadata>> {
     let mut all = BTreeMap::new();
     let mut unseen = layout.outputs.clone();
@@ -236,6 +363,10 @@ fn list_outputs(layout: &Layout, root: &Path) -> io::Result<BTreeMap<PathBuf, Me
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             stat => stat?,
         };
+        let mode = attributes::of(&stat).mode;
+        if stat.is_dir() && mode & 0o500 != 0o500 {
+            attributes::apply(&place, Attributes { mode: mode | 0o500, modified: None })?;
+        }
         for entry in stat.is_dir().then(|| fs::read_dir(place)).transpose()?.into_iter().flatten() {
             let name = entry?.file_name();
             unseen.extend((name != "__pycache__").then(|| path.join(name)));

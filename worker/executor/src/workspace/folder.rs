@@ -13,10 +13,11 @@ use std::sync::{Arc, Mutex};
 
 use allhands_common::codec;
 use allhands_common::failure::Cause;
-use allhands_common::options::environment::{FOLDER_SOCKET, MOUNT_HOLDER};
+use allhands_common::options::environment::{FOLDER_ATTRIBUTES, FOLDER_SOCKET, MOUNT_HOLDER};
 use allhands_common::options::variables::FILES_TREE;
-use allhands_common::wire::folder::{Item, Reply, Request};
+use allhands_common::wire::folder::{Attributes, FullReply, Item, Request};
 use allhands_store::folder::split_tree_id;
+use allhands_store::scratch;
 use allhands_store::tree::{stamp, under_root};
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::geteuid;
@@ -30,9 +31,18 @@ pub(crate) type VersionGuard = Arc<()>;
 pub(super) struct FolderLink {
     socket: Mutex<UnixStream>,
     pub(super) is_mounted: bool,
+    /// Workers of 0.1.3 neither tell attributes, nor lend the originals of a mounted folder.
+    has_attributes: bool,
     shown: Mutex<Shown>,
     /// The changes of a mounted workspace that the worker has reported, and nobody has taken.
-    changes: Mutex<BTreeMap<PathBuf, Item>>,
+    changes: Mutex<BTreeMap<PathBuf, FolderEntry>>,
+}
+
+/// What the folder has at a path.
+#[derive(Debug, Clone)]
+pub(super) struct FolderEntry {
+    pub(super) item: Item,
+    pub(super) attributes: Option<Attributes>,
 }
 
 #[derive(Debug)]
@@ -40,7 +50,7 @@ struct Shown {
     version: u32,
     guard: VersionGuard,
     /// What a copied workspace still lacks of that version, after its disk was full.
-    unapplied: BTreeMap<PathBuf, Item>,
+    unapplied: BTreeMap<PathBuf, FolderEntry>,
 }
 
 /// The version of the folder that the value of [`FILES_TREE`] names.
@@ -54,22 +64,39 @@ impl FolderLink {
         let socket = std::env::var_os(FOLDER_SOCKET);
         let version = std::env::var(FILES_TREE).ok().and_then(|stamp| version_of(&stamp));
         let Some((socket, version)) = socket.zip(version) else { return Ok(None) };
-        Ok(Some(Self {
+        let link = Self {
             socket: UnixStream::connect(socket)?.into(),
             is_mounted: std::env::var_os(MOUNT_HOLDER).is_some(),
+            has_attributes: std::env::var_os(FOLDER_ATTRIBUTES).is_some(),
             shown: Shown { version, guard: Arc::default(), unapplied: BTreeMap::new() }.into(),
             changes: Mutex::default(),
-        }))
+        };
+        if link.has_attributes {
+            link.ask(&Request::WantAttributes)?;
+        }
+        Ok(Some(link))
     }
 
-    /// Shows `version`, and calls `apply` for each path that a copied workspace must change. While
+    /// The worker's copy of a file of a mounted folder, which stays until the next revert.
+    pub(super) fn original(&self, path: &Path) -> Option<PathBuf> {
+        let request = Request::Original { path: path.as_os_str().as_bytes().into() };
+        let (_, entry) = self.has_attributes.then(|| self.ask(&request))?.ok()?.pop()?;
+        if let Item::File { original } = entry.item { Some(to_path(&original)) } else { None }
+    }
+
+    /// Has the worker kill this process, and give its tasks to a new one. A worker of 0.1.3 cannot.
+    pub(super) fn ask_for_new_process(&self) -> io::Result<()> {
+        if self.has_attributes { self.ask(&Request::Replace).map(drop) } else { Ok(()) }
+    }
+
+    /// Shows `version`, and calls `apply` for each path that differs. While
     /// other tasks use a newer version, that one stays, unless the task `is_alone`. It differs only
     /// by further files.
     pub(super) fn show(
         &self,
         version: u32,
         is_alone: bool,
-        mut apply: impl FnMut(&Path, &Item) -> io::Result<()>,
+        mut apply: impl FnMut(&Path, &FolderEntry) -> io::Result<()>,
     ) -> io::Result<VersionGuard> {
         let mut shown = lock(&self.shown);
         let may_go_back = is_alone || Arc::strong_count(&shown.guard) == 1;
@@ -79,10 +106,11 @@ impl FolderLink {
             shown.unapplied.extend(updates);
         }
         // A directory is emptied before a link takes its place and leads somewhere else.
-        for (path, item) in shown.unapplied.iter().rev().filter(|(_, it)| **it == Item::Nothing) {
-            apply(path, item)?;
+        for (path, gone) in shown.unapplied.iter().rev().filter(|(_, it)| it.item == Item::Nothing)
+        {
+            apply(path, gone)?;
         }
-        shown.unapplied.retain(|_, item| *item != Item::Nothing);
+        shown.unapplied.retain(|_, entry| entry.item != Item::Nothing);
 
         while let Some(update) = shown.unapplied.first_entry() {
             apply(update.key(), update.get())?;
@@ -96,7 +124,7 @@ impl FolderLink {
     pub(super) fn take_changes(
         &self,
         is_wanted: impl Fn(&Path) -> bool,
-    ) -> io::Result<BTreeMap<PathBuf, Item>> {
+    ) -> io::Result<BTreeMap<PathBuf, FolderEntry>> {
         let mut changes = lock(&self.changes);
         changes.extend(self.ask(&Request::TakeChanges)?);
         Ok(changes.extract_if(.., |path, _| is_wanted(path)).collect())
@@ -113,7 +141,7 @@ impl FolderLink {
         self.ask(&Request::Revert { paths, kept_directories }).map(drop)
     }
 
-    fn ask(&self, request: &Request) -> io::Result<Vec<(PathBuf, Item)>> {
+    fn ask(&self, request: &Request) -> io::Result<Vec<(PathBuf, FolderEntry)>> {
         let mut bytes = Vec::new();
         codec::encode(request, &mut bytes).map_err(io::Error::other)?;
         let mut length = (bytes.len() as u32).to_le_bytes();
@@ -122,8 +150,17 @@ impl FolderLink {
         socket.read_exact(&mut length)?;
         bytes.resize(u32::from_le_bytes(length) as usize, 0);
         socket.read_exact(&mut bytes)?;
-        match codec::decode_snapshot::<Reply>(&bytes).map_err(io::Error::other)? {
-            Ok(items) => Ok(items.into_iter().map(|(path, it)| (to_path(&path), it)).collect()),
+        let reply = match self.has_attributes {
+            true => codec::decode_snapshot::<FullReply>(&bytes),
+            false => codec::decode_snapshot(&bytes).map(|reply| (reply, Vec::new())),
+        };
+        let (items, attributes) = reply.map_err(io::Error::other)?;
+        let mut attributes = attributes.into_iter();
+        let entry = |(path, item): (Vec<u8>, _)| {
+            (to_path(&path), FolderEntry { item, attributes: attributes.next().flatten() })
+        };
+        match items {
+            Ok(items) => Ok(items.into_iter().map(entry).collect()),
             Err(Cause::Unlent { message }) => Err(io::Error::other(message)),
             Err(cause) => Err(io::Error::other(cause.to_string())),
         }
@@ -178,7 +215,7 @@ fn unmount_and_remove(root: &Path, path: &Path) -> io::Result<()> {
 /// Removes whatever is at `place`.
 pub(super) fn remove(place: &Path) -> io::Result<()> {
     match place.symlink_metadata() {
-        Ok(stat) if stat.is_dir() => fs::remove_dir_all(place),
+        Ok(stat) if stat.is_dir() => scratch::remove_all(place),
         Ok(_) => fs::remove_file(place),
         Err(_) => Ok(()),
     }

@@ -6,11 +6,13 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::arrays::task::catch_lost_blob;
+use allhands_calls::originals::{Keeper, Settings};
 use allhands_calls::outputs::ancestry::{Ancestry, Packed, Predecessors};
+use allhands_calls::outputs::attributes::AttributeList;
 use allhands_calls::outputs::change::{Change, file_clock, truncate_hash};
 use allhands_calls::outputs::sources::{DependencyFiles, FileSources, SourceWriter};
 use allhands_calls::outputs::task_set::TaskSet;
@@ -22,10 +24,11 @@ use allhands_common::id::{BatchId, TaskId};
 use allhands_common::outputs::{INLINE_BYTES_MAX, Outputs, rows_with_files};
 use allhands_common::segment::{Segment, is_value};
 use allhands_common::wire::executor::StartedTaskRef;
+use allhands_store::attributes::to_system_time;
 
-use super::ledger::{Ledger, Record};
+use super::ledger::{ChangedPaths, Ledger, OwnChange, Record};
 use super::packing::Packer;
-use super::{Layout, TaskEnd};
+use super::{Layout, TaskEnd, bytecode};
 use crate::call_batch::CallBatch;
 
 /// At most this many bytes of inherited files are repeated in an outcome or in a batch of calls.
@@ -33,6 +36,9 @@ const REPEATED_BYTES_MAX: u64 = 32 << 10;
 
 /// The largest ancestry that fits into an outcome, beside a result, its arrays and its own files.
 const ANCESTRY_BYTES_MAX: usize = 768 << 10;
+
+/// A time this long ago has not come from a recent task.
+const OLD_TIME_AGE_MIN: Duration = Duration::from_secs(24 * 3600);
 
 /// The files of a task's outcome.
 #[derive(Debug)]
@@ -82,7 +88,11 @@ impl Inheritance {
         sources: FileSources,
         folder_time: Option<SystemTime>,
     ) -> Self {
-        let mut receiver = OutputReceiver::with_root(layout.root.clone().unwrap_or_default());
+        let mut receiver = match &layout.root {
+            Some(root) => OutputReceiver::with_root(root.clone()),
+            // The task uses the program's own folder.
+            None => OutputReceiver::with_keeper(Arc::new(Keeper::new(Settings::default()).into())),
+        };
         receiver.allow(layout.outputs.iter().cloned());
         let unread = sources.unread.iter().filter(|call| !sources.awaited.contains(*call));
         let unawaited_calls = unread.map(|call| (call.batch, Vec::new())).collect();
@@ -180,7 +190,9 @@ impl Inheritance {
                 false => !is_awaited || !is_delivered && layout.is_output(path),
             };
         for received in self.receiver.unpack(task, ancestry, own, &find_archive, &is_wanted)? {
-            self.ledger.add_received(received);
+            bytecode::forget(layout, &received.path);
+            self.ledger
+                .add_received(layout.root.as_deref().unwrap_or_else(|| "/".as_ref()), received);
         }
         Ok(())
     }
@@ -244,7 +256,7 @@ impl Inheritance {
     pub(super) fn hand_over(
         &mut self,
         layout: &Layout,
-        changed: BTreeSet<PathBuf>,
+        changed: ChangedPaths,
         task: StartedTaskRef,
         calls: &mut CallBatch,
         is_native: bool,
@@ -263,7 +275,16 @@ impl Inheritance {
             if !archives.is_empty() {
                 let predecessors = self.receiver.known.clone();
                 let ancestry = Ancestry { writer: self.task, predecessors, archives };
-                let encoded = ancestry.encode();
+                let with_attributes = |encoded| {
+                    let mut ancestry = ancestry.clone();
+                    ancestry.set_attributes(Packed::Inline(encoded));
+                    ancestry.encode()
+                };
+                let attributes = self.ledger.attributes(|path, _| layout.is_input(path));
+                let mut encoded = with_attributes(attributes.encode());
+                if encoded.len() as u64 > inline_bytes_max || writer.shares_outcomes() {
+                    encoded = with_attributes(self.encode_reproducibly(attributes));
+                }
                 let packed = packer.pack(encoded.len() as u64, |out| out.write_all(&encoded))?;
                 calls.arrays.extend(ancestry.blobs().chain(packed.blob()));
                 calls.arrays.sort_unstable();
@@ -285,20 +306,29 @@ impl Inheritance {
         written.map(|()| self.last_step).map_err(io::Error::other)
     }
 
-    fn record_step(&mut self, layout: &Layout, changes: Vec<(PathBuf, Change)>) {
+    /// Leaves out the times that would differ if the task ran again. That must give the same blobs,
+    /// and equal calls must have equal rows.
+    fn encode_reproducibly(&self, mut attributes: AttributeList) -> Vec<u8> {
+        let newest = self.folder_time.max(Some(file_clock() - OLD_TIME_AGE_MIN));
+        attributes.retain_times(|time| Some(to_system_time(time)) <= newest);
+        attributes.encode()
+    }
+
+    fn record_step(&mut self, layout: &Layout, changes: Vec<(PathBuf, OwnChange)>) {
         let changes = self.for_program(layout, changes);
         if changes.is_empty() {
             return;
         }
         let previous = self.last_step.unwrap_or(self.task).to_bytes();
-        let hash = hash_changes(&previous, changes.iter().map(|(path, it)| (path.as_path(), *it)));
+        let hash =
+            hash_changes(&previous, changes.iter().map(|(path, it)| (path.as_path(), it.change)));
         let step = TaskId { batch: BatchId(truncate_hash(hash)), index: 0 };
         self.last_step = Some(step);
         self.own_batches.insert(step.batch);
         self.receiver.known.included.insert(step);
-        for (path, change) in changes {
-            self.receiver.note_written(&path, change, step);
-            self.ledger.add(path, change, step);
+        for (path, own) in changes {
+            self.receiver.note_written(&path, own.change, step);
+            self.ledger.add(path, own, step);
         }
     }
 
@@ -306,10 +336,10 @@ impl Inheritance {
     fn for_program(
         &mut self,
         layout: &Layout,
-        mut changes: Vec<(PathBuf, Change)>,
-    ) -> Vec<(PathBuf, Change)> {
-        let is_local = |(path, change): &mut (PathBuf, Change)| {
-            matches!(change, Change::Removal(_)) && !layout.is_shared(path)
+        mut changes: Vec<(PathBuf, OwnChange)>,
+    ) -> Vec<(PathBuf, OwnChange)> {
+        let is_local = |(path, own): &mut (PathBuf, OwnChange)| {
+            matches!(own.change, Change::Removal(_)) && !layout.is_shared(path)
         };
         for (path, _) in changes.extract_if(.., is_local) {
             let file = self.ledger.remove(&path).filter(|it| it.change.contents().is_some());
@@ -318,8 +348,8 @@ impl Inheritance {
             }
         }
         if let Some(time) = self.folder_time {
-            for (_, change) in changes.iter_mut().filter(|(path, _)| layout.is_shared(path)) {
-                change.set_seen_at(time);
+            for (_, own) in changes.iter_mut().filter(|(path, _)| layout.is_shared(path)) {
+                own.change.set_seen_at(time);
             }
         }
         changes
@@ -331,7 +361,7 @@ impl Inheritance {
         &mut self,
         layout: &Layout,
         root: &Path,
-        changed: BTreeSet<PathBuf>,
+        changed: ChangedPaths,
         end: &TaskEnd<'_>,
     ) -> io::Result<Option<OutcomeFiles>> {
         let mut changes = Vec::new();
@@ -361,13 +391,30 @@ impl Inheritance {
         let packer = Packer { inline_bytes_max: REPEATED_BYTES_MAX, ..packer };
         let archives =
             self.ledger.pass_on(root, packer, |_, it| !is_own(it) && is_needed(it.writer))?;
+        let mut attributes = self.ledger.attributes(|_, it| is_own(it) || is_needed(it.writer));
         let mut predecessors = std::mem::take(&mut self.receiver.known);
         predecessors.included.retain_batches(|batch| !is_absorbed(batch));
         let needs_writer = end.forwards || self.sources.may_be_forwarded;
         let has_ancestry = !archives.is_empty()
             || predecessors != self.from_caller
             || own.is_some() && (needs_writer || !predecessors.is_empty());
-        let ancestry = has_ancestry.then_some(Ancestry { writer, predecessors, archives });
+        let mut ancestry = Ancestry { writer, predecessors, archives };
+        let has_attributes = !attributes.is_empty();
+        if has_attributes {
+            attributes.is_alone = !has_ancestry;
+            let encoded = attributes.encode();
+            ancestry.set_attributes(
+                match encoded.len() + ancestry.encode().len() < ANCESTRY_BYTES_MAX - 16 {
+                    true => Packed::Inline(encoded),
+                    false => {
+                        let encoded = self.encode_reproducibly(attributes);
+                        let packer = Packer { inline_bytes_max: 0, ..packer };
+                        packer.pack(encoded.len() as u64, |out| out.write_all(&encoded))?
+                    }
+                },
+            );
+        }
+        let ancestry = (has_ancestry || has_attributes).then_some(ancestry);
         let bytes = ancestry.as_ref().map_or(0, |it| it.encode().len());
         if bytes > ANCESTRY_BYTES_MAX {
             return Err(io::Error::other(format!(
@@ -377,6 +424,16 @@ impl Inheritance {
             )));
         }
         Ok((own.is_some() || has_ancestry).then_some(OutcomeFiles { own, ancestry }))
+    }
+
+    /// What the files of other tasks have given cause to warn of: each a subject and a text.
+    pub(super) fn take_warnings(&mut self) -> Vec<(&'static str, String)> {
+        std::mem::take(&mut self.receiver.warnings)
+    }
+
+    /// Whether `path` has come from another task, or has been given to one.
+    pub(super) fn has_record(&self, path: &Path) -> bool {
+        self.ledger.writer_of(path).is_some()
     }
 
     /// A file that the execution which the task has returned does not bring along.

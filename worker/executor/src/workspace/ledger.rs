@@ -1,7 +1,7 @@
 //! Records who has last changed each path of the running task's workspace, so that the task can
 //! pass on the files of other tasks without claiming them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::Metadata;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -11,16 +11,38 @@ use std::time::{Duration, SystemTime};
 use allhands_calls::outputs::ReceivedChange;
 use allhands_calls::outputs::ancestry::{InheritedArchive, Packed};
 use allhands_calls::outputs::archive::ArchivePlan;
+use allhands_calls::outputs::attributes::{AttributeList, OutputAttributes};
 use allhands_calls::outputs::change::{Change, file_clock};
 use allhands_common::blob::BlobRef;
 use allhands_common::id::TaskId;
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::wire::folder::Attributes;
+use allhands_store::attributes;
 use allhands_store::tree::under_root;
 
+use super::baseline::has_set_time;
 use super::packing::Packer;
 
 /// A file that is younger than this can change again without getting a new time.
 const CLOCK_TICK_MAX: Duration = Duration::from_millis(50);
+
+/// The paths that differ from the program's folder.
+pub(super) type ChangedPaths = BTreeMap<PathBuf, Circumstances>;
+
+/// What a changed file does not tell by itself.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Circumstances {
+    /// The mode that it would have without `chmod`: the old one, or that of any new file.
+    pub(super) plain_mode: Option<u16>,
+    pub(super) was_locked: bool,
+}
+
+/// A change that the task itself has made.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OwnChange {
+    pub(super) change: Change,
+    attributes: OutputAttributes,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
@@ -32,6 +54,9 @@ pub(super) struct Ledger {
 #[derive(Debug)]
 pub(super) struct Record {
     pub(super) change: Change,
+    attributes: OutputAttributes,
+    /// The attributes of the workspace's file when it was recorded.
+    in_workspace: Attributes,
     pub(super) writer: TaskId,
     pub(super) revision: u64,
     /// A blob that has this change, and its position in that archive.
@@ -62,15 +87,25 @@ impl Ledger {
         self.records.get(path).map(|record| record.writer)
     }
 
-    pub(super) fn add_received(&mut self, received: ReceivedChange) {
-        let stored_at = received.blob.map(|blob| (blob, received.position));
-        self.add(received.path, received.change, received.writer).stored_at = stored_at;
+    pub(super) fn add_received(&mut self, root: &Path, received: ReceivedChange) {
+        let ReceivedChange { path, change, attributes, writer, blob, position, .. } = received;
+        let stat = under_root(root, &path).symlink_metadata();
+        let record = self.add(path, OwnChange { change, attributes }, writer);
+        record.stored_at = blob.map(|blob| (blob, position));
+        record.in_workspace = stat.map_or(record.in_workspace, |stat| attributes::of(&stat));
     }
 
-    pub(super) fn add(&mut self, path: PathBuf, change: Change, writer: TaskId) -> &mut Record {
+    pub(super) fn add(&mut self, path: PathBuf, own: OwnChange, writer: TaskId) -> &mut Record {
         self.revision += 1;
-        let revision = self.revision;
-        let record = Record { change, writer, revision, stored_at: None, stamp: None };
+        let record = Record {
+            change: own.change,
+            attributes: own.attributes,
+            in_workspace: own.attributes.attributes,
+            writer,
+            revision: self.revision,
+            stored_at: None,
+            stamp: None,
+        };
         self.records.entry(path).insert_entry(record).into_mut()
     }
 
@@ -78,23 +113,31 @@ impl Ledger {
         self.records.remove(path)
     }
 
-    /// Finds what the task itself has changed since it was last recorded. `paths` are those that
-    /// differ from the program's folder. Only paths for which `counts` holds are examined.
+    /// Finds what the task itself has changed since it was last recorded. Only paths for which
+    /// `counts` holds are examined.
     pub(super) fn find_unrecorded(
         &mut self,
         root: &Path,
-        mut paths: BTreeSet<PathBuf>,
+        mut paths: ChangedPaths,
         counts: impl Fn(&Path) -> bool,
-    ) -> Vec<(PathBuf, io::Result<Change>)> {
-        paths.extend(self.records.keys().cloned());
-        let examine = |path: PathBuf| {
-            let change = self.examine(&under_root(root, &path), &path).transpose()?;
+    ) -> Vec<(PathBuf, io::Result<OwnChange>)> {
+        for path in self.records.keys() {
+            paths.entry(path.clone()).or_default();
+        }
+        let examine = |(path, circumstances): (PathBuf, _)| {
+            let change =
+                self.examine(&under_root(root, &path), &path, circumstances).transpose()?;
             Some((path, change))
         };
-        paths.into_iter().filter(|path| counts(path)).filter_map(examine).collect()
+        paths.into_iter().filter(|(path, _)| counts(path)).filter_map(examine).collect()
     }
 
-    fn examine(&mut self, place: &Path, path: &Path) -> io::Result<Option<Change>> {
+    fn examine(
+        &mut self,
+        place: &Path,
+        path: &Path,
+        Circumstances { plain_mode, was_locked }: Circumstances,
+    ) -> io::Result<Option<OwnChange>> {
         let stat = match place.symlink_metadata() {
             Err(it) if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => None,
             stat => Some(stat?),
@@ -104,20 +147,44 @@ impl Ledger {
         if stamp.is_some() && record.as_ref().is_some_and(|record| record.stamp == stamp) {
             return Ok(None);
         }
-        let change = match stat {
-            Some(stat) => Change::read(place, &stat)?,
-            None => Change::Removal(file_clock()),
+        let (change, mut now) = match &stat {
+            Some(stat) => (Change::read(place, stat)?, attributes::of(stat)),
+            None => (Change::Removal(file_clock()), Attributes { mode: 0, modified: None }),
         };
-        let Some(record) = record.filter(|it| it.change.digest() == change.digest()) else {
-            return Ok(Some(change));
+        let has_set_time = stat.as_ref().is_some_and(has_set_time);
+        // The program's directory gets its time when the files arrive, also those of other tasks.
+        now.modified.take_if(|_| change == Change::Directory && !has_set_time);
+        let before = record.as_ref().filter(|it| !matches!(it.change, Change::Removal(_)));
+        let changed_bits = match before {
+            Some(it) => it.attributes.changed_bits | (it.in_workspace.mode ^ now.mode),
+            None => plain_mode.map_or(0, |mode| mode ^ now.mode),
         };
-        // The permissions may have changed.
-        let recorded = std::mem::replace(&mut record.change, change);
-        if let Change::Removal(at) | Change::File { seen_at: Some(at), .. } = recorded {
-            record.change.set_seen_at(at);
+        let is_unchanged = |record: &&mut Record| {
+            let Attributes { mode, modified } = record.in_workspace;
+            record.change.digest() == change.digest()
+                && (stat.is_none()
+                    || mode == now.mode && (modified == now.modified || !has_set_time))
+        };
+        let Some(record) = record.filter(is_unchanged) else {
+            let attributes = OutputAttributes { attributes: now, changed_bits, was_locked };
+            return Ok(Some(OwnChange { change, attributes }));
+        };
+        if record.in_workspace.modified != now.modified {
+            record.attributes.attributes.modified = now.modified;
         }
         record.stamp = stamp;
         Ok(None)
+    }
+
+    /// The attributes of the selected files and directories.
+    pub(super) fn attributes(&self, is_selected: impl Fn(&Path, &Record) -> bool) -> AttributeList {
+        let mut list = AttributeList::default();
+        for (path, record) in self.records().filter(|(path, record)| is_selected(path, record)) {
+            if !matches!(record.change, Change::Removal(_)) {
+                list.insert(path, record.attributes);
+            }
+        }
+        list
     }
 
     /// Puts the selected changes into a new archive. Returns `None` if there are none.

@@ -159,6 +159,17 @@ impl LookupRecorder {
         }
     }
 
+    /// The program's name for the absolute `worker_path`, if that is in its outputs.
+    pub(super) fn output_path<'a>(
+        &self,
+        layout: &Layout,
+        worker_path: &'a Path,
+    ) -> Option<&'a Path> {
+        let place = self.resolve(layout, worker_path);
+        (place.owner != PathOwner::Worker && layout.is_output(place.program_path))
+            .then_some(place.program_path)
+    }
+
     /// Calls `note` with the resolved `path` and a test of its existence, unless the path cannot be
     /// a file of the user's.
     fn with_user_path(

@@ -3,20 +3,26 @@
 //! that task, unless it has inherited the file.
 
 use std::collections::BTreeSet;
+use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use allhands_calls::outputs::placement::Placements;
+use allhands_calls::outputs::{LOCK_SUBJECT, lock_warning};
 use allhands_common::failure::Cause;
 use allhands_common::id::TaskId;
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_os::disk::is_full;
 use allhands_os::proc;
+use allhands_store::tree::under_root;
 
 use super::baseline::{Baseline, Changes};
 use super::inheritance::{Inheritance, OutcomeFiles};
-use super::{Layout, TaskEnd, Warning};
+use super::ledger::{ChangedPaths, Circumstances};
+use super::locks::LockedFiles;
+use super::repairs::Repairs;
+use super::{Layout, TaskEnd, Warning, sqlite};
 use crate::call_batch::CallBatch;
 use crate::full_disk;
 
@@ -29,36 +35,124 @@ pub(super) struct OutputTracker {
     /// `None` between tasks.
     pub(super) inheritance: Option<Inheritance>,
     placements: Placements,
+    umask: u16,
+    /// The SQLite databases to which earlier tasks have left a connection. New connections share its
+    /// index, and so would miss any change.
+    connected_databases: BTreeSet<PathBuf>,
+    /// Whether one of those has changed, so that this process should run no further task.
+    pub(super) is_spoiled: bool,
 }
 
 impl OutputTracker {
     pub(super) fn new(layout: &Layout) -> io::Result<Self> {
         let baseline = Baseline::new(layout)?;
         let placements = Placements::default();
-        Ok(Self { baseline, is_incomplete: false, inheritance: None, placements })
+        let umask = proc::umask().unwrap_or(0o022) as u16;
+        Ok(Self {
+            baseline,
+            is_incomplete: false,
+            inheritance: None,
+            placements,
+            umask,
+            connected_databases: BTreeSet::new(),
+            is_spoiled: false,
+        })
     }
 
     /// See [`Inheritance::hand_over`].
     pub(super) fn hand_over(
         &mut self,
         layout: &Layout,
+        locks: &LockedFiles,
         task: StartedTaskRef,
         calls: &mut CallBatch,
         is_native: bool,
     ) -> io::Result<Option<TaskId>> {
-        let Some(inheritance) = &mut self.inheritance else { return Ok(None) };
         let changes = layout.has_writable_inputs().then(|| self.baseline.changes(layout));
-        let changed = changed_paths(&changes.transpose()?.unwrap_or_default());
+        let changes = changes.transpose()?.unwrap_or_default();
+        let Some(inheritance) = &self.inheritance else { return Ok(None) };
+        let changed = self.changed_paths(layout, locks, inheritance, &changes);
+        let Some(inheritance) = &mut self.inheritance else { return Ok(None) };
         inheritance.hand_over(layout, changed, task, calls, is_native)
     }
 
-    /// `find_stray` returns a file that the task has left where it does not come back.
+    /// The changes that others get.
+    fn changed_paths(
+        &self,
+        layout: &Layout,
+        locks: &LockedFiles,
+        inheritance: &Inheritance,
+        changes: &Changes,
+    ) -> ChangedPaths {
+        let Some(root) = &layout.root else { return ChangedPaths::new() };
+        let describe = |(path, stat): (&PathBuf, &Metadata)| {
+            let of_new_file = if stat.is_dir() { 0o777 } else { 0o666 } & !self.umask;
+            let plain_mode = self.baseline.mode_at_start(path, stat).or(Some(of_new_file));
+            // SQLite locks its files in a way that the observer does not see.
+            let is_database = || {
+                let has_pages = stat.len().is_multiple_of(512) && self.baseline.had_file(path);
+                has_pages && sqlite::is_database(&under_root(root, path))
+            };
+            let was_locked = stat.is_file()
+                && stat.len() > 0
+                && (locks.has(path, true) || locks.has(path, false) || is_database());
+            (path.clone(), Circumstances { plain_mode, was_locked })
+        };
+        let removed = changes.removed.keys().map(|path| (path.clone(), Circumstances::default()));
+        let mut changed: ChangedPaths =
+            changes.written.iter().map(describe).chain(removed).collect();
+        let databases = changed.iter().filter_map(|(path, circumstances)| {
+            sqlite::database_of(path).or_else(|| circumstances.was_locked.then_some(&**path))
+        });
+        let databases: BTreeSet<_> = databases.map(sqlite::files_of).collect();
+        for files @ [database, log, index] in &databases {
+            if !sqlite::is_database(&under_root(root, database)) {
+                continue;
+            }
+            let has_wal_changes = changed.contains_key(log) || changed.contains_key(index);
+            if has_wal_changes
+                && !files.iter().any(|path| inheritance.has_record(path))
+                && self.has_only_read(layout, root, files, &changed) == Some(true)
+            {
+                files.iter().for_each(|path| _ = changed.remove(path));
+            } else {
+                changed.entry(database.clone()).or_default();
+                changed.entry(log.clone()).or_default();
+            }
+        }
+        changed
+    }
+
+    /// Whether this process must not show another version of `path`.
+    pub(super) fn is_connected_to(&self, path: &Path) -> bool {
+        self.connected_databases.contains(sqlite::database_of(path).unwrap_or(path))
+    }
+
+    /// Whether a SQLite database has the pages that the task has found.
+    fn has_only_read(
+        &self,
+        layout: &Layout,
+        root: &Path,
+        [database, log, _]: &[PathBuf; 3],
+        changed: &ChangedPaths,
+    ) -> Option<bool> {
+        let now = |path: &Path| Some(under_root(root, path)).filter(|it| it.is_file());
+        let after = sqlite::Version { database: now(database)?, log: now(log) };
+        // The outer `None` is for a file whose original is out of reach.
+        let at_start = |path: &Path| match changed.contains_key(path) {
+            false => Some(now(path)),
+            true if self.baseline.had_file(path) => self.baseline.original(layout, path).map(Some),
+            true => Some(None),
+        };
+        let before = sqlite::Version { database: at_start(database)??, log: at_start(log)? };
+        sqlite::has_same_pages(&before, &after).ok()
+    }
+
     pub(super) fn collect(
         &mut self,
         layout: &Layout,
+        (locks, repairs): (&LockedFiles, &Repairs),
         end: &TaskEnd<'_>,
-        find_stray: impl FnOnce() -> Option<PathBuf>,
-
         warnings: &mut Vec<Warning>,
     ) -> Result<Option<OutcomeFiles>, Cause> {
         let Some(mut inheritance) = self.inheritance.take() else { return Ok(None) };
@@ -66,6 +160,8 @@ impl OutputTracker {
             let new = self.placements.add_task(layout.root.is_none(), inheritance.is_in_pipeline());
             warnings.extend(new.map(|it| Warning { subject: it.into(), text: it.into() }));
         }
+        let of_others = inheritance.take_warnings().into_iter();
+        warnings.extend(of_others.map(|(subject, text)| Warning { subject: subject.into(), text }));
         let Some(root) = &layout.root else { return Ok(None) };
         let mut warn = |about: &str, text: String| {
             warnings.extend(
@@ -79,10 +175,22 @@ impl OutputTracker {
             warn("unread", text.into());
         }
         let changes = self.baseline.changes(layout).map_err(to_cause)?;
-        let new = &changes.written;
-        let mut files = new.iter().filter(|(_, stat)| stat.is_file()).peekable();
+        let changed = self.changed_paths(layout, locks, &inheritance, &changes);
+        let mut files = changes.written.iter().filter(|(_, stat)| stat.is_file()).peekable();
+        // Libraries such as HDF5 lock each file that they create, which harms nobody.
+        let is_relied_on = |path: &Path| {
+            locks.has(path, true) && self.baseline.had_file(path) && changed.contains_key(path)
+        };
+        if let Some((path, _)) = files.clone().find(|(path, _)| is_relied_on(path)) {
+            warn(LOCK_SUBJECT, lock_warning(layout.display_path(path)));
+        }
         let open = files.peek().map(|_| proc::files_open_for_writing()).unwrap_or_default();
-        let first = files.clone().find(|(path, _)| !inheritance.is_inherited(path));
+        let mut still_open = files.clone().filter(|(_, it)| open.contains(&(it.dev(), it.ino())));
+        let connected = still_open.clone().filter_map(|(path, _)| sqlite::database_of(path));
+        self.connected_databases.extend(connected.map(Path::to_owned));
+        self.is_spoiled |= changed.keys().any(|path| self.is_connected_to(path));
+        let first =
+            files.find(|(path, _)| changed.contains_key(*path) && !inheritance.is_inherited(path));
         let first = first.map(|(path, _)| layout.display_path(path).display());
         if let Some(path) = first.filter(|_| end.recurs) {
             warn(
@@ -92,7 +200,7 @@ impl OutputTracker {
                 ),
             );
         }
-        if let Some((path, _)) = files.find(|(_, it)| open.contains(&(it.dev(), it.ino()))) {
+        if let Some((path, _)) = still_open.next() {
             let path = layout.display_path(path).display();
             warn(
                 "open",
@@ -106,20 +214,6 @@ impl OutputTracker {
             // A command may have ignored a failed write.
             full_disk::check(None);
         }
-        let mut changed = changed_paths(&changes);
-        // The task may have moved the only copy of a file out of the folder.
-        if let Some(removed) = changes.removed.keys().rfind(|path| layout.is_shared(path))
-            && let Some(stray) = find_stray()
-        {
-            changed.retain(|path| !changes.removed.contains_key(path));
-            let [removed, stray] = [removed, &stray].map(|it| layout.display_path(it).display());
-            let text = format!(
-                "a task has removed {removed}, but the program keeps it, because the task has also \
-                 written {stray}, which does not come back: share that path too"
-            );
-            warn("moved", text);
-        }
-
         let collected = match self.is_incomplete || end.has_value && end.disk.was_full() {
             true => Err(full_disk::cause("")),
             false if !end.has_value => Ok(None),
@@ -147,15 +241,11 @@ impl OutputTracker {
             warn("forwarded", text);
         }
         let is_sent = matches!(collected, Ok(Some(_)));
-        let restored =
-            self.baseline.restore(layout, &changes, is_sent, |it| inheritance.is_inherited(it));
+        repairs.remember_directories(&changes);
+        let restored = self.baseline.restore(layout, &changes, is_sent);
         self.is_incomplete = restored.as_ref().is_err_and(is_full);
         restored.map_err(to_cause).and(collected)
     }
-}
-
-fn changed_paths(changes: &Changes) -> BTreeSet<PathBuf> {
-    changes.written.keys().chain(changes.removed.keys()).cloned().collect()
 }
 
 /// A lack of space is the worker's fault, so the task may run on another.

@@ -143,16 +143,13 @@ impl StrayScanner {
         warnings.retain(|warning| self.warned_subjects.insert(warning.subject.clone()));
     }
 
-    /// Reports the files that tasks have left since the last scan, and returns one of them.
-    pub(super) fn report_strays(
-        &mut self,
-        layout: &Layout,
-        lookups: &mut Vec<Lookup>,
-    ) -> Option<PathBuf> {
-        let root = layout.root.as_ref()?;
+    /// Reports the files that tasks have left since the last scan.
+    fn report_strays(&mut self, layout: &Layout, lookups: &mut Vec<Lookup>) {
+        let Some(root) = &layout.root else { return };
         let strays: Vec<_> = match layout.mount() {
             Some(mount) => {
-                let changed = mount.take_changes(|path| !layout.is_output(path)).ok()?;
+                let changed =
+                    mount.take_changes(|path| !layout.is_output(path)).unwrap_or_default();
                 let is_stray = |path: &PathBuf| {
                     self.is_of_program(layout, path)
                         && under_root(root, path).symlink_metadata().is_ok_and(|it| !it.is_dir())
@@ -161,7 +158,6 @@ impl StrayScanner {
             }
             None => self.find_stray_files(layout, root),
         };
-        let first = strays.first().cloned();
         let strays = strays.into_iter().filter(|path| {
             self.reported_directories.len() < REPORTED_DIRECTORIES_MAX
                 && self.reported_directories.insert(path.with_file_name(""))
@@ -172,7 +168,6 @@ impl StrayScanner {
             found_on_worker: String::new(),
             detail: String::new(),
         }));
-        first
     }
 
     /// Whether `path` is in a directory that stands for one of the program's, and in no cache

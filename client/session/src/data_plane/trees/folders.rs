@@ -9,23 +9,27 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::error::Error;
+use allhands_calls::originals::finish_interrupted_in;
 use allhands_calls::outputs::edits::SharedFolder;
-use allhands_calls::outputs::poll_removal_count;
+use allhands_common::caching::RUN_PREFIX;
 use allhands_common::limit::CLIENT_LEASE_MS;
 use allhands_common::net::host_port::run_logs_directory;
 use allhands_common::net::random;
 use allhands_common::options::BatchOptions;
 use allhands_common::options::environment::{
-    DIRECTORY_REMOVAL_COUNT, FOLDER_EPOCH, FOLDER_TIME, HOME_PATHS, SHARED_PATHS,
+    FOLDER_EPOCH, FOLDER_TIME, HOME_PATHS, SHARED_PATHS, UMASK,
 };
 use allhands_common::policy::BatchSpec;
-use allhands_os::hex;
+use allhands_os::{hex, proc};
 use allhands_store::folder::runs::{self, RunLog};
-use allhands_store::folder::{Check, Contents, FolderId, Roots, Tracker, split_tree_id, tree_id};
+use allhands_store::folder::{
+    Check, Contents, Entry, FolderId, Roots, Tracker, split_tree_id, tree_id,
+};
 use allhands_store::tree::{Kind, Selection, scan, stamp};
 
 use super::late_files::LateFileWarning;
 use crate::notice::notice;
+use crate::program::SCRIPT;
 
 /// Calls fail if this many other sets of paths are named before workers have their files.
 const FOLDERS_MAX: usize = 256;
@@ -88,6 +92,10 @@ impl Folder {
         let folder = match position.and_then(|at| all.remove(at)) {
             Some(folder) => folder,
             None => {
+                // The cache may not know of a killed program, as in a new container.
+                let notices =
+                    roots.resolved_outputs.iter().flat_map(|it| finish_interrupted_in(it));
+                notices.for_each(notice);
                 let tracker = Tracker::new(roots.clone()).into();
                 Arc::new(Self {
                     id: random::bytes()?,
@@ -171,7 +179,7 @@ impl NamedPaths {
         options.trees.files.id_and_fingerprints = Some(stamp);
         if !outputs.is_empty() {
             options.output_paths_hex = Some(hex::encode_paths(&outputs));
-            options.env.push((DIRECTORY_REMOVAL_COUNT.into(), poll_removal_count().to_string()));
+            options.env.extend(proc::umask().map(|umask| (UMASK.into(), format!("{umask:o}"))));
         }
         for (name, paths) in
             [(SHARED_PATHS, &outputs[self.outputs.len()..]), (HOME_PATHS, &self.in_home())]
@@ -293,14 +301,17 @@ pub(crate) struct SharedVersion {
     folder: Arc<Folder>,
     version: u32,
     shared: BTreeSet<PathBuf>,
-    is_cached: bool,
+    may_be_stale: bool,
 }
 
 impl SharedVersion {
     pub(crate) fn of(spec: &BatchSpec) -> Option<Self> {
         let shared = BTreeSet::from_iter(hex::decode_paths(spec.options.env_value(SHARED_PATHS)?));
         let (folder, version) = version_of(&spec.options)?;
-        Some(Self { folder, version, shared, is_cached: spec.policy.caching.is_some() })
+        // The keys of Rust's calls and of named runs cover the folder.
+        let caching = spec.policy.caching.as_ref().filter(|_| SCRIPT.get().is_some());
+        let may_be_stale = caching.is_some_and(|it| !it.namespace.starts_with(RUN_PREFIX));
+        Some(Self { folder, version, shared, may_be_stale })
     }
 }
 
@@ -314,8 +325,13 @@ impl SharedFolder for SharedVersion {
         self.folder.tracker().has_file(self.version, path, stat)
     }
 
-    fn is_cached(&self) -> bool {
-        self.is_cached
+    fn may_be_stale(&self) -> bool {
+        self.may_be_stale
+    }
+
+    fn has_path(&self, path: &Path) -> bool {
+        let tracker = self.folder.tracker();
+        matches!(tracker.history().get(self.version, path), Some(Entry::File(_) | Entry::Link(_)))
     }
 }
 

@@ -1,0 +1,49 @@
+//! A session's part in keeping the [originals](allhands_calls::originals) of the user's files.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use allhands_calls::error::Error;
+use allhands_calls::originals::{Keeper, Settings, finish_interrupted};
+use allhands_os::shield;
+
+use crate::notice::notice;
+use crate::program::program_name;
+
+#[derive(Debug, Default)]
+pub(crate) struct Originals {
+    settings: Settings,
+    /// The keeper and its stop flag, once the session has outputs.
+    keeper: OnceLock<(Arc<Mutex<Keeper>>, Arc<AtomicBool>)>,
+}
+
+impl Originals {
+    /// Finishes what killed programs have left, before this one reads any file for its tasks. Call
+    /// this on a user's thread, since it reads environment variables.
+    pub(crate) fn open() -> Result<Self, Error> {
+        let settings = Settings::from_env(program_name()).map_err(Error::files)?;
+        finish_interrupted(&settings).iter().for_each(notice);
+        Ok(Self { settings, keeper: OnceLock::new() })
+    }
+
+    pub(crate) fn keeper(&self) -> Arc<Mutex<Keeper>> {
+        let (keeper, _) = self.keeper.get_or_init(|| {
+            let keeper = Keeper::new(self.settings.clone());
+            let stop_flag = keeper.stop_flag();
+            (Arc::new(keeper.into()), stop_flag)
+        });
+        Arc::clone(keeper)
+    }
+
+    /// Lets no further outputs arrive, and waits for those that are being put in place.
+    pub(crate) fn close(&self) {
+        let Some((keeper, is_stopped)) = self.keeper.get() else { return };
+        is_stopped.store(true, Ordering::SeqCst);
+        shield::wait();
+        // The writer may be waiting for the network. If it outlasts the process, the next program
+        // removes what it has staged.
+        if let Ok(mut keeper) = keeper.try_lock() {
+            keeper.close();
+        }
+    }
+}

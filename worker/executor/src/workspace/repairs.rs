@@ -1,0 +1,106 @@
+//! Makes two things work that fail only because a task runs in a workspace: renaming a file from
+//! `TMPDIR` into the outputs, and writing into a directory that the process has made for an earlier
+//! task.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use allhands_os::writers;
+use allhands_store::attributes;
+
+use super::baseline::Changes;
+use super::{Layout, Warning, folder, lock};
+
+/// The most directories that are remembered. Code that makes its directories only once does so first.
+const DIRECTORIES_MAX: usize = 1024;
+
+#[derive(Debug)]
+pub(super) struct Repairs {
+    temporary_directory: PathBuf,
+    /// The directories that earlier tasks have made, with their modes.
+    earlier_directories: Mutex<BTreeMap<PathBuf, u32>>,
+    /// A path to which the running task could not rename a file.
+    refused_rename: Mutex<Option<PathBuf>>,
+}
+
+impl Repairs {
+    pub(super) fn new() -> Self {
+        Self {
+            temporary_directory: std::env::temp_dir(),
+            earlier_directories: Mutex::default(),
+            refused_rename: Mutex::default(),
+        }
+    }
+
+    pub(super) fn remember_directories(&self, changes: &Changes) {
+        let mut known = lock(&self.earlier_directories);
+        known.retain(|path, _| !changes.removed.contains_key(path));
+        let new = changes.written.iter().filter(|(_, stat)| stat.is_dir());
+        let room = DIRECTORIES_MAX - known.len();
+        known
+            .extend(new.take(room).map(|(path, stat)| (path.clone(), stat.mode() & 0o777 | 0o700)));
+    }
+
+    /// Makes `directory` again at `place`, if an earlier task has made it.
+    pub(super) fn remake_directory(
+        &self,
+        directory: &Path,
+        place: &Path,
+    ) -> Option<io::Result<()>> {
+        let mode = *self.earlier_directories.try_lock().ok()?.get(directory)?;
+        if place.exists() {
+            return None;
+        }
+        self.remake_directory(directory.parent()?, place.parent()?);
+        Some(DirBuilder::new().recursive(true).mode(mode).create(place))
+    }
+
+    /// Does what a rename would, by copying. `shown` is the program's name for `to`.
+    pub(super) fn move_in(&self, from: &Path, to: &Path, shown: &Path) -> Option<io::Result<()>> {
+        let copy = to.with_file_name(format!(".allhands-{}", rustix::thread::gettid()));
+        let moved = match from.starts_with(&self.temporary_directory) {
+            true => copy_tree(from, &copy).and_then(|()| fs::rename(&copy, to)),
+            false => Err(ErrorKind::CrossesDevices.into()),
+        };
+        if moved.as_ref().is_err_and(|error| error.kind() == ErrorKind::CrossesDevices) {
+            *self.refused_rename.try_lock().ok()? = Some(shown.into());
+        }
+        _ = folder::remove(if moved.is_ok() { from } else { &copy });
+        Some(moved)
+    }
+
+    /// Ends a task. One that has a value has got around the error, as `shutil.move` does.
+    pub(super) fn end_task(&self, layout: &Layout, has_value: bool) -> Option<Warning> {
+        let path = lock(&self.refused_rename).take().filter(|_| !has_value)?;
+        let text = format!(
+            "a task could not rename a file to {}, because that is on another file system of its \
+             worker: create the file beside its target, or in TMPDIR and close it first",
+            layout.display_path(&path).display()
+        );
+        Some(Warning { subject: "rename".into(), text })
+    }
+}
+
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    let stat = from.symlink_metadata()?;
+    if stat.is_symlink() {
+        return symlink(from.read_link()?, to);
+    }
+    if stat.is_dir() {
+        fs::create_dir(to)?;
+        for entry in fs::read_dir(from)? {
+            let name = entry?.file_name();
+            copy_tree(&from.join(&name), &to.join(&name))?;
+        }
+    } else if stat.is_file() && !writers::Writers::default().has(from) {
+        fs::copy(from, to)?;
+    } else {
+        // A copy would miss what is written later.
+        return Err(ErrorKind::CrossesDevices.into());
+    }
+    attributes::apply(to, attributes::of(&stat))
+}
