@@ -22,6 +22,7 @@ mod config_file;
 mod kubernetes;
 mod launch;
 mod member;
+mod originals;
 #[cfg(test)]
 mod reference;
 mod scale;
@@ -35,6 +36,7 @@ pub(crate) use launch::{
     CloudArgs, ClusterDirArgs, Destination, DownArgs, HostCommand, Provider, UpArgs,
 };
 pub(crate) use member::{DrainArgs, MemberCommand, RecoverArgs, SafeToStopArgs};
+pub(crate) use originals::OriginalsArgs;
 pub(crate) use scale::{ScaleArgs, WORKER_NAME_VARIABLE};
 pub(crate) use target::{BatchSelector, CancelTarget, TaskSelector};
 pub(crate) use trust::{
@@ -114,6 +116,8 @@ pub(crate) enum Command {
     /// List, remove, export or import cached results
     #[command(subcommand)]
     Cache(CacheCommand),
+    /// List the files that tasks have changed on this machine, and put the originals back
+    Originals(OriginalsArgs),
     /// Cancel a job, a batch, a group of tasks or a single task
     Cancel(CancelArgs),
     /// Create, list and revoke join tokens, which give machines and programs their identities

@@ -20,6 +20,7 @@ mod launch;
 mod locate;
 mod log;
 mod operator;
+mod originals;
 mod output;
 mod ports;
 mod query;
@@ -81,6 +82,7 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
         Command::Dashboard(command) => query::show_dashboard(&command),
         Command::Blobs(command) => query::list_blobs(&command),
         Command::Cache(command) => query::run_cache_command(&command),
+        Command::Originals(command) => originals::run(&command),
         Command::Cancel(command) => query::cancel(&command),
         Command::Token(command) => query::run_token_command(&command),
         Command::Identity(command) => query::run_identity_command(&command),
