@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures jobs that read a shared folder, on workers that do not see it.
+"""Measures jobs that read or write a shared folder, on workers that do not see it.
 
 Each run has a new cluster, checks its results, and prints a line of JSON. Like `wide.py`, this
 needs root, and `ALLHANDS` may name the command.
@@ -22,6 +22,7 @@ import zlib
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -56,6 +57,12 @@ def read_and_discard(path: str) -> None:
             pass
 
 
+def write_checksum(size: int, path: str) -> int:
+    contents = os.urandom(size)
+    Path(path).write_bytes(contents)
+    return zlib.crc32(contents)
+
+
 def visit(checksum: Callable[[str], int], path: str, seconds: float) -> tuple[float, int, int]:
     begun = time.monotonic()
     time.sleep(seconds)
@@ -82,7 +89,9 @@ def compare_with_local_copy(path: str) -> dict[str, float]:
 def program() -> None:
     """Run the job that standard input describes, and stay connected until it has been measured."""
     job = json.loads(input())
-    checksum = map_checksum if job["maps"] else read_checksum
+    checksum: Callable[[str], int] = map_checksum if job["maps"] else read_checksum
+    if job["written_bytes"]:
+        checksum = partial(write_checksum, job["written_bytes"])
     begun, cpu = time.monotonic(), time.process_time()
     allhands.init(**{job["option"]: ["."]})
     calls = (allhands.delayed(visit)(checksum, path, job["seconds"]) for path in job["paths"])
@@ -143,7 +152,7 @@ class Bench:
         roles = ("coordinator", "worker")
         meter = Meter({role: [pid for name, pid in pids if role in name] for role in roles})
         command = ["ip", "netns", "exec", PROGRAM, sys.executable, __file__, "program"]
-        env = cluster.env | {"TMPDIR": str(cluster.home)}
+        env = cluster.env | {"TMPDIR": str(cluster.home), "ALLHANDS_CACHE": str(cluster.home)}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         with running(command, cwd=self.folder, env=env, text=True, **pipes) as process:
             print(json.dumps(job), file=process.stdin, flush=True)
@@ -159,20 +168,25 @@ class Bench:
         figures: Figures = json.loads(printed)
         return figures | {"cpu": {"program": figures["cpu"]} | meter.figures()["cpu"]}
 
-    def measure(self, paths: list[str], *, maps: bool = False, copies: bool = False) -> Figures:
+    def measure(
+        self, paths: list[str], *, maps: bool = False, copies: bool = False, writes: bool = False
+    ) -> Figures:
         """Run one task for each of `paths`, on a new cluster."""
         options = self.options
         # The fastest way to copy is `files`, since a shared copy is listed after each task.
         option = "files" if copies else options.option
         copies |= options.copy_files
         job = {"paths": paths, "maps": maps, "option": option, "seconds": options.sleep}
+        job["written_bytes"] = options.bytes if writes else 0
         with ExitStack() as undo:
             cluster = self.start_cluster(undo, copies)
             before = traffic(cluster)
             figures = self.run_program(cluster, job)
             after = traffic(cluster)
+        if writes:
+            self.checksums = {path: read_checksum(str(self.folder / path)) for path in paths}
         if figures.pop("checksums") != [self.checksums[path] for path in paths]:
-            sys.exit("a task has read wrong contents")
+            sys.exit("a file has the wrong contents")
         for name, old, new in zip(("sent", "travelled"), before, after, strict=True):
             figures[f"{name}_copies"] = round((new - old) / (options.count * options.bytes), 4)
         return {"copy_files": copies} | figures
@@ -216,11 +230,25 @@ def far(bench: Bench) -> None:
         bench.report(mounted, order=order, time_to_copying=ratio)
 
 
+def added(bench: Bench) -> None:
+    """Each task writes one new file."""
+    for path in bench.checksums:
+        (bench.folder / path).unlink()
+    replaced(bench)
+
+
+def replaced(bench: Bench) -> None:
+    """Each task replaces one file, whose original is kept."""
+    bench.report(bench.measure(list(bench.checksums), writes=True))
+
+
 DEFAULTS = {
     spread: {"count": 200, "bytes": 10**7, "workers": 4, "store_bytes": 300 * 10**6},
     mapped: {"count": 1, "bytes": 500 * 10**6, "workers": 8},
     few: {"count": 100_000, "bytes": 10_000},
     far: {"count": 10_000, "bytes": 10_000, "round_trip_ms": 40},
+    added: {"count": 20_000, "bytes": 100},
+    replaced: {"count": 2000, "bytes": 100_000},
 }
 
 
@@ -236,7 +264,9 @@ def parse_options() -> argparse.Namespace:
         job.add_argument("--round-trip-ms", type=int, default=0)
         job.add_argument("--sleep", type=float, default=0, help="seconds in each task")
         job.add_argument("--copy-files", action="store_true", help="pass this flag to the workers")
-        job.add_argument("--option", choices=["share", "files"], default="share", help="of `init`")
+        job.add_argument(
+            "--option", choices=["share", "files", "outputs"], default="share", help="of `init`"
+        )
         job.add_argument("--seconds", type=int, default=600, help="give a run up after so long")
         job.set_defaults(run=run, **defaults)
     return parser.parse_args()
