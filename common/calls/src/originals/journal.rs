@@ -19,6 +19,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::faults;
+use super::shelf::Birth;
 use super::step::{Action, Step};
 
 const MAGIC: &[u8; 7] = b"AHJRNL1";
@@ -32,6 +33,8 @@ pub(super) struct Header {
     pub(super) working_directory: OsString,
     /// Where the shelf was made. It moves along if the user renames a directory above it.
     pub(super) shelf: OsString,
+    /// What tells the shelf from a copy.
+    pub(super) birth: Birth,
 }
 
 #[derive(Debug)]

@@ -184,12 +184,13 @@ impl Keeper {
 
     fn add_shelf(&mut self, directory: &Path, is_in_cache: bool) -> io::Result<usize> {
         let lock = Lock::for_new_shelf(directory, &self.shelf_name)?;
-        let header = Header {
-            program: self.settings.program.clone(),
-            working_directory: std::env::current_dir().unwrap_or_default().into(),
-            shelf: lock.shelf.clone().into(),
-        };
         let prepare = || {
+            let header = Header {
+                program: self.settings.program.clone(),
+                working_directory: std::env::current_dir().unwrap_or_default().into(),
+                shelf: lock.shelf.clone().into(),
+                birth: shelf::birth(&lock.shelf)?,
+            };
             match self.shelves.iter().find(|shelf| shelf.is_in_cache) {
                 _ if is_in_cache => shelf::mark_as_in_cache(&lock.shelf)?,
                 // A full cache must not stop the job. The shelf is still found where it is.

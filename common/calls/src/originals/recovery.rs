@@ -67,6 +67,12 @@ fn finish_job(lock: Lock) -> io::Result<Option<&'static str>> {
     let shelves = shelf::with_linked(&lock.shelf);
     let mut locks: Vec<_> = shelves.iter().filter_map(|it| Lock::of_killed_job(it)).collect();
     locks.push(lock);
+    // The steps of a copied journal are about other files, and an archive could have any steps.
+    if let Some(copy) = locks.iter().find(|lock| is_copy(&lock.shelf)) {
+        let has_slots = shelf::slots(&copy.shelf).next().is_some();
+        locks.into_iter().for_each(Lock::release);
+        return if has_slots { Err(io::Error::other("the folder is a copy")) } else { Ok(None) };
+    }
     let mut outcome = None;
     for lock in &locks {
         outcome = outcome.or(finish_shelf(&lock.shelf)?);
@@ -86,6 +92,11 @@ fn finish_job(lock: Lock) -> io::Result<Option<&'static str>> {
     }
     locks.into_iter().for_each(retention::close_shelf);
     Ok(outcome)
+}
+
+fn is_copy(shelf: &Path) -> bool {
+    let opened = Journal::open(shelf).ok().flatten();
+    opened.is_some_and(|(_, contents)| shelf::birth(shelf).ok() != Some(contents.header.birth))
 }
 
 fn finish_shelf(shelf: &Path) -> io::Result<Option<&'static str>> {

@@ -153,6 +153,14 @@ pub(super) fn list(directory: &Path) -> Vec<(PathBuf, bool)> {
     shelves.map(|shelf| (shelf.clone(), has_ended(&shelf))).collect()
 }
 
+/// A shelf's inode and the time at which it was made, as far as its file system records that.
+pub(super) type Birth = (u64, Option<SystemTime>);
+
+pub(super) fn birth(shelf: &Path) -> io::Result<Birth> {
+    let stat = shelf.metadata()?;
+    Ok((stat.ino(), stat.created().ok().filter(|time| *time > SystemTime::UNIX_EPOCH)))
+}
+
 /// Whether a shelf exists and belongs to this user.
 pub(super) fn is_own(shelf: &Path) -> bool {
     shelf.symlink_metadata().is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw())

@@ -2,14 +2,17 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, symlink};
+use std::panic::{catch_unwind, resume_unwind};
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 use tempfile::TempDir;
 
 use super::support::{Job, Node, originals};
-use crate::originals::{JobRecord, Settings, finish_interrupted};
+use crate::originals::faults::set_hook;
+use crate::originals::{JobRecord, Settings, finish_interrupted, finish_interrupted_in};
 
 struct Project {
     _directory: TempDir,
@@ -138,6 +141,30 @@ fn originals_expire_a_month_after_the_last_change_of_their_job() {
     journal.set_modified(UNIX_EPOCH + Duration::from_secs(1)).unwrap();
     finish_interrupted(&project.settings);
     assert!(!hidden.exists());
+}
+
+#[test]
+fn killed_job_is_finished_in_its_folder_but_not_in_a_copy() {
+    let project = Project::new(false);
+    let names = ["a", "b"];
+    names.iter().for_each(|name| project.write(name, "own"));
+    let first = project.root.join("a");
+    set_hook(Some(Box::new(move || match fs::read_to_string(&first).unwrap() == "task" {
+        true => resume_unwind(Box::new("killed")),
+        false => Ok(()),
+    })));
+    let run = || project.run(&mut project.job(), &names.map(|name| (name, Some("task"))));
+    catch_unwind(run).unwrap_err();
+    set_hook(None);
+    let copy = project.root.with_file_name("copy");
+    assert!(Command::new("cp").arg("-a").args([&project.root, &copy]).status().unwrap().success());
+    for (folder, notice, text) in
+        [(&copy, "is a copy", "own"), (&project.root, "put in place", "task")]
+    {
+        let notices = finish_interrupted_in(folder);
+        assert!(matches!(&notices[..], [only] if only.contains(notice)), "{notices:?}");
+        assert_eq!(fs::read_to_string(folder.join("b")).unwrap(), text);
+    }
 }
 
 #[test]
