@@ -15,6 +15,7 @@ pub mod attributes;
 pub mod change;
 mod contents;
 mod delivery;
+pub mod directories;
 pub mod edits;
 pub mod placement;
 pub mod sources;

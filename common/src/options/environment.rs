@@ -25,8 +25,9 @@ pub const LIBRARY_PATH: &str = "ALLHANDS_LIBRARY_PATH";
 /// is set only by programs that receive printed output over a [direct link](crate::wire::direct).
 pub const SESSION: &str = "ALLHANDS_SESSION";
 
-/// Programs of 0.1.3 and earlier raise this count to get new executors.
-const DIRECTORY_REMOVAL_COUNT: &str = "ALLHANDS_REMOVALS";
+/// How often the program has removed directories that its tasks had created. Executors remember such
+/// directories, so a changed count makes workers start new executors.
+pub const DIRECTORY_REMOVAL_COUNT: &str = "ALLHANDS_REMOVALS";
 
 /// Calls with the same value may share a process although their files differ, because the worker
 /// can show each call its own version of the program's folder.

@@ -401,6 +401,7 @@ impl Workspace {
         let apply = |path: &Path, entry: &FolderEntry| {
             if let Some(outputs) = self.outputs.as_ref().filter(|_| layout.is_output(path)) {
                 bytecode::forget(layout, path);
+                self.repairs.on_shown(path, &entry.item);
                 let mut outputs = lock(outputs);
                 outputs.is_spoiled |= outputs.is_connected_to(path);
             }

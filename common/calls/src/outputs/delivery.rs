@@ -19,7 +19,7 @@ use allhands_store::folder::before_replacing;
 use super::archive::{ArchiveReader, OpenArchive};
 use super::change::Change;
 use super::edits::Found;
-use super::{OutputReceiver, ReceivedChange, contents, hash_path};
+use super::{OutputReceiver, ReceivedChange, contents, directories, hash_path};
 use crate::originals::{Existing, Keeper, OPEN_FOR_WRITING, Transaction, failure, refusal};
 
 /// The program's side of a receiver.
@@ -115,7 +115,11 @@ impl Delivery {
             None => {}
         }
         self.commit(archives, &plans)?;
-        self.remember(archives.iter().flat_map(|it| &it.changes).zip(&plans));
+        let all = || archives.iter().flat_map(|it| &it.changes);
+        all()
+            .filter(|it| it.change == Change::Directory)
+            .for_each(|it| directories::watch(&it.path));
+        self.remember(all().zip(&plans));
         Ok(Delivered::All)
     }
 

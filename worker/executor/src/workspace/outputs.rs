@@ -241,7 +241,7 @@ impl OutputTracker {
             warn("forwarded", text);
         }
         let is_sent = matches!(collected, Ok(Some(_)));
-        repairs.remember_directories(&changes);
+        repairs.remember_directories(&self.baseline, &changes);
         let restored = self.baseline.restore(layout, &changes, is_sent);
         self.is_incomplete = restored.as_ref().is_err_and(is_full);
         restored.map_err(to_cause).and(collected)

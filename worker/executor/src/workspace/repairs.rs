@@ -9,22 +9,28 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use allhands_calls::outputs::directories::DIRECTORIES_MAX;
+use allhands_common::wire::folder::Item;
 use allhands_os::writers;
 use allhands_store::attributes;
 
-use super::baseline::Changes;
+use super::baseline::{Baseline, Changes};
 use super::{Layout, Warning, folder, lock};
-
-/// The most directories that are remembered. Code that makes its directories only once does so first.
-const DIRECTORIES_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct Repairs {
     temporary_directory: PathBuf,
-    /// The directories that earlier tasks have made, with their modes.
-    earlier_directories: Mutex<BTreeMap<PathBuf, u32>>,
+    /// The directories that earlier tasks have made.
+    earlier_directories: Mutex<BTreeMap<PathBuf, EarlierDirectory>>,
     /// A path to which the running task could not rename a file.
     refused_rename: Mutex<Option<PathBuf>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct EarlierDirectory {
+    mode: u32,
+    /// Whether the shown version has it. If it is missing then, the running task has removed it.
+    is_in_folder: bool,
 }
 
 impl Repairs {
@@ -36,13 +42,22 @@ impl Repairs {
         }
     }
 
-    pub(super) fn remember_directories(&self, changes: &Changes) {
+    pub(super) fn remember_directories(&self, baseline: &Baseline, changes: &Changes) {
         let mut known = lock(&self.earlier_directories);
         known.retain(|path, _| !changes.removed.contains_key(path));
-        let new = changes.written.iter().filter(|(_, stat)| stat.is_dir());
-        let room = DIRECTORIES_MAX - known.len();
-        known
-            .extend(new.take(room).map(|(path, stat)| (path.clone(), stat.mode() & 0o777 | 0o700)));
+        for (path, stat) in changes.written.iter().filter(|(_, stat)| stat.is_dir()) {
+            if known.len() < DIRECTORIES_MAX && baseline.mode_at_start(path, stat).is_none() {
+                let mode = stat.mode() & 0o777 | 0o700;
+                known.insert(path.clone(), EarlierDirectory { mode, is_in_folder: false });
+            }
+        }
+    }
+
+    /// Follows a change of the shown version at `path`.
+    pub(super) fn on_shown(&self, path: &Path, item: &Item) {
+        if let Some(directory) = lock(&self.earlier_directories).get_mut(path) {
+            directory.is_in_folder = *item != Item::Nothing;
+        }
     }
 
     /// Makes `directory` again at `place`, if an earlier task has made it.
@@ -51,12 +66,13 @@ impl Repairs {
         directory: &Path,
         place: &Path,
     ) -> Option<io::Result<()>> {
-        let mode = *self.earlier_directories.try_lock().ok()?.get(directory)?;
-        if place.exists() {
+        let EarlierDirectory { mode, is_in_folder } =
+            *self.earlier_directories.try_lock().ok()?.get(directory)?;
+        if is_in_folder || place.exists() {
             return None;
         }
         self.remake_directory(directory.parent()?, place.parent()?);
-        Some(DirBuilder::new().recursive(true).mode(mode).create(place))
+        Some(DirBuilder::new().mode(mode).create(place))
     }
 
     /// Does what a rename would, by copying. `shown` is the program's name for `to`.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::error::Error;
 use allhands_calls::originals::finish_interrupted_in;
+use allhands_calls::outputs::directories::poll_removal_count;
 use allhands_calls::outputs::edits::SharedFolder;
 use allhands_common::caching::RUN_PREFIX;
 use allhands_common::limit::CLIENT_LEASE_MS;
@@ -17,7 +18,7 @@ use allhands_common::net::host_port::run_logs_directory;
 use allhands_common::net::random;
 use allhands_common::options::BatchOptions;
 use allhands_common::options::environment::{
-    FOLDER_EPOCH, FOLDER_TIME, HOME_PATHS, SHARED_PATHS, UMASK,
+    DIRECTORY_REMOVAL_COUNT, FOLDER_EPOCH, FOLDER_TIME, HOME_PATHS, SHARED_PATHS, UMASK,
 };
 use allhands_common::policy::BatchSpec;
 use allhands_os::{hex, proc};
@@ -179,6 +180,7 @@ impl NamedPaths {
         options.trees.files.id_and_fingerprints = Some(stamp);
         if !outputs.is_empty() {
             options.output_paths_hex = Some(hex::encode_paths(&outputs));
+            options.env.push((DIRECTORY_REMOVAL_COUNT.into(), poll_removal_count().to_string()));
             options.env.extend(proc::umask().map(|umask| (UMASK.into(), format!("{umask:o}"))));
         }
         for (name, paths) in
