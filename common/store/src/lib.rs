@@ -6,11 +6,11 @@
 //! * [`in_place`] maps a user's files without copying them, [`program`] stores executables, and
 //!   [`tree`] the files that they need. [`folder`] has the versions of the files that a user names,
 //!   whose permissions and times are their [`attributes`].
-//! * [`table`] opens key-value tables, and [`scratch`] makes temporary directories.
+//! * [`scratch`] makes temporary directories.
 //! * [`frames`] is the record format of the job history's files, and of the [`spool`] files that
 //!   protect recent results from a crash.
 //!
-//! Only `map.rs`, `mapped.rs` and `table.rs` use `unsafe`.
+//! Only `map.rs` and `mapped.rs` use `unsafe`.
 
 pub mod attributes;
 pub mod blobs;
@@ -19,11 +19,10 @@ pub mod folder;
 pub mod frames;
 pub mod in_place;
 pub mod map;
-mod mapped;
+pub mod mapped;
 pub mod pieces;
 pub mod program;
 pub mod scratch;
 pub mod spool;
-pub mod table;
 mod threads;
 pub mod tree;

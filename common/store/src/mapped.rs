@@ -14,7 +14,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 ///
 /// # Errors
 /// The file system has no locks.
-pub(crate) fn mark_as_mapped(file: BorrowedFd<'_>, bytes: &Range<u64>) -> io::Result<()> {
+pub fn mark_as_mapped(file: BorrowedFd<'_>, bytes: &Range<u64>) -> io::Result<()> {
     if bytes.is_empty() {
         return Ok(());
     }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 use allhands_common::caching::CacheLimits;
 use allhands_common::id::BlobId;
-use allhands_store::table::heed;
 
 use super::Config;
 use super::entry::ResultHeader;

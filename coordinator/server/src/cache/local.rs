@@ -9,8 +9,8 @@ use std::sync::{Arc, mpsc};
 use allhands_common::id::BlobId;
 use allhands_common::wire::cache_transfer::{TransferRequest, TransferResponse};
 use allhands_store::blobs::Blob;
-use allhands_store::table::OpenError;
 
+use super::lmdb::OpenError;
 use super::{Cache, Config, LocalStore, Request, Responder, Table, Transfer};
 
 /// An open cache directory. It evicts nothing by itself, because only programs know its size limit.

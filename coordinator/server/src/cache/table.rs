@@ -19,13 +19,13 @@ use allhands_common::caching::{CacheKey, CacheLimits, CachedFunction, Caching};
 use allhands_common::codec;
 use allhands_common::id::BlobId;
 use allhands_store::blobs::{Blob, Store};
-use allhands_store::table::heed::types::Bytes;
-use allhands_store::table::heed::{self, Database, Env, MdbError, RoTxn, RwTxn, WithTls};
-use allhands_store::table::{self, OpenError};
+use heed::types::Bytes;
+use heed::{Database, Env, MdbError, RoTxn, RwTxn, WithTls};
 
 use super::blob_files::BlobFiles;
 use super::entry::{self, Outcome, ResultHeader};
 use super::evict::UsageByHour;
+use super::lmdb::{self, OpenError};
 
 mod blobs;
 mod copy;
@@ -271,7 +271,7 @@ impl Table {
     }
 
     fn open_at(place: &Path) -> Result<Self, OpenError> {
-        let env = table::open(place)?;
+        let env = lmdb::open(place)?;
         let failed = |source| OpenError { directory: place.to_owned(), source };
         let make = || {
             let mut txn = env.write_txn()?;
@@ -330,7 +330,7 @@ impl Table {
             txn.commit()?;
             Ok(gone)
         };
-        write().map_err(table::explain_address_limit)
+        write().map_err(lmdb::explain_address_limit)
     }
 
     fn apply_changes(

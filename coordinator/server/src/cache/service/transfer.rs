@@ -9,7 +9,6 @@ use allhands_common::wire::cache_transfer::{
     TransferResponse,
 };
 use allhands_store::blobs::Blob;
-use allhands_store::table::heed;
 
 use super::{Service, strip_worker_id};
 use crate::cache::entry::{Outcome, ResultHeader, hour_of};

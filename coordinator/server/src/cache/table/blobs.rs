@@ -9,7 +9,7 @@ use allhands_common::blob::{BlobRef, ChunkId, Manifest};
 use allhands_common::caching::{CacheKey, CachedFunction};
 use allhands_common::id::BlobId;
 use allhands_store::blobs::{Blob, ReadError};
-use allhands_store::table::heed::{self, RoTxn};
+use heed::RoTxn;
 
 use super::{Changes, ImportedBlob, Table, blobs_of};
 

@@ -7,7 +7,6 @@ use std::collections::btree_map::Entry;
 use std::ops::Bound;
 
 use allhands_common::caching::{CacheKey, CachedFunction};
-use allhands_store::table::heed;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

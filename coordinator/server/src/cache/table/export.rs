@@ -10,8 +10,8 @@ use allhands_common::codec;
 use allhands_common::wire::cache_transfer::{
     PageFunction, PageResult, ResultFilter, ResultPage, Summary, Tally, TransferResponse,
 };
-use allhands_store::table::heed::{self, RoTxn};
 use bytes::Bytes;
+use heed::RoTxn;
 
 use super::{SCAN_BATCH_SIZE, Table, blobs_of, decode_function};
 use crate::cache::{Owner, entry};

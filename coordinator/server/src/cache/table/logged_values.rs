@@ -12,8 +12,8 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_os::disk::{Disk, DiskFile, RealDisk};
-use allhands_store::table::heed::types::{Bytes, Unit};
-use allhands_store::table::heed::{self, Database, RwTxn};
+use heed::types::{Bytes, Unit};
+use heed::{Database, RwTxn};
 
 use super::{PAGE_BYTES, Table};
 use crate::cache::entry::{self, LogLocation};

@@ -3,7 +3,7 @@
 //! The times are in the table's metadata, because the encoding of a function is released. A time is
 //! unknown if an older release has stored the results, or if they came from another coordinator.
 
-use allhands_store::table::heed::{self, RoTxn, RwTxn};
+use heed::{RoTxn, RwTxn};
 
 use super::Table;
 

@@ -7,12 +7,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use heed;
+use allhands_os::file_system;
 use heed::{Env, EnvOpenOptions, MdbError};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
-
-use allhands_os::file_system;
 
 /// Map sizes to try, largest first. They only reserve addresses: the file grows with its contents.
 const MAP_SIZES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];
@@ -62,7 +60,7 @@ fn map_sizes(limit: Option<u64>, file_bytes: u64) -> [usize; 3] {
 }
 
 /// Rewrites an error about the map's size to name `ulimit -v` as the cause, if that limit is set.
-pub fn explain_address_limit(error: heed::Error) -> heed::Error {
+pub(super) fn explain_address_limit(error: heed::Error) -> heed::Error {
     let is_of_map = match &error {
         heed::Error::Io(error) => error.kind() == io::ErrorKind::OutOfMemory,
         error => matches!(error, heed::Error::Mdb(MdbError::MapFull | MdbError::MapResized)),
@@ -81,7 +79,7 @@ pub fn explain_address_limit(error: heed::Error) -> heed::Error {
 /// It cannot be created or mapped, is already open in this process, holds something else, or is on
 /// a network file system. Or a process in another container uses it and has the same process id.
 #[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
-pub fn open(directory: &Path) -> Result<Env, OpenError> {
+pub(super) fn open(directory: &Path) -> Result<Env, OpenError> {
     let failed = |source| OpenError { directory: directory.to_owned(), source };
     std::fs::create_dir_all(directory).map_err(|error| failed(heed::Error::Io(error)))?;
     let refusal = |why| failed(heed::Error::Io(io::Error::new(io::ErrorKind::Unsupported, why)));
@@ -140,7 +138,7 @@ mod tests {
         // Imitate that process: LMDB locks the byte whose offset is the process id.
         let locks = File::open(dir.path().join("lock.mdb")).unwrap();
         let number = u64::from(std::process::id());
-        crate::mapped::mark_as_mapped(locks.as_fd(), &(number..number + 1)).unwrap();
+        allhands_store::mapped::mark_as_mapped(locks.as_fd(), &(number..number + 1)).unwrap();
         let error = chain(&open(dir.path()).unwrap_err());
         assert!(error.contains("another container"), "{error}");
         drop(locks);
