@@ -20,12 +20,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
+use allhands_authority::Authority;
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
-use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::endpoint::{Endpoint, ExpectedPeer};
 use allhands_common::net::identity::Identity;
 use allhands_common::net::local;
+use allhands_common::net::validity::Validity;
 use anyhow::{Context as _, bail};
 use quinn::{RecvStream, SendStream};
 use tempfile::TempDir;

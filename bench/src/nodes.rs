@@ -12,10 +12,10 @@ use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
+use allhands_authority::Authority;
 use allhands_common::blob::{BlobId, CHUNK_BYTES};
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
-use allhands_common::net::authority::Authority;
 use allhands_common::wire::data::{Holder, Node as Name};
 use anyhow::{Context as _, bail};
 use rustix::fs::{FallocateFlags, fallocate};

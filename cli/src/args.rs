@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, JobId};
-use allhands_common::net::authority::{AUTHORITY_VALID_DAYS, IDENTITY_VALID_DAYS};
 use allhands_common::net::host_port::{self, CLUSTER_VARIABLE};
 use allhands_common::net::join::JoinToken;
+use allhands_common::net::validity::{AUTHORITY_VALID_DAYS, IDENTITY_VALID_DAYS};
 use allhands_server::Durability;
 use clap::builder::{OsStringValueParser, RangedU64ValueParser, TypedValueParser as _};
 use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};

@@ -6,13 +6,14 @@ use std::fmt::{self, Display};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use allhands_authority::Authority;
+use allhands_authority::ISSUER_FILES;
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
-use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY};
 use allhands_common::net::identity::Identity;
-use allhands_common::net::issuing;
 use allhands_common::net::random;
+use allhands_common::net::validity::Validity;
 use anyhow::{Context, ensure};
 use serde::Serialize;
 
@@ -211,9 +212,7 @@ impl<'a> Issuer<'a> {
     /// Copies the intermediate authority's files, if they exist, into a coordinator's identity
     /// directory.
     fn install_intermediate(&self, coordinator: &Path) -> anyhow::Result<()> {
-        for file in
-            issuing::ISSUER_FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists())
-        {
+        for file in ISSUER_FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists()) {
             let to = coordinator.join(file.file_name().unwrap_or_default());
             if !to.exists() {
                 let unwritten = || format!("cannot write {}", to.display());
@@ -226,7 +225,7 @@ impl<'a> Issuer<'a> {
     /// Issues each identity in `names` that does not exist yet. Also creates the intermediate
     /// authority if there is none.
     pub(crate) fn issue_missing(&self, names: Vec<(Role, String)>) -> anyhow::Result<()> {
-        if !issuing::ISSUER_FILES.iter().any(|name| self.dir.join(name).exists()) {
+        if !ISSUER_FILES.iter().any(|name| self.dir.join(name).exists()) {
             self.create_intermediate()?;
         }
         for (role, name) in names {

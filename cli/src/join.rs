@@ -8,9 +8,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use allhands_authority::JoinClient;
+use allhands_authority::JoinClient;
 use allhands_common::net::host_port::{self, CLIENT_IDENTITY};
 use allhands_common::net::identity::IdentityFiles;
-use allhands_common::net::join::{JoinClient, JoinToken};
+use allhands_common::net::join::JoinToken;
 use allhands_common::role::Role;
 use allhands_common::trust::NAME_BYTES_MAX;
 use anyhow::{Context, ensure};

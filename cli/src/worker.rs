@@ -26,11 +26,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use allhands_agent::AgentConfig;
+use allhands_authority::renewal;
 use allhands_common::id::{BootId, WorkerId};
 use allhands_common::net::access::Role;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::{host_port, local, random, renewal};
+use allhands_common::net::{host_port, local, random};
 use allhands_common::resources::Resources;
 use allhands_common::wire::measurement::PathMode;
 use allhands_os::account::Account;

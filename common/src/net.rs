@@ -2,10 +2,10 @@
 //!
 //! From the bottom up:
 //!
-//! * [`authority`] makes certificates (`allhands init`), [`identity`] loads one, [`peer`] reads the
-//!   other side's. A certificate carries cluster, role and name.
-//! * [`join`] gets a certificate for a machine that has only a token. [`issuing`] is the
-//!   intermediate authority with which coordinators sign such certificates.
+//! * [`identity`] loads a certificate, and [`peer`] reads the other side's. A certificate carries
+//!   cluster, role, name and [`validity`]. The crate `allhands-authority` makes them.
+//! * [`join`] is how a machine that has only a token asks for a certificate, and [`renewal`] how a
+//!   worker asks for its next one.
 //! * [`endpoint`] is the UDP port of a process, and [`connection`] one authenticated QUIC
 //!   connection on it. [`cause`] explains in plain words why a connection failed.
 //! * [`tunnel`] carries an endpoint's datagrams through `ssh`, where UDP is blocked.
@@ -23,10 +23,9 @@
 //! even on loopback. The embedded cluster needs none: its messages stay inside the process. A
 //! cluster for development uses generated certificates.
 //!
-//! Nothing here survives a crash except the files of [`authority`] and [`identity`].
+//! Nothing here survives a crash except the files of [`identity`].
 
 pub mod access;
-pub mod authority;
 pub mod cause;
 pub mod channel;
 mod congestion;
@@ -37,7 +36,6 @@ mod expiry;
 pub mod handshake;
 pub mod host_port;
 pub mod identity;
-pub mod issuing;
 pub mod join;
 pub mod link;
 pub mod local;
@@ -53,6 +51,7 @@ mod transport;
 pub mod tunnel;
 
 /// Returns `advice` if the error is of this `kind`, and otherwise an empty string.
+pub mod validity;
 fn advice_if_kind(
     error: &std::io::Error,
     kind: std::io::ErrorKind,

@@ -4,6 +4,8 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
+use allhands_authority::IntermediateAuthority;
+use allhands_authority::renewal;
 use allhands_common::chain::chain;
 use allhands_common::frame::SHOWN_RENEWAL_VERSION;
 use allhands_common::net::access::{Purpose, Role};
@@ -12,12 +14,10 @@ use allhands_common::net::endpoint::{
     AcceptError, AcceptedConnection, Endpoint, PendingConnection,
 };
 use allhands_common::net::handshake::{AcceptLinkError, IncomingLink, Refusal, accept_link};
-use allhands_common::net::issuing::IntermediateAuthority;
 use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, JoinerConnection};
 use allhands_common::net::link::Link;
 use allhands_common::net::log_throttle::LogThrottle;
 use allhands_common::net::peer::PeerIdentity;
-use allhands_common::net::renewal;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_server::{Requester, ServerHandle};

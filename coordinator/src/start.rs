@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_authority::IntermediateAuthority;
+use allhands_authority::renewal;
 use allhands_common::chain::chain;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::endpoint::{BindError, Endpoint};
 use allhands_common::net::host_port::{self, HostPort};
-use allhands_common::net::issuing::IntermediateAuthority;
-use allhands_common::net::renewal;
 use allhands_common::wire::members::Members;
 use allhands_history::History;
 use allhands_server::log::{CORE_REQUESTS_MAX, Leadership};
@@ -172,7 +172,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         programs_dir: programs_dir.clone(),
         others: OtherCoordinators { peers: Arc::clone(&peers) as Arc<dyn Peers>, ids },
         identity: config.identity.clone(),
-        issuer: issuing.clone(),
+        issuer: issuing.clone().map(|issuing| issuing as _),
         data_listen: config.data_listen,
         advertised_ip: advertised_ip(&config).await,
         cache: cache::Config {

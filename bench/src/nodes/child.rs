@@ -7,11 +7,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
+use allhands_authority::Authority;
 use allhands_common::blob::CHUNK_BYTES;
 use allhands_common::net::access::Role;
-use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::{Identity, IdentityFiles};
+use allhands_common::net::validity::Validity;
 use allhands_store::blobs::Store;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{self, Fetch, Options, Transfer};

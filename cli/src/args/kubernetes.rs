@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use allhands_common::net::authority::IDENTITY_VALID_DAYS;
+use allhands_common::net::validity::IDENTITY_VALID_DAYS;
 use allhands_common::trust::is_valid_name;
 use clap::{Args, Subcommand};
 

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use allhands_common::id::TokenId;
-use allhands_common::net::authority::{AUTHORITY_VALID_DAYS, IDENTITY_VALID_DAYS};
 use allhands_common::net::join::JoinToken;
+use allhands_common::net::validity::{AUTHORITY_VALID_DAYS, IDENTITY_VALID_DAYS};
 use allhands_common::role::Role;
 use allhands_common::trust::{JOINABLE_ROLES, is_valid_name};
 use clap::{Args, Subcommand, ValueEnum};

@@ -14,10 +14,10 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use allhands_authority::TOKEN_ID_FILE;
 use allhands_common::net::access::Role;
 use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY};
 use allhands_common::net::identity::{Identity, IdentityError};
-use allhands_common::net::issuing::TOKEN_ID_FILE;
 use allhands_common::net::join::JoinToken;
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
 use anyhow::{Context as _, ensure};

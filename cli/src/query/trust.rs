@@ -4,8 +4,8 @@ use std::fmt::{self, Display};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use allhands_common::id::TokenId;
-use allhands_common::net::authority::IDENTITY_VALID_DAYS;
 use allhands_common::net::join::JoinToken;
+use allhands_common::net::validity::IDENTITY_VALID_DAYS;
 use allhands_common::role::Role;
 use allhands_common::trust::{Token as TokenRecord, TrustChange, UnixSeconds};
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, Identities, IdentityView};

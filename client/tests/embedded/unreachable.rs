@@ -6,12 +6,13 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant, SystemTime};
 
 use allhands::Cluster;
+use allhands_authority::Authority;
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
-use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::accept_link;
 use allhands_common::net::identity::Identity;
+use allhands_common::net::validity::Validity;
 
 #[expect(clippy::unwrap_used, reason = "a helper of tests")]
 fn authority(cluster: u8) -> Authority {

@@ -36,7 +36,7 @@ impl CloseCode {
         Self::Revoked,
     ];
 
-    pub(super) const fn to_wire(self) -> VarInt {
+    pub const fn to_wire(self) -> VarInt {
         VarInt::from_u32(match self {
             Self::Done => 0,
             Self::ShuttingDown => 1,

@@ -14,7 +14,6 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::access::{Purpose, Role};
-use super::authority::Validity;
 use super::cause::CloseCode;
 use super::connection::Connection;
 use super::endpoint::{ConnectError, Endpoint, ExpectedPeer};
@@ -23,6 +22,7 @@ use super::host_port::HostPort;
 use super::link::{Link, LinkError, LinkSender};
 use super::log_throttle::LogThrottle;
 use super::random;
+use super::validity::Validity;
 use super::renewal::{RenewalReply, RenewalRequest};
 use crate::bulk::HasBulk;
 use crate::chain::chain;
@@ -123,25 +123,27 @@ impl Dialler {
     /// Shows the coordinator each certificate that replaces `shown`, by a brief second connection.
     /// A worker's link outlives its certificate, so the coordinator would warn about the old one.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
-    async fn show_renewals(&self, mut shown: Validity) -> Infallible {
-        loop {
-            sleep(RENEWAL_CHECK_INTERVAL).await;
-            if SystemTime::now() < shown.renewal_due() {
-                continue;
+    fn show_renewals(&self, mut shown: Validity) -> BoxFuture<'_, Infallible> {
+        Box::pin(async move {
+            loop {
+                sleep(RENEWAL_CHECK_INTERVAL).await;
+                if SystemTime::now() < shown.renewal_due() {
+                    continue;
+                }
+                let current = self.endpoint.identity().validity();
+                if current == shown {
+                    continue;
+                }
+                // Once a link is open, the coordinator has seen the certificate.
+                let dialler = Self { purpose: Purpose::Renewal, ..self.clone() };
+                if let Ok((_link, connection)) =
+                    dialler.dial::<RenewalRequest, RenewalReply>().await
+                {
+                    connection.close(CloseCode::Done, "");
+                    shown = current;
+                }
             }
-            let current = self.endpoint.identity().validity();
-            if current == shown {
-                continue;
-            }
-            // Once a link is open, the coordinator has seen the certificate.
-            let dialler = Self { purpose: Purpose::Renewal, ..self.clone() };
-            if let Ok((_link, connection)) =
-                Box::pin(dialler.dial::<RenewalRequest, RenewalReply>()).await
-            {
-                connection.close(CloseCode::Done, "");
-                shown = current;
-            }
-        }
+        })
     }
 
     /// Keeps a link up until `on_event` returns false. Logs outages, rate-limited by

@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use super::access::Role;
-use super::authority::Validity;
 use super::host_port::{ADMIN_IDENTITY, CLIENT_IDENTITY};
 use super::identity::unix_time;
+use super::validity::Validity;
 use crate::trust::{Expiry, UnixSeconds};
 
 const HOUR_SECONDS: u64 = 3600;

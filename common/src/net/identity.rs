@@ -8,7 +8,7 @@
 //! NAME/reset.key   32 bytes: lets a restarted process disown its former connections (see `reset`)
 //! ```
 //!
-//! A coordinator's directory has two more files; see [`issuing`](super::issuing).
+//! A coordinator's directory has two more files; see `IntermediateAuthority` in `allhands-authority`.
 //!
 //! [`Identity::load`] checks everything that can be checked without a peer, so that wrong, expired
 //! or mismatched files fail at start-up and not at the first connection. The certificate is reread
@@ -23,13 +23,12 @@ use rustls::CertificateError;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
-use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::authority::Validity;
 use super::log_throttle::LogThrottle;
-use super::peer::{PeerIdentity, validity_of};
+use super::peer::PeerIdentity;
 use super::revocations::Revocations;
 use super::tls;
+use super::validity::{Validity, show_date};
 use crate::chain::chain;
 use crate::trust::{Expiry, RevokedName};
 
@@ -37,8 +36,7 @@ mod error;
 mod files;
 
 pub use error::IdentityError;
-pub use files::IdentityFiles;
-pub(super) use files::write_new;
+pub use files::{IdentityFiles, write_new};
 
 /// A verified certificate with its key, the trusted authority, and the revoked names. Cheap to
 /// clone.
@@ -85,11 +83,7 @@ impl Identity {
     }
 
     /// Verifies a certificate chain against this identity's authority, as of `now`.
-    pub(super) fn verify_chain(
-        &self,
-        chain_pem: &[u8],
-        now: SystemTime,
-    ) -> Result<(), rustls::Error> {
+    pub fn verify_chain(&self, chain_pem: &[u8], now: SystemTime) -> Result<(), rustls::Error> {
         let general = |error: &dyn core::error::Error| rustls::Error::General(error.to_string());
         let chain = CertificateDer::pem_slice_iter(chain_pem).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| general(&error))?;
@@ -144,12 +138,12 @@ impl Identity {
     }
 
     /// The validity of the current certificate.
-    pub(super) fn validity(&self) -> Validity {
+    pub fn validity(&self) -> Validity {
         self.0.current_certificate().validity
     }
 
     /// The directory that holds this identity's files.
-    pub(super) fn directory(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         &self.0.directory
     }
 
@@ -274,20 +268,19 @@ fn check_dates(
     certificate: &CertificateDer<'_>,
     now: SystemTime,
 ) -> Result<Validity, IdentityError> {
-    let (_, parsed) = X509Certificate::from_der(certificate).map_err(|source| {
-        IdentityError::NotX509 { path: path.to_owned(), source: source.into() }
-    })?;
-    let validity = parsed.validity();
-    let seconds = i64::try_from(unix_time(now).as_secs()).unwrap_or(i64::MAX);
-    if seconds < validity.not_before.timestamp() {
-        let from = validity.not_before.to_string();
+    let validity = Validity::from_certificate(certificate)
+        .map_err(|source| IdentityError::NotX509 { path: path.to_owned(), source })?;
+    // A certificate's dates are whole seconds.
+    let now = unix_time(now);
+    if now < unix_time(validity.not_before) {
+        let from = show_date(validity.not_before);
         return Err(IdentityError::NotYetValid { path: path.to_owned(), from });
     }
-    if seconds > validity.not_after.timestamp() {
-        let since = validity.not_after.to_string();
+    if now > unix_time(validity.not_after) {
+        let since = show_date(validity.not_after);
         return Err(IdentityError::Expired { path: path.to_owned(), since });
     }
-    Ok(validity_of(&parsed))
+    Ok(validity)
 }
 
 pub(super) fn unix_time(now: SystemTime) -> UnixTime {

@@ -10,51 +10,33 @@
 //! ```
 //! The private key never leaves the joiner, and the token's secret is sent only to a verified
 //! coordinator. A join request is the only message that a coordinator accepts without a
-//! certificate.
+//! certificate. The crate `allhands-authority` makes the keys and certificates.
 
+use core::error::Error;
 use core::fmt;
 use core::str::FromStr;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::net::SocketAddr;
+use std::time::SystemTime;
 
-use quinn::{ClientConfig, Endpoint};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use super::access::Role;
-use super::cause::{Cause, CloseCode};
+use super::cause::CloseCode;
 use super::endpoint::HANDSHAKE_TIMEOUT;
-use super::host_port::HostPort;
-use super::identity::{Identity, IdentityFiles, unix_time};
-use super::issuing::{new_key, signing_request};
-use super::{authority, random, tls};
-use crate::chain::chain;
+use super::identity::{Identity, unix_time};
+use super::validity::Validity;
+use super::{random, tls};
 use crate::codec;
 use crate::frame::{HEADER_BYTES, Header, Kind, Message};
 use crate::id::{AuthorityHash, CoordinatorId, ParseIdError, TokenId, TokenSecret};
-use crate::trust::{TrustError, UnixSeconds};
+use crate::trust::{Serial, TrustError, UnixSeconds};
 
 mod error;
 
-pub use error::{ExchangeError, JoinError};
-
-/// How long a coordinator may take to answer, which includes a commit to the log.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long to wait for the connection's close to be delivered.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
-
-/// The pause before all coordinators are asked again.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
-
-/// A placeholder TLS server name. The server is identified by its certificate.
-const PLACEHOLDER_SERVER_NAME: &str = "join.allhands";
+pub use error::ExchangeError;
 
 /// The token that a user passes to join.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,6 +56,11 @@ impl JoinToken {
     /// The id under which the cluster knows the token.
     pub fn id(&self) -> TokenId {
         token_id_of(self.secret)
+    }
+
+    /// The hash of the certificate of the cluster's authority.
+    pub const fn authority_hash(&self) -> AuthorityHash {
+        self.authority_hash
     }
 }
 
@@ -119,6 +106,31 @@ pub struct JoinRequest {
 }
 
 impl JoinRequest {
+    pub fn new(
+        token: JoinToken,
+        role: Role,
+        name: &str,
+        signing_request: &[u8],
+        now: SystemTime,
+    ) -> Self {
+        Self {
+            secret: token.secret,
+            role,
+            name: name.to_owned(),
+            signing_request: signing_request.to_vec(),
+            sent_at: UnixSeconds(unix_time(now).as_secs()),
+        }
+    }
+
+    /// Sends the request to a coordinator, and waits for its reply.
+    pub async fn send(&self, connection: &quinn::Connection) -> Result<JoinReply, ExchangeError> {
+        let (mut send, mut receive) = connection.open_bi().await?;
+        send.write_all(&encode(self)?).await?;
+        // If the peer is gone, the read below reports it.
+        _ = send.finish();
+        decode(&receive.read_to_end(frame_bytes_max(Kind::JoinReply)).await?)
+    }
+
     /// The id of the joiner's token.
     pub fn token_id(&self) -> TokenId {
         token_id_of(self.secret)
@@ -181,9 +193,34 @@ pub enum JoinRefusal {
 
 impl JoinRefusal {
     /// Whether another coordinator, or the same one later, may answer differently.
-    const fn retry_can_help(&self) -> bool {
+    pub const fn retry_can_help(&self) -> bool {
         matches!(self, Self::NotLeader { .. })
     }
+}
+
+/// Signs the certificates of joiners. It is a trait so that programs, which contain a coordinator
+/// that nobody can join, need not compile the libraries that make certificates.
+pub trait Certifier: fmt::Debug + Send + Sync {
+    /// Whether `token` is the standing token, which admits any number of workers.
+    fn is_standing(&self, token: TokenId) -> bool;
+
+    /// Issues a certificate for the public key in a signing request. Everything else in the request
+    /// is ignored.
+    fn certify(
+        &self,
+        request: &[u8],
+        role: Role,
+        name: &str,
+        validity: Validity,
+    ) -> Result<IssuedCertificate, Box<dyn Error + Send + Sync>>;
+}
+
+/// A certificate issued to a joining machine.
+#[derive(Debug)]
+pub struct IssuedCertificate {
+    /// The new certificate, followed by the intermediate authority's certificate.
+    pub chain_pem: String,
+    pub serial: Serial,
 }
 
 fn encode<T: Message>(message: &T) -> Result<Vec<u8>, ExchangeError> {
@@ -257,147 +294,4 @@ impl Drop for JoinerConnection {
     fn drop(&mut self) {
         self.connection.close(CloseCode::Done.to_wire(), b"");
     }
-}
-
-/// The joining machine's side of the protocol.
-#[derive(Clone, Debug)]
-pub struct JoinClient {
-    pub token: JoinToken,
-    pub role: Role,
-    /// The certificate name to request. If the token was created for a specific name, that name is
-    /// used instead.
-    pub name: String,
-}
-
-impl JoinClient {
-    /// Tries the `coordinators` until the leader responds. Returns an identity for `directory`,
-    /// without writing it. Must be called inside a tokio runtime.
-    ///
-    /// # Errors
-    /// The leader refuses, or no leader responds within `timeout`.
-    pub async fn join(
-        &self,
-        coordinators: &[HostPort],
-        directory: PathBuf,
-        timeout: Duration,
-    ) -> Result<IdentityFiles, JoinError> {
-        let deadline = Instant::now() + timeout;
-        let key = new_key()?;
-        let request = signing_request(&key)?;
-        let crypto = tls::joiner_client(self.token.authority_hash)?;
-        let config = ClientConfig::new(Arc::new(crypto));
-        loop {
-            let mut tried = String::new();
-            let mut all_permanent = true;
-            for coordinator in coordinators {
-                match self.request_certificate(coordinator, &config, &request).await {
-                    Ok((cert_pem, ca_pem)) => {
-                        let files = IdentityFiles {
-                            directory,
-                            cert_pem: cert_pem.into_bytes(),
-                            key_pem: key.serialize_pem().into_bytes(),
-                            ca_pem,
-                            reset_key: authority::generate_reset_key()?,
-                        };
-                        Identity::verify(&files, now())?;
-                        return Ok(files);
-                    }
-                    Err(JoinError::Refused(refusal)) if !refusal.retry_can_help() => {
-                        return Err(refusal.into());
-                    }
-                    Err(error) => {
-                        all_permanent &= !error.retry_can_help();
-                        tried += &format!("\n  {}: {}", coordinator.name(), chain(&error));
-                    }
-                }
-            }
-            if all_permanent || Instant::now() + RETRY_PAUSE >= deadline {
-                return Err(JoinError::NoCoordinator { tried });
-            }
-            sleep(RETRY_PAUSE).await;
-        }
-    }
-
-    /// Asks one coordinator. Returns the certificate chain and the authority's certificate.
-    async fn request_certificate(
-        &self,
-        coordinator: &HostPort,
-        config: &ClientConfig,
-        request: &[u8],
-    ) -> Result<(String, Vec<u8>), JoinError> {
-        let mut failed = None;
-        for address in coordinator.addresses().await? {
-            match connect(address, config).await {
-                Ok((endpoint, connection)) => {
-                    let reply = timeout(RESPONSE_TIMEOUT, self.exchange(&connection, request));
-                    let reply = reply.await.map_err(|_| ExchangeError::TimedOut)??;
-                    connection.close(CloseCode::Done.to_wire(), b"");
-                    _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
-                    return match reply {
-                        JoinReply::Certified { chain_pem, authority_pem } => {
-                            self.check_authority(&authority_pem)?;
-                            Ok((chain_pem, authority_pem))
-                        }
-                        JoinReply::Refused(refusal) => Err(refusal.into()),
-                    };
-                }
-                Err(error) => failed = Some(error),
-            }
-        }
-        Err(failed.unwrap_or(JoinError::NoAddress))
-    }
-
-    async fn exchange(
-        &self,
-        connection: &quinn::Connection,
-        request: &[u8],
-    ) -> Result<JoinReply, ExchangeError> {
-        let message = JoinRequest {
-            secret: self.token.secret,
-            role: self.role,
-            name: self.name.clone(),
-            signing_request: request.to_vec(),
-            sent_at: UnixSeconds(unix_time(now()).as_secs()),
-        };
-        let (mut send, mut receive) = connection.open_bi().await?;
-        send.write_all(&encode(&message)?).await?;
-        // If the peer is gone, the read below reports it.
-        _ = send.finish();
-        decode(&receive.read_to_end(frame_bytes_max(Kind::JoinReply)).await?)
-    }
-
-    /// Checks the root certificate against the hash in the token, because this machine will trust
-    /// that certificate from now on.
-    fn check_authority(&self, authority_pem: &[u8]) -> Result<(), JoinError> {
-        let authority = CertificateDer::from_pem_slice(authority_pem);
-        let is_expected =
-            authority.is_ok_and(|one| tls::hash_certificate(&one) == self.token.authority_hash);
-        if is_expected { Ok(()) } else { Err(JoinError::OtherAuthority) }
-    }
-}
-
-/// Connects from a new endpoint, which the caller must keep for as long as the connection.
-async fn connect(
-    address: SocketAddr,
-    config: &ClientConfig,
-) -> Result<(Endpoint, quinn::Connection), JoinError> {
-    let any: IpAddr = match address {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let endpoint = Endpoint::client((any, 0).into())?;
-    let connecting = endpoint
-        .connect_with(config.clone(), address, PLACEHOLDER_SERVER_NAME)
-        .map_err(|source| JoinError::ConnectSetup { address, source })?;
-    let failed = |source| JoinError::ConnectFailed { address, source };
-    let connected = timeout(HANDSHAKE_TIMEOUT, connecting).await;
-    let connection = connected
-        .map_err(|_| failed(Cause::NoResponse))?
-        .map_err(|error| failed(Cause::from_error(&error)))?;
-    Ok((endpoint, connection))
-}
-
-#[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
-fn now() -> SystemTime {
-    SystemTime::now()
 }

@@ -6,14 +6,12 @@
 //! names.
 
 use core::fmt;
-use std::time::{Duration, UNIX_EPOCH};
 
 use rustls::pki_types::CertificateDer;
-use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{ASN1Time, FromDer, Validity as X509Validity, X509Certificate};
+use webpki::EndEntityCert;
 
 use super::access::Role;
-use super::authority::Validity;
+use super::validity::Validity;
 use crate::id::ClusterId;
 use crate::trust::{Expiry, Serial};
 
@@ -47,27 +45,16 @@ impl PeerIdentity {
 
     /// Extracts the identity from a certificate that has already been verified.
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, PeerIdentityError> {
-        let (_, parsed) = X509Certificate::from_der(certificate)
-            .map_err(|source| PeerIdentityError::Unreadable { source: source.into() })?;
-        let names = parsed
-            .subject_alternative_name()
-            .map_err(|source| PeerIdentityError::Unreadable { source })?
-            .map(|extension| extension.value.general_names.as_slice())
-            .unwrap_or_default();
-        let uri = names
-            .iter()
-            .find_map(|name| match name {
-                GeneralName::URI(uri) if uri.starts_with(ROLE_URI_SCHEME) => Some(*uri),
-                _ => None,
-            })
-            .ok_or(PeerIdentityError::NoRole)?;
+        let parsed = EndEntityCert::try_from(certificate)?;
+        let uri = parsed.valid_uri_names().find(|uri| uri.starts_with(ROLE_URI_SCHEME));
+        let uri = uri.ok_or(PeerIdentityError::NoRole)?;
         let (cluster, role, name) =
             parse_uri(uri).ok_or_else(|| PeerIdentityError::BadRole { uri: uri.to_owned() })?;
-        if !names.contains(&GeneralName::DNSName(&host_name(cluster, role))) {
+        if !parsed.valid_dns_names().any(|host| host == host_name(cluster, role)) {
             return Err(PeerIdentityError::MissingHostName { role });
         }
-        let validity = validity_of(&parsed);
-        Ok(Self { cluster, role, name, serial: Serial(format!("{:x}", parsed.serial)), validity })
+        let validity = Validity::from_certificate(certificate)?;
+        Ok(Self { cluster, role, name, serial: serial_in_hex(parsed.serial()), validity })
     }
 
     /// As [`Self::from_certificate`], for the other side of a QUIC connection.
@@ -92,23 +79,24 @@ impl PeerIdentity {
     }
 }
 
-pub(super) fn validity_of(certificate: &X509Certificate<'_>) -> Validity {
-    let second = |time: ASN1Time| {
-        UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or_default())
-    };
-    let X509Validity { not_before, not_after } = *certificate.validity();
-    Validity { not_before: second(not_before), not_after: second(not_after) }
+/// The log holds serial numbers in this form: in lower case, and without leading zeros.
+fn serial_in_hex(big_endian: &[u8]) -> Serial {
+    let digits: String = big_endian.iter().map(|byte| format!("{byte:02x}")).collect();
+    match digits.trim_start_matches('0') {
+        "" => Serial("0".into()),
+        digits => Serial(digits.into()),
+    }
 }
 
 /// The URI with which a certificate states its holder's cluster, role and name.
-pub(super) fn role_uri(cluster: ClusterId, role: Role, name: &str) -> String {
+pub fn role_uri(cluster: ClusterId, role: Role, name: &str) -> String {
     format!("{ROLE_URI_SCHEME}{cluster}/role/{role}/{name}")
 }
 
 /// The DNS name in a certificate, which a dialler uses as the TLS server name. The name contains
 /// the role and cluster but not the machine, so addresses may change. To check the machine, compare
 /// [`PeerIdentity::name`].
-pub(super) fn host_name(cluster: ClusterId, role: Role) -> String {
+pub fn host_name(cluster: ClusterId, role: Role) -> String {
     format!("{role}.{cluster}.allhands")
 }
 
@@ -128,7 +116,9 @@ pub enum PeerIdentityError {
     #[error("the peer showed no certificate")]
     NoCertificate,
     #[error("cannot parse the certificate as X.509")]
-    Unreadable { source: x509_parser::error::X509Error },
+    Unreadable(#[from] webpki::Error),
+    #[error("cannot read the certificate's dates")]
+    BadDates(#[from] der::Error),
     #[error("the certificate names no role; issue one with `allhands init`")]
     NoRole,
     #[error("the certificate belongs to cluster {theirs}, but this is cluster {ours}")]
@@ -154,6 +144,13 @@ mod tests {
         let uri = role_uri(cluster, Role::Worker, "w-1");
         assert_eq!(uri, "allhands://07070707070707070707070707070707/role/worker/w-1");
         assert_eq!(parse_uri(&uri), Some((cluster, Role::Worker, "w-1".to_owned())));
+    }
+
+    #[test]
+    fn serial_numbers_have_no_leading_zeros() {
+        assert_eq!(serial_in_hex(&[0x00, 0x9f, 0x00]).0, "9f00");
+        assert_eq!(serial_in_hex(&[0x0a, 0x01]).0, "a01");
+        assert_eq!(serial_in_hex(&[0x00]).0, "0");
     }
 
     #[test]

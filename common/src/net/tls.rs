@@ -180,7 +180,7 @@ pub(super) fn client(identity: &Identity) -> Result<QuicClientConfig, TlsError> 
 
 /// A client configuration for a joining machine, which has no certificate and knows only the hash
 /// of the CA's certificate.
-pub(super) fn joiner_client(authority_hash: AuthorityHash) -> Result<QuicClientConfig, TlsError> {
+pub fn joiner_client(authority_hash: AuthorityHash) -> Result<quinn::ClientConfig, TlsError> {
     let pinned = PinnedAuthorityVerifier { authority_hash, provider: crypto_provider() };
     let mut config = rustls::ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -191,7 +191,7 @@ pub(super) fn joiner_client(authority_hash: AuthorityHash) -> Result<QuicClientC
     config.alpn_protocols = vec![JOIN_ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
-    Ok(QuicClientConfig(config.into()))
+    Ok(quinn::ClientConfig::new(Arc::new(QuicClientConfig(config.into()))))
 }
 
 /// Accepts only a coordinator whose chain ends at the authority with this hash. With any other
@@ -254,6 +254,6 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
 }
 
 /// The hash of a CA certificate, as it appears in a join token.
-pub(super) fn hash_certificate(certificate: &CertificateDer<'_>) -> AuthorityHash {
+pub fn hash_certificate(certificate: &CertificateDer<'_>) -> AuthorityHash {
     AuthorityHash::from_hash(blake3::hash(certificate))
 }

@@ -4,8 +4,8 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use allhands_authority::Authority;
 use allhands_common::net::access::{Purpose, Role};
-use allhands_common::net::authority::Authority;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::dial::{self, Dialler, Event, LinkDown};
 use allhands_common::net::endpoint::{ConnectError, Endpoint, ExpectedPeer};

@@ -109,7 +109,7 @@ async fn link_is_closed_on_malformed_input() {
 
 async fn raw_hello(
     connection: &quinn::Connection,
-    ca: &allhands_common::net::authority::Authority,
+    ca: &allhands_authority::Authority,
 ) -> (quinn::SendStream, quinn::RecvStream) {
     let (mut send, receive) = connection.open_bi().await.unwrap();
     let hello = allhands_common::net::handshake::Hello {

@@ -6,10 +6,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use allhands_authority::Authority;
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
-use allhands_common::net::authority::{Authority, IDENTITY_VALID_DAYS, Validity};
 use allhands_common::net::identity::{Identity, IdentityError, IdentityFiles};
+use allhands_common::net::validity::{IDENTITY_VALID_DAYS, Validity};
 
 use crate::support::*;
 

@@ -4,14 +4,16 @@
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use allhands_authority::Authority;
+use allhands_authority::IntermediateAuthority;
+use allhands_authority::{JoinClient, JoinError};
 use allhands_common::net::access::Role;
-use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::cause::Cause;
 use allhands_common::net::endpoint::{AcceptError, AcceptedConnection, Endpoint};
 use allhands_common::net::host_port::HostPort;
 use allhands_common::net::identity::{Identity, IdentityFiles};
-use allhands_common::net::issuing::IntermediateAuthority;
-use allhands_common::net::join::{JoinClient, JoinError, JoinReply, JoinToken};
+use allhands_common::net::join::{Certifier as _, JoinReply, JoinToken};
+use allhands_common::net::validity::Validity;
 
 use crate::support::raw::RawClient;
 use crate::support::*;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::issuing::IntermediateAuthority;
+use allhands_common::net::join::Certifier;
+use allhands_common::net::spawn::BoxFuture;
 use allhands_common::wire::members::Members;
 use allhands_store::scratch::reserved_bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -83,7 +84,7 @@ pub struct ClusteredConfig {
     /// The certificate and key that all of this coordinator's endpoints use.
     pub identity: Identity,
     /// Issues certificates to joining nodes, if this coordinator can.
-    pub issuer: Option<Arc<IntermediateAuthority>>,
+    pub issuer: Option<Arc<dyn Certifier>>,
     /// The address on which the relay listens. Port 0 means any free port.
     pub data_listen: SocketAddr,
     /// Where others reach this machine.

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::SystemTime;
 
+use allhands_authority::Authority;
 use allhands_common::id::ClusterId;
-use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::handshake::accept_link;
 use allhands_common::net::identity::Identity;
+use allhands_common::net::validity::Validity;
 use tokio::sync::Semaphore;
 
 use super::*;

@@ -4,11 +4,12 @@
 use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
 
+use allhands_authority::Authority;
+use allhands_authority::IntermediateAuthority;
 use allhands_common::codec;
 use allhands_common::id::{ClusterId, TokenSecret};
-use allhands_common::net::authority::{Authority, Validity};
-use allhands_common::net::issuing::IntermediateAuthority;
-use allhands_common::net::join::JoinRequest;
+use allhands_common::net::join::{Certifier as _, JoinRequest};
+use allhands_common::net::validity::Validity;
 use allhands_common::trust::{JOINABLE_ROLES, UnixSeconds};
 use rcgen::{CertificateParams, KeyPair};
 

@@ -5,8 +5,9 @@ use std::fs;
 use std::time::{Duration, Instant, SystemTime};
 
 use allhands::prelude::*;
-use allhands_common::net::authority::{Authority, Validity};
+use allhands_authority::Authority;
 use allhands_common::net::identity::Identity;
+use allhands_common::net::validity::Validity;
 use allhands_common::role::Role;
 
 use crate::batch::{connect, connect_to};

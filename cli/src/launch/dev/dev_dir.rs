@@ -15,7 +15,7 @@ use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
-use allhands_common::net::authority::IDENTITY_VALID_DAYS;
+use allhands_common::net::validity::IDENTITY_VALID_DAYS;
 use allhands_os::machine;
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};

@@ -13,12 +13,13 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use allhands_authority::ISSUER_FILES;
 use allhands_common::net::host_port::{
     self, ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY, CLUSTER_VARIABLE,
 };
 use allhands_common::net::identity::Identity;
+use allhands_common::net::random;
 use allhands_common::net::tunnel::GATEWAYS_FILE;
-use allhands_common::net::{issuing, random};
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
@@ -194,7 +195,7 @@ impl ClusterDir {
             CLIENT_IDENTITY,
             ADMIN_IDENTITY,
         ];
-        let own = own.into_iter().chain(issuing::ISSUER_FILES).map(str::to_owned);
+        let own = own.into_iter().chain(ISSUER_FILES).map(str::to_owned);
         let numbered = (1..=self.saved.numbers).flat_map(|n| [worker_name(n), coordinator_name(n)]);
         own.chain(numbered).try_for_each(|name| self.remove_entry(&name))
     }

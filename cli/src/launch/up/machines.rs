@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use allhands_common::net::authority::IDENTITY_VALID_DAYS;
+use allhands_common::net::validity::IDENTITY_VALID_DAYS;
 use allhands_common::role::Role;
 use allhands_common::trust::Token;
 use anyhow::{Context, anyhow, ensure};

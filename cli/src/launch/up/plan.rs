@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use allhands_common::net::access::Role as Certified;
-use allhands_common::net::authority::IDENTITY_VALID_DAYS;
 use allhands_common::net::host_port::{self, ADMIN_IDENTITY};
+use allhands_common::net::validity::IDENTITY_VALID_DAYS;
 use anyhow::Context;
 
 use super::cluster_dir::{ClusterDir, Host};

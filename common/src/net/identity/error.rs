@@ -4,7 +4,6 @@ use std::io;
 use std::path::PathBuf;
 
 use rustls::pki_types::pem;
-use x509_parser::error::X509Error;
 
 use crate::net::advice_if_kind;
 use crate::net::peer::PeerIdentityError;
@@ -26,7 +25,7 @@ pub enum IdentityError {
     #[error("{path} holds no certificate", path = path.display())]
     NoCertificate { path: PathBuf },
     #[error("{path} is not an X.509 certificate", path = path.display())]
-    NotX509 { path: PathBuf, source: X509Error },
+    NotX509 { path: PathBuf, source: der::Error },
     #[error("{path} is not an allhands certificate", path = path.display())]
     NotAllhands { path: PathBuf, source: PeerIdentityError },
     #[error("{path} expired on {since}; issue a new identity with `allhands init`", path = path.display())]

@@ -63,7 +63,7 @@ impl IdentityFiles {
     }
 
     /// Replaces the directory's certificate with a renewed one.
-    pub(in crate::net) fn replace_certificate(&self) -> io::Result<()> {
+    pub fn replace_certificate(&self) -> io::Result<()> {
         let path = self.directory.join(CERT_FILE);
         RealDisk.replace(&path, &self.cert_pem)?;
         fs::set_permissions(path, Permissions::from_mode(0o644))
@@ -71,7 +71,7 @@ impl IdentityFiles {
 }
 
 /// Creates a file that must not exist yet, and syncs it.
-pub(in crate::net) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+pub fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(bytes)?;
     file.sync_all()

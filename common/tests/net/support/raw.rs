@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use allhands_common::net::authority::Authority;
+use allhands_authority::Authority;
 use allhands_common::net::identity::IdentityFiles;
 use quinn::ConnectionError;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};

@@ -7,16 +7,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use allhands_authority::Authority;
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::frame::{Header, Kind};
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::{Purpose, Role};
-use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::cause::Cause;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{Endpoint, ExpectedPeer};
 use allhands_common::net::handshake::{Hello, Welcome};
 use allhands_common::net::identity::Identity;
+use allhands_common::net::validity::Validity;
 use allhands_common::wire::data::{Holder, Node};
 use allhands_store::blobs::Store;
 use allhands_store::map::Map;

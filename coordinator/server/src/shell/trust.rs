@@ -11,10 +11,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_common::chain::chain;
 use allhands_common::codec::EncodeError;
-use allhands_common::net::authority::Validity;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::issuing::IntermediateAuthority;
-use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest};
+use allhands_common::net::join::{Certifier, JoinRefusal, JoinReply, JoinRequest};
+use allhands_common::net::validity::Validity;
 use allhands_common::role::Role;
 use allhands_common::time::ClusterTime;
 use allhands_common::trust::{
@@ -47,7 +46,7 @@ pub(crate) struct Credentials {
     /// The certificate and key that all of this coordinator's endpoints use.
     pub(crate) identity: Identity,
     /// Issues certificates to joining nodes, if this coordinator can.
-    pub(crate) issuer: Option<Arc<IntermediateAuthority>>,
+    pub(crate) issuer: Option<Arc<dyn Certifier>>,
 }
 
 /// A requester waiting for a change to be committed, with the reply that it gets on success.
@@ -265,7 +264,7 @@ impl Shell {
         let validity = Validity::for_days(now, token.validity_days);
         let certified = issuing.certify(&request.signing_request, request.role, &name, validity);
         let certified = certified.map_err(|error| {
-            tracing::warn!(error = chain(&error), "cannot issue a certificate to a joining node");
+            tracing::warn!(error = chain(&*error), "cannot issue a certificate to a joining node");
             JoinRefusal::BadRequest
         })?;
         let until = validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();

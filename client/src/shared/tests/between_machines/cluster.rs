@@ -9,15 +9,16 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use allhands_agent::AgentConfig;
+use allhands_authority::Authority;
 use allhands_common::id::{BlobId, BootId, ClusterId, CoordinatorId, WorkerId};
 use allhands_common::net::access::Purpose;
-use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::dial::Dialler;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::host_port::HostPort;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::local;
+use allhands_common::net::validity::Validity;
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, Blobs};

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 
+use allhands_authority::Authority;
 use allhands_common::net::access::Role;
-use allhands_common::net::authority::Authority;
 use allhands_common::wire::data::{Holder, Node};
 use allhands_store::blobs::{OpenStoreError, Store};
 use allhands_test_support::eventually_async;

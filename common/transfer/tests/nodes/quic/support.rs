@@ -12,15 +12,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, SystemTime};
 
+use allhands_authority::Authority;
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::{Purpose, Role};
-use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::open_link;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::{LinkReceiver, LinkSender};
+use allhands_common::net::validity::Validity;
 use allhands_common::wire::data::{ChunkSet, DataRequest, DataResponse, Holder, Node};
 use allhands_store::blobs::Store;
 use allhands_store::map::Map;

@@ -9,21 +9,25 @@
 //!               from the cluster's start
 //! ```
 
+use std::error::Error;
 use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
+use allhands_common::id::{ClusterId, TokenId};
+use allhands_common::net::identity::{Identity, write_new};
+use allhands_common::net::join::{Certifier, IssuedCertificate};
+use allhands_common::net::peer::{self, PeerIdentity};
+use allhands_common::net::validity::{AUTHORITY_VALID_DAYS, Validity};
+use allhands_common::role::Role;
+use allhands_common::trust::JOINABLE_ROLES;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, CertifiedIssuer,
-    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
+    BasicConstraints, CertificateSigningRequestParams, CertifiedIssuer, GeneralSubtree, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
 };
 
-use super::access::Role;
-use super::authority::{self, AUTHORITY_VALID_DAYS, AuthorityError, Validity};
-use super::identity::{Identity, write_new};
-use super::peer::{self, PeerIdentity};
-use crate::id::{ClusterId, TokenId};
-use crate::trust::{JOINABLE_ROLES, Serial};
+use crate::error::AuthorityError;
+use crate::material::{base_params, leaf_params, new_key, signing_request};
 
 const ISSUER_CERT_FILE: &str = "issuer.pem";
 const ISSUER_KEY_FILE: &str = "issuer.key";
@@ -49,21 +53,13 @@ impl core::fmt::Debug for IntermediateAuthority {
     }
 }
 
-/// A certificate issued to a joining machine.
-#[derive(Debug)]
-pub struct IssuedCertificate {
-    /// The new certificate, followed by the intermediate authority's certificate.
-    pub chain_pem: String,
-    pub serial: Serial,
-}
-
 impl IntermediateAuthority {
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
-    pub(super) fn create(
+    pub(crate) fn create(
         cluster: ClusterId,
         root: &Issuer<'_, KeyPair>,
     ) -> Result<Self, AuthorityError> {
-        let mut params = authority::base_params(
+        let mut params = base_params(
             &format!("allhands {cluster} joining"),
             Validity::for_days(SystemTime::now(), AUTHORITY_VALID_DAYS),
         );
@@ -138,7 +134,7 @@ impl IntermediateAuthority {
             Self { cluster: identity.subject().cluster, certificate_pem, issuer, standing_token };
         let now = SystemTime::now();
         let [role, ..] = JOINABLE_ROLES;
-        let trial = issuing.certify(
+        let trial = issuing.sign(
             &signing_request(&new_key()?)?,
             role,
             "trial",
@@ -150,14 +146,8 @@ impl IntermediateAuthority {
         Ok(Some(issuing))
     }
 
-    /// Whether `token` is the standing token, which admits any number of workers.
-    pub fn is_standing(&self, token: TokenId) -> bool {
-        self.standing_token == Some(token)
-    }
-
-    /// Issues a certificate for the public key in a signing request. Everything else in the request
-    /// is ignored.
-    pub fn certify(
+    /// Issues a certificate for the public key in a signing request.
+    fn sign(
         &self,
         request: &[u8],
         role: Role,
@@ -166,7 +156,7 @@ impl IntermediateAuthority {
     ) -> Result<IssuedCertificate, AuthorityError> {
         let request = CertificateSigningRequestParams::from_der(&request.into())
             .map_err(|source| AuthorityError::BadSigningRequest { source })?;
-        let certificate = authority::leaf_params(self.cluster, role, name, validity)?
+        let certificate = leaf_params(self.cluster, role, name, validity)?
             .signed_by(&request.public_key, &self.issuer)
             .map_err(AuthorityError::generation_failed)?;
         let own = PeerIdentity::from_certificate(certificate.der())
@@ -176,14 +166,14 @@ impl IntermediateAuthority {
     }
 
     /// Renews a peer's certificate, with the same key and lifetime.
-    pub(super) fn renew(
+    pub(crate) fn renew(
         &self,
         request: &[u8],
         peer: &PeerIdentity,
         now: SystemTime,
     ) -> Result<IssuedCertificate, AuthorityError> {
         let validity = Validity::for_duration(now, peer.validity.lifetime());
-        let certified = self.certify(request, peer.role, &peer.name, validity)?;
+        let certified = self.sign(request, peer.role, &peer.name, validity)?;
         match certified.serial == peer.serial {
             true => Ok(certified),
             false => Err(AuthorityError::KeyMismatch),
@@ -191,12 +181,18 @@ impl IntermediateAuthority {
     }
 }
 
-pub(super) fn new_key() -> Result<KeyPair, AuthorityError> {
-    KeyPair::generate().map_err(AuthorityError::generation_failed)
-}
+impl Certifier for IntermediateAuthority {
+    fn is_standing(&self, token: TokenId) -> bool {
+        self.standing_token == Some(token)
+    }
 
-/// Builds a certificate request for this key.
-pub(super) fn signing_request(key: &KeyPair) -> Result<Vec<u8>, AuthorityError> {
-    let request = CertificateParams::default().serialize_request(key);
-    Ok(request.map_err(AuthorityError::generation_failed)?.der().to_vec())
+    fn certify(
+        &self,
+        request: &[u8],
+        role: Role,
+        name: &str,
+        validity: Validity,
+    ) -> Result<IssuedCertificate, Box<dyn Error + Send + Sync>> {
+        Ok(self.sign(request, role, name, validity)?)
+    }
 }

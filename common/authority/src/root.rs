@@ -6,82 +6,29 @@
 //! DIR/ca.key        its private key (mode 0600): it gives full control of the cluster;
 //!                   keep it off the machines
 //! DIR/cluster-id    32 hexadecimal digits
-//! DIR/issuer.*      the intermediate authority for joining with a token, see issuing.rs
-//! DIR/NAME/         one directory per identity, see identity.rs
+//! DIR/issuer.*      the intermediate authority for joining with a token, see intermediate.rs
+//! DIR/NAME/         one directory per identity, see allhands_common::net::identity
 //! ```
 //!
 //! Files are never overwritten. If a file already exists, the error gives its path.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
-};
-use time::OffsetDateTime;
+use allhands_common::id::ClusterId;
+use allhands_common::net::identity::{IdentityFiles, write_new};
+use allhands_common::net::validity::{AUTHORITY_VALID_DAYS, Validity};
+use allhands_common::role::Role;
+use rcgen::{BasicConstraints, CertifiedIssuer, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 
-use super::access::Role;
-use super::identity::{IdentityFiles, write_new};
-use super::issuing::IntermediateAuthority;
-use super::{peer, tls};
-use crate::id::ClusterId;
-use crate::trust::is_valid_name;
-
-mod error;
-
-pub use error::AuthorityError;
+use crate::error::AuthorityError;
+use crate::intermediate::IntermediateAuthority;
+use crate::material::{base_params, generate_reset_key, leaf_params};
 
 const CA_CERTIFICATE_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca.key";
 const CLUSTER_ID_FILE: &str = "cluster-id";
-
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// New certificates are backdated by this much, for machines whose clocks lag.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60 * 60);
-
-/// Lifetime of an authority.
-pub const AUTHORITY_VALID_DAYS: u32 = 3652;
-
-/// Default lifetime of an identity.
-pub const IDENTITY_VALID_DAYS: u32 = 365;
-
-/// The validity period of a certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Validity {
-    pub not_before: SystemTime,
-    pub not_after: SystemTime,
-}
-
-impl Validity {
-    /// Valid for `days` from `now`, but no more than [`AUTHORITY_VALID_DAYS`].
-    pub fn for_days(now: SystemTime, days: u32) -> Self {
-        Self::for_duration(now, DAY * days.min(AUTHORITY_VALID_DAYS))
-    }
-
-    /// Valid for `life` from `now`, and backdated by an hour for clocks that lag.
-    pub fn for_duration(now: SystemTime, life: Duration) -> Self {
-        Self { not_before: now - CLOCK_SKEW_MAX, not_after: now + life }
-    }
-
-    /// The length of the validity period, not counting the hour by which it was backdated.
-    pub(super) fn lifetime(&self) -> Duration {
-        let whole = self.not_after.duration_since(self.not_before).unwrap_or_default();
-        whole.saturating_sub(CLOCK_SKEW_MAX)
-    }
-
-    /// The last part of the lifetime, in which the certificate should be renewed.
-    pub(super) fn renewal_period(&self) -> Duration {
-        self.lifetime() / 3
-    }
-
-    /// The time at which two thirds of the lifetime have passed.
-    pub(super) fn renewal_due(&self) -> SystemTime {
-        self.not_after - self.renewal_period()
-    }
-}
 
 /// A certificate authority with its private key.
 pub struct Authority {
@@ -188,45 +135,4 @@ impl Authority {
     pub fn create_intermediate(&self) -> Result<IntermediateAuthority, AuthorityError> {
         IntermediateAuthority::create(self.cluster, &self.issuer)
     }
-}
-
-/// The parameters of a process's certificate.
-pub(super) fn leaf_params(
-    cluster: ClusterId,
-    role: Role,
-    name: &str,
-    validity: Validity,
-) -> Result<CertificateParams, AuthorityError> {
-    if !is_valid_name(name) {
-        return Err(AuthorityError::BadName { name: name.to_owned() });
-    }
-    let text = |text: String| text.try_into().map_err(AuthorityError::generation_failed);
-    let mut params = base_params(&format!("{role} {name}"), validity);
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-    params.use_authority_key_identifier_extension = true;
-    params.subject_alt_names = vec![
-        SanType::DnsName(text(peer::host_name(cluster, role))?),
-        SanType::URI(text(peer::role_uri(cluster, role, name))?),
-    ];
-    Ok(params)
-}
-
-pub(super) fn generate_reset_key() -> Result<[u8; 32], AuthorityError> {
-    let mut reset_key = [0; 32];
-    let filled = tls::crypto_provider().secure_random.fill(&mut reset_key);
-    filled.map_err(|_| AuthorityError::NoEntropy)?;
-    Ok(reset_key)
-}
-
-/// The parameters that all certificates share. The dates are always set, because rcgen's defaults
-/// are 1975 to 4096.
-pub(super) fn base_params(common_name: &str, validity: Validity) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, common_name);
-    params.not_before = OffsetDateTime::from(validity.not_before);
-    params.not_after = OffsetDateTime::from(validity.not_after);
-    params
 }

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::id::ParseIdError;
-use crate::net::advice_if_kind;
-use crate::net::peer::PeerIdentityError;
+use allhands_common::id::ParseIdError;
+use allhands_common::net::advice_if_kind;
+use allhands_common::net::peer::PeerIdentityError;
 
 /// Why an authority could not be made, saved, loaded or used.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +49,7 @@ pub enum AuthorityError {
 }
 
 impl AuthorityError {
-    pub(in crate::net) fn generation_failed(source: rcgen::Error) -> Self {
+    pub(crate) fn generation_failed(source: rcgen::Error) -> Self {
         Self::Generate { source }
     }
 
