@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use allhands_authority::JoinClient;
-use allhands_authority::JoinClient;
 use allhands_common::net::host_port::{self, CLIENT_IDENTITY};
 use allhands_common::net::identity::IdentityFiles;
 use allhands_common::net::join::JoinToken;

@@ -144,7 +144,7 @@ pub(crate) fn run(command: &WorkerArgs) -> anyhow::Result<()> {
         tokio::spawn(renewal::keep_renewed(identity.clone(), addresses.clone()));
         let endpoint = Endpoint::bind_to_dial(identity, &addresses)?;
         let coordinators = Coordinators::Remote { endpoint, addresses };
-        Ok(Box::pin(allhands_worker::run(config, coordinators, shutdown)).await?)
+        Ok(allhands_worker::run(config, coordinators, Box::pin(shutdown)).await?)
     })?
 }
 

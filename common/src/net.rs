@@ -16,7 +16,8 @@
 //! * [`host_port`] parses and resolves the coordinators' addresses. [`dial`] keeps links to them,
 //!   [`roster`] tracks which links should exist, and [`log_throttle`] rate-limits warnings about
 //!   missing ones.
-//! * [`random`] reads the system's random bytes, and [`local`] runs a single-threaded runtime.
+//! * [`random`] reads the system's random bytes, [`local`] runs a single-threaded runtime, and
+//!   [`spawn`] starts futures.
 //!
 //! **There is no insecure mode.** An [`endpoint::Endpoint`] cannot be made without an
 //! [`identity::Identity`], so a process without certificates has no address on any network, not
@@ -46,13 +47,14 @@ pub mod renewal;
 mod reset;
 mod revocations;
 pub mod roster;
+pub mod spawn;
 pub mod tls;
 mod transport;
 pub mod tunnel;
+pub mod validity;
 
 /// Returns `advice` if the error is of this `kind`, and otherwise an empty string.
-pub mod validity;
-fn advice_if_kind(
+pub fn advice_if_kind(
     error: &std::io::Error,
     kind: std::io::ErrorKind,
     advice: &'static str,

@@ -13,6 +13,7 @@ use allhands_common::net::dial::{self, Event};
 use allhands_common::net::endpoint::{Endpoint, HANDSHAKE_TIMEOUT};
 use allhands_common::net::handshake::{IncomingLink, open_link};
 use allhands_common::net::link::Link;
+use allhands_common::net::spawn::JoinSet;
 use allhands_common::role::Role;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
@@ -20,7 +21,6 @@ use allhands_common::wire::resident::{FromReplica, ToReplica};
 use allhands_transfer::node::Transfer;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::output_forwarder::ProgramLinks;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
+use allhands_common::net::spawn::spawn;
 use allhands_common::wire::measurement::DiskFault;
 use allhands_os::disk::is_full;
 use allhands_store::blobs::Store;
@@ -29,7 +30,7 @@ const PROBE_DATA: [u8; 4096] = [0; 4096];
 pub(crate) fn watch(store: Store, scratch: PathBuf) -> mpsc::Receiver<Option<DiskFault>> {
     let (changes, receiver) = mpsc::channel(1);
     let data = store.dir().parent().unwrap_or_else(|| store.dir()).to_owned();
-    tokio::spawn(async move {
+    spawn(async move {
         let mut reporter = Reporter { changes, last_fault: None };
         while !reporter.changes.is_closed() {
             sleep(PROBE_INTERVAL).await;

@@ -34,6 +34,7 @@ use allhands_common::blob::{BlobId, BlobRef, chunks_covering};
 use allhands_common::chain::chain;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
+use allhands_common::net::spawn::{JoinSet, spawn_blocking};
 use allhands_common::trust::RevokedName;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
 use allhands_common::wire::worker::{FromWorker, StoreInfo};
@@ -46,7 +47,6 @@ use allhands_transfer::obtain::obtain;
 use allhands_transfer::store::{BlobGuard, ProgramOverlay};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
 pub use error::FetchError;
 use holder_requests::HolderRequests;
@@ -199,7 +199,7 @@ impl Fetcher {
         let store = self.store.clone();
         let blob = fetch.blob;
         let chunks = chunks_covering(fetch.byte_range.clone().unwrap_or(0..fetch.blob_bytes));
-        let here = tokio::task::spawn_blocking(move || {
+        let here = spawn_blocking(move || {
             let Some(blob) = store.get_partial(&blob) else { return false };
             chunks.is_empty()
                 || blob
@@ -354,9 +354,8 @@ async fn handle_reports(fetcher: Fetcher, mut reports: mpsc::Receiver<Report>) {
 
 async fn repair(fetcher: Fetcher, blob: BlobId, chunk: u32) {
     let store = fetcher.store.clone();
-    let manifest = tokio::task::spawn_blocking(move || {
-        store.get_partial(&blob).map(|blob| Arc::clone(blob.manifest()))
-    });
+    let manifest =
+        spawn_blocking(move || store.get_partial(&blob).map(|blob| Arc::clone(blob.manifest())));
     let Ok(Some(manifest)) = manifest.await else { return };
     let Some(range) = manifest.chunk_byte_range(chunk) else { return };
     if let Err(error) = fetcher.fetch(blob, manifest.bytes(), range).await {

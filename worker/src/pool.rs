@@ -47,6 +47,7 @@ use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
 use allhands_common::limit::EXECUTOR_RANGES_MAX;
+use allhands_common::net::spawn::spawn_local;
 
 use allhands_common::wire::executor::ToExecutor;
 use tokio::sync::mpsc;
@@ -147,7 +148,7 @@ impl Pool {
                 let cause =
                     Cause::ExecutorDied { signal: None, exit: None, stderr_tail, deaths: 1 };
                 let events = self.events.clone();
-                tokio::task::spawn_local(async move {
+                spawn_local(async move {
                     let died = ExecutorEvent::Died { running: Vec::new(), culprit: None, cause };
                     _ = events.send((executor, died)).await;
                 });
@@ -168,7 +169,7 @@ impl Pool {
         let of_job = spawn
             .job
             .map_or(Ok(None), |job| self.job_directories.get_or_create(job, &spawn, &self.config));
-        tokio::task::spawn_local(supervisor.run(spawn, of_job));
+        spawn_local(supervisor.run(spawn, of_job));
     }
 
     /// Removes the temporary files of jobs that are not in `jobs`, once their executors have ended.
@@ -239,7 +240,7 @@ impl Pool {
             return;
         }
         let events = self.events.clone();
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             for task in stacks::running_tasks(&handle) {
                 if let Some(stack) = stacks::capture(&handle, task, false).await {
                     _ = events.send((executor, stack)).await;

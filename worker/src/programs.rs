@@ -12,10 +12,10 @@ use std::path::PathBuf;
 
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
+use allhands_common::net::spawn::JoinSet;
 use allhands_common::program::{Piece, Platform, Program, ProgramId};
 use allhands_store::program;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::task::JoinSet;
 
 use crate::fetch::Fetcher;
 use download::Download;

@@ -17,10 +17,11 @@ use allhands_common::net::dial::Event;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::host_port::HostPort;
 use allhands_common::net::roster::{Roster, RosterChanges};
+use allhands_common::net::spawn::JoinSet;
 use allhands_common::wire::members::Members;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use tokio::sync::mpsc::{self, UnboundedSender};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use leader::{LeaderChange, LeaderTracker};

@@ -16,6 +16,7 @@ use std::time::Duration;
 use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
 use allhands_common::limit::{DRAIN_TRANSFER_TIMEOUT_MS, PIN_GRACE_MS, WORKER_RESULT_BATCHES_MAX};
+use allhands_common::net::spawn::LocalBoxFuture;
 use allhands_common::time::Instant;
 use allhands_common::wire::measurement::{DiskFault, FileMode, Measurement};
 use allhands_common::wire::resident::ToReader;
@@ -117,10 +118,18 @@ impl fmt::Display for Lines<'_> {
 ///
 /// # Errors
 /// When it cannot be started, or no coordinator will ever take it.
-pub async fn run(
+pub fn run(
     config: Config,
     coordinators: Coordinators,
-    shutdown: impl Future<Output = ()>,
+    shutdown: LocalBoxFuture<'_, ()>,
+) -> LocalBoxFuture<'_, Result<(), RunError>> {
+    Box::pin(run_until(config, coordinators, shutdown))
+}
+
+async fn run_until(
+    config: Config,
+    coordinators: Coordinators,
+    shutdown: LocalBoxFuture<'_, ()>,
 ) -> Result<(), RunError> {
     let Config {
         agent,

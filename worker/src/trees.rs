@@ -29,6 +29,7 @@ use allhands_agent::{AgentConfig, SpawnParams};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
+use allhands_common::net::spawn::spawn;
 use allhands_common::options;
 use allhands_common::options::environment::{
     DIRECTORY_FINGERPRINT, LIBRARY_PATH, WORKING_DIRECTORY, WORKING_DIRECTORY_HEX,
@@ -183,7 +184,7 @@ impl Trees {
         };
         let fetcher = self.fetcher.clone();
         let user = self.users.least_privileged();
-        tokio::spawn(async move {
+        spawn(async move {
             let Some(tree) = stamp::tree_id(&stamp) else { return };
             let is_shared = run_blocking(move || stamp::is_tree_shared(&stamp, user)).await;
             let response = ToProgram::Probed { tree, is_shared, workers: 0 };

@@ -101,8 +101,11 @@ fn fetch_as_extra(dir: &Path, blob: BlobId, length: usize) -> Vec<u8> {
         let blobs = Blobs::for_daemon(store.clone(), fetcher.clone());
         let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();
         let coordinators = Coordinators::Remote { endpoint, addresses: places };
-        let work =
-            allhands_worker::run(config(&own, blobs, plane), coordinators, std::future::pending());
+        let work = allhands_worker::run(
+            config(&own, blobs, plane),
+            coordinators,
+            Box::pin(std::future::pending()),
+        );
         let fetched = tokio::select! {
             run = work => panic!("the worker has ended: {run:?}"),
             fetched = fetcher.fetch(blob, length as u64, 0..length as u64) => fetched,

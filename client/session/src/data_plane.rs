@@ -25,6 +25,7 @@ use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{ConnectError, Endpoint, ExpectedPeer};
 use allhands_common::net::host_port::HostPort;
 use allhands_common::net::identity::Identity;
+use allhands_common::net::spawn::JoinSet;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
 use allhands_store::scratch::Directory;
 use allhands_transfer::exchange::Config;
@@ -32,7 +33,6 @@ use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Options, Transfer, runtime_builder};
 use allhands_transfer::store::BlobGuard;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 
 use super::Session;
 use super::direct::{LinkRequest, WorkerLinks};

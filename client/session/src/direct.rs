@@ -13,11 +13,12 @@ use allhands_common::net::access::Purpose;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::dial::{self, Event, LinkDown};
 use allhands_common::net::handshake::open_link;
+use allhands_common::net::spawn::JoinSet;
 use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
 use allhands_protocol::WorkerLinkId;
 use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 
 use super::Session;
 use super::link::BUILD_VERSION;

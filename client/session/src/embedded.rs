@@ -20,6 +20,7 @@ use allhands_common::blob::BlobId;
 use allhands_common::id::{BootId, TaskId, WorkerId};
 use allhands_common::net::channel::Channel;
 use allhands_common::net::random;
+use allhands_common::net::spawn::spawn_local;
 use allhands_common::resources::Resources;
 use allhands_os::machine;
 use allhands_server::{ServerHandle, cache};
@@ -30,7 +31,7 @@ use allhands_worker::blobs::{Blobs, StoreConfig};
 use allhands_worker::pool::{Environment, ExecutorCommand, Launch};
 use allhands_worker::{Config, Coordinators, platform};
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinHandle, spawn_local};
+use tokio::task::JoinHandle;
 
 use crate::blobs::LocalWorker;
 use crate::link::ClientChannel;
@@ -173,7 +174,7 @@ pub(super) fn start(
     let why = ExitCause::default();
     let coordinators = Rc::clone(&why);
     let coordinator = spawn_local(async move {
-        if let Err(error) = Box::pin(core).await {
+        if let Err(error) = core.await {
             _ = coordinators.set(chain(&error));
         }
     });
@@ -187,9 +188,9 @@ pub(super) fn start(
     });
     let workers = Rc::clone(&why);
     let worker = spawn_local(async move {
-        let never = std::future::pending();
+        let never = Box::pin(std::future::pending());
         let run = allhands_worker::run(worker, Coordinators::Embedded(workers_channel), never);
-        if let Err(error) = Box::pin(run).await {
+        if let Err(error) = run.await {
             _ = workers.set(chain(&error));
         }
     });

@@ -19,13 +19,14 @@ use std::time::Duration;
 
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
+use allhands_common::net::spawn::{JoinSet, spawn_blocking};
 use allhands_common::wire::data::Holder;
 use allhands_transfer::inquiry::{FETCH_TIMEOUT, HolderInquiry, HolderUpdates, NoHolderReason};
 use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Fetch, FetchError as Unfetched, Transfer};
 use allhands_transfer::obtain::{self, HolderLookup};
 use allhands_transfer::store::BlobGuard;
-use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
+use tokio::task::AbortHandle;
 
 use super::Session;
 use super::holdings::{HoldError, Holdings, ReceivedBlob};

@@ -16,6 +16,7 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::host_port::HostPort;
 use allhands_common::net::link::LinkError;
 use allhands_common::net::roster::{Roster, RosterChanges};
+use allhands_common::net::spawn::spawn_local;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::members::Members;
 use allhands_protocol::Peer;
@@ -87,7 +88,7 @@ impl Links {
 
     fn start_link(self: &Rc<Self>, number: usize, place: HostPort) {
         let task = Rc::clone(self).maintain_link(Peer(number), place);
-        self.tasks.borrow_mut().push(tokio::task::spawn_local(task));
+        self.tasks.borrow_mut().push(spawn_local(task));
     }
 
     /// Keeps a link to the coordinator at `address` until the session ends. At that point a

@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::access::{Purpose, Role};
@@ -22,12 +21,13 @@ use super::host_port::HostPort;
 use super::link::{Link, LinkError, LinkSender};
 use super::log_throttle::LogThrottle;
 use super::random;
-use super::validity::Validity;
 use super::renewal::{RenewalReply, RenewalRequest};
+use super::validity::Validity;
 use crate::bulk::HasBulk;
 use crate::chain::chain;
 use crate::frame::Message;
 use crate::id::CoordinatorId;
+use crate::net::spawn::{BoxFuture, JoinSet};
 
 /// How long one attempt to connect may take; a live coordinator takes a few milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -113,11 +113,17 @@ impl Dialler {
     pub async fn dial<Out: Message, In: Message>(
         &self,
     ) -> Result<(Link<Out, In>, Connection), LinkDown> {
-        let addresses = self.endpoint.resolve_host(&self.address).await?;
-        let expected = ExpectedPeer { role: Role::Coordinator, name: None };
-        let connection = connect(&self.endpoint, &addresses, expected, CONNECT_TIMEOUT).await?;
+        let connection = self.connect().await?;
         let (link, _) = open_link(&connection, self.purpose, self.build_version).await?;
         Ok((link, connection))
+    }
+
+    fn connect(&self) -> BoxFuture<'_, Result<Connection, LinkDown>> {
+        Box::pin(async move {
+            let addresses = self.endpoint.resolve_host(&self.address).await?;
+            let expected = ExpectedPeer { role: Role::Coordinator, name: None };
+            Ok(connect(&self.endpoint, &addresses, expected, CONNECT_TIMEOUT).await?)
+        })
     }
 
     /// Shows the coordinator each certificate that replaces `shown`, by a brief second connection.

@@ -25,6 +25,7 @@ use super::peer::PeerIdentityError;
 use super::transport::{self, TrafficClass};
 use super::tunnel::{Gateway, Tunnel};
 use super::{peer, reset, tls};
+use crate::net::spawn::BoxFuture;
 
 mod error;
 mod fresh_ports;
@@ -280,44 +281,48 @@ impl Endpoint {
     ///
     /// The peer checks *our* certificate only after this function has returned. A rejection appears
     /// as an error from the first [`open_link`](super::handshake::open_link).
-    pub async fn connect(
-        &self,
+    pub fn connect<'a>(
+        &'a self,
         address: SocketAddr,
-        expected: ExpectedPeer<'_>,
+        expected: ExpectedPeer<'a>,
         deadline: Duration,
-    ) -> Result<Connection, ConnectError> {
-        let direct = self.connect_over_udp(address, expected, deadline);
-        let Some(tunnel) = &self.tunnel else { return direct.await };
-        let note = |is_needed| {
-            move |_: &Connection| tunnel.was_last_dial_tunnelled.store(is_needed, Ordering::Relaxed)
-        };
-        let mut direct = pin!(async { direct.await.inspect(note(false)) });
-        let mut tunnelled = pin!(async {
-            if !tunnel.was_last_dial_tunnelled.load(Ordering::Relaxed) {
-                sleep(UDP_HEAD_START).await;
+    ) -> BoxFuture<'a, Result<Connection, ConnectError>> {
+        Box::pin(async move {
+            let direct = self.connect_over_udp(address, expected, deadline);
+            let Some(tunnel) = &self.tunnel else { return direct.await };
+            let note = |is_needed| {
+                move |_: &Connection| {
+                    tunnel.was_last_dial_tunnelled.store(is_needed, Ordering::Relaxed)
+                }
+            };
+            let mut direct = pin!(async { direct.await.inspect(note(false)) });
+            let mut tunnelled = pin!(async {
+                if !tunnel.was_last_dial_tunnelled.load(Ordering::Relaxed) {
+                    sleep(UDP_HEAD_START).await;
+                }
+                tunnel.open().await.map_err(|cause| ConnectError::Tunnel { cause })?;
+                let deadline = deadline.max(HANDSHAKE_TIMEOUT);
+                self.connect_from(&tunnel.quic_endpoint, address, expected, deadline)
+                    .await
+                    .inspect(note(true))
+            });
+            // Any response decides the race, even a refusal.
+            let is_unanswered = |dialled: &Result<_, _>| {
+                use ConnectError::{Failed, Invalid, Tunnel};
+                matches!(
+                    dialled,
+                    Err(Failed { source: Cause::NoResponse, .. } | Invalid { .. } | Tunnel { .. })
+                )
+            };
+            tokio::select! {
+                biased;
+                first = &mut direct => if is_unanswered(&first) { tunnelled.await } else { first },
+                first = &mut tunnelled => match is_unanswered(&first) {
+                    true => Some(direct.await).filter(|second| !is_unanswered(second)).unwrap_or(first),
+                    false => first,
+                },
             }
-            tunnel.open().await.map_err(|cause| ConnectError::Tunnel { cause })?;
-            let deadline = deadline.max(HANDSHAKE_TIMEOUT);
-            self.connect_from(&tunnel.quic_endpoint, address, expected, deadline)
-                .await
-                .inspect(note(true))
-        });
-        // Any response decides the race, even a refusal.
-        let is_unanswered = |dialled: &Result<_, _>| {
-            use ConnectError::{Failed, Invalid, Tunnel};
-            matches!(
-                dialled,
-                Err(Failed { source: Cause::NoResponse, .. } | Invalid { .. } | Tunnel { .. })
-            )
-        };
-        tokio::select! {
-            biased;
-            first = &mut direct => if is_unanswered(&first) { tunnelled.await } else { first },
-            first = &mut tunnelled => match is_unanswered(&first) {
-                true => Some(direct.await).filter(|second| !is_unanswered(second)).unwrap_or(first),
-                false => first,
-            },
-        }
+        })
     }
 
     async fn connect_over_udp(

@@ -16,6 +16,7 @@ use super::endpoint::HANDSHAKE_TIMEOUT;
 use super::link::{FrameReader, FrameWriter, Link, LinkError};
 use crate::frame::{FrameError, Kind, Message};
 use crate::id::ClusterId;
+use crate::net::spawn::BoxFuture;
 
 mod error;
 
@@ -94,13 +95,22 @@ pub async fn open_link<Out: Message, In: Message>(
     purpose: Purpose,
     build_version: &str,
 ) -> Result<(Link<Out, In>, Welcome), OpenError> {
-    let peer = connection.peer_label();
     if purpose.frame_kinds() != (Out::KIND, In::KIND) {
         return Err(OpenError::WrongFrameKinds { purpose, out: Out::KIND, back: In::KIND });
     }
+    let (writer, reader, welcome) = open_stream(connection, purpose, build_version).await?;
+    Ok((Link::new(writer, reader), welcome))
+}
+
+fn open_stream<'a>(
+    connection: &'a Connection,
+    purpose: Purpose,
+    build_version: &str,
+) -> BoxFuture<'a, Result<(FrameWriter, FrameReader, Welcome), OpenError>> {
+    let peer = connection.peer_label();
     let (cluster, _) = connection.own_cluster_and_role();
     let hello = Hello { cluster, purpose, build_version: build_version.to_owned() };
-    let exchange = async {
+    let exchange = async move {
         let (send, receive) = connection.quinn().open_bi().await.map_err(|error| {
             LinkError::Lost { peer: peer.clone(), source: Cause::from_error(&error) }
         })?;
@@ -117,11 +127,12 @@ pub async fn open_link<Out: Message, In: Message>(
             return Err(OpenError::Refused { peer: peer.clone(), source: reason });
         }
         let welcome = reader.decode(&head)?;
-        Ok((Link::new(writer, reader), welcome))
+        Ok((writer, reader, welcome))
     };
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange)
-        .await
-        .map_err(|_| OpenError::NoResponse { peer: peer.clone() })?
+    Box::pin(async move {
+        let answered = tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange).await;
+        answered.map_err(|_| OpenError::NoResponse { peer: peer.clone() })?
+    })
 }
 
 /// Waits for the next stream that the peer opens, reads its [`Hello`] and refuses what is not
@@ -208,8 +219,8 @@ impl IncomingLink {
 
     /// Refuses the link for a reason beyond the access checks, such as overload. Returns an error
     /// for the caller to log.
-    pub async fn refuse(self, reason: Refusal) -> AcceptLinkError {
-        refuse(self.writer, &self.connection, reason).await
+    pub fn refuse(self, reason: Refusal) -> BoxFuture<'static, AcceptLinkError> {
+        Box::pin(async move { refuse(self.writer, &self.connection, reason).await })
     }
 }
 

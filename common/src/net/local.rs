@@ -6,6 +6,8 @@ use std::panic::resume_unwind;
 
 use tokio::runtime::{Builder, LocalOptions};
 
+use super::spawn::LocalBoxFuture;
+
 /// Runs `future` to completion on this thread. The future may start further tasks with
 /// `spawn_local`.
 ///
@@ -17,7 +19,7 @@ use tokio::runtime::{Builder, LocalOptions};
 /// The runtime cannot be created, most likely for lack of descriptors.
 pub fn run<F: Future + 'static>(future: F) -> io::Result<F::Output> {
     let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default())?;
-    let task = runtime.spawn_local(future);
+    let task = runtime.spawn_local(Box::pin(future) as LocalBoxFuture<'_, F::Output>);
     match runtime.block_on(task) {
         Ok(output) => Ok(output),
         Err(error) => match error.try_into_panic() {

@@ -13,6 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use crate::net::spawn::spawn;
+
 use quinn::{EndpointConfig, TokioRuntime};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -91,7 +93,7 @@ impl Tunnel {
             state: state.subscribe(),
             resolved_names: resolved_names.subscribe(),
         };
-        tokio::spawn(
+        spawn(
             Driver { outgoing_frames, incoming_datagrams, state, resolved_names }
                 .run(gateways, open_requests),
         );

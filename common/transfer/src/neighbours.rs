@@ -25,12 +25,12 @@ use std::time::{Duration, Instant};
 use allhands_common::blob::{BlobId, BlobRef, ChunkId, Manifest, chunks_covering};
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
+use allhands_common::net::spawn::{JoinSet, spawn_blocking};
 use allhands_os::fd_passing;
 use allhands_store::blobs::{InUse, Store};
 use allhands_store::scratch;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 use tokio::net::UnixListener;
-use tokio::task::{JoinSet, spawn_blocking};
 
 /// The most requests that are served at a time.
 const REQUESTERS_MAX: usize = 16;

@@ -35,6 +35,7 @@ use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{BULK_SOCKETS_MAX, ConnectError, Endpoint};
 use allhands_common::net::handshake::IncomingLink;
+use allhands_common::net::spawn::{BoxFuture, spawn};
 use allhands_common::wire::data::{Holder, Node};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot};
@@ -221,7 +222,7 @@ impl Transfer {
             traffic_counter: traffic_counter.clone(),
         };
         let shell = Shell::new(endpoint, options, Arc::clone(&store), serve_from, reports, handles);
-        tokio::spawn(shell.run(queue, stop.clone()));
+        spawn(shell.run(queue, stop.clone()));
         let guard = Arc::new(stop.drop_guard());
         (Self { inputs, store: DynStore(store), want_ids, traffic_counter, _stop: guard }, reported)
     }
@@ -244,40 +245,42 @@ impl Transfer {
         self.submit_and_wait(fetch, true).await
     }
 
-    async fn submit_and_wait(
+    fn submit_and_wait(
         &self,
         fetch: Fetch,
         is_pipelined: bool,
-    ) -> Result<CompletedFetch, FetchError> {
-        let blob = fetch.blob;
-        let local_blob =
-            store_io::open_existing(Arc::clone(&self.store.0), blob, fetch.byte_range.clone())
+    ) -> BoxFuture<'_, Result<CompletedFetch, FetchError>> {
+        Box::pin(async move {
+            let blob = fetch.blob;
+            let local_blob =
+                store_io::open_existing(Arc::clone(&self.store.0), blob, fetch.byte_range.clone())
+                    .await
+                    .map_err(|source| FetchError::Store { blob, source: Arc::new(source) })?;
+            let want = self.want_ids.next();
+            let (result_sender, outcome) = oneshot::channel();
+            let (mut reply, replied) = oneshot::channel();
+            let new =
+                NewWant { want, fetch, local_blob, is_repair: false, is_pipelined, result_sender };
+            let stopped = |_| FetchError::Stopped { blob };
+            self.inputs
+                .send(Input::Want(Box::new(new)))
                 .await
-                .map_err(|source| FetchError::Store { blob, source: Arc::new(source) })?;
-        let want = self.want_ids.next();
-        let (result_sender, outcome) = oneshot::channel();
-        let (mut reply, replied) = oneshot::channel();
-        let new =
-            NewWant { want, fetch, local_blob, is_repair: false, is_pipelined, result_sender };
-        let stopped = |_| FetchError::Stopped { blob };
-        self.inputs
-            .send(Input::Want(Box::new(new)))
-            .await
-            .map_err(|_| FetchError::Stopped { blob })?;
-        let inputs = self.inputs.clone();
-        tokio::spawn(async move {
-            tokio::select! {
-                outcome = outcome => {
-                    // The caller may have stopped waiting for the result.
-                    let _ = reply.send(outcome);
+                .map_err(|_| FetchError::Stopped { blob })?;
+            let inputs = self.inputs.clone();
+            spawn(async move {
+                tokio::select! {
+                    outcome = outcome => {
+                        // The caller may have stopped waiting for the result.
+                        let _ = reply.send(outcome);
+                    }
+                    () = reply.closed() => {
+                        // Sending fails only if the node's event loop has ended.
+                        let _ = inputs.send(Input::CancelWant(want)).await;
+                    }
                 }
-                () = reply.closed() => {
-                    // Sending fails only if the node's event loop has ended.
-                    let _ = inputs.send(Input::CancelWant(want)).await;
-                }
-            }
-        });
-        replied.await.map_err(stopped)?.map_err(stopped)?
+            });
+            replied.await.map_err(stopped)?.map_err(stopped)?
+        })
     }
 
     /// The number of bytes that this node has sent and received since it started.

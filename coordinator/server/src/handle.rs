@@ -15,12 +15,12 @@ use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::{self, Event, LinkDown};
 use allhands_common::net::join::{JoinReply, JoinRequest};
 use allhands_common::net::link::{Link, LinkError};
+use allhands_common::net::spawn::{BoxFuture, spawn_blocking};
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::spawn_blocking;
 
 use crate::requester::Requester;
 use crate::shell::LinkEvent;
@@ -63,27 +63,39 @@ impl ServerHandle {
     }
 
     /// Serves a client until its link ends.
-    pub async fn serve_client(self, owner: String, link: Transport<ToClient, FromClient>) {
-        let convert = |link, event| match event {
-            Event::Up { out, version, .. } => {
-                LinkEvent::ClientUp { link, version, owner: owner.clone(), out }
-            }
-            Event::Received(message) => LinkEvent::Client { link, message },
-            Event::Down(_) => LinkEvent::Down { link },
-        };
-        self.serve_link(link, convert).await;
+    pub fn serve_client(
+        self,
+        owner: String,
+        link: Transport<ToClient, FromClient>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let convert = |link, event| match event {
+                Event::Up { out, version, .. } => {
+                    LinkEvent::ClientUp { link, version, owner: owner.clone(), out }
+                }
+                Event::Received(message) => LinkEvent::Client { link, message },
+                Event::Down(_) => LinkEvent::Down { link },
+            };
+            self.serve_link(link, convert).await;
+        })
     }
 
     /// Serves the worker named `node` until its link ends. The embedded worker has no name.
-    pub async fn serve_worker(self, node: &str, link: Transport<ToWorker, FromWorker>) {
-        let convert = |link, event| match event {
-            Event::Up { out, version, .. } => {
-                LinkEvent::WorkerUp { link, version, node: node.to_owned(), out }
-            }
-            Event::Received(message) => LinkEvent::Worker { link, message },
-            Event::Down(_) => LinkEvent::Down { link },
-        };
-        self.serve_link(link, convert).await;
+    pub fn serve_worker(
+        self,
+        node: &str,
+        link: Transport<ToWorker, FromWorker>,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let convert = |link, event| match event {
+                Event::Up { out, version, .. } => {
+                    LinkEvent::WorkerUp { link, version, node: node.to_owned(), out }
+                }
+                Event::Received(message) => LinkEvent::Worker { link, message },
+                Event::Down(_) => LinkEvent::Down { link },
+            };
+            self.serve_link(link, convert).await;
+        })
     }
 
     async fn serve_link<Out: Message + HasBulk, In: Message + HasBulk>(

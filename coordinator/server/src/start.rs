@@ -49,8 +49,7 @@ pub fn embedded(
     scratch: &Path,
     cache: cache::Config,
     recorder: Option<Box<dyn Recorder>>,
-) -> Result<(ServerHandle, impl Future<Output = Result<(), StartError>> + Send + use<>), StartError>
-{
+) -> Result<(ServerHandle, BoxFuture<'static, Result<(), StartError>>), StartError> {
     let unusable = |source| StartError::Programs { dir: scratch.to_owned(), source };
     // The blob store leaves this much of the disk free. Size the segment files to fit into that
     // reserve, even on a small disk.
@@ -68,7 +67,7 @@ pub fn embedded(
     shell.lead_alone(room / 4);
     let channels =
         Channels { link_events: link_events_received, log_requests, leadership, members };
-    Ok((ServerHandle::new(link_events), async { Ok(shell.run(channels).await?) }))
+    Ok((ServerHandle::new(link_events), Box::pin(async { Ok(shell.run(channels).await?) })))
 }
 
 /// The components and settings of a coordinator's loop.
@@ -104,7 +103,7 @@ pub fn clustered(
     parts: ClusteredConfig,
     core: mpsc::Receiver<CoreRequest>,
     log_ready: oneshot::Receiver<Arc<dyn ReplicatedLog>>,
-) -> Result<(ServerHandle, impl Future<Output = ()> + Send + use<>), StartError> {
+) -> Result<(ServerHandle, BoxFuture<'static, ()>), StartError> {
     let ClusteredConfig { id, segments, programs_dir, others, identity, issuer, .. } = parts;
     let opened = Programs::open(Some(programs_dir.clone()), Some(others.clone()));
     let opened =
@@ -118,6 +117,6 @@ pub fn clustered(
     let (link_events, link_events_received) = mpsc::channel(LINK_EVENTS_MAX);
     Ok((
         ServerHandle::new(link_events),
-        shell.run_in_cluster(core, link_events_received, log_ready),
+        Box::pin(shell.run_in_cluster(core, link_events_received, log_ready)),
     ))
 }

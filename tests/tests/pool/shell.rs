@@ -58,7 +58,9 @@ fn with_worker(
     let both = async {
         tokio::join!(
             async {
-                allhands_worker::run(config, Coordinators::Embedded(near), shutdown).await.unwrap();
+                allhands_worker::run(config, Coordinators::Embedded(near), Box::pin(shutdown))
+                    .await
+                    .unwrap();
             },
             leader(far, agent),
         )

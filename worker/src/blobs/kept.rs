@@ -20,6 +20,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::limit::REFUSAL_BYTES_MAX;
+use allhands_common::net::spawn::{spawn, spawn_blocking};
 use allhands_common::wire::worker::{FromWorker, NeededBy};
 use allhands_store::blobs::{Blob, BlobInfo, Owner, PinError, Store, SyncError};
 use allhands_store::in_place::FileInPlace;
@@ -128,7 +129,7 @@ impl Blobs {
     /// Starts fetching a blob. Tells the leader if it does not fit, or the fetch fails.
     fn start_fetch(&self, blob: BlobRef, fits: bool, fetcher: Fetcher) -> AbortHandle {
         let blobs = self.clone();
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             let why = match fits {
                 true => {
                     match with_permit(fetcher.fetch(blob.id, blob.bytes, 0..blob.bytes)).await {
@@ -270,10 +271,10 @@ fn sync_in_background(store: &Store, blob: BlobId, owner: Owner) {
         return;
     }
     let store = store.clone();
-    task::spawn(async move {
+    spawn(async move {
         for _ in 0..SYNC_TRIES_MAX {
             let store = store.clone();
-            let done = task::spawn_blocking(move || store.make_durable(&blob)).await;
+            let done = spawn_blocking(move || store.make_durable(&blob)).await;
             let Ok(Err(error)) = done else { return };
             tracing::warn!(%blob, error = chain(&error), "cannot sync a job's blob to disk");
             if !matches!(error, SyncError::Transient { .. }) {

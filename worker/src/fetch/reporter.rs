@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::blob::{BlobId, BlobRef, CHUNK_BYTES};
 use allhands_common::limit::{BLOB_UPDATES_MAX, WORKER_BLOBS_MAX};
+use allhands_common::net::spawn::spawn_blocking;
 use allhands_common::wire::worker::FromWorker;
 use allhands_store::blobs::{BlobInfo, Store};
 use tokio::sync::{Notify, mpsc};
@@ -100,7 +101,7 @@ impl BlobReporter {
         let mut next_scan_at = Instant::now();
         loop {
             let (reporter, store) = (self.clone(), store.clone());
-            let check = tokio::task::spawn_blocking(move || reporter.check(&store, next_scan_at));
+            let check = spawn_blocking(move || reporter.check(&store, next_scan_at));
             let Ok((messages, next)) = check.await else { return };
             next_scan_at = next;
             for message in messages {

@@ -11,12 +11,12 @@ use std::sync::atomic::Ordering;
 
 use allhands_common::codec;
 use allhands_common::failure::Cause;
+use allhands_common::net::spawn::{JoinSet, spawn_blocking};
 use allhands_common::wire::folder::{FullReply, Item, Request};
 use allhands_store::folder::Entry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 
 use super::mount::{Alarm, Fault, Layer};
 use super::originals::Original;
@@ -82,7 +82,7 @@ pub(crate) fn serve(
             alarm.killed().await;
         }
         // Removing files takes time.
-        tokio::task::spawn_blocking(|| drop(server));
+        spawn_blocking(|| drop(server));
     });
     Ok(reported)
 }

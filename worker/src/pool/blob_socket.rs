@@ -20,6 +20,7 @@ use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::id::ExecutorId;
+use allhands_common::net::spawn::{JoinSet, spawn_blocking};
 use allhands_common::wire::executor::{
     BLOB_REQUEST_BYTES_MAX, BlobReply, BlobRequest, RELEASE_MAPPED_BLOBS, WRITERS_MAX,
 };
@@ -30,7 +31,6 @@ use allhands_store::map::FileRange;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::{JoinSet, spawn_blocking};
 
 use super::handle::{ExecutorHandle, StartedTask};
 use crate::blobs::{Blobs, LentRange, Producer};

@@ -9,11 +9,12 @@ mod descendants;
 use std::time::Duration;
 
 use allhands_agent::{ExecutorSample, Sample};
+use allhands_common::net::spawn::spawn_blocking;
 use allhands_os::machine::MemoryGauge;
 use allhands_os::priority;
 use allhands_os::proc::{Stat, private_bytes, proportional_bytes};
 use rustix::process::Pid;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::Launch;

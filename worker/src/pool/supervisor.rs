@@ -17,6 +17,7 @@ use allhands_agent::{ExecutorEvent, SpawnParams};
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::id::ExecutorId;
+use allhands_common::net::spawn::{spawn_blocking, spawn_local};
 use allhands_common::wire::executor::{
     FromExecutor, StartedTaskRef, ToExecutor, VERSION, write_frame,
 };
@@ -155,7 +156,7 @@ impl Supervisor {
         }
         self.emit(ExecutorEvent::Died { running, culprit, cause }).await;
         // Removing a large scratch directory takes time.
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             if let Ok(scratch) = scratch {
                 escaped::kill_descendants(&scratch.path().join(SOCKET_FILE_NAME));
             }
@@ -290,7 +291,7 @@ impl Supervisor {
     fn kill_on_fault(&self, fault: oneshot::Receiver<Fault>) {
         let handle = Rc::clone(&self.handle);
         let events = self.events.clone();
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             match fault.await {
                 Ok(Fault::Failed(message)) => {
                     handle.kill(KillReason::Refused(Cause::Unlent { message }))
@@ -333,7 +334,7 @@ impl Supervisor {
         let id = self.handle.pid.take()?;
         match child {
             Some(mut child) => match child.try_wait() {
-                Ok(None) => tokio::task::spawn_blocking(move || child.wait().ok()).await.ok()?,
+                Ok(None) => spawn_blocking(move || child.wait().ok()).await.ok()?,
                 ended => ended.ok()?,
             },
             None => self.template.as_ref()?.template.reap(id).await,
@@ -367,7 +368,7 @@ impl Supervisor {
             self.echoes.borrow_mut().push(Rc::clone(&echo));
             let executor = self.handle.executor;
             let events = self.events.clone();
-            return Ok(tokio::task::spawn_local(async move {
+            return Ok(spawn_local(async move {
                 echo.listen(listener, async |notes| send_notes(&events, executor, notes).await)
                     .await;
             }));
@@ -379,7 +380,7 @@ impl Supervisor {
             OutputLines { executor, batch, stream, lines }
         };
         let sink = self.config.output.clone();
-        Ok(tokio::task::spawn_local(output::forward(pipe, written, tail, sink)))
+        Ok(spawn_local(output::forward(pipe, written, tail, sink)))
     }
 
     /// Waits until the program has received the executor's output so far, or the executor is
@@ -474,7 +475,7 @@ impl Supervisor {
         let handle = Rc::clone(&self.handle);
         let blobs = self.config.blobs.clone();
         let events = self.events.clone();
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             if let Err(error) = blob_socket::serve(blob_socket, blobs, &handle, &events).await {
                 handle.kill(KillReason::Broken(format!(
                     "the executor's data connection failed: {error}"

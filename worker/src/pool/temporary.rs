@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use allhands_agent::SpawnParams;
 use allhands_common::id::JobId;
+use allhands_common::net::spawn::spawn_blocking;
 use allhands_store::scratch::Directory;
 use rustix::process::geteuid;
 
@@ -48,7 +49,7 @@ impl JobDirectories {
         let ended: Vec<_> = self.0.extract_if(.., |job, _| !jobs.contains(job)).collect();
         if !ended.is_empty() {
             // Removing a large directory takes time.
-            tokio::task::spawn_blocking(move || drop(ended));
+            spawn_blocking(move || drop(ended));
         }
     }
 }

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use allhands_common::chain::chain;
+use allhands_common::net::spawn::spawn_blocking;
 use allhands_common::program::{Piece, ProgramId};
 use allhands_store::program::{Assembly, AssemblyError};
 use allhands_transfer::node::FetchError;
 use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
-use tokio::task::spawn_blocking;
 
 use super::ProgramStep;
 use super::reachability::{Holders, Reachability};

@@ -10,13 +10,13 @@ use allhands_agent::SpawnParams;
 use allhands_common::blob::BlobRef;
 use allhands_common::chain::chain;
 use allhands_common::id::{JobId, PackId, TreeId};
+use allhands_common::net::spawn::JoinSet;
 use allhands_common::wire::tree::{FromProgram, LISTING_PACK_ID, ToProgram};
 use allhands_common::wire::worker::FromWorker;
 use allhands_store::blobs::Claim;
 use allhands_store::tree::shelf::{Key, ShelfItem};
 use allhands_store::tree::{ListedPack, Listing, digest, pack};
 use tokio::sync::broadcast;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::{TreeError, Trees};

@@ -16,6 +16,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use allhands_common::codec;
 use allhands_common::id::JobId;
 use allhands_common::net::host_port::{HISTORY_VARIABLE, history_directory};
+use allhands_common::net::spawn::spawn_local;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::history::{Details, Summary};
 use allhands_common::wire::report::{Exit, Report};
@@ -24,7 +25,6 @@ use allhands_store::frames::{self, DETAILS, INTERIM_SUMMARY, REPORT, SOCKET, SUM
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
-use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How many programs' histories are kept, besides those of programs that still run.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use allhands_common::net::host_port::builds_directory;
+use allhands_common::net::spawn::spawn_blocking;
 use allhands_common::program::Piece;
 use allhands_common::wire::client::FromClient;
 use allhands_store::program::builds::Builds;
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::task::spawn_blocking;
 
 use crate::notice::notice;
 use crate::program::Executable;

@@ -12,6 +12,7 @@ use super::pace::Pacer;
 use crate::codec;
 use crate::frame::{HEADER_BYTES, Header, Message};
 use crate::net::connection::Connection;
+use crate::net::spawn::BoxFuture;
 
 /// The queue size at which [`FrameWriter::flush_if_full`] flushes. It is a quarter of QUIC's stream
 /// buffer, enough to keep the stream busy.
@@ -122,16 +123,20 @@ impl FrameWriter {
         Ok(())
     }
 
-    pub(in crate::net) async fn finish(mut self) -> Result<(), LinkError> {
-        self.flush().await?;
-        self.stream.finish().map_err(|_| LinkError::AlreadyClosed { peer: self.peer_label() })?;
-        match self.stream.stopped().await {
-            Ok(None) => Ok(()),
-            Ok(Some(_)) => Err(LinkError::PeerStoppedReading { peer: self.peer_label() }),
-            Err(error) => {
-                Err(LinkError::from_write_error(self.connection.peer_label(), error.into()))
+    pub(in crate::net) fn finish(mut self) -> BoxFuture<'static, Result<(), LinkError>> {
+        Box::pin(async move {
+            self.flush().await?;
+            self.stream
+                .finish()
+                .map_err(|_| LinkError::AlreadyClosed { peer: self.peer_label() })?;
+            match self.stream.stopped().await {
+                Ok(None) => Ok(()),
+                Ok(Some(_)) => Err(LinkError::PeerStoppedReading { peer: self.peer_label() }),
+                Err(error) => {
+                    Err(LinkError::from_write_error(self.connection.peer_label(), error.into()))
+                }
             }
-        }
+        })
     }
 }
 

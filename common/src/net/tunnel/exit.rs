@@ -14,12 +14,12 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime, UdpPoller};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::net::lookup_host;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::socket::to_ipv6_mapped;
 use super::stream::{self, BUFFER_BYTES, DATAGRAMS_BYTES_MAX, Datagrams, Frame, GREETING, Outbox};
 use crate::net::endpoint::udp_socket;
+use crate::net::spawn::{JoinSet, spawn};
 
 /// The tunnel closes after this long without input, because `sshd` may take hours to notice that
 /// its client is gone.
@@ -95,7 +95,7 @@ async fn forward_to_udp(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> i
             match stream::read_frame(&mut input, INPUT_TIMEOUT).await? {
                 Frame::Datagrams(datagrams) => datagrams,
                 Frame::Lookup(name) => {
-                    tokio::spawn(resolve_and_reply(name, outbox.clone()));
+                    spawn(resolve_and_reply(name, outbox.clone()));
                     continue;
                 }
                 Frame::Heartbeat | Frame::Resolved(..) => continue,

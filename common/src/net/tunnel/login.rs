@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::gateway::Gateway;
 use super::stream::{BUFFER_BYTES, GREETING};
+use crate::net::spawn::spawn;
 
 /// How long a login may take. Through a jump host on another continent it takes some four seconds.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(12);
@@ -39,7 +40,7 @@ impl TunnelProcess {
     pub(super) async fn start(gateway: &Gateway) -> Result<Self, String> {
         let (mut login, errors) = Self::spawn(gateway)
             .map_err(|error| format!("cannot start it ({error}); is it installed?"))?;
-        let last_error = tokio::spawn(last_line(errors));
+        let last_error = spawn(last_line(errors));
         let deadline = Instant::now() + LOGIN_TIMEOUT;
         let late = |_| format!("the tunnel did not open within {} s", LOGIN_TIMEOUT.as_secs());
         if timeout_at(deadline, login.skip_banner()).await.map_err(late)? {

@@ -7,9 +7,9 @@ use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::{IncomingLink, Refusal, accept_link};
 use allhands_common::net::link::{Link, LinkError, LinkReceiver, LinkSender};
+use allhands_common::net::spawn::JoinSet;
 use allhands_common::wire::data::{DataRequest, DataResponse};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
 use super::RELEASE_NAME;
 use super::shell::Input;

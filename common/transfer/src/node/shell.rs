@@ -14,11 +14,12 @@ use allhands_common::chain::chain;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::IncomingLink;
+use allhands_common::net::spawn::JoinSet;
 use allhands_common::time;
 use allhands_common::wire::data::{ChunkRange, ChunkSet, DataRequest, Holder, Node};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 

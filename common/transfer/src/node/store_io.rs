@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, ChunkId, Manifest};
 use allhands_common::chain::chain;
+use allhands_common::net::spawn::spawn_blocking;
 use allhands_common::wire::data::{ChunkSet, MANIFEST_PAGE_IDS_MAX};
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -47,7 +48,7 @@ pub(super) enum WriteResult<T> {
 async fn run_blocking<T: Send + 'static>(
     job: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
-    tokio::task::spawn_blocking(job).await.unwrap_or_else(|error| {
+    spawn_blocking(job).await.unwrap_or_else(|error| {
         // The panic hook has printed the details. Tokio's message is left out, because users would
         // mistake its task number for one of their own tasks.
         let what = match error.is_panic() {

@@ -16,7 +16,7 @@ use allhands_common::caching::CacheKey;
 use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::id::LogIndex;
-use tokio::task::JoinSet;
+use allhands_common::net::spawn::JoinSet;
 use tokio::time::sleep;
 
 use crate::cache::{CopiedPage, Page, Request};

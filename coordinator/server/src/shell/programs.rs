@@ -17,6 +17,7 @@ use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::chain::chain;
 use allhands_common::id::{CoordinatorId, WorkerId};
 use allhands_common::limit::PROGRAM_BYTES_MAX;
+use allhands_common::net::spawn::JoinSet;
 use allhands_common::program::{Piece, Program, ProgramId};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::worker::ToWorker;
@@ -24,7 +25,6 @@ use allhands_scheduler::{Event, Job, Requester};
 use allhands_store::program::{Assembly, AssemblyError};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 
 use crate::peers::OtherCoordinators;
 use crate::shell::Shell;

@@ -21,6 +21,7 @@ use allhands_common::chain::chain;
 use allhands_common::id::{SessionId, WorkerId};
 use allhands_common::net::endpoint::{BindError, Endpoint};
 use allhands_common::net::identity::Identity;
+use allhands_common::net::spawn::spawn;
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::{Holder, Node};
 use allhands_common::wire::worker::ToWorker;
@@ -151,7 +152,7 @@ fn serve(
     let served = ProgramOverlay::new(Some(programs), Arc::clone(&pass_through) as _);
     // The reports are not needed: failures are logged too.
     let (node, _) = Transfer::start_serving_from(endpoint, cache, served, options);
-    tokio::spawn(direct::serve(node.clone()));
+    spawn(direct::serve(node.clone()));
     pass_through.set_node(node);
     pass_through
 }

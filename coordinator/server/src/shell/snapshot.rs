@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use allhands_common::net::spawn::spawn_blocking;
 use allhands_scheduler::State;
-use tokio::task::spawn_blocking;
 
 use super::Shell;
 use crate::log::SnapshotImage;

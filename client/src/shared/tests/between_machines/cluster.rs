@@ -246,7 +246,7 @@ impl TestCluster {
                     }
                 };
                 tokio::select! {
-                    run = allhands_worker::run(config, coordinators, told) => run.unwrap(),
+                    run = allhands_worker::run(config, coordinators, Box::pin(told)) => run.unwrap(),
                     _ = ended => {}
                 }
             })

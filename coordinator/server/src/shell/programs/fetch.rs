@@ -6,10 +6,10 @@ use std::sync::Arc;
 use allhands_common::blob::Manifest;
 use allhands_common::chain::chain;
 use allhands_common::id::CoordinatorId;
+use allhands_common::net::spawn::spawn_blocking;
 use allhands_common::program::{Piece, ProgramId};
 use allhands_store::program::{Assembly, AssemblyError};
 use bytes::Bytes;
-use tokio::task::spawn_blocking;
 
 use crate::peers::OtherCoordinators;
 

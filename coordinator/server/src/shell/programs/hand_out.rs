@@ -9,12 +9,12 @@ use std::io;
 use std::sync::Arc;
 
 use allhands_common::id::WorkerId;
+use allhands_common::net::spawn::{spawn, spawn_blocking};
 use allhands_common::program::{Piece, ProgramId};
 use allhands_common::wire::worker::ToWorker;
 use allhands_store::program;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::task::spawn_blocking;
 
 use crate::shell::Shell;
 
@@ -64,7 +64,7 @@ impl Shell {
         let out = link.outgoing.downgrade();
         let path = store.path(id);
         let permits = Arc::clone(&self.programs.chunk_permits);
-        tokio::spawn(async move {
+        spawn(async move {
             let _permit = permits.acquire_owned().await.ok()?;
             let out = out.upgrade()?;
             let read = spawn_blocking(move || program::read_chunk(&File::open(path)?, chunk));

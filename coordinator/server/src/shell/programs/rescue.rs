@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::id::WorkerId;
+use allhands_common::net::spawn::spawn_blocking;
 use allhands_common::program::{Piece, ProgramId};
 use allhands_common::wire::data::Holder;
 use allhands_scheduler::{Event, Requester};
@@ -18,7 +19,6 @@ use allhands_store::scratch::free_bytes;
 use allhands_transfer::store::{ChunkLookup, ChunkStore};
 use futures_util::future::select_all;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::WorkDone;

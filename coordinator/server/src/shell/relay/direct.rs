@@ -14,6 +14,7 @@ use allhands_common::net::access::Purpose;
 use allhands_common::net::endpoint::HANDSHAKE_TIMEOUT;
 use allhands_common::net::handshake::{IncomingLink, open_link};
 use allhands_common::net::link::{Link, LinkError, LinkReceiver, LinkSender};
+use allhands_common::net::spawn::spawn;
 use allhands_common::role::Role;
 use allhands_common::wire::data::Node;
 use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
@@ -31,7 +32,7 @@ pub(super) async fn serve(node: Transfer) {
     let mut incoming_links = node.accept_direct_links().await;
     while let Some(incoming) = incoming_links.recv().await {
         let node = node.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             if let Err(error) = forward(&node, incoming).await {
                 tracing::debug!(
                     error = chain(&*error),
