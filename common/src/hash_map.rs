@@ -4,4 +4,7 @@
 //! level. This map's iteration order differs between architectures, so deterministic code must not
 //! depend on the order.
 
+pub use hashbrown::hash_map::Entry;
+
 pub type HashMap<K, V> = hashbrown::HashMap<K, V, rustc_hash::FxBuildHasher>;
+pub type HashSet<K> = hashbrown::HashSet<K, rustc_hash::FxBuildHasher>;

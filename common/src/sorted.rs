@@ -67,7 +67,7 @@ impl<K, V> SortedMap<K, V> {
         self.iter().map(|(_, value)| value)
     }
 
-    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
+    pub fn iter_mut(&mut self) -> impl DoubleEndedIterator<Item = (&K, &mut V)> {
         self.chunks.iter_mut().flatten().map(|(key, value)| (&*key, value))
     }
 
@@ -75,8 +75,30 @@ impl<K, V> SortedMap<K, V> {
         self.iter_mut().map(|(_, value)| value)
     }
 
+    pub fn into_keys(self) -> impl DoubleEndedIterator<Item = K> {
+        self.into_iter().map(|(key, _)| key)
+    }
+
+    pub fn into_values(self) -> impl DoubleEndedIterator<Item = V> {
+        self.into_iter().map(|(_, value)| value)
+    }
+
+    pub fn first_key_value(&self) -> Option<(&K, &V)> {
+        self.iter().next()
+    }
+
+    pub fn last_key_value(&self) -> Option<(&K, &V)> {
+        self.iter().next_back()
+    }
+
     pub fn pop_first(&mut self) -> Option<(K, V)> {
         (self.len > 0).then(|| self.remove_at((0, 0)))
+    }
+
+    pub fn pop_last(&mut self) -> Option<(K, V)> {
+        let chunk = self.chunks.len().checked_sub(1)?;
+        let index = self.chunks[chunk].len().checked_sub(1)?;
+        Some(self.remove_at((chunk, index)))
     }
 
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
@@ -152,15 +174,29 @@ impl<K: Ord, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let (chunk, index) = self.find(key).ok()?;
-        Some(&self.chunks[chunk][index].1)
+        Some(self.get_key_value(key)?.1)
     }
 
-    pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+    pub fn get_key_value<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
+    where
+        K: Borrow<Q>,
+    {
+        let (chunk, index) = self.find(key).ok()?;
+        let (key, value) = &self.chunks[chunk][index];
+        Some((key, value))
+    }
+
+    pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
+    where
+        K: Borrow<Q>,
+    {
         Some(self.value_at(self.find(key).ok()?))
     }
 
-    pub fn contains_key(&self, key: &K) -> bool {
+    pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
         self.find(key).is_ok()
     }
 
@@ -172,12 +208,49 @@ impl<K: Ord, V> SortedMap<K, V> {
         None
     }
 
-    pub fn remove(&mut self, key: &K) -> Option<V> {
-        Some(self.remove_at(self.find(key).ok()?).1)
+    pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
+    where
+        K: Borrow<Q>,
+    {
+        Some(self.remove_entry(key)?.1)
+    }
+
+    pub fn remove_entry<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<(K, V)>
+    where
+        K: Borrow<Q>,
+    {
+        Some(self.remove_at(self.find(key).ok()?))
     }
 
     pub fn entry(&mut self, key: K) -> Entry<'_, K, V> {
         Entry { map: self, key }
+    }
+
+    /// Removes the entries in `range` that `is_taken` picks, as the iterator reaches them.
+    pub fn extract_if(
+        &mut self,
+        range: impl RangeBounds<K>,
+        mut is_taken: impl FnMut(&K, &mut V) -> bool,
+    ) -> impl Iterator<Item = (K, V)> {
+        let mut at = self.range((range.start_bound(), range.end_bound())).front;
+        iter::from_fn(move || {
+            loop {
+                let Some((key, value)) = self.chunks.get_mut(at.0)?.get_mut(at.1) else {
+                    at = (at.0 + 1, 0);
+                    continue;
+                };
+                if !range.contains(key) {
+                    return None;
+                }
+                if is_taken(key, value) {
+                    let entry = self.remove_at(at);
+                    // The removal may have merged chunks.
+                    at = self.bound_position(&entry.0, true);
+                    return Some(entry);
+                }
+                at.1 += 1;
+            }
+        })
     }
 
     pub fn range(&self, range: impl RangeBounds<K>) -> Iter<'_, K, V> {
@@ -324,10 +397,10 @@ impl<K: Ord, V> FromIterator<(K, V)> for SortedMap<K, V> {
     }
 }
 
-impl<K: Ord, V> Index<&K> for SortedMap<K, V> {
+impl<K: Ord + Borrow<Q>, Q: Ord + ?Sized, V> Index<&Q> for SortedMap<K, V> {
     type Output = V;
 
-    fn index(&self, key: &K) -> &V {
+    fn index(&self, key: &Q) -> &V {
         self.get(key).expect("the key is in the map")
     }
 }
@@ -343,6 +416,8 @@ impl<K: PartialEq, V: PartialEq> PartialEq for SortedMap<K, V> {
         self.iter().eq(other)
     }
 }
+
+impl<K: Eq, V: Eq> Eq for SortedMap<K, V> {}
 
 impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for SortedMap<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

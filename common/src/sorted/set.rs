@@ -1,12 +1,13 @@
 //! A sorted set: a map without values.
 
+use core::borrow::Borrow;
 use core::ops::{Range, RangeBounds};
 use core::{fmt, iter};
 
 use super::{Iter, SortedMap};
 
 /// A sorted set with a subset of `BTreeSet`'s interface.
-#[derive(Clone, PartialEq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct SortedSet<K>(SortedMap<K, ()>);
 
 impl<K: Ord> SortedSet<K> {
@@ -26,7 +27,10 @@ impl<K: Ord> SortedSet<K> {
         self.0.clear();
     }
 
-    pub fn contains(&self, key: &K) -> bool {
+    pub fn contains<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
         self.0.contains_key(key)
     }
 
@@ -34,7 +38,10 @@ impl<K: Ord> SortedSet<K> {
         self.0.insert(key, ()).is_none()
     }
 
-    pub fn remove(&mut self, key: &K) -> bool {
+    pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
         self.0.remove(key).is_some()
     }
 
@@ -47,12 +54,24 @@ impl<K: Ord> SortedSet<K> {
         }
     }
 
+    pub fn first(&self) -> Option<&K> {
+        self.iter().next()
+    }
+
     pub fn pop_first(&mut self) -> Option<K> {
         self.0.pop_first().map(|(key, ())| key)
     }
 
     pub fn retain(&mut self, mut keep: impl FnMut(&K) -> bool) {
         self.0.retain(|key, ()| keep(key));
+    }
+
+    pub fn extract_if(
+        &mut self,
+        range: impl RangeBounds<K>,
+        mut is_taken: impl FnMut(&K) -> bool,
+    ) -> impl Iterator<Item = K> {
+        self.0.extract_if(range, move |key, ()| is_taken(key)).map(|(key, ())| key)
     }
 
     pub fn iter(&self) -> Keys<'_, K> {
@@ -73,6 +92,12 @@ impl<'a, K> Iterator for Keys<'a, K> {
 
     fn next(&mut self) -> Option<&'a K> {
         Some(self.0.next()?.0)
+    }
+}
+
+impl<K> DoubleEndedIterator for Keys<'_, K> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        Some(self.0.next_back()?.0)
     }
 }
 
@@ -107,6 +132,12 @@ impl<K: Ord> FromIterator<K> for SortedSet<K> {
         let mut set = Self::new();
         set.extend(keys);
         set
+    }
+}
+
+impl<K: Ord, const N: usize> From<[K; N]> for SortedSet<K> {
+    fn from(keys: [K; N]) -> Self {
+        Self::from_iter(keys)
     }
 }
 

@@ -10,7 +10,7 @@ use super::SortedMap;
 
 proptest! {
     #[test]
-    fn sorted_collection_behaves_like_a_btree(steps in prop::collection::vec((0..32u8, 0..60u8, 0..60u8), 0..300)) {
+    fn sorted_collection_behaves_like_a_btree(steps in prop::collection::vec((0..33u8, 0..60u8, 0..60u8), 0..300)) {
         let mut map = SortedMap::new();
         let mut model = BTreeMap::new();
         for (step, key, other) in steps {
@@ -18,7 +18,13 @@ proptest! {
                 0..12 => prop_assert_eq!(map.insert(key, other), model.insert(key, other)),
                 12..16 => prop_assert_eq!(map.entry(key).or_insert(other), model.entry(key).or_insert(other)),
                 16..28 => prop_assert_eq!(map.remove(&key), model.remove(&key)),
-                28..31 => prop_assert_eq!(map.pop_first(), model.pop_first()),
+                28 => prop_assert_eq!(map.pop_last(), model.pop_last()),
+                29..31 => prop_assert_eq!(map.pop_first(), model.pop_first()),
+                31 => {
+                    let keys = key.min(other)..key.max(other);
+                    let taken = map.extract_if(keys.clone(), |_, value| *value % 3 > 0).take(9);
+                    prop_assert!(taken.eq(model.extract_if(keys, |_, value| *value % 3 > 0).take(9)));
+                }
                 _ => {
                     map.retain(|existing, _| !(key..other).contains(existing));
                     model.retain(|existing, _| !(key..other).contains(existing));
