@@ -8,7 +8,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-pub use futures_util::future::{BoxFuture, LocalBoxFuture};
+pub use futures_core::future::{BoxFuture, LocalBoxFuture};
 use tokio::task::{AbortHandle, JoinHandle};
 
 type BoxWork<T> = Box<dyn FnOnce() -> T + Send>;
