@@ -2,12 +2,13 @@
 
 use std::any::{Any, TypeId};
 use std::cell::Cell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use allhands_common::function::FunctionName;
+use allhands_common::sorted::SortedMap;
 use allhands_session::thread::random_id;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
@@ -56,7 +57,7 @@ struct Token(Arc<()>);
 
 impl Siblings {
     fn join(entry: &'static Entry) -> Self {
-        static TOKENS: Mutex<BTreeMap<TypeId, Arc<()>>> = Mutex::new(BTreeMap::new());
+        static TOKENS: Mutex<SortedMap<TypeId, Arc<()>>> = Mutex::new(SortedMap::new());
         let mut tokens = TOKENS.lock().unwrap_or_else(PoisonError::into_inner);
         Self::Here(Arc::new(Token(Arc::clone(tokens.entry(Entry::type_id(entry)).or_default()))))
     }
@@ -117,7 +118,7 @@ fn builder_of(entry: &Entry) -> Option<Box<dyn Any>> {
 /// The slot that this process keeps for the value `id`, which the function at `offset` builds.
 fn kept_slot<T: Send + Sync + 'static>(offset: u64, id: Id, siblings: usize) -> Slot<T> {
     type Recent = VecDeque<(Id, Arc<dyn Any + Send + Sync>)>;
-    static KEPT: Mutex<BTreeMap<u64, Recent>> = Mutex::new(BTreeMap::new());
+    static KEPT: Mutex<SortedMap<u64, Recent>> = Mutex::new(SortedMap::new());
     let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
     let recent = kept.entry(offset).or_default();
     let known = recent.iter().position(|(other, _)| *other == id).and_then(|at| recent.remove(at));

@@ -5,7 +5,8 @@
 //! consecutive ids share one key and one allocation.
 
 use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
+
+use crate::sorted::SortedMap;
 
 const PAGE_SLOTS: u64 = 16;
 
@@ -13,7 +14,7 @@ const PAGE_SLOTS: u64 = 16;
 /// of two bytes per value.
 #[derive(Debug, Clone, Default)]
 pub struct PagedMap<T> {
-    pages: BTreeMap<u64, Box<Page<T>>>,
+    pages: SortedMap<u64, Box<Page<T>>>,
 }
 
 /// The values of `PAGE_SLOTS` consecutive keys.
@@ -27,7 +28,7 @@ struct Page<T> {
 impl<T: Copy + Default> PagedMap<T> {
     /// An empty map.
     pub const fn new() -> Self {
-        Self { pages: BTreeMap::new() }
+        Self { pages: SortedMap::new() }
     }
 
     pub fn get(&self, key: u64) -> Option<&T> {
@@ -92,7 +93,7 @@ mod tests {
         #[test]
         fn paged_map_behaves_like_a_map(steps in prop::collection::vec((0u64..70, any::<Option<u32>>()), 0..200)) {
             let mut paged = PagedMap::new();
-            let mut map = BTreeMap::new();
+            let mut map = SortedMap::new();
             for (key, value) in steps {
                 match value {
                     Some(value) => prop_assert_eq!(paged.insert(key, value), map.insert(key, value)),

@@ -11,7 +11,6 @@ mod kept;
 mod results;
 mod window;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -20,7 +19,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use allhands_common::blob::{BlobId, Content, FileRef};
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::ClusterId;
+use allhands_common::sorted::SortedMap;
 use allhands_store::blobs::{OpenStoreError, ReadError, Store};
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::FileRange;
@@ -55,9 +56,9 @@ struct Inner {
 /// removed when another is registered.
 #[derive(Debug, Default)]
 struct InPlaceFiles {
-    open: BTreeMap<FileRef, Weak<FileInPlace>>,
+    open: SortedMap<FileRef, Weak<FileInPlace>>,
     /// Each file by its pseudo blob id, and by the id of any real blob with the same contents.
-    by_blob_id: BTreeMap<BlobId, FileRef>,
+    by_blob_id: HashMap<BlobId, FileRef>,
 }
 
 /// Bytes that an executor may map.

@@ -2,11 +2,11 @@
 //! those that it opens to the replicas of resident values. Each has a task on the thread that
 //! transfers chunks.
 
-use std::collections::BTreeMap;
 use std::error::Error;
 
 use allhands_agent::{AgentEvent, ClientEvent, JobClient, PeerLink, ReplicaEvent};
 use allhands_common::chain::chain;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::WorkerId;
 use allhands_common::net::access::Purpose;
 use allhands_common::net::dial::{self, Event};
@@ -45,10 +45,10 @@ pub(crate) struct DirectLinks {
     events: mpsc::Receiver<LinkEvent>,
     /// The sequence number and send queue of each client's newest link. The queue can be unbounded,
     /// because the agent limits what it sends.
-    clients: BTreeMap<JobClient, (u64, mpsc::UnboundedSender<WorkerToClient>)>,
-    peers: BTreeMap<PeerLink, mpsc::UnboundedSender<WorkerToClient>>,
+    clients: HashMap<JobClient, (u64, mpsc::UnboundedSender<WorkerToClient>)>,
+    peers: HashMap<PeerLink, mpsc::UnboundedSender<WorkerToClient>>,
     /// The send queue of the link to each replica; `None` while it is being dialled.
-    replicas: BTreeMap<WorkerId, Option<mpsc::UnboundedSender<ClientToWorker>>>,
+    replicas: HashMap<WorkerId, Option<mpsc::UnboundedSender<ClientToWorker>>>,
     dialler: Dialler,
     runtime: Handle,
     /// The tokio tasks that serve the links. They are aborted on drop.

@@ -24,7 +24,6 @@ mod holder_requests;
 mod program;
 mod reporter;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -35,6 +34,7 @@ use allhands_common::chain::chain;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::spawn::{JoinSet, spawn_blocking};
+use allhands_common::sorted::SortedMap;
 use allhands_common::trust::RevokedName;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
 use allhands_common::wire::worker::{FromWorker, StoreInfo};
@@ -94,7 +94,7 @@ pub struct DataPlane {
     fetcher: Fetcher,
     endpoint: Endpoint,
     /// Connections to nodes that could not dial this worker, by name. `None` while dialling.
-    reverse_connections: Arc<Mutex<BTreeMap<String, Option<Connection>>>>,
+    reverse_connections: Arc<Mutex<SortedMap<String, Option<Connection>>>>,
     addresses: Vec<SocketAddr>,
     messages: mpsc::Receiver<FromWorker>,
     /// The fetcher's background tasks, which are aborted on drop.

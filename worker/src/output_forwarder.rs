@@ -4,11 +4,12 @@
 //! On a cluster the output goes over the [direct link](crate::direct) of its job.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use allhands_agent::JobClient;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::JobId;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::direct::{PrintedOutput, WorkerToClient};
 use allhands_common::wire::worker::FromWorker;
 use allhands_os::printer::{Piece, Printer};
@@ -41,7 +42,7 @@ pub(crate) enum OutputForwarder {
 #[derive(Debug)]
 pub(crate) struct ProgramLinks {
     to_leader: mpsc::Sender<FromWorker>,
-    programs: RefCell<BTreeMap<JobClient, ProgramLink>>,
+    programs: RefCell<SortedMap<JobClient, ProgramLink>>,
     changed: Notify,
 }
 
@@ -50,7 +51,7 @@ pub(crate) struct ProgramLinks {
 struct ProgramLink {
     link: Option<mpsc::UnboundedSender<WorkerToClient>>,
     /// For each stream, the sender to notify when the program acknowledges the piece in flight.
-    pending_acks: BTreeMap<u64, oneshot::Sender<()>>,
+    pending_acks: HashMap<u64, oneshot::Sender<()>>,
     dial_requested_at: Option<Instant>,
     /// When the leader last said that the program is not connected.
     disconnected_at: Option<Instant>,

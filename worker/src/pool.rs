@@ -36,7 +36,6 @@ mod temporary;
 mod timeouts;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -48,6 +47,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
 use allhands_common::limit::EXECUTOR_RANGES_MAX;
 use allhands_common::net::spawn::spawn_local;
+use allhands_common::sorted::{SortedMap, SortedSet};
 
 use allhands_common::wire::executor::ToExecutor;
 use tokio::sync::mpsc;
@@ -95,7 +95,7 @@ pub struct PoolConfig {
 pub struct Pool {
     config: Rc<PoolConfig>,
     spawner: Spawner,
-    handles: BTreeMap<ExecutorId, Rc<ExecutorHandle>>,
+    handles: SortedMap<ExecutorId, Rc<ExecutorHandle>>,
     job_directories: JobDirectories,
     templates: Templates,
     /// Provides copies of programs' files. `None` if executors see the program's own files.
@@ -116,7 +116,7 @@ impl Pool {
         std::fs::create_dir_all(&config.directory)?;
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let spawner = Spawner::start(&config.launch)?;
-        let handles = BTreeMap::new();
+        let handles = SortedMap::new();
         let job_directories = JobDirectories::default();
         let config = Rc::new(config);
         let templates = Templates::default();
@@ -218,7 +218,7 @@ impl Pool {
     /// this worker come first.
     pub fn batches(&self) -> Vec<BatchId> {
         let results = self.config.blobs.batches();
-        let mut known: BTreeSet<_> = self.handles.values().flat_map(|it| it.batches()).collect();
+        let mut known: SortedSet<_> = self.handles.values().flat_map(|it| it.batches()).collect();
         for batch in &results {
             known.remove(batch);
         }

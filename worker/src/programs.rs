@@ -6,7 +6,6 @@
 mod download;
 mod reachability;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
@@ -14,6 +13,7 @@ use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::net::spawn::JoinSet;
 use allhands_common::program::{Piece, Platform, Program, ProgramId};
+use allhands_common::sorted::SortedMap;
 use allhands_store::program;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -35,7 +35,7 @@ pub(crate) struct Programs {
     reachability: Reachability,
     /// The channel to each download. It needs no bound, because the leader sends at most two
     /// messages per request.
-    downloads: BTreeMap<ProgramId, UnboundedSender<LeaderMessage>>,
+    downloads: SortedMap<ProgramId, UnboundedSender<LeaderMessage>>,
     /// The channel from the downloads. It needs no bound, because each download has one open
     /// request at a time.
     steps: (UnboundedSender<ProgramStep>, UnboundedReceiver<ProgramStep>),
@@ -67,7 +67,7 @@ impl Programs {
             std::fs::create_dir_all(directory)?;
         }
         let reachability = Reachability::default();
-        let downloads = BTreeMap::new();
+        let downloads = SortedMap::new();
         let steps = unbounded_channel();
         let tasks = JoinSet::new();
         Ok(Self { directory, platform, fetcher, reachability, downloads, steps, tasks })

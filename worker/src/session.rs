@@ -7,17 +7,18 @@
 mod leader;
 pub(crate) mod link;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use allhands_agent::AgentEvent;
 use allhands_common::chain::chain;
+use allhands_common::hash_map::HashMap;
 use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::Event;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::host_port::HostPort;
 use allhands_common::net::roster::{Roster, RosterChanges};
 use allhands_common::net::spawn::JoinSet;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::members::Members;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use tokio::sync::mpsc::{self, UnboundedSender};
@@ -48,7 +49,7 @@ pub enum Coordinators {
 }
 
 /// One of the links, by its index in the configuration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Hash, Ord)]
 pub(crate) struct LinkId(pub(crate) usize);
 
 /// A worker's links to all coordinators.
@@ -57,12 +58,12 @@ pub(crate) struct Session {
     tracker: LeaderTracker,
     /// The send queue of each link. Unbounded, but a worker's messages are limited by the work that
     /// it was given: heartbeats, and one report for each outcome that it still keeps.
-    send_queues: BTreeMap<LinkId, UnboundedSender<FromWorker>>,
+    send_queues: HashMap<LinkId, UnboundedSender<FromWorker>>,
     events: mpsc::Receiver<LinkEvent>,
     /// `None` in an embedded cluster.
     remotes: Option<Remotes>,
     /// Coordinators that refuse this worker for good, with their reasons.
-    refusals: BTreeMap<LinkId, String>,
+    refusals: SortedMap<LinkId, String>,
     /// The links' tasks, aborted on drop.
     tasks: JoinSet<()>,
 }
@@ -118,10 +119,10 @@ impl Session {
         };
         Self {
             tracker: LeaderTracker::default(),
-            send_queues: BTreeMap::new(),
+            send_queues: HashMap::default(),
             events,
             remotes,
-            refusals: BTreeMap::new(),
+            refusals: SortedMap::new(),
             tasks,
         }
     }

@@ -17,7 +17,6 @@ mod download;
 mod folders;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,6 +37,7 @@ use allhands_common::options::variables::{
     FILES_TREE, GLIBC_TREE, LIBRARIES_TREE, PYTHON_TREE, tree_copy_variable, tree_error_variable,
     tree_libraries_variable, tree_root_variable,
 };
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::measurement::PathMode;
 use allhands_common::wire::tree::{FromProgram, ToProgram};
 use allhands_common::wire::worker::FromWorker;
@@ -77,8 +77,8 @@ pub(crate) struct Trees {
     glibc: Option<Version>,
     responses: broadcast::Sender<(JobId, FromProgram)>,
     /// A lock for each tree, so that one executor provides it while the others wait.
-    leases: RefCell<BTreeMap<Key, Weak<Mutex<Option<TreeLocation>>>>>,
-    unusable: RefCell<BTreeMap<(JobId, TreeId), (Instant, String)>>,
+    leases: RefCell<SortedMap<Key, Weak<Mutex<Option<TreeLocation>>>>>,
+    unusable: RefCell<SortedMap<(JobId, TreeId), (Instant, String)>>,
 }
 
 /// A shared handle on a tree's location. It keeps the worker's copy from being evicted.

@@ -5,13 +5,13 @@
 //! choose the same id, which a shared file system requires. An id is never reused for another
 //! identity, because files in `/tmp` may still belong to that id.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use allhands_common::sorted::SortedMap;
 use allhands_os::disk::{Disk as _, RealDisk};
 use allhands_store::tree::digest;
 use allhands_store::tree::stamp::User;
@@ -35,7 +35,7 @@ pub struct UserIds {
     file: PathBuf,
     /// Whether the machine has a user or a group with this id.
     is_in_use: fn(u32) -> bool,
-    assigned: Mutex<BTreeMap<String, u32>>,
+    assigned: Mutex<SortedMap<String, u32>>,
 }
 
 impl Users {
@@ -56,7 +56,7 @@ impl Users {
             let (id, name) = line.split_once(' ')?;
             Some((name.to_owned(), id.parse().ok()?))
         };
-        let assigned: Option<BTreeMap<String, u32>> = text.lines().map(entry).collect();
+        let assigned: Option<SortedMap<String, u32>> = text.lines().map(entry).collect();
         let mut assigned = assigned.ok_or_else(|| {
             io::Error::other("a line in the file of assigned user ids is not of the form `ID NAME`")
         })?;

@@ -1,13 +1,13 @@
 //! Fetches [resident values](allhands_common::resident), which are results held in workers' memory.
 //! Also tells the leader which of these values the program has dropped.
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, TaskId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resident::fetch::{FetchAction, Fetcher};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::ClientToWorker;
@@ -21,11 +21,11 @@ pub(crate) struct ResidentValues {
     pub(crate) is_allowed: bool,
     pub(crate) fetcher: Fetcher,
     /// The address of each worker that holds a wanted value, as the leader reported it.
-    addresses: BTreeMap<WorkerId, Holder>,
+    addresses: SortedMap<WorkerId, Holder>,
     /// The links that are up, by the worker's name in its certificate.
-    links: BTreeMap<String, WorkerLinkId>,
+    links: SortedMap<String, WorkerLinkId>,
     /// Dropped values that the leader was not told of.
-    unreported_drops: BTreeMap<BatchId, RangeSet>,
+    unreported_drops: SortedMap<BatchId, RangeSet>,
 }
 
 impl ResidentValues {

@@ -3,10 +3,10 @@
 //! A task often fails at its first missing file, so its other files are unknown. The advice
 //! therefore names whole directories, and always the program's own.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use allhands_common::sorted::SortedSet;
 use allhands_store::tree::Kind;
 use allhands_store::tree::scan::is_left_out;
 
@@ -29,11 +29,11 @@ pub(crate) struct Advice {
     /// The program's working directory.
     pub(crate) here: PathBuf,
     home: PathBuf,
-    directories: BTreeSet<PathBuf>,
+    directories: SortedSet<PathBuf>,
     /// The files that no directory would bring along.
-    files: BTreeSet<PathBuf>,
+    files: SortedSet<PathBuf>,
     /// The directories that tasks have used, but that must not be shared as a whole.
-    refused: BTreeSet<PathBuf>,
+    refused: SortedSet<PathBuf>,
 }
 
 impl Advice {
@@ -130,7 +130,7 @@ impl Advice {
     pub(crate) fn text(&self, shared: &[PathBuf], is_native: bool) -> String {
         let is_covered = |path: &&PathBuf| shared.iter().any(|it| path.starts_with(it));
         let new = self.outermost_directories().filter(|it| !is_covered(it));
-        let names: BTreeSet<_> =
+        let names: SortedSet<_> =
             new.chain(&self.files).chain(shared).map(|it| self.spell(it)).collect();
         let mut names = Vec::from_iter(names);
         if names.is_empty() {

@@ -1,12 +1,12 @@
 //! Requests to the result cache, and the callers that wait for the responses.
 
-use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::error::{Error, ErrorKind, Result, error_of_end};
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::caching::{CacheRequest, CacheResponse};
+use allhands_common::hash_map::HashMap;
 use allhands_protocol::Event;
 
 use super::Session;
@@ -25,7 +25,7 @@ pub(super) struct CacheRequests {
 #[derive(Debug, Default)]
 struct RequestTable {
     next_id: u64,
-    responses: BTreeMap<u64, CacheResponse>,
+    responses: HashMap<u64, CacheResponse>,
     /// The request events that the session's event loop has not taken yet.
     pending_events: Vec<Event>,
     session_end: Option<BatchEnd>,

@@ -1,17 +1,17 @@
 //! Warns a program's user about certificates without which the program soon cannot connect.
 
-use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
 use allhands_common::id::ClusterId;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::peer::PeerIdentity;
 use allhands_common::role::Role;
+use allhands_common::sorted::SortedSet;
 
 use crate::notice::notice;
 
 /// A process warns once for each role, since all coordinators' certificates usually end together.
-static WARNED_ROLES: Mutex<BTreeSet<(ClusterId, &str)>> = Mutex::new(BTreeSet::new());
+static WARNED_ROLES: Mutex<SortedSet<(ClusterId, &str)>> = Mutex::new(SortedSet::new());
 
 /// Checks the certificates of the program, the authority and the connected coordinators.
 pub(crate) fn warn_if_expiring(identity: &Identity) {

@@ -11,7 +11,6 @@
 
 pub mod trees;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError, mpsc as blocking};
 use std::time::Duration;
@@ -20,12 +19,14 @@ use allhands_calls::arrays::mapping;
 use allhands_calls::error::{Error, ErrorKind};
 use allhands_common::blob::BlobRef;
 use allhands_common::chain::chain;
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::ClusterId;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{ConnectError, Endpoint, ExpectedPeer};
 use allhands_common::net::host_port::HostPort;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::spawn::JoinSet;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
 use allhands_store::scratch::Directory;
 use allhands_transfer::exchange::Config;
@@ -311,12 +312,12 @@ type DialErrors = Vec<String>;
 /// Connections to workers.
 #[derive(Debug, Default)]
 struct Connections {
-    established: BTreeMap<String, Connection>,
+    established: SortedMap<String, Connection>,
     /// Workers that are being dialled, each with whether it wants chunks.
-    dialling: BTreeMap<String, bool>,
+    dialling: HashMap<String, bool>,
     dial_tasks: JoinSet<(String, Result<Connection, DialErrors>)>,
     /// Unreachable workers that the user was already told about.
-    reported_unreachable: BTreeSet<String>,
+    reported_unreachable: HashSet<String>,
 }
 
 impl Connections {

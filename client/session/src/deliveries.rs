@@ -8,14 +8,16 @@
 //! The queue does no I/O; the session's loop drives it. The leader's per-batch flow control limits
 //! how many bytes are queued, and this module limits the concurrent fetches.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outcomes::{large_result_of, large_result_rows, replace_outcome};
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::{BlobId, BlobRef};
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BatchId, TaskId};
+use allhands_common::sorted::SortedMap;
 
 use allhands_common::range::TaskRange;
 use allhands_common::result_refs::ResultRefs;
@@ -32,9 +34,9 @@ pub(super) const FETCH_BYTES_MAX: u64 = 256 << 20;
 /// Outcomes that wait for large results. `T` is a fetched result.
 #[derive(Debug)]
 pub(super) struct DeliveryQueue<T> {
-    batches: BTreeMap<BatchId, VecDeque<QueueEntry<T>>>,
+    batches: HashMap<BatchId, VecDeque<QueueEntry<T>>>,
     /// Results that are queued or being fetched.
-    pending_blobs: BTreeMap<BlobId, PendingBlob>,
+    pending_blobs: SortedMap<BlobId, PendingBlob>,
     /// Results to fetch, in order. May contain some that are no longer needed.
     fetch_queue: VecDeque<BlobId>,
     active_fetches: usize,
@@ -93,8 +95,8 @@ pub(super) enum Delivery<T> {
 impl<T> Default for DeliveryQueue<T> {
     fn default() -> Self {
         Self {
-            batches: BTreeMap::new(),
-            pending_blobs: BTreeMap::new(),
+            batches: HashMap::default(),
+            pending_blobs: SortedMap::new(),
             fetch_queue: VecDeque::new(),
             active_fetches: 0,
             fetching_bytes: 0,

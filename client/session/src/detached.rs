@@ -4,7 +4,7 @@
 
 mod persistence;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -16,6 +16,7 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::admin::JobSummary;
 use allhands_protocol::{AttachedJob, Event};
 
@@ -52,10 +53,10 @@ struct JobTable {
     /// The events that the session's loop has not taken yet, in order.
     pending_events: Vec<Event>,
     /// The batches that a caller wants to read, until the session's loop picks them up.
-    requested_reads: BTreeMap<BatchId, BatchReader>,
+    requested_reads: SortedMap<BatchId, BatchReader>,
     /// The batches being read. Outcomes of any other batch are dropped, because their reader has
     /// stopped.
-    active_reads: BTreeMap<BatchId, BatchReader>,
+    active_reads: SortedMap<BatchId, BatchReader>,
     /// The outcomes and batch ends that the caller has not taken yet, in order.
     arrivals: VecDeque<Arrival>,
     session_end: Option<BatchEnd>,
@@ -366,8 +367,8 @@ impl Session {
     /// Stops reading, and drops the outcomes that were not taken.
     pub fn stop_reading(&self) {
         self.update_job_table(|table| {
-            table.requested_reads = BTreeMap::new();
-            table.active_reads = BTreeMap::new();
+            table.requested_reads = SortedMap::new();
+            table.active_reads = SortedMap::new();
             table.arrivals.clear();
             table.pending_events.push(Event::StopReading);
         });

@@ -2,12 +2,12 @@
 //! [`data_plane`](super::data_plane). The protocol's [`Client`](allhands_protocol::Client) decides
 //! what is sent over the links.
 
-use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::chain::chain;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::JobId;
 use allhands_common::net::access::Purpose;
 use allhands_common::net::connection::Connection;
@@ -53,18 +53,18 @@ pub(super) enum DirectEvent {
 pub(super) struct WorkerLinks {
     session: Arc<Session>,
     /// Links that wait for a connection, by the name of the worker or relay that is being dialled.
-    pending_links: BTreeMap<String, Vec<LinkRequest>>,
+    pending_links: HashMap<String, Vec<LinkRequest>>,
     /// The latest link to each worker, by worker name: the link's job, and the async task that
     /// serves the link.
-    opened_links: BTreeMap<String, (JobId, AbortHandle)>,
+    opened_links: HashMap<String, (JobId, AbortHandle)>,
     tasks: JoinSet<()>,
     last_link_id: u64,
 }
 
 impl WorkerLinks {
     pub(super) fn new(session: Arc<Session>) -> Self {
-        let pending_links = BTreeMap::new();
-        let opened_links = BTreeMap::new();
+        let pending_links = HashMap::default();
+        let opened_links = HashMap::default();
         Self { session, pending_links, opened_links, tasks: JoinSet::new(), last_link_id: 0 }
     }
 

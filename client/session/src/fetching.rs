@@ -11,7 +11,6 @@
 //! loop is always notified when a fetch or this thread ends, even on failure, so no caller waits
 //! forever.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
@@ -20,6 +19,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::net::spawn::{JoinSet, spawn_blocking};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::Holder;
 use allhands_transfer::inquiry::{FETCH_TIMEOUT, HolderInquiry, HolderUpdates, NoHolderReason};
 use allhands_transfer::neighbours::Neighbours;
@@ -134,7 +134,7 @@ pub(super) struct ResultFetcher {
     whole_fetches: WholeFetches,
     whole_fetch_tasks: JoinSet<(BlobId, Result<Arc<ReceivedBlob>, FetchError>)>,
     /// Fetches of byte ranges. One blob may have several.
-    range_fetches: BTreeMap<(BlobId, u64), HolderInquiry>,
+    range_fetches: SortedMap<(BlobId, u64), HolderInquiry>,
     range_fetch_tasks: JoinSet<(BlobId, u64)>,
     next_range_fetch_id: u64,
 }
@@ -150,9 +150,9 @@ impl ResultFetcher {
             sources: BlobSources { transfer, neighbours },
             holdings,
             session,
-            whole_fetches: BTreeMap::new(),
+            whole_fetches: SortedMap::new(),
             whole_fetch_tasks: JoinSet::new(),
-            range_fetches: BTreeMap::new(),
+            range_fetches: SortedMap::new(),
             range_fetch_tasks: JoinSet::new(),
             next_range_fetch_id: 0,
         }
@@ -250,7 +250,7 @@ impl ResultFetcher {
 }
 
 /// Results that are being fetched whole.
-type WholeFetches = BTreeMap<BlobId, (HolderInquiry, AbortHandle)>;
+type WholeFetches = SortedMap<BlobId, (HolderInquiry, AbortHandle)>;
 
 /// Reports each fetch of a whole result to the session as it ends. This future never completes.
 async fn join_whole_fetches(

@@ -7,7 +7,6 @@
 //! user's next program removes the directory. Nothing has to survive: a program's blobs are needed
 //! only while it runs, and workers have their own copies for a [detached](super::detached) job.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,8 +15,10 @@ use allhands_calls::arrays::transport::{BlobOfferGuard, BlobPinner};
 use allhands_calls::outcomes::FetchedBlob;
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
 use allhands_common::chain::chain;
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::ClusterId;
 use allhands_common::limit::{CHANGED_PATH_BYTES_MAX, SESSION_OFFERS_MAX};
+use allhands_common::sorted::SortedSet;
 use allhands_common::wire::client::Offer;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_store::blobs::{Blob, InUse, OpenStoreError, PutError, Store};
@@ -46,19 +47,19 @@ struct HoldingsInner {
 #[derive(Debug, Default)]
 struct Inventory {
     /// The number of guards on each offered blob.
-    offer_counts: BTreeMap<BlobId, usize>,
+    offer_counts: HashMap<BlobId, usize>,
     /// The user's files that are served in place, by the hash of their content. Several files may
     /// have the same content.
-    files_in_place: BTreeMap<BlobId, Vec<Arc<FileInPlace>>>,
+    files_in_place: HashMap<BlobId, Vec<Arc<FileInPlace>>>,
     /// Blobs whose files were reported to the cluster as changed.
-    reported_changed: BTreeSet<BlobId>,
+    reported_changed: HashSet<BlobId>,
     /// The number of guards on each result from a worker.
-    received_counts: BTreeMap<BlobId, usize>,
+    received_counts: HashMap<BlobId, usize>,
     /// The number of `put` calls in progress. Such a call may be using a blob that is not offered
     /// yet, which must not be removed.
     puts_in_progress: usize,
     /// Blobs that are no longer offered, and are to be removed.
-    to_remove: BTreeSet<BlobId>,
+    to_remove: SortedSet<BlobId>,
 }
 
 /// Why a blob could not be put into this process's store.

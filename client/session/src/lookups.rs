@@ -2,10 +2,10 @@
 //! variables that only this program has. The checks read the disk, so they run on the thread that
 //! writes output files.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use allhands_calls::lookups::{self, Kind, Lookup};
+use allhands_common::sorted::SortedSet;
 use allhands_os::{file_system, variables};
 use allhands_store::tree::stamp;
 use rustix::fs::{Access, access};
@@ -104,7 +104,7 @@ pub(crate) fn has_other_file(Lookup { path, found_on_worker, .. }: &Lookup) -> b
 pub(crate) fn refresh_written(lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
     let written = lookups.iter().filter(|it| it.kind == Kind::WrittenInPlace);
     // The set's order puts each directory before its contents.
-    let paths: BTreeSet<_> =
+    let paths: SortedSet<_> =
         written.filter(|it| is_output(&it.path)).flat_map(|it| it.path.ancestors()).collect();
     for path in paths.into_iter().filter(|it| is_output(it) || !it.exists()) {
         file_system::refresh(path);

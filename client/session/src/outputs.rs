@@ -2,7 +2,6 @@
 //! directory. Outcomes pass through this thread on their way to the caller. So a task's files, and
 //! any warnings about missing files, arrive before the task's result.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::mpsc::{Sender, channel};
@@ -23,6 +22,7 @@ use allhands_common::id::{BatchId, BlobId, TaskId};
 use allhands_common::outputs::{Outputs, rows_with_files};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
+use allhands_common::sorted::SortedSet;
 
 use crate::notice::notice;
 use crate::remote;
@@ -169,7 +169,7 @@ fn write_output_files(
     arrays: &mut Vec<Arc<Mapping>>,
 ) -> Result<Segment, String> {
     let outcomes = fetch_archives(outcomes, arrays).map_err(|error| error.to_string())?;
-    let mut blobs = BTreeSet::new();
+    let mut blobs = SortedSet::new();
     for row in rows_with_files(&outcomes) {
         let ancestry = Ancestry::of_row(&outcomes, row, first);
         blobs.extend(ancestry.iter().flat_map(Ancestry::blobs).map(BlobRef::content));

@@ -1,18 +1,19 @@
 //! Orders the files of calls that depend on each other. Each such call is told which of its
 //! dependencies' files its folder has already, and its outcome waits for theirs.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use allhands_calls::outputs::ancestry::Ancestry;
 use allhands_calls::outputs::sources::{DependencyFiles, SourceWriter};
 use allhands_common::execution::Dependency;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::limit::SEGMENT_BYTES_MAX;
 use allhands_common::outputs::rows_with_files;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::RangeSet;
 use allhands_common::segment::{DONE, STORED};
+use allhands_common::sorted::{SortedMap, SortedSet};
 use bytes::Bytes;
 
 use crate::data_plane::trees::scan_time;
@@ -24,13 +25,13 @@ const ARRIVALS_MIN: usize = 1 << 16;
 /// Tracks a session's batches that have outputs.
 #[derive(Debug, Default)]
 pub(crate) struct Pipelines {
-    unsealed: BTreeMap<BatchId, UnsealedBatch>,
+    unsealed: HashMap<BatchId, UnsealedBatch>,
     /// For each unfinished batch of executions, the tasks whose outcomes have been let through.
-    passed: BTreeMap<BatchId, RangeSet>,
+    passed: HashMap<BatchId, RangeSet>,
     /// Arrivals that have overtaken an earlier stage, which flow control or a new leader can cause.
     held: Vec<Arrival>,
     /// When the files of each execution were on disk.
-    written_at: BTreeMap<TaskId, Instant>,
+    written_at: SortedMap<TaskId, Instant>,
     written_after_pruning: usize,
 }
 
@@ -112,7 +113,7 @@ impl Pipelines {
 
     /// Takes an arrival that no longer waits for another. Those of one batch stay in order.
     pub(crate) fn take_ready(&mut self) -> Option<Arrival> {
-        let mut batches = BTreeSet::new();
+        let mut batches = SortedSet::new();
         let at = self.held.iter().position(|arrival| {
             arrival.batch().is_none_or(|batch| batches.insert(batch)) && !self.is_early(arrival)
         })?;

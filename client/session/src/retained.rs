@@ -10,6 +10,7 @@ use std::sync::Arc;
 use allhands_calls::arrays::mapping::{Mapping, StoredBlob};
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::id::TaskId;
+use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 
 use crate::lineage::LINEAGE_BYTES_MAX;
@@ -23,10 +24,10 @@ const BLOB_BYTES_MIN: u64 = 64 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct RetainedArguments {
     by_task: BTreeMap<TaskId, Arguments>,
-    by_age: BTreeMap<u64, TaskId>,
+    by_age: SortedMap<u64, TaskId>,
     /// Each blob by its address, with the number of references to it. Holding it only once shows
     /// whether the program holds it too.
-    blobs: BTreeMap<usize, (KeepAlive, usize)>,
+    blobs: SortedMap<usize, (KeepAlive, usize)>,
     row_bytes: usize,
     /// The size of the blobs that were added since the limits were last enforced.
     new_blob_bytes: u64,

@@ -12,7 +12,6 @@ mod results;
 mod single_calls;
 mod upload;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,10 +19,12 @@ use std::time::Duration;
 use allhands_calls::outbox::{Destination, Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{BatchId, BlobId};
 use allhands_common::lineage::DataId;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::SegmentError;
+use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, Offer, ToClient};
 use allhands_protocol::{Action, Client, Config, Event, Peer};
@@ -73,10 +74,10 @@ struct Shell {
     upload: Arc<Upload>,
     blobs: SessionBlobs,
     started_at: tokio::time::Instant,
-    coordinator_senders: BTreeMap<Peer, UnboundedSender<FromClient>>,
+    coordinator_senders: HashMap<Peer, UnboundedSender<FromClient>>,
     direct_links: DirectLinks,
     reporting: PlanReporter,
-    batches: BTreeMap<BatchId, ActiveBatch>,
+    batches: SortedMap<BatchId, ActiveBatch>,
     resubmitted_batches: ResubmittedBatches,
     /// The outcomes that are queued until their large results have been fetched from workers.
     deliveries: DeliveryQueue<Arc<ReceivedBlob>>,
@@ -84,11 +85,11 @@ struct Shell {
     /// written.
     output_writer: OutputWriter,
     /// Batches whose outcomes refer to blobs on workers.
-    batches_with_blobs: BTreeSet<BatchId>,
+    batches_with_blobs: HashSet<BatchId>,
     reruns: Reruns,
     recovery: recovery::Recovery,
     /// Guards that keep this process serving its blobs while calls made by tasks need them.
-    held_blobs: BTreeMap<BlobId, OfferGuard>,
+    held_blobs: HashMap<BlobId, OfferGuard>,
     /// The outboxes with a partly filled segment, which is checked at the next flush.
     outboxes_to_flush: Vec<Arc<Outbox>>,
     next_flush_at: Option<Instant>,
@@ -195,16 +196,16 @@ impl Shell {
             upload: Upload::new(executable),
             blobs,
             started_at: tokio::time::Instant::now(),
-            coordinator_senders: BTreeMap::new(),
+            coordinator_senders: HashMap::default(),
             direct_links: DirectLinks::default(),
             reporting: PlanReporter::default(),
-            batches: BTreeMap::new(),
+            batches: SortedMap::new(),
             resubmitted_batches: ResubmittedBatches::new(),
             deliveries: DeliveryQueue::default(),
-            batches_with_blobs: BTreeSet::new(),
+            batches_with_blobs: HashSet::default(),
             reruns: Reruns::default(),
             recovery: recovery::Recovery::default(),
-            held_blobs: BTreeMap::new(),
+            held_blobs: HashMap::default(),
             outboxes_to_flush: Vec::new(),
             next_flush_at: None,
             attach_sent_at: Instant(0),

@@ -17,7 +17,6 @@ mod requested;
 mod resident;
 mod unobserved;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -35,6 +34,7 @@ use allhands_common::outputs::rows_with_files;
 use allhands_common::policy::{BatchSpec, GROUP_NAME_BYTES_MAX};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment};
+use allhands_common::sorted::SortedMap;
 use allhands_protocol::BatchIdGenerator;
 use allhands_protocol::{Event, KEPT_BATCHES_MAX};
 use batch::KeptBatch;
@@ -68,7 +68,7 @@ struct SubmitTable {
     /// Generates batch ids. It is set when the session begins.
     batch_ids: Option<BatchIdGenerator>,
     /// The batches whose outcomes the cluster keeps for `Execution` handles.
-    batches: BTreeMap<BatchId, KeptBatch>,
+    batches: SortedMap<BatchId, KeptBatch>,
     /// Batches that calls may join, oldest first.
     open_batches: Vec<OpenBatch>,
     /// Events that the loop has not seen, in order.
@@ -80,7 +80,7 @@ struct SubmitTable {
     /// Outcomes that were requested individually.
     requested_outcomes: RequestedOutcomes,
     /// Large results being fetched, and the promises that wait for each.
-    fetch_waiters: BTreeMap<BlobId, Vec<Weak<Promise>>>,
+    fetch_waiters: SortedMap<BlobId, Vec<Weak<Promise>>>,
     unfetched_values: UnfetchedValues,
     unobserved_failures: UnobservedFailures,
     /// Bytes of uncommitted calls.

@@ -4,19 +4,19 @@
 //! unread value is *revoked* under the same lock that a reader takes. A reader of a revoked value
 //! asks for the outcome again.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use allhands_calls::promise::renewal::LossClock;
 use allhands_calls::promise::{FetchedValue, Promise, Settled};
 use allhands_common::lineage::DataId;
+use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 
 /// The table is `None` unless the coordinators keep lineage.
 #[derive(Debug, Default)]
 pub(crate) struct ValueUsage(Mutex<Option<Records>>);
 
-type Records = BTreeMap<DataId, Record>;
+type Records = SortedMap<DataId, Record>;
 
 #[derive(Debug, Default)]
 struct Record {

@@ -1,10 +1,10 @@
 //! Warnings about files and environment variables that tasks lack.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::lookups::{Kind, Lookup, glob_matches};
+use allhands_common::sorted::{SortedMap, SortedSet};
 
 use crate::advice::Advice;
 use crate::data_plane::trees::{self, late_files};
@@ -28,8 +28,8 @@ static ADVICE: Mutex<Option<Advice>> = Mutex::new(None);
 /// What a session has warned about.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
-    warned_subjects: Mutex<BTreeSet<String>>,
-    checked_variables: Mutex<BTreeSet<String>>,
+    warned_subjects: Mutex<SortedSet<String>>,
+    checked_variables: Mutex<SortedSet<String>>,
 }
 
 impl Warnings {
@@ -88,14 +88,14 @@ impl Warnings {
     }
 
     /// Gives one warning for all `problems`, unless an earlier warning's advice solves them too.
-    fn advise(&self, problems: &BTreeSet<(Problem, PathBuf)>) {
+    fn advise(&self, problems: &SortedSet<(Problem, PathBuf)>) {
         if problems.is_empty() {
             return;
         }
         // Libraries check each directory on the way to a file.
-        let on_the_way: BTreeSet<_> =
+        let on_the_way: SortedSet<_> =
             problems.iter().flat_map(|(_, path)| path.ancestors().skip(1)).collect();
-        let mut files = BTreeMap::<Problem, Vec<&Path>>::new();
+        let mut files = SortedMap::<Problem, Vec<&Path>>::new();
         let advice = extend_advice(|advice| {
             for (problem, path) in problems.iter().filter(|(_, it)| !on_the_way.contains(&**it)) {
                 files.entry(*problem).or_default().push(path);
@@ -152,7 +152,7 @@ pub fn advice_for(path: &Path, is_write: bool) -> Option<String> {
     Some(text_of(&advice))
 }
 
-fn insert_bounded(all: &Mutex<BTreeSet<String>>, one: String, most: usize) -> bool {
+fn insert_bounded(all: &Mutex<SortedSet<String>>, one: String, most: usize) -> bool {
     let mut all = lock(all);
     all.len() < most && all.insert(one)
 }

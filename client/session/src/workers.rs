@@ -1,7 +1,6 @@
 //! The names of workers, as reported by the leader. Messages for people show names, not ids.
 
-use std::collections::BTreeMap;
-
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::WorkerId;
 
 /// The maximum number of stored names, including those of workers that have left. No cluster is
@@ -11,9 +10,9 @@ const WORKERS_MAX: usize = 1 << 16;
 /// Maps worker ids to names, and tracks which names are ambiguous.
 #[derive(Debug, Default)]
 pub struct WorkerNames {
-    names: BTreeMap<WorkerId, String>,
+    names: HashMap<WorkerId, String>,
     /// The number of workers with each name.
-    name_counts: BTreeMap<String, u32>,
+    name_counts: HashMap<String, u32>,
 }
 
 impl WorkerNames {

@@ -2,13 +2,13 @@
 //! runs in an executor or, with `n_jobs(1)`, on the caller's thread.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_common::codec;
 use allhands_common::execution::{ArgumentRecipe, Awaited, DependencyKind, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{DONE, ERROR, FAILED};
+use allhands_common::sorted::SortedMap;
 
 use super::UntypedExecution;
 use super::convert::Conversion;
@@ -97,7 +97,7 @@ fn resolve_stand_in(
     let of_argument = needs.iter().filter(|dependency| {
         usize::from(dependency.argument_index) == place && dependency.dependency_kind.takes_value()
     });
-    let by_task: BTreeMap<_, _> = of_argument.map(|it| (it.promise.awaited().task, it)).collect();
+    let by_task: SortedMap<_, _> = of_argument.map(|it| (it.promise.awaited().task, it)).collect();
     let mut strings = Vec::with_capacity(tasks.len());
     for task in tasks {
         strings.push(wait_encoded_outcome(by_task.get(&task).ok_or_else(damaged)?)?);

@@ -1,6 +1,5 @@
 //! Waits for any execution in a set, while other threads may add and remove executions.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Instant;
@@ -9,6 +8,7 @@ use allhands_calls::promise::Promise;
 use allhands_calls::promise::wait_cell::{Listener, Waiter};
 use allhands_common::execution::Awaited;
 use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
+use allhands_common::sorted::SortedMap;
 
 use super::outcome::block_until;
 use super::{Execution, delivery};
@@ -24,7 +24,7 @@ struct Shared(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    pending: BTreeMap<u64, Arc<Promise>>,
+    pending: SortedMap<u64, Arc<Promise>>,
     /// An earlier wait has listed the pending executions below this number.
     first_unlisted: u64,
     ended: Vec<u64>,

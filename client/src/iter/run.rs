@@ -1,9 +1,10 @@
 //! Runs a loop: cuts its source into pieces, sends a call for each, and hands on the results.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::panic::Location;
+
+use allhands_common::hash_map::HashMap;
 
 use super::chain::{Chain, Piece, Task};
 use super::lengths::LengthLimits;
@@ -158,12 +159,12 @@ fn calls<C: Chain, R: Arg>(
 /// Puts the values of the pieces back in order.
 pub(super) struct InOrder<T> {
     next: usize,
-    early: BTreeMap<usize, T>,
+    early: HashMap<usize, T>,
 }
 
 impl<T> InOrder<T> {
-    pub(super) const fn new() -> Self {
-        Self { next: 0, early: BTreeMap::new() }
+    pub(super) fn new() -> Self {
+        Self { next: 0, early: HashMap::default() }
     }
 
     /// Adds the value of a piece, and yields those that are due.

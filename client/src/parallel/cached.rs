@@ -1,13 +1,13 @@
 //! Handles the cached calls of a `Parallel`: mixes the run's files, environment and initializer
 //! into each cache key, and recomputes stale results.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::inbox::{ArrivedSegment, Inbox};
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, STORED};
+use allhands_common::sorted::SortedMap;
 use allhands_session::data_plane::trees::{Check, NamedPaths};
 
 use super::Options;
@@ -29,7 +29,7 @@ pub(super) struct CachedCalls {
     settings_digest: Option<Option<InputsDigest>>,
     /// Whether any call was added to `stale_checks`. Runs without such calls skip the lock.
     has_stale_checks: bool,
-    stale_checks: Mutex<BTreeMap<usize, StaleCheck>>,
+    stale_checks: Mutex<SortedMap<usize, StaleCheck>>,
 }
 
 /// A call whose cached result may have been stored for an older version of its result type.
@@ -109,7 +109,7 @@ impl CachedCalls {
         self.has_stale_checks
     }
 
-    fn stale_checks(&self) -> MutexGuard<'_, BTreeMap<usize, StaleCheck>> {
+    fn stale_checks(&self) -> MutexGuard<'_, SortedMap<usize, StaleCheck>> {
         self.stale_checks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

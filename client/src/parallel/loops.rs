@@ -2,7 +2,8 @@
 //! names do.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+
+use allhands_common::sorted::SortedMap;
 
 use super::filter::result_writer;
 use super::iter::Results;
@@ -185,7 +186,7 @@ impl Parallel {
         let entry = wrapper_entry::<W, _, _, bool, _>(test);
         // Keep each original item until its task ends, so that the match can be returned even if it
         // is a reference.
-        let pending = RefCell::new(BTreeMap::new());
+        let pending = RefCell::new(SortedMap::new());
         let calls = items.into_items().enumerate().map(|(index, item)| {
             let call = Delayed::<bool>::new(entry, |writer| I::put(&item, writer));
             pending.borrow_mut().insert(index, item);

@@ -5,7 +5,6 @@
 //! compute the key that a call would have had in that build. If a result exists under that key, the
 //! call adopts the key.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -13,6 +12,7 @@ use std::time::Instant;
 use allhands_common::caching::{
     CacheKey, CacheRequest, CacheResponse, CachedFunction, Caching, RUN_PREFIX,
 };
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_session::EMBEDDED_OWNER;
 use allhands_session::notice::notice;
 use allhands_session::program;
@@ -32,9 +32,9 @@ const RESUME_VARIABLE: &str = "ALLHANDS_RESUME";
 
 /// For each run, how many results of earlier starts this process has neither reused nor reported.
 /// Those of other builds have notices of their own.
-static UNUSED_RESULTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
+static UNUSED_RESULTS: Mutex<SortedMap<String, u64>> = Mutex::new(SortedMap::new());
 
-fn unused_results() -> MutexGuard<'static, BTreeMap<String, u64>> {
+fn unused_results() -> MutexGuard<'static, SortedMap<String, u64>> {
     UNUSED_RESULTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -255,7 +255,7 @@ impl PreviousResults {
 
         // For each call, choose the best result from other builds: prefer functions that are
         // identified unambiguously, and then the newest result.
-        let mut best = BTreeMap::new();
+        let mut best = SortedMap::new();
         for (number, other) in
             self.other_builds.iter().enumerate().filter(|_| any_build == Some(true))
         {
@@ -266,7 +266,8 @@ impl PreviousResults {
             for ((at, key), age) in keys.into_iter().zip(ages) {
                 let Some(age) = age else { continue };
                 let found = (!other.is_unique, age, number, key);
-                best.entry(at).and_modify(|best| *best = found.min(*best)).or_insert(found);
+                let best = best.entry(at).or_insert(found);
+                *best = found.min(*best);
             }
         }
         for (at, keyed) in calls.into_iter().enumerate() {
@@ -332,7 +333,7 @@ impl PreviousResults {
     /// builds have results.
     fn record_missing(&mut self, any_build: Option<bool>) {
         // Notify once for each name, because a program may use one name for many `Parallel` calls.
-        static NOTIFIED_RUNS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+        static NOTIFIED_RUNS: Mutex<SortedSet<String>> = Mutex::new(SortedSet::new());
         self.miss_count += 1;
         if self.miss_count == 1
             && any_build.is_none()
@@ -353,7 +354,7 @@ impl PreviousResults {
 
     /// Returns a text such as "12 results of another build of this program".
     fn describe_other_builds(&self, which: impl Fn(&OtherBuildFunction) -> bool) -> String {
-        let mut builds = BTreeMap::<_, u64>::new();
+        let mut builds = SortedMap::<_, u64>::new();
         for OtherBuildFunction { listing, .. } in
             self.other_builds.iter().filter(|other| which(other))
         {

@@ -10,12 +10,12 @@
 //! The result cache does the rest: it holds the finished results, and makes a call wait if a call
 //! with the same key is still running.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::caching::CacheKey;
 use allhands_common::net::host_port::CLUSTER_VARIABLE;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::variables;
 use allhands_session::data_plane::trees::RunLog;
 use allhands_session::program;
@@ -34,9 +34,9 @@ type Occurrence = ([u8; 16], u32);
 
 /// The calls that this process has made in named runs. A repeated call gets a new key, even in
 /// another `Parallel`, because the function may be non-deterministic.
-static OCCURRENCES: Mutex<BTreeSet<Occurrence>> = Mutex::new(BTreeSet::new());
+static OCCURRENCES: Mutex<SortedSet<Occurrence>> = Mutex::new(SortedSet::new());
 
-fn lock_occurrences() -> MutexGuard<'static, BTreeSet<Occurrence>> {
+fn lock_occurrences() -> MutexGuard<'static, SortedSet<Occurrence>> {
     OCCURRENCES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -44,8 +44,8 @@ fn lock_occurrences() -> MutexGuard<'static, BTreeSet<Occurrence>> {
 /// the second, and so on. The closures in a function share one name, and their line numbers change,
 /// so another build tells them apart by the order of their first calls.
 fn rank_suffix(run: &str, function: &str, offset: u64) -> String {
-    static OFFSETS_BY_NAME: Mutex<BTreeMap<(String, String), Vec<u64>>> =
-        Mutex::new(BTreeMap::new());
+    static OFFSETS_BY_NAME: Mutex<SortedMap<(String, String), Vec<u64>>> =
+        Mutex::new(SortedMap::new());
     let mut used = OFFSETS_BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
     let used = used.entry((run.to_owned(), strip_location(function).to_owned())).or_default();
     if !used.contains(&offset) {
@@ -111,7 +111,7 @@ impl NamedRunKeys {
         // Include the environment variables that the program has set. Python includes them in its
         // own keys already.
         if program::SCRIPT.get().is_none() {
-            let assigned = BTreeSet::from_iter(variables::assigned());
+            let assigned = SortedSet::from_iter(variables::assigned());
             for variable in &assigned {
                 shared.update(format!("{variable:?}").as_bytes());
             }

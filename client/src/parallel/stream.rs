@@ -2,7 +2,6 @@
 //! and `Batch` are built on this. The cluster sends more outcomes only as earlier ones are
 //! consumed, so memory use stays bounded however large the results are in total.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_calls::inbox::ArrivedSegment;
@@ -10,6 +9,7 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::limit::UNACKED_OUTCOME_BYTES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::sorted::SortedMap;
 
 use super::run::Run;
 use crate::error::{RunError, RunFailure, TaskError, TaskErrorKind};
@@ -34,7 +34,7 @@ pub(crate) struct OutcomeStream {
     ordered: bool,
     /// The buffered spans of outcomes. The key is the index of a span's first task or, if
     /// unordered, its arrival number.
-    spans: BTreeMap<usize, OutcomeSpan>,
+    spans: SortedMap<usize, OutcomeSpan>,
     current_span: Option<OutcomeSpan>,
     /// Tasks whose outcome has arrived, for each part.
     received_tasks: Vec<RangeSet>,
@@ -81,7 +81,7 @@ impl OutcomeStream {
         Self {
             run,
             ordered,
-            spans: BTreeMap::new(),
+            spans: SortedMap::new(),
             current_span: None,
             received_tasks: Vec::new(),
             segment_counts: Vec::new(),

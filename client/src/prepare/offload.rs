@@ -2,13 +2,13 @@
 //! for each: a reference of 41 bytes.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_calls::language::rust_or_python;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::execution::StandIn;
+use allhands_common::hash_map::HashMap;
 use allhands_session::blobs::SessionBlobs;
 use allhands_session::notice::notice;
 
@@ -28,7 +28,7 @@ pub(crate) struct Offloader {
     /// Arguments above this size in bytes are offloaded.
     threshold: usize,
     /// How often each large argument was passed by value.
-    repeat_counts: BTreeMap<BlobId, u32>,
+    repeat_counts: HashMap<BlobId, u32>,
     has_warned: bool,
 }
 
@@ -72,7 +72,7 @@ impl Offloader {
     pub(crate) fn new(max_nbytes: Option<usize>) -> Self {
         Self {
             threshold: max_nbytes.unwrap_or(usize::MAX),
-            repeat_counts: BTreeMap::new(),
+            repeat_counts: HashMap::default(),
             has_warned: false,
         }
     }

@@ -1,7 +1,8 @@
 //! Counts progress in items, for a run whose tasks each take a piece of several items.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use allhands_common::hash_map::HashMap;
 
 /// Shared by the code that cuts the pieces and by the progress display.
 #[derive(Debug, Clone)]
@@ -10,7 +11,7 @@ pub(crate) struct ItemCounter(Arc<Mutex<Counts>>);
 #[derive(Debug, Default)]
 struct Counts {
     /// The length of each unfinished piece, by the index of its task.
-    unfinished: BTreeMap<usize, u64>,
+    unfinished: HashMap<usize, u64>,
     pieces: usize,
     sent: u64,
     done: u64,

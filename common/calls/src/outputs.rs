@@ -24,7 +24,6 @@ pub mod task_set;
 mod tests;
 mod workspace;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
@@ -33,11 +32,13 @@ use std::time::SystemTime;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::outputs::{Outputs, rows_with_files};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 
 use crate::arrays::mapping::Mapping;
@@ -79,12 +80,12 @@ pub struct OutputReceiver {
     /// Set in a program, which writes to the real paths.
     delivery: Option<Delivery>,
     /// The paths that were declared as outputs. Nothing is written elsewhere.
-    allowed_paths: BTreeSet<PathBuf>,
+    allowed_paths: SortedSet<PathBuf>,
     /// A logical clock, which counts the files that have been written.
     logical_clock: u64,
-    open_batches: BTreeMap<BatchId, OpenBatch>,
+    open_batches: HashMap<BatchId, OpenBatch>,
     last_opened_at: u64,
-    written_files: BTreeMap<[u8; 16], WrittenFile>,
+    written_files: HashMap<[u8; 16], WrittenFile>,
     /// Whether tasks can read one of those. Calls that were made before may not have been sent yet.
     has_written_inputs: bool,
     /// The writers that this receiver has heard of. No file is written twice, by whichever routes
@@ -126,7 +127,7 @@ pub fn unpack_rows(
     if rows_with_files(&outcomes).next().is_none() {
         return Ok(outcomes);
     }
-    let mut failed = BTreeMap::new();
+    let mut failed = SortedMap::new();
     for row in rows_with_files(&outcomes) {
         let task = TaskId { index: first.index.saturating_add(row), ..first };
         let unpacked = Ancestry::of_row(&outcomes, row, task)
@@ -255,7 +256,7 @@ impl OutputReceiver {
         is_wanted: &dyn Fn(&ReceivedChange) -> bool,
     ) -> Result<Option<OpenArchive<'a>>, Cause> {
         let new = writers.iter().filter(|(writer, _)| !self.known.included.contains(*writer));
-        let by_end: BTreeMap<u32, (TaskRange, TaskId)> = new
+        let by_end: SortedMap<u32, (TaskRange, TaskId)> = new
             .flat_map(|(writer, entries)| entries.iter().map(|run| (run.end, (run, *writer))))
             .collect();
         if by_end.is_empty() {

@@ -1,10 +1,10 @@
 //! Rejects unexpired certificates whose names the cluster has revoked.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use super::connection::ConnectionInner;
 use super::peer::{PeerIdentity, PeerIdentityError};
+use crate::hash_map::HashMap;
 use crate::trust::{RevokedName, Serial};
 
 /// The revoked names and open connections, shared by all endpoints of an identity.
@@ -15,7 +15,7 @@ pub(super) struct Revocations(Mutex<RevocationState>);
 struct RevocationState {
     /// The revoked names. If a name was reissued after its revocation, the value is the serial of
     /// the new, valid certificate.
-    revoked_names: BTreeMap<String, Option<Serial>>,
+    revoked_names: HashMap<String, Option<Serial>>,
     /// All open connections, and some closed ones that were not yet pruned.
     connections: Vec<Weak<ConnectionInner>>,
 }

@@ -6,7 +6,6 @@
 //! tunnel process, so that bulk transfers never delay control traffic. A dial that needs the tunnel
 //! starts the process if it is not running.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,6 +13,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use crate::net::spawn::spawn;
+use crate::sorted::SortedMap;
 
 use quinn::{EndpointConfig, TokioRuntime};
 use tokio::sync::{mpsc, watch};
@@ -59,7 +59,7 @@ pub(super) struct Tunnel {
 }
 
 /// The host names that the gateway has resolved, with their addresses.
-type ResolvedNames = BTreeMap<String, Vec<SocketAddr>>;
+type ResolvedNames = SortedMap<String, Vec<SocketAddr>>;
 
 #[derive(Debug, Clone)]
 enum State {

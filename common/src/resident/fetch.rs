@@ -3,12 +3,14 @@
 //!
 //! The leader always responds, so a fetch does not depend on a working link to a replica.
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::{ResidentRef, ValueId};
+use crate::hash_map::HashMap;
 use crate::id::WorkerId;
+use crate::sorted::SortedMap;
 use crate::time::Instant;
 
 /// The maximum bytes in flight, enough to fill a 1 Gbit/s link with a round trip of 60 ms.
@@ -46,17 +48,17 @@ pub enum Reachability {
 #[derive(Debug, Default)]
 pub struct Fetcher {
     /// Values that wait until fewer bytes are in flight.
-    queued: BTreeMap<ValueId, ResidentRef>,
+    queued: SortedMap<ValueId, ResidentRef>,
     /// The order in which to fetch the queued values. It may still list ids that have left
     /// `queued`.
     queue_order: VecDeque<ValueId>,
-    active_fetches: BTreeMap<ValueId, Fetch>,
+    active_fetches: SortedMap<ValueId, Fetch>,
     fetching_bytes: usize,
     /// The active fetches whose request has not been sent yet.
     unrequested: Vec<ValueId>,
-    links: BTreeMap<WorkerId, LinkState>,
+    links: HashMap<WorkerId, LinkState>,
     /// The deadline of each link that is being dialled or has outstanding requests.
-    link_deadlines: BTreeMap<WorkerId, Instant>,
+    link_deadlines: SortedMap<WorkerId, Instant>,
 }
 
 #[derive(Debug)]
@@ -131,7 +133,7 @@ impl Fetcher {
                 self.unrequested.push(id);
             }
         }
-        let mut requests = BTreeMap::<Option<WorkerId>, Vec<ValueId>>::new();
+        let mut requests = SortedMap::<Option<WorkerId>, Vec<ValueId>>::new();
         for id in core::mem::take(&mut self.unrequested) {
             let Some(mut fetch) = self.active_fetches.remove(&id) else { continue };
             let reach = loop {
@@ -218,7 +220,7 @@ impl Fetcher {
     }
 
     fn requeue_requests(&mut self, source: Option<WorkerId>) {
-        for (id, fetch) in &mut self.active_fetches {
+        for (id, fetch) in self.active_fetches.iter_mut() {
             if fetch.source() == source && core::mem::take(&mut fetch.is_requested) {
                 self.unrequested.push(*id);
             }

@@ -14,13 +14,13 @@ mod tests;
 mod tracker;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use allhands_common::id::{PackId, TreeId};
+use allhands_common::sorted::{SortedMap, SortedSet};
 
 pub use crate::tree::kept::VersionReader;
 pub use crate::tree::scan::ORIGINALS_DIRECTORY;
@@ -30,10 +30,10 @@ pub use history::{Entry, FileEntry, History};
 pub use tracker::{Check, Contents, Roots, Tracker};
 
 /// The resolved paths whose files any folder of this process has.
-static INPUT_ROOTS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static INPUT_ROOTS: Mutex<SortedSet<PathBuf>> = Mutex::new(SortedSet::new());
 
 /// When an output has last arrived at each input path, by the path's digest.
-static ARRIVALS: Mutex<BTreeMap<[u8; 16], Instant>> = Mutex::new(BTreeMap::new());
+static ARRIVALS: Mutex<SortedMap<[u8; 16], Instant>> = Mutex::new(SortedMap::new());
 
 /// A random id of a folder.
 pub type FolderId = [u8; 12];

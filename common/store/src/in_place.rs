@@ -11,7 +11,6 @@
 //! ([`crate::map::install_sigbus_handler`]). Two writes within one tick of the file system's clock
 //! (4 ms or less) cannot be told apart if they keep the length.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Range;
@@ -23,6 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 pub use allhands_common::blob::FileRef;
 use allhands_common::blob::{CHUNK_BYTES, ChunkId, Manifest};
+use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, StatxTimestamp};
 use rustix::time::{ClockId, Timespec};
@@ -297,8 +297,8 @@ fn file_system_now() -> Timespec {
 }
 
 /// The process-wide cache of manifests.
-fn manifest_cache() -> MutexGuard<'static, BTreeMap<FileRef, Arc<Manifest>>> {
-    static MANIFEST_CACHE: Mutex<BTreeMap<FileRef, Arc<Manifest>>> = Mutex::new(BTreeMap::new());
+fn manifest_cache() -> MutexGuard<'static, SortedMap<FileRef, Arc<Manifest>>> {
+    static MANIFEST_CACHE: Mutex<SortedMap<FileRef, Arc<Manifest>>> = Mutex::new(SortedMap::new());
     MANIFEST_CACHE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -12,7 +12,6 @@
 pub mod builds;
 pub mod compression;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
@@ -22,6 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use allhands_common::blob::{CHUNK_BYTES, ChunkId, Manifest};
 use allhands_common::codec;
 use allhands_common::program::ProgramId;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use bytes::Bytes;
 
 use crate::blobs::VerifiedChunk;
@@ -85,7 +85,7 @@ pub fn read_chunk(file: &File, chunk: u32) -> io::Result<Bytes> {
 pub struct Assembly {
     part_path: PathBuf,
     manifest: Arc<Manifest>,
-    missing_chunks: Mutex<BTreeSet<u32>>,
+    missing_chunks: Mutex<SortedSet<u32>>,
     /// Held during a write, so that no write is in progress once `missing_chunks` is empty. It is a
     /// separate lock so that readers do not wait for a write that hangs.
     write_lock: Mutex<()>,
@@ -159,7 +159,7 @@ impl Assembly {
         let part_path = directory.join(format!("{program}.part"));
         let mut options = OpenOptions::new();
         let file = options.create(true).truncate(false).read(true).write(true).open(&part_path)?;
-        let mut wanted: BTreeMap<ChunkId, Vec<u32>> = BTreeMap::new();
+        let mut wanted: SortedMap<ChunkId, Vec<u32>> = SortedMap::new();
         for (index, id) in (0..).zip(manifest.chunks()) {
             wanted.entry(*id).or_default().push(index);
         }
@@ -187,7 +187,7 @@ impl Assembly {
         self.lock_missing().iter().copied().collect()
     }
 
-    fn lock_missing(&self) -> MutexGuard<'_, BTreeSet<u32>> {
+    fn lock_missing(&self) -> MutexGuard<'_, SortedSet<u32>> {
         self.missing_chunks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -298,7 +298,7 @@ fn list_programs(directory: &Path) -> io::Result<Vec<(ProgramId, u64)>> {
 fn copy_matching_chunks(
     from: &File,
     to: &File,
-    wanted: &mut BTreeMap<ChunkId, Vec<u32>>,
+    wanted: &mut SortedMap<ChunkId, Vec<u32>>,
 ) -> io::Result<()> {
     for_each_chunk(from, |chunk| {
         for index in wanted.remove(&ChunkId::of(chunk)).unwrap_or_default() {

@@ -12,7 +12,6 @@
 //! ```
 //! Neighbours are not trusted: their chunks are hashed before use, like those from the network.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::ops::Range;
@@ -26,6 +25,7 @@ use allhands_common::blob::{BlobId, BlobRef, ChunkId, Manifest, chunks_covering}
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
 use allhands_common::net::spawn::{JoinSet, spawn_blocking};
+use allhands_common::sorted::SortedMap;
 use allhands_os::fd_passing;
 use allhands_store::blobs::{InUse, Store};
 use allhands_store::scratch;
@@ -90,7 +90,7 @@ pub struct Neighbours {
     /// [`RESPONSE_TIMEOUT`], except in tests.
     response_timeout: Duration,
     /// Neighbours that did not respond, and when each was tried.
-    unresponsive: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
+    unresponsive: Arc<Mutex<SortedMap<PathBuf, Instant>>>,
     _lending_task: Arc<JoinSet<()>>,
 }
 
@@ -153,7 +153,7 @@ impl Neighbours {
         })
     }
 
-    fn lock_unresponsive(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Instant>> {
+    fn lock_unresponsive(&self) -> MutexGuard<'_, SortedMap<PathBuf, Instant>> {
         self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -36,7 +36,7 @@ mod table;
 
 use crate::extent::Extent;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -48,10 +48,12 @@ use allhands_common::blob::BlobRef;
 use allhands_common::caching::{
     CacheKey, CacheLimits, CacheRequest, CacheResponse, CacheSelection, Caching, RUN_PREFIX,
 };
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{BatchId, BlobId, LogIndex, SegmentId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::result_refs::required_blobs;
 use allhands_common::segment::{ARITY_MAX, Segment};
+use allhands_common::sorted::SortedSet;
 use allhands_common::wire::cache_transfer::TransferResponse;
 use allhands_common::wire::client::ToClient;
 use allhands_store::blobs::{Blob, Store};
@@ -322,19 +324,19 @@ pub(crate) struct Cache {
     /// Number of unanswered lookups.
     lookups_in_flight: usize,
     /// Blobs held for each batch in the embedded worker's store.
-    held_blobs: BTreeMap<BatchId, Vec<Blob>>,
+    held_blobs: HashMap<BatchId, Vec<Blob>>,
     /// Batches that have a spool.
-    spooled_batches: BTreeSet<BatchId>,
+    spooled_batches: HashSet<BatchId>,
     /// Callers waiting for the result of a `ReduceCache` log entry, keyed by the number of the
     /// reduction.
-    pub(crate) pending_reductions: BTreeMap<u64, Responder>,
+    pub(crate) pending_reductions: HashMap<u64, Responder>,
     /// The same for `ImportResults` entries.
-    pub(crate) pending_imports: BTreeMap<u64, Responder<TransferResponse>>,
+    pub(crate) pending_imports: HashMap<u64, Responder<TransferResponse>>,
     /// Number of entries of these two kinds that this coordinator has proposed.
     pub(crate) requests_proposed: u64,
     /// The calls received in this iteration of the loop that will probably be served from the cache
     /// before they are committed. Each is identified by its batch and first task.
-    pub(crate) expected_hits: BTreeSet<(BatchId, u32)>,
+    pub(crate) expected_hits: SortedSet<(BatchId, u32)>,
 }
 
 impl Cache {
@@ -348,12 +350,12 @@ impl Cache {
             event_sender,
             queued_lookups: VecDeque::new(),
             lookups_in_flight: 0,
-            held_blobs: BTreeMap::new(),
-            spooled_batches: BTreeSet::new(),
-            pending_reductions: BTreeMap::new(),
-            pending_imports: BTreeMap::new(),
+            held_blobs: HashMap::default(),
+            spooled_batches: HashSet::default(),
+            pending_reductions: HashMap::default(),
+            pending_imports: HashMap::default(),
             requests_proposed: 0,
-            expected_hits: BTreeSet::new(),
+            expected_hits: SortedSet::new(),
         }
     }
 

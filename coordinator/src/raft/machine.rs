@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use allhands_common::sorted::SortedSet;
 use allhands_common::wire::members::Members;
 use allhands_server::extent::Extent;
 use allhands_server::log::{
@@ -203,7 +204,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             import_snapshot(&segments, &snapshots, &extents, &stored, &snapshot)
         })
         .await?;
-        let live: BTreeSet<_> = image.segments.iter().copied().collect();
+        let live: SortedSet<_> = image.segments.iter().copied().collect();
         let leader = meta.last_log_id.map(|id| leader_of(id.leader_id));
         self.call_core(|done| CoreRequest::Install { image, leader, is_from_leader, done }).await?;
         // This also runs at startup, when discarded segments reappear. Replaying the log appends

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use allhands_common::chain::chain;
 use allhands_common::id::{ClusterId, SegmentId};
+use allhands_common::sorted::SortedSet;
 use allhands_coordinator::raft::config::Compaction;
 use allhands_coordinator::raft::error::{MembershipError, ProposeError, ReadIndexError};
 use allhands_coordinator::raft::message::{PeerCall, PeerReply, PeerRequest, Refusal};
@@ -69,7 +70,7 @@ async fn log_is_replayed_to_the_same_state_after_all_nodes_restart() {
         let mut book = cluster.applied(id, after).await;
         book.lines.pop();
         assert_eq!(book, before, "node {id}");
-        let live: BTreeSet<_> = book.segments.iter().map(|id| SegmentId(*id)).collect();
+        let live: SortedSet<_> = book.segments.iter().map(|id| SegmentId(*id)).collect();
         assert_eq!(cluster.running[&id].segments.retain(&live).unwrap(), [], "node {id}");
     }
 }

@@ -1,14 +1,13 @@
 //! An executor's blocked tasks, indexed by the outcomes that they wait for. Nested calls can block
 //! thousands.
 
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Bound;
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::{AttemptId, Term};
 use allhands_common::range::TaskRange;
-use allhands_common::sorted::SortedSet;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 
 use super::executors::TaskKey;
@@ -16,7 +15,7 @@ use super::executors::TaskKey;
 /// The blocked tasks of one executor.
 #[derive(Debug, Default)]
 pub(crate) struct SuspendedTasks {
-    tasks: BTreeMap<TaskKey, Wait>,
+    tasks: SortedMap<TaskKey, Wait>,
     /// The blocked tasks that must not run twice.
     non_idempotent: SortedSet<TaskKey>,
     /// Index by outcome, so that an arriving outcome touches only its waiters.

@@ -30,7 +30,6 @@ mod repairs;
 mod sqlite;
 mod strays;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -53,6 +52,7 @@ use allhands_common::options::environment::{
 };
 use allhands_common::options::variables::{FILES_TREE, OUTPUT_PATHS, tree_copy_variable};
 use allhands_common::segment::Segment;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_common::wire::note::{Level, Line, WARNING_TOPIC_FIELD};
 use allhands_os::observe::repair::{self, Failed};
@@ -104,8 +104,8 @@ struct Layout {
     program_directory: PathBuf,
     has_shipped_files: bool,
     /// The paths of `files` and `share`, and those of `share` alone.
-    inputs: BTreeSet<PathBuf>,
-    shared: BTreeSet<PathBuf>,
+    inputs: SortedSet<PathBuf>,
+    shared: SortedSet<PathBuf>,
     outputs: Vec<PathBuf>,
     folder: Option<FolderLink>,
     /// Why the worker cannot show the program's files at their original paths. `None` if it can.
@@ -150,7 +150,7 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let private = list(PRIVATE_DIRECTORIES_LIST)?;
     let copies = list(COPIED_FILES_LIST)?;
     let shared =
-        BTreeSet::from_iter(hex::decode_paths(&std::env::var(SHARED_PATHS).unwrap_or_default()));
+        SortedSet::from_iter(hex::decode_paths(&std::env::var(SHARED_PATHS).unwrap_or_default()));
     let tree = std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
     let is_in_tree = |path: &&PathBuf| {
         tree.as_ref().is_some_and(|tree| under_root(tree.as_ref(), path).exists())
@@ -161,7 +161,7 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
         Vec::new()
     };
     let copied = copies.iter().filter(is_in_tree);
-    let inputs: BTreeSet<_> = copied.chain(&mounted).chain(&shared).cloned().collect();
+    let inputs: SortedSet<_> = copied.chain(&mounted).chain(&shared).cloned().collect();
     let has_shipped_files = !inputs.is_empty();
     // If a path is in several lists, the later one decides its owner.
     let owners = [
@@ -352,7 +352,7 @@ impl Layout {
     fn has_writable_inputs(&self) -> bool {
         !self.shared.is_empty()
             || self.outputs.iter().any(|output| {
-                let below = self.inputs.range::<PathBuf, _>(output..).next();
+                let below = self.inputs.range(output..).next();
                 self.is_input(output) || below.is_some_and(|input| input.starts_with(output))
             })
     }
@@ -476,7 +476,7 @@ impl Workspace {
     }
 
     /// Unpacks the files of the running task's caller, and those in its dependencies' `outcomes`.
-    pub(crate) fn inherit(&self, outcomes: &BTreeMap<TaskId, Segment>) -> Result<(), Cause> {
+    pub(crate) fn inherit(&self, outcomes: &SortedMap<TaskId, Segment>) -> Result<(), Cause> {
         self.with_inheritance(|it| it.inherit(&self.layout, outcomes)).unwrap_or(Ok(()))
     }
 

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
+use allhands_common::sorted::SortedSet;
 use allhands_store::attributes::to_system_time;
 use allhands_store::folder::Entry;
 use allhands_store::tree::under_root;
@@ -158,7 +159,7 @@ impl Layer for MountedLayer {
         })
     }
 
-    fn take_changes(&self) -> BTreeSet<PathBuf> {
+    fn take_changes(&self) -> SortedSet<PathBuf> {
         // What was written to a file that is still open may be only in the kernel's pages. It
         // writes them back before it drops them.
         let open = BTreeSet::from_iter(lock(&self.state.writers).clone());

@@ -1,12 +1,13 @@
 //! A file, directory or link of a layer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
+use allhands_common::sorted::SortedSet;
 use allhands_common::wire::folder::{Attributes, FileTime};
 use allhands_store::attributes::to_system_time;
 use allhands_store::folder::{Entry, FileEntry, pack};
@@ -30,7 +31,7 @@ pub(crate) fn common_inode(file: FileEntry) -> Option<u64> {
 pub(crate) struct LayerState {
     pub(crate) config: LayerConfig,
     pub(crate) version: AtomicU32,
-    pub(crate) changes: Mutex<BTreeSet<PathBuf>>,
+    pub(crate) changes: Mutex<SortedSet<PathBuf>>,
     /// The node of each descriptor that is open for writing.
     pub(crate) writers: Mutex<Vec<NodeId>>,
     /// Held while a file is copied for its first change.

@@ -12,7 +12,6 @@
 //! stay pinned across a restart until a leader has sent its list. All other blobs lose their pins
 //! at a restart.
 
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +20,7 @@ use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::limit::REFUSAL_BYTES_MAX;
 use allhands_common::net::spawn::{spawn, spawn_blocking};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::worker::{FromWorker, NeededBy};
 use allhands_store::blobs::{Blob, BlobInfo, Owner, PinError, Store, SyncError};
 use allhands_store::in_place::FileInPlace;
@@ -47,7 +47,7 @@ const SYNC_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct KeptBlobs {
-    blobs: BTreeMap<BlobId, KeptBlob>,
+    blobs: SortedMap<BlobId, KeptBlob>,
     /// The number of registrations so far.
     registration_count: u64,
 }

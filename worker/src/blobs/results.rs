@@ -6,7 +6,8 @@
 //! fetched it, or the batch is forgotten. These records do not survive the process. The blobs do,
 //! until the store evicts them.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::fs::File;
 use std::os::fd::{AsFd as _, OwnedFd};
 
@@ -17,6 +18,7 @@ use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::result_refs::referenced_contents;
 use allhands_common::segment::{ARITY_MAX, Segment};
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_store::blobs::Blob;
 use allhands_store::map::FileRange;
 use allhands_store::pieces::PiecesReader;
@@ -35,7 +37,7 @@ pub(super) struct ResultBlobs {
     /// The blobs that no client has taken over yet, by attempt and task index.
     by_task: BTreeMap<(AttemptId, u32), TaskBlobs>,
     /// The keys of `by_task`, indexed by batch.
-    by_batch: BTreeMap<BatchId, BTreeSet<(u32, AttemptId)>>,
+    by_batch: SortedMap<BatchId, SortedSet<(u32, AttemptId)>>,
     /// The most recently forgotten batches.
     forgotten_batches: VecDeque<BatchId>,
 }

@@ -3,10 +3,10 @@
 //! All waiters for one blob share one request. The request is sent for the first waiter, to each
 //! new leader, and again if the holders that the leader listed fail to deliver.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::blob::{BlobId, BlobRef};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::worker::FromWorker;
 use allhands_transfer::inquiry::{HolderInquiry, HolderUpdates, NoHolderReason};
@@ -19,7 +19,7 @@ use super::reporter::BlobReporter;
 /// This worker's pending requests to the leader for the nodes that hold a blob.
 #[derive(Debug, Clone)]
 pub(super) struct HolderRequests {
-    by_blob: Arc<Mutex<BTreeMap<BlobId, OpenRequest>>>,
+    by_blob: Arc<Mutex<SortedMap<BlobId, OpenRequest>>>,
     pub(super) to_leader: mpsc::Sender<FromWorker>,
 }
 
@@ -49,7 +49,7 @@ impl HolderRequests {
         Self { by_blob: Arc::default(), to_leader }
     }
 
-    fn lock_requests(&self) -> MutexGuard<'_, BTreeMap<BlobId, OpenRequest>> {
+    fn lock_requests(&self) -> MutexGuard<'_, SortedMap<BlobId, OpenRequest>> {
         self.by_blob.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

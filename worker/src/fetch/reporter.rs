@@ -5,13 +5,13 @@
 //! recent for the store's size, only that blob is looked up.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_common::blob::{BlobId, BlobRef, CHUNK_BYTES};
 use allhands_common::limit::{BLOB_UPDATES_MAX, WORKER_BLOBS_MAX};
 use allhands_common::net::spawn::spawn_blocking;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::worker::FromWorker;
 use allhands_store::blobs::{BlobInfo, Store};
 use tokio::sync::{Notify, mpsc};
@@ -35,13 +35,13 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     /// The blobs reported so far: at most [`WORKER_BLOBS_MAX`].
-    reported: BTreeMap<BlobId, Listed>,
+    reported: SortedMap<BlobId, Listed>,
     /// The unpinned blobs of the last scan, by rank. The last makes way when `reported` is full.
     displaceable: Vec<Listed>,
     /// The blobs listed in the last registration.
     registered: Vec<(BlobRef, bool)>,
     /// Blobs to report next, even if unchanged.
-    forced_reports: BTreeSet<BlobId>,
+    forced_reports: SortedSet<BlobId>,
 }
 
 /// A blob as the leader knows it. The order is that of importance.
@@ -79,7 +79,7 @@ impl BlobReporter {
     /// The list of blobs for a new registration.
     pub(super) fn list_for_registration(&self) -> Vec<(BlobRef, bool)> {
         let mut state = self.state();
-        state.registered = for_message(BTreeSet::from_iter(state.reported.values()));
+        state.registered = for_message(SortedSet::from_iter(state.reported.values()));
         state.registered.clone()
     }
 
@@ -87,7 +87,7 @@ impl BlobReporter {
     /// missed their reports, because it was not leading yet.
     pub(super) fn changes_since_registration(&self) -> Vec<FromWorker> {
         let state = self.state();
-        change_messages(&state.registered, &for_message(state.reported.values()), &BTreeSet::new())
+        change_messages(&state.registered, &for_message(state.reported.values()), &SortedSet::new())
     }
 
     /// Reports at once whether a blob is here.
@@ -132,7 +132,7 @@ impl BlobReporter {
     /// if it takes a scan to tell which blobs must make way for them.
     fn record_lookups(
         &self,
-        forced: &BTreeSet<BlobId>,
+        forced: &SortedSet<BlobId>,
         look_up: impl Fn(&BlobId) -> Option<BlobInfo>,
     ) -> Option<Vec<FromWorker>> {
         // A lookup may wait for the disk, so the state is not locked meanwhile.
@@ -160,7 +160,7 @@ impl BlobReporter {
     }
 
     /// Records a scan, and returns the messages that report its changes and the blobs `forced`.
-    fn record_scan(&self, all: Vec<BlobInfo>, forced: &BTreeSet<BlobId>) -> Vec<FromWorker> {
+    fn record_scan(&self, all: Vec<BlobInfo>, forced: &SortedSet<BlobId>) -> Vec<FromWorker> {
         let mut listed: Vec<Listed> = all.into_iter().filter_map(Listed::new).collect();
         listed.sort_unstable();
         listed.truncate(WORKER_BLOBS_MAX);
@@ -178,17 +178,17 @@ impl BlobReporter {
 fn change_messages(
     reported: &[(BlobRef, bool)],
     listed: &[(BlobRef, bool)],
-    forced: &BTreeSet<BlobId>,
+    forced: &SortedSet<BlobId>,
 ) -> Vec<FromWorker> {
-    let reported: BTreeMap<BlobRef, bool> = reported.iter().copied().collect();
-    let there: BTreeMap<BlobRef, bool> = listed.iter().copied().collect();
+    let reported: SortedMap<BlobRef, bool> = reported.iter().copied().collect();
+    let there: SortedMap<BlobRef, bool> = listed.iter().copied().collect();
     let come = there
         .iter()
         .filter(|(blob, whole)| reported.get(blob) != Some(whole) || forced.contains(&blob.id));
     let come: Vec<(BlobRef, bool)> = come.map(|(blob, whole)| (*blob, *whole)).collect();
-    let there: BTreeSet<BlobId> = there.keys().map(|blob| blob.id).collect();
+    let there: SortedSet<BlobId> = there.keys().map(|blob| blob.id).collect();
     let gone = reported.keys().map(|blob| &blob.id).chain(forced);
-    let gone: BTreeSet<BlobId> = gone.filter(|blob| !there.contains(blob)).copied().collect();
+    let gone: SortedSet<BlobId> = gone.filter(|blob| !there.contains(blob)).copied().collect();
     let gone: Vec<BlobId> = gone.into_iter().collect();
     let gone = gone.chunks(BLOB_UPDATES_MAX).map(|some| (Vec::new(), some.to_vec()));
     let come = come.chunks(BLOB_UPDATES_MAX).map(|some| (some.to_vec(), Vec::new()));

@@ -1,7 +1,6 @@
 //! Reads the files of a folder from the chunk store, and fetches what is not there. Nothing is
 //! unpacked or pinned, so the store may evict any of it.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -10,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use allhands_common::blob::{BlobRef, CHUNK_BYTES};
 use allhands_common::chain::chain;
+use allhands_common::hash_map::HashMap;
 use allhands_store::folder::pack::{self, Table};
 use allhands_store::folder::{FileEntry, History, Part};
 use allhands_store::map::Map;
@@ -39,7 +39,7 @@ pub struct Contents {
 #[derive(Debug, Default)]
 struct State {
     /// The blob in which each file was requested, by the file's number.
-    sources: BTreeMap<u32, Arc<Source>>,
+    sources: HashMap<u32, Arc<Source>>,
     read_ahead: ReadAhead,
 }
 

@@ -5,7 +5,6 @@
 //! the worker. Executors join that namespace. The machine's own never has the mount, so a killed
 //! worker leaves none behind.
 
-use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::fs;
 use std::io::{self, Read};
@@ -15,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use allhands_common::sorted::SortedSet;
 use allhands_os::{account, fd_passing};
 use allhands_store::tree::stamp::User;
 use rustix::process::{getegid, geteuid};
@@ -41,7 +41,7 @@ pub trait Layer: Debug + Send + Sync {
     /// Shows another version, which the history must have. Returns the paths that differ.
     fn show(&self, version: u32) -> Vec<PathBuf>;
     /// The paths that were written, made or removed since the last call.
-    fn take_changes(&self) -> BTreeSet<PathBuf>;
+    fn take_changes(&self) -> SortedSet<PathBuf>;
     /// Makes these paths as they are in the shown version. The `kept_directories` stay even if that
     /// lacks them.
     fn revert(&self, paths: Vec<PathBuf>, kept_directories: Vec<PathBuf>);
@@ -57,7 +57,7 @@ pub struct LayerConfig {
     /// An empty directory for what tasks write.
     pub storage: PathBuf,
     /// The folder's files are read-only, except in these paths.
-    pub outputs: BTreeSet<PathBuf>,
+    pub outputs: SortedSet<PathBuf>,
     pub alarm: Alarm,
 }
 

@@ -1,7 +1,6 @@
 //! Read-only copies of the files that a folder has gained since an executor's workspace was copied.
 //! Executors link or copy them into their workspaces.
 
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -10,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use allhands_common::sorted::SortedMap;
 use allhands_store::folder::FileEntry;
 use allhands_store::tree::stamp::User;
 
@@ -23,7 +23,7 @@ type Slot = Arc<tokio::sync::Mutex<Weak<Original>>>;
 pub(super) struct Originals {
     directory: PathBuf,
     user: Option<User>,
-    by_number: Mutex<BTreeMap<u32, Slot>>,
+    by_number: Mutex<SortedMap<u32, Slot>>,
     created_count: AtomicU64,
 }
 

@@ -1,6 +1,5 @@
 //! Answers an executor's [requests about its folder](allhands_common::wire::folder).
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -12,6 +11,7 @@ use std::sync::atomic::Ordering;
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::net::spawn::{JoinSet, spawn_blocking};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::folder::{FullReply, Item, Request};
 use allhands_store::folder::Entry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -33,7 +33,7 @@ struct Server {
     layer: Option<Arc<dyn Layer>>,
     alarm: Alarm,
     /// The originals of the files that a copied workspace has now.
-    originals: BTreeMap<PathBuf, Arc<Original>>,
+    originals: SortedMap<PathBuf, Arc<Original>>,
     /// Whether the executor has sent [`Request::WantAttributes`].
     sends_attributes: bool,
 }
@@ -56,7 +56,7 @@ pub(crate) fn serve(
         access,
         layer,
         alarm: alarm.clone(),
-        originals: BTreeMap::new(),
+        originals: SortedMap::new(),
         sends_attributes: false,
     };
     let (report, reported) = oneshot::channel();

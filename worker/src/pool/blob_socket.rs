@@ -5,7 +5,6 @@
 //! network delays no other. The serving task ends with the executor.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
 use std::ops::Range;
@@ -21,6 +20,7 @@ use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::id::ExecutorId;
 use allhands_common::net::spawn::{JoinSet, spawn_blocking};
+use allhands_common::sorted::SortedSet;
 use allhands_common::wire::executor::{
     BLOB_REQUEST_BYTES_MAX, BlobReply, BlobRequest, RELEASE_MAPPED_BLOBS, WRITERS_MAX,
 };
@@ -50,7 +50,7 @@ type EventSender = mpsc::Sender<(ExecutorId, ExecutorEvent)>;
 
 /// The program's own files that an executor has mapped directly, without a copy in the store.
 #[derive(Debug, Default)]
-pub(super) struct LentFiles(RefCell<BTreeSet<FileRef>>);
+pub(super) struct LentFiles(RefCell<SortedSet<FileRef>>);
 
 impl LentFiles {
     /// The path of one such file that has been modified, if any.

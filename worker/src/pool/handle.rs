@@ -2,7 +2,6 @@
 //! memory), its *loads* (assigned ranges of tasks), and its outgoing messages.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, TaskId};
 use allhands_common::limit::EXECUTOR_RANGES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::{self, StartedTaskRef, ToExecutor};
 use allhands_os::cell::CellError;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -43,7 +43,7 @@ pub(super) struct ExecutorHandle {
     pub(super) loads: RefCell<Vec<OutstandingLoad>>,
     /// Unfinished tasks that have blocked at least once. They are tracked here because their load
     /// may already have finished.
-    pub(super) once_blocked: RefCell<BTreeMap<StartedTaskRef, StartedTask>>,
+    pub(super) once_blocked: RefCell<SortedMap<StartedTaskRef, StartedTask>>,
     pub(super) lent_files: LentFiles,
     /// The file to which the executor writes stack traces. The lock allows one capture at a time.
     pub(super) stack_file: Mutex<Option<File>>,
@@ -52,7 +52,7 @@ pub(super) struct ExecutorHandle {
     last_sequence: Cell<u32>,
     /// The batches whose shared data was sent to the executor, each with whether only the program
     /// reads its results.
-    known_batches: RefCell<BTreeMap<BatchId, bool>>,
+    known_batches: RefCell<SortedMap<BatchId, bool>>,
 }
 
 /// A load that has not finished.

@@ -4,7 +4,6 @@
 //! has its own directory. Executors that are dedicated to one job share that job's directory
 //! instead, which stays until the job and all its executors have ended.
 
-use std::collections::BTreeMap;
 use std::fs::DirBuilder;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -14,6 +13,7 @@ use std::sync::Arc;
 use allhands_agent::SpawnParams;
 use allhands_common::id::JobId;
 use allhands_common::net::spawn::spawn_blocking;
+use allhands_common::sorted::SortedMap;
 use allhands_store::scratch::Directory;
 use rustix::process::geteuid;
 
@@ -21,7 +21,7 @@ use super::{Launch, PoolConfig};
 
 /// The temporary directories of jobs.
 #[derive(Debug, Default)]
-pub(super) struct JobDirectories(BTreeMap<JobId, Arc<Directory>>);
+pub(super) struct JobDirectories(SortedMap<JobId, Arc<Directory>>);
 
 impl JobDirectories {
     /// Returns the directory of `job`, and creates it if needed. Returns `None` in an embedded

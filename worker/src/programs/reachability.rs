@@ -1,11 +1,11 @@
 //! Chooses whether a program is downloaded from another worker or through the relay, and remembers
 //! which of the two was unreachable.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_common::role::Role;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::Holder;
 
 /// How long an unreachable kind of source is avoided. Behind a firewall each try takes three
@@ -21,10 +21,10 @@ pub(crate) struct Holders {
 
 /// When a node of each role was last found unreachable. Clones share the same map.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Reachability(Arc<Mutex<BTreeMap<Role, Instant>>>);
+pub(super) struct Reachability(Arc<Mutex<SortedMap<Role, Instant>>>);
 
 impl Reachability {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Role, Instant>> {
+    fn lock(&self) -> MutexGuard<'_, SortedMap<Role, Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,8 +1,7 @@
 //! Which link leads to the leader.
 
-use std::collections::BTreeMap;
-
 use allhands_common::id::{CoordinatorId, Term};
+use allhands_common::sorted::SortedMap;
 
 use super::LinkId;
 
@@ -11,7 +10,7 @@ use super::LinkId;
 pub(super) struct LeaderTracker {
     /// Connected links and their coordinators. `None` in an embedded cluster, whose only
     /// coordinator is the leader.
-    connected: BTreeMap<LinkId, Option<CoordinatorId>>,
+    connected: SortedMap<LinkId, Option<CoordinatorId>>,
     /// The leader of the highest term seen.
     leader: Option<(Term, CoordinatorId)>,
     /// The link and the term with which the worker has registered.

@@ -1,7 +1,7 @@
 //! Downloads a tree of a program's files. It asks the program which blobs hold the tree's packs
 //! (archives), fetches those blobs, and unpacks them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use allhands_agent::SpawnParams;
 use allhands_common::blob::BlobRef;
 use allhands_common::chain::chain;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{JobId, PackId, TreeId};
 use allhands_common::net::spawn::JoinSet;
 use allhands_common::wire::tree::{FromProgram, LISTING_PACK_ID, ToProgram};
@@ -41,7 +42,7 @@ pub(super) struct Download<'a> {
     tree: TreeId,
     responses: broadcast::Receiver<(JobId, FromProgram)>,
     /// The blobs of the packs, as far as they are known.
-    blobs: BTreeMap<PackId, BlobRef>,
+    blobs: HashMap<PackId, BlobRef>,
     next_request_at: Instant,
     pause: Duration,
 }
@@ -51,7 +52,7 @@ impl<'a> Download<'a> {
         let owner = &*spawn.owner;
         let job = spawn.first_job;
         let responses = trees.responses.subscribe();
-        let blobs = BTreeMap::new();
+        let blobs = HashMap::default();
         let next_request_at = Instant::now();
         let pause = REQUEST_PAUSE_BOUNDS.0;
         Self { trees, owner, job, tree, responses, blobs, next_request_at, pause }

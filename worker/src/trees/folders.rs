@@ -1,6 +1,5 @@
 //! Decides how an executor gets the files that its program has named: in place, mounted or copied.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,6 +8,7 @@ use std::sync::{Arc, Weak};
 use allhands_agent::SpawnParams;
 use allhands_common::id::JobId;
 use allhands_common::options::environment::SHARED_PATHS;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::measurement::PathMode;
 use allhands_store::folder::{Entry, FolderId, split_tree_id, tree_id};
 use allhands_store::tree::stamp::{self, User};
@@ -26,7 +26,7 @@ use crate::folder::{Folder, FolderAccess, Requester, Way};
 pub(crate) struct Folders {
     directory: PathBuf,
     mounter: Option<Mounter>,
-    open: Mutex<BTreeMap<(JobId, FolderId), Weak<Folder>>>,
+    open: Mutex<SortedMap<(JobId, FolderId), Weak<Folder>>>,
     opened_count: AtomicU64,
 }
 

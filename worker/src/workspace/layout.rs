@@ -14,13 +14,13 @@
 //! | a file of a tree, in an output | a writable copy | the same |
 //! | an entry of a mounted folder | nothing, since its layer adds it | |
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::view::{Bind, Kind};
 use allhands_store::attributes;
 use allhands_store::tree::stamp::{User, may_enter};
@@ -49,7 +49,7 @@ pub(super) struct Layout<'a> {
     /// The worker's own entries in the private directories.
     pub(super) worker_entries: Vec<PathBuf>,
     /// The worker's directories with very many entries, and where each is mounted as a whole.
-    crowded: BTreeMap<PathBuf, PathBuf>,
+    crowded: SortedMap<PathBuf, PathBuf>,
 }
 
 /// The file or directory that is visible at a path.
@@ -87,7 +87,7 @@ impl<'a> Layout<'a> {
             binds: Vec::new(),
             private_directories: Vec::new(),
             worker_entries: Vec::new(),
-            crowded: BTreeMap::new(),
+            crowded: SortedMap::new(),
         }
     }
 
@@ -200,7 +200,7 @@ impl<'a> Layout<'a> {
         let entries = source.iter().filter_map(|source| fs::read_dir(&source.path).ok());
         let had = entries.flatten().flatten().map(|entry| entry.file_name());
         let wanted = self.requirements.required_names_in(path).into_iter().map(OsString::from);
-        let names: BTreeSet<_> = had.chain(wanted).collect();
+        let names: SortedSet<_> = had.chain(wanted).collect();
         if let Some(source) = &source
             && source.is_from_worker
             && !self.relocates

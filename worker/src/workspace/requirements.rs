@@ -3,13 +3,13 @@
 //! A program chooses the paths, and the worker may be root. So each path is validated, and no
 //! source may pass through a symbolic link.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::Attributes;
 use allhands_store::folder::Entry;
 use allhands_store::tree::{Kind, Listing, is_system_path, under_root};
@@ -20,7 +20,7 @@ use crate::trees::TreeCopy;
 const LINKS_MAX: u32 = 40;
 
 /// Symbolic links, and their targets.
-type Links = BTreeMap<PathBuf, PathBuf>;
+type Links = SortedMap<PathBuf, PathBuf>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Requirement {
@@ -44,12 +44,12 @@ pub(super) enum Requirement {
 
 #[derive(Debug, Default)]
 pub(super) struct Requirements {
-    by_path: BTreeMap<PathBuf, Requirement>,
+    by_path: SortedMap<PathBuf, Requirement>,
     /// The directories that must be private to the executor, because tasks create files in them.
-    private_directories: BTreeSet<PathBuf>,
-    outputs: BTreeSet<PathBuf>,
+    private_directories: SortedSet<PathBuf>,
+    outputs: SortedSet<PathBuf>,
     /// The installed parts of the program's environment, which are read-only even in an output.
-    installed: BTreeSet<PathBuf>,
+    installed: SortedSet<PathBuf>,
     /// The root of the tree whose directories the executor updates for other versions.
     pub(super) changing_tree: Option<PathBuf>,
     /// The listing of the named files, if they are copied.
@@ -66,7 +66,7 @@ impl Requirements {
     }
 
     /// The names in `directory` at or below which something is required.
-    pub(super) fn required_names_in(&self, directory: &Path) -> BTreeSet<&OsStr> {
+    pub(super) fn required_names_in(&self, directory: &Path) -> SortedSet<&OsStr> {
         let below = self.by_path.range(directory.to_owned()..);
         let below = below.map_while(|(path, _)| path.strip_prefix(directory).ok());
         below.filter_map(|rest| rest.iter().next()).collect()
@@ -191,8 +191,8 @@ impl Requirements {
         let root = item.root();
         let links: Links =
             listing.symlinks.iter().map(|(link, to)| (link.into(), to.into())).collect();
-        let mut copied_roots = BTreeSet::new();
-        let mut passed_links = BTreeSet::new();
+        let mut copied_roots = SortedSet::new();
+        let mut passed_links = SortedSet::new();
         let roots = listing.selection.roots.iter();
         let mut unresolved: Vec<_> = roots.map(|(path, kind)| (Path::new(path), *kind)).collect();
         while let Some((path, kind)) = unresolved.pop() {
@@ -226,7 +226,7 @@ impl Requirements {
         &mut self,
         root: &Path,
         directory: &Path,
-        copied_roots: &BTreeSet<PathBuf>,
+        copied_roots: &SortedSet<PathBuf>,
     ) -> io::Result<()> {
         if copied_roots.contains(directory) {
             return Ok(());
@@ -256,7 +256,7 @@ impl Requirements {
 fn resolve<'a>(
     path: &Path,
     links: &'a Links,
-    passed_links: &mut BTreeSet<&'a Path>,
+    passed_links: &mut SortedSet<&'a Path>,
 ) -> Option<PathBuf> {
     let mut done = PathBuf::from("/");
     let mut rest = path.to_owned();

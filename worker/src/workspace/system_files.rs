@@ -1,11 +1,11 @@
 //! The files of the worker's system that a view replaces, so that commands work as in a login.
 
-use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
+use allhands_common::sorted::SortedMap;
 use allhands_os::view::{Bind, Kind};
 use allhands_store::tree::stamp::may_read;
 use allhands_store::tree::under_root;
@@ -16,7 +16,7 @@ use crate::login::Login;
 const SSH_DIRECTORY: &str = "/etc/ssh";
 
 /// The contents of files, by their resolved paths.
-type Files = BTreeMap<PathBuf, Vec<u8>>;
+type Files = SortedMap<PathBuf, Vec<u8>>;
 
 /// Writes the replacements below `directory`, and returns their mounts.
 pub(super) fn replace(directory: &Path, login: &Login) -> io::Result<Vec<Bind>> {

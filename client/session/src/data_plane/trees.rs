@@ -15,7 +15,7 @@ mod parts;
 mod progress;
 mod sources;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io::Read;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -24,6 +24,7 @@ use std::time::Duration;
 use allhands_calls::error::{Error, chain};
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::BlobRef;
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{PackId, TreeId, WorkerId};
 use allhands_common::net::host_port::cache_directory;
 use allhands_common::options;
@@ -79,9 +80,9 @@ struct ServedTree {
 
 #[derive(Debug, Default)]
 struct PackingState {
-    requested_packs: BTreeSet<PackId>,
+    requested_packs: HashSet<PackId>,
     to_pack: VecDeque<PackId>,
-    packed_blobs: BTreeMap<PackId, (BlobRef, Arc<OfferGuard>)>,
+    packed_blobs: HashMap<PackId, (BlobRef, Arc<OfferGuard>)>,
     failure: Option<String>,
     running_threads: usize,
     progress: Progress,
@@ -258,7 +259,7 @@ impl ServedTree {
         }
         let mut state = self.state();
         let new: Vec<_> =
-            scan.packs.keys().filter(|id| !state.packed_blobs.contains_key(id)).collect();
+            scan.packs.keys().filter(|id| !state.packed_blobs.contains_key(*id)).collect();
         state.to_pack.extend(new);
         state.running_threads += pack_thread_count();
         drop(state);

@@ -1,7 +1,6 @@
 //! Hands the arrays and large arguments of a detached job over to workers. This process holds each
 //! blob until workers have stored copies.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::BlobId;
 use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::{PersistRequest, Placement};
 use allhands_protocol::{Event, JobKind};
 
@@ -19,7 +19,7 @@ use super::{JobRequestError, Session};
 /// The blobs that the job's calls refer to, and whether workers have stored each.
 #[derive(Debug, Default)]
 pub(super) struct JobBlobs {
-    blobs: BTreeMap<BlobId, PersistedBlob>,
+    blobs: SortedMap<BlobId, PersistedBlob>,
     /// How many of the blobs workers have stored.
     stored_count: usize,
 }

@@ -5,7 +5,6 @@
 //! one batch. After the lease expires, a part becomes several batches: one for each range of
 //! unfinished tasks, and one for the tasks still to be submitted. The caller sees no difference.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_calls::outbox::{Outbox, OutboxChanges};
@@ -16,6 +15,7 @@ use allhands_common::id::BatchId;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
+use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_protocol::{Event, JobKind, Resubmission};
 use bytes::Bytes;
@@ -47,7 +47,7 @@ pub(super) struct ParallelBatch {
 
 /// The batches that have replaced each part's original batch, keyed by the address of the part's
 /// outbox. An unsealed batch comes last.
-pub(super) type ResubmittedBatches = BTreeMap<usize, Vec<BatchId>>;
+pub(super) type ResubmittedBatches = SortedMap<usize, Vec<BatchId>>;
 
 /// Argument segments, each with its number of tasks.
 type ArgumentSegments = Vec<(u32, Bytes)>;
@@ -252,7 +252,7 @@ impl Shell {
     /// Submits the unfinished calls of all `Parallel`s to the new session, or ends them if that is
     /// not allowed.
     pub(super) fn resubmit(&mut self) {
-        let mut parts: BTreeMap<usize, Vec<ParallelBatch>> = BTreeMap::new();
+        let mut parts: SortedMap<usize, Vec<ParallelBatch>> = SortedMap::new();
         for batch in self.batches.keys().copied().collect::<Vec<_>>() {
             let calls = match self.remove_batch(&batch) {
                 Some(ActiveBatch::Parallel(call)) => vec![call],

@@ -1,8 +1,7 @@
 //! Passes events and messages between the protocol's `Client` and the direct links to workers.
 
-use std::collections::BTreeMap;
-
 use allhands_common::chain::chain;
+use allhands_common::hash_map::HashMap;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::{ClientToWorker, PrintedOutput, WorkerToClient};
 use allhands_os::printer::Piece;
@@ -18,9 +17,9 @@ use crate::direct::{DirectEvent, LinkRequest};
 pub(super) struct DirectLinks {
     /// The send queue of each link. A queue holds at most one response for each of the worker's
     /// requests, so it stays small.
-    senders: BTreeMap<WorkerLinkId, UnboundedSender<ClientToWorker>>,
+    senders: HashMap<WorkerLinkId, UnboundedSender<ClientToWorker>>,
     /// For each output stream of an executor, the number of the last piece that was printed.
-    last_printed_piece: BTreeMap<u64, u64>,
+    last_printed_piece: HashMap<u64, u64>,
 }
 
 impl DirectLinks {

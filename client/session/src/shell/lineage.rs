@@ -10,7 +10,6 @@
 //! a task lacks it ─────────────► │  └─── finish_rerun ◄───────────────┘
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
@@ -24,11 +23,13 @@ use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::{Cause, Failed};
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BatchId, BlobId, TaskId, WorkerId};
 use allhands_common::limit::BLOB_UPDATES_MAX;
 use allhands_common::lineage::{DataId, LOSSES_PER_READ_MAX, Unrecoverable};
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{ERROR, FAILED, Segment, SegmentError};
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::recovery::RecoveryFromClient;
 use allhands_protocol::Event;
 use bytes::Bytes;
@@ -42,17 +43,17 @@ use crate::remote::{self, Producer, Remedy};
 #[derive(Debug, Default)]
 pub(super) struct Reruns {
     /// The blobs that are being recomputed.
-    by_blob: BTreeMap<BlobId, Rerun>,
+    by_blob: HashMap<BlobId, Rerun>,
     /// The reruns that this program has submitted.
-    by_batch: BTreeMap<BatchId, BlobId>,
+    by_batch: SortedMap<BatchId, BlobId>,
     /// The outcomes that are awaited from the coordinators' reruns.
-    by_awaited: BTreeMap<Awaited, Vec<BlobId>>,
+    by_awaited: HashMap<Awaited, Vec<BlobId>>,
     /// The batches of finished reruns whose large result is still being fetched, each with the
     /// number of reruns that the task has had.
-    unfetched: BTreeMap<BlobId, (BatchId, u8)>,
+    unfetched: HashMap<BlobId, (BatchId, u8)>,
     /// The blobs that will certainly be read: archives that wait for the writer thread, and results
     /// that a reduction has yet to combine.
-    pub(super) unread: BTreeSet<BlobId>,
+    pub(super) unread: SortedSet<BlobId>,
 }
 
 #[derive(Debug)]
@@ -367,7 +368,7 @@ impl Shell {
             Some((row, Segment::parse(Failed { cause, ..failed }.to_outcome()).ok()?))
         };
         let errors = outcomes.tag_ranges().filter(|(tag, _)| *tag == ERROR);
-        let mut explained: BTreeMap<_, _> =
+        let mut explained: SortedMap<_, _> =
             errors.flat_map(|(_, rows)| rows.start..rows.end).filter_map(explain).collect();
         if explained.is_empty() {
             return Ok(outcomes);

@@ -1,13 +1,13 @@
 //! Tags batches for a remote cluster with this session's id, and routes outcomes that have output
 //! files through the [thread](crate::outputs) that writes the files.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use allhands_calls::outputs::change::file_clock;
 use allhands_calls::outputs::placement::Placements;
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{BatchId, SessionId};
 use allhands_common::options::environment::{DETACHED_SUFFIX, SESSION};
 use allhands_common::outputs::rows_with_files;
@@ -35,14 +35,14 @@ pub(super) struct OutputWriter {
     pipelines: Pipelines,
     placements: Placements,
     /// For each batch, how many outcome segments and ends the writer thread is still processing.
-    pending_arrivals: BTreeMap<BatchId, usize>,
+    pending_arrivals: HashMap<BatchId, usize>,
     /// The batches of an embedded cluster that have received imported results with files.
-    restoring_batches: BTreeSet<BatchId>,
+    restoring_batches: HashSet<BatchId>,
     /// How many lists of lookups (files that tasks tried to access) the writer thread is still
     /// checking.
     pending_lookups: usize,
     /// The sequence number of the next list of lookups from each executor.
-    next_lookup_numbers: BTreeMap<u64, u64>,
+    next_lookup_numbers: HashMap<u64, u64>,
     warnings: Arc<Warnings>,
 }
 
@@ -56,10 +56,10 @@ impl OutputWriter {
             is_detached: purpose != JobKind::Ordinary,
             pipelines: Pipelines::default(),
             placements: Placements::default(),
-            pending_arrivals: BTreeMap::new(),
-            restoring_batches: BTreeSet::new(),
+            pending_arrivals: HashMap::default(),
+            restoring_batches: HashSet::default(),
             pending_lookups: 0,
-            next_lookup_numbers: BTreeMap::new(),
+            next_lookup_numbers: HashMap::default(),
             warnings: Arc::default(),
         }
     }

@@ -1,7 +1,6 @@
 //! Pins the arrays that outcomes refer to. This must happen before the outcomes are acknowledged,
 //! because workers release the arrays when the batch ends.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_calls::arrays::mapping::{self, Mapping};
@@ -14,6 +13,7 @@ use allhands_common::outputs::Outputs;
 use allhands_common::range::TaskRange;
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::KeepRequest;
 use allhands_protocol::Event;
 
@@ -60,7 +60,7 @@ impl Shell {
         let segment = self.explain_lost_blobs(segment)?;
         let mut arrays = Vec::new();
         let mut pins = Vec::new();
-        let mut lost = BTreeMap::new();
+        let mut lost = SortedMap::new();
         let rows = segment.ranges_with_result_refs().flat_map(|rows| rows.start..rows.end);
         for row in rows {
             let names = segment.result_refs(row).map(ResultRefs::decode);

@@ -1,14 +1,15 @@
 //! Helps the leader with the lost values of executions: says what this program has read, supplies
 //! what only it has, and takes over the blobs of draining workers.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use allhands_common::blob::BlobRef;
+use allhands_common::hash_map::HashSet;
 use allhands_common::id::{BatchId, BlobId, TaskId};
 use allhands_common::lineage::{DataId, rows_with_remote_data};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 use allhands_common::wire::recovery::{RecoveryFromClient, RecoveryToClient, Retained, Usage};
 use allhands_common::wire::resident::Value;
@@ -33,11 +34,11 @@ const ITEMS_PER_MESSAGE: usize = 4096;
 pub(super) struct Recovery {
     pub(super) arguments: RetainedArguments,
     /// Tasks whose arguments were dropped, until the cluster no longer counts on those.
-    dropped_arguments: BTreeSet<TaskId>,
+    dropped_arguments: SortedSet<TaskId>,
     /// The blobs of draining workers that are being fetched.
-    pub(super) adopting: BTreeSet<BlobId>,
+    pub(super) adopting: HashSet<BlobId>,
     /// The blobs that this program offers because no worker keeps them.
-    adopted: BTreeMap<BlobId, OfferGuard>,
+    adopted: SortedMap<BlobId, OfferGuard>,
     next_check_at: Option<Instant>,
 }
 

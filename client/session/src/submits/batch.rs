@@ -1,7 +1,7 @@
 //! The client's state for one kept batch: a batch of `submit` calls, whose outcomes the cluster
 //! keeps while handles on them exist.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 use allhands_calls::arrays::mapping::Mapping;
@@ -15,11 +15,13 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::Content;
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resident::ResidentRef;
 use allhands_common::result_refs::referenced_contents;
 use allhands_common::segment::{MERGED, Segment, is_value};
+use allhands_common::sorted::SortedMap;
 use allhands_protocol::Event;
 use bytes::Bytes;
 
@@ -46,7 +48,7 @@ pub(super) struct KeptBatch {
     /// The promises of tasks without an outcome, starting at task index `first_promise_index`.
     promises: VecDeque<Weak<Promise>>,
     first_promise_index: u32,
-    keep_alives: BTreeMap<u32, Vec<KeepAlive>>,
+    keep_alives: SortedMap<u32, Vec<KeepAlive>>,
     /// Uncommitted calls, in order.
     uncommitted: VecDeque<UncommittedCall>,
     committed_tasks: u32,
@@ -65,7 +67,7 @@ pub(super) struct KeptBatch {
     live_promises_by_task: Vec<u32>,
     /// The size of each task's results on workers. An entry is removed when the task's last promise
     /// is dropped.
-    bytes_on_workers: BTreeMap<u32, u64>,
+    bytes_on_workers: HashMap<u32, u64>,
     /// Whether calls may still join the batch.
     pub(super) is_open: bool,
     /// Whether the session's loop was told that no handle on the batch's tasks is left.
@@ -113,7 +115,7 @@ pub(super) struct ArrivedOutcomes {
 pub(super) struct EndedBatch {
     promises: Vec<Arc<Promise>>,
     pub(super) committed: CommittedCalls,
-    keep_alives: BTreeMap<u32, Vec<KeepAlive>>,
+    keep_alives: SortedMap<u32, Vec<KeepAlive>>,
 }
 
 impl ArrivedOutcomes {
@@ -162,7 +164,7 @@ impl KeptBatch {
             arguments: PendingArguments::default(),
             promises: VecDeque::new(),
             first_promise_index: 0,
-            keep_alives: BTreeMap::new(),
+            keep_alives: SortedMap::new(),
             uncommitted: VecDeque::new(),
             committed_tasks: 0,
             delivered_segments: 0,
@@ -171,7 +173,7 @@ impl KeptBatch {
             uncommitted_hits: RangeSet::new(),
             live_promises: 0,
             live_promises_by_task: Vec::new(),
-            bytes_on_workers: BTreeMap::new(),
+            bytes_on_workers: HashMap::default(),
             is_open: true,
             is_released: false,
             has_ended: false,
@@ -310,7 +312,7 @@ impl KeptBatch {
         let pending = if valueless { self.arguments.segments_covering(range) } else { Vec::new() };
         self.arguments.mark_finished(range);
         let mut settlements = ArrivedOutcomes::default();
-        let arrays: BTreeMap<_, _> = arrays.iter().map(|it| (it.content(), it)).collect();
+        let arrays: SortedMap<_, _> = arrays.iter().map(|it| (it.content(), it)).collect();
         for (row, task) in (0u32..).zip(range.start..range.end) {
             settlements.keep_alives.extend(self.keep_alives.remove(&task).unwrap_or_default());
             let (bytes, arrays) = data_on_workers(segment, row, &arrays);
@@ -383,7 +385,7 @@ impl KeptBatch {
 fn data_on_workers(
     segment: &Segment,
     row: u32,
-    arrays: &BTreeMap<Content, &Arc<Mapping>>,
+    arrays: &SortedMap<Content, &Arc<Mapping>>,
 ) -> (u64, Arc<[Arc<Mapping>]>) {
     let mut strings = [&[][..]; 2];
     match segment.row(row, &mut strings) {

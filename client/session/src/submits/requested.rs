@@ -3,7 +3,6 @@
 //! when their value is needed. Each outcome or result is requested once, however many promises wait
 //! for it.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use allhands_calls::arrays::mapping::Mapping;
@@ -13,6 +12,7 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::execution::{Awaited, OutcomeReply};
+use allhands_common::sorted::SortedMap;
 use allhands_protocol::Event;
 
 use crate::Session;
@@ -21,7 +21,7 @@ use crate::fetching::FetchedResult;
 
 /// The promises that wait for each requested outcome.
 #[derive(Debug, Default)]
-pub(super) struct RequestedOutcomes(BTreeMap<Awaited, Vec<Weak<Promise>>>);
+pub(super) struct RequestedOutcomes(SortedMap<Awaited, Vec<Weak<Promise>>>);
 
 impl RequestedOutcomes {
     /// Adds a promise. Returns whether it is the first for its outcome.

@@ -5,7 +5,6 @@
 //! call, the value is fetched only when the program reads it, so a pipeline's intermediate results
 //! stay on workers.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use allhands_calls::promise::{FetchedValue, Promise, Settled};
 use allhands_common::id::TaskId;
 use allhands_common::lineage::DataId;
 use allhands_common::resident::{ResidentRef, ValueId};
+use allhands_common::sorted::SortedMap;
 use allhands_protocol::Event;
 use bytes::Bytes;
 
@@ -24,7 +24,7 @@ const FINAL_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The resident values that promises refer to and that have not been fetched yet, by task.
 #[derive(Debug, Default)]
-pub(super) struct UnfetchedValues(BTreeMap<TaskId, MissingValue>);
+pub(super) struct UnfetchedValues(SortedMap<TaskId, MissingValue>);
 
 #[derive(Debug)]
 struct MissingValue {

@@ -3,7 +3,6 @@
 //! A task's own failure counts only if no handle was left to receive it. A *fault*, which is a
 //! failure that allhands itself has caused, counts until the program reads it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,6 +12,7 @@ use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::segment::{ERROR, Segment, is_value};
+use allhands_common::sorted::SortedMap;
 
 /// The maximum number of calls that are recorded in detail. Further ones are only counted.
 const EXAMPLES_MAX: usize = 64;
@@ -28,7 +28,7 @@ pub(crate) struct UnobservedFailures {
     /// The first few failed calls, each with a description of the call and its error.
     examples: Vec<(TaskId, String)>,
     omitted_count: usize,
-    faults: BTreeMap<TaskId, Faults>,
+    faults: SortedMap<TaskId, Faults>,
 }
 
 /// The faults of one call, or of one batch.

@@ -2,10 +2,9 @@
 //! things may be mixed in: the call's other inputs, such as files, and the full encoding of any
 //! argument whose canonical form loses information.
 
-use std::collections::BTreeMap;
-
 use allhands_common::caching::CacheKey;
 use allhands_common::options::environment::INPUTS_DIGEST;
+use allhands_common::sorted::SortedMap;
 use allhands_executor as executor;
 use allhands_session::data_plane::trees::{Check, NamedPaths, resolved};
 
@@ -39,7 +38,7 @@ impl InputsDigest {
         }
         // The map sorts the environment variables, so their order does not affect the digest. For a
         // repeated name, the last value wins.
-        let env: BTreeMap<_, _> = env.iter().map(|(name, value)| (name, value)).collect();
+        let env: SortedMap<_, _> = env.iter().map(|(name, value)| (name, value)).collect();
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 given to a call");
         let mut add = |bytes: &[u8]| _ = hasher.update(&bytes.len().to_le_bytes()).update(bytes);
         add(inherited.as_ref().map_or(&[], |given| given.0.as_bytes()));

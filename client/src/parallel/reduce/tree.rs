@@ -1,11 +1,11 @@
 //! The levels of a reduction: which results are combined, and when.
 
 use std::any::TypeId;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use allhands_calls::writer::CALL_BYTES_MAX;
+use allhands_common::sorted::SortedMap;
 
 use super::group::{Group, Recombine};
 use super::level_run::LevelRun;
@@ -40,7 +40,7 @@ pub(crate) struct Node {
 /// The results on one level of the tree that have not been combined yet.
 struct Level<'a, R> {
     /// The groups that are still filling, by their numbers.
-    open_groups: BTreeMap<usize, OpenGroup<'a, R>>,
+    open_groups: SortedMap<usize, OpenGroup<'a, R>>,
     /// Complete groups, each with its number.
     complete_groups: Vec<(usize, Group<'a, R>)>,
     /// The total size of the complete groups. A result that stays on a worker counts only with a
@@ -76,7 +76,7 @@ struct Arrival<'a, R> {
 impl<'a, R> Level<'a, R> {
     const fn new() -> Self {
         Self {
-            open_groups: BTreeMap::new(),
+            open_groups: SortedMap::new(),
             complete_groups: Vec::new(),
             complete_bytes: 0,
             result_count: 0,

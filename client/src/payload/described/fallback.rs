@@ -8,9 +8,9 @@
 
 use std::any::TypeId;
 use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
+use allhands_common::sorted::SortedMap;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -93,7 +93,7 @@ fn usual_mode_loses_options(bytes: &[u8], echo: Echo) -> bool {
 
 /// The round-trip function of each result type in this process. The registry is needed because code
 /// that reads a result has no `Serialize` bound.
-static ECHOES_BY_TYPE: Mutex<BTreeMap<TypeId, Echo>> = Mutex::new(BTreeMap::new());
+static ECHOES_BY_TYPE: Mutex<SortedMap<TypeId, Echo>> = Mutex::new(SortedMap::new());
 
 /// Registers a type's round-trip function, with which [`decode`] checks a read mode.
 pub(crate) fn register_echo(type_id: TypeId, echo: Echo) {

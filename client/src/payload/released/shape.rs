@@ -9,10 +9,10 @@
 
 use std::any::type_name;
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::fmt;
 use std::panic::{self, AssertUnwindSafe, catch_unwind};
 
+use allhands_common::sorted::SortedSet;
 use serde::de::value::U32Deserializer;
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, MapAccess,
@@ -81,7 +81,8 @@ fn probe_shape(deserialize: &dyn Fn(ShapeProbe<'_, '_>) -> Option<Stop>) -> Shap
         walks = walks.max(state.max_variants).min(WALKS_MAX);
         walk += 1;
     }
-    let trusts_old_results = seen.declared_parts.is_subset(&seen.visited_parts);
+    let trusts_old_results =
+        seen.declared_parts.iter().all(|part| seen.visited_parts.contains(part));
     // With an enum, the digest can miss a change: `skip_deserializing` shifts the variants'
     // indices, which only a real value reveals.
     let detects_all_changes = trusts_old_results && is_accepted && !seen.has_enum;
@@ -127,9 +128,9 @@ type PartId = (&'static str, usize);
 struct Observations {
     digest: u128,
     /// All fields, elements and variants that the type declares.
-    declared_parts: BTreeSet<PartId>,
+    declared_parts: SortedSet<PartId>,
     /// The parts that a walk has visited, and that the digest therefore covers.
-    visited_parts: BTreeSet<PartId>,
+    visited_parts: SortedSet<PartId>,
     /// Whether the type contains an enum other than `Result`.
     has_enum: bool,
     /// Whether the type has an `Option` whose content CBOR may write as null, just like `None`.

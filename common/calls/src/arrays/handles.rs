@@ -2,12 +2,12 @@
 //! those arrays alive until its tasks have ended.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_common::blob::{BlobRef, Content};
+use allhands_common::sorted::{SortedMap, SortedSet};
 
 use super::mapping::Mapping;
 
@@ -23,7 +23,7 @@ thread_local! {
     /// The arrays recorded so far.
     static RECORDED_ARRAYS: RefCell<Vec<ReferencedArray>> = const { RefCell::new(Vec::new()) };
     /// The index of each recorded array after the first `SEARCHED_MAX`, by its address.
-    static LATER_INDICES: RefCell<BTreeMap<usize, usize>> = const { RefCell::new(BTreeMap::new()) };
+    static LATER_INDICES: RefCell<SortedMap<usize, usize>> = const { RefCell::new(SortedMap::new()) };
 }
 
 /// An array that a call's arguments refer to, and the part of the array that they use.
@@ -40,7 +40,7 @@ pub fn blob_refs<'a>(mappings: impl IntoIterator<Item = &'a Arc<Mapping>>) -> Ve
         Content::Blob { id, bytes } => BlobRef { id, bytes },
         Content::File(file) => file.pseudo_blob(),
     });
-    BTreeSet::from_iter(blobs).into_iter().collect()
+    SortedSet::from_iter(blobs).into_iter().collect()
 }
 
 /// Turns recording on for this process.

@@ -7,7 +7,6 @@
 //! later tasks.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -20,6 +19,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::ClusterId;
 use allhands_common::limit::SESSION_PINS_MAX;
 use allhands_common::net::host_port::CLUSTER_VARIABLE;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::KeepRequest;
 use allhands_store::blobs::Blob;
 use allhands_store::in_place::{FileInPlace, InPlaceError};
@@ -428,9 +428,9 @@ fn handles_may_leave_machine() -> bool {
 }
 
 /// All live mappings of this process. A mapping removes itself when it is dropped.
-static LIVE_MAPPINGS: Mutex<BTreeMap<Content, Vec<Weak<Mapping>>>> = Mutex::new(BTreeMap::new());
+static LIVE_MAPPINGS: Mutex<SortedMap<Content, Vec<Weak<Mapping>>>> = Mutex::new(SortedMap::new());
 
-fn lock_live_mappings() -> MutexGuard<'static, BTreeMap<Content, Vec<Weak<Mapping>>>> {
+fn lock_live_mappings() -> MutexGuard<'static, SortedMap<Content, Vec<Weak<Mapping>>>> {
     LIVE_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

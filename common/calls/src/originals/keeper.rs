@@ -1,6 +1,5 @@
 //! The shelves of a running job.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
@@ -12,6 +11,7 @@ use std::time::SystemTime;
 
 use allhands_common::net::host_port::cache_directory;
 use allhands_common::net::random;
+use allhands_common::sorted::SortedSet;
 use allhands_os::disk::is_full;
 use allhands_os::{hex, proc};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat};
@@ -76,7 +76,7 @@ pub(super) struct Shelf {
     /// `None` until the job keeps an original here.
     earlier_jobs: Option<EarlierJobs>,
     /// The outputs, each with a device, whose files are known to move to this shelf.
-    reached: BTreeSet<(PathBuf, u64)>,
+    reached: SortedSet<(PathBuf, u64)>,
 }
 
 impl Shelf {
@@ -213,7 +213,7 @@ impl Keeper {
             is_in_cache,
             kept_bytes: 0,
             earlier_jobs: None,
-            reached: BTreeSet::new(),
+            reached: SortedSet::new(),
         });
         Ok(self.shelves.len() - 1)
     }

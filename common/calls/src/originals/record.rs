@@ -1,12 +1,12 @@
 //! Lists what jobs have changed, and puts their originals back.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::Attributes;
 use allhands_os::writers::Writers;
 use allhands_store::attributes;
@@ -23,7 +23,7 @@ pub struct JobRecord {
     pub id: String,
     pub started: SystemTime,
     pub is_running: bool,
-    shelves: BTreeSet<PathBuf>,
+    shelves: SortedSet<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,12 +63,12 @@ pub struct Restored {
 impl JobRecord {
     /// This user's jobs that have a shelf in one of `directories`, oldest first.
     pub fn find_all(directories: &[PathBuf]) -> Vec<Self> {
-        let mut by_name = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut by_name = SortedMap::<_, SortedSet<_>>::new();
         for (shelf, _) in directories.iter().flat_map(|directory| shelf::list(directory)) {
             let shelves = shelf::with_linked(&shelf).into_iter().filter(|it| shelf::is_own(it));
             by_name.entry(shelf.file_name().map(ToOwned::to_owned)).or_default().extend(shelves);
         }
-        let record = |shelves: BTreeSet<PathBuf>| {
+        let record = |shelves: SortedSet<PathBuf>| {
             let (started, id) = shelf::parse_name(shelves.first()?)?;
             let is_running = !shelves.iter().all(|shelf| shelf::has_ended(shelf));
             Some(Self { id: id.into(), started, is_running, shelves })
@@ -115,7 +115,7 @@ impl JobRecord {
     ) -> io::Result<Restored> {
         let mut files = self.changes()?.files;
         let wanted = files.iter().filter(|it| it.original.is_some() && is_wanted(&it.path));
-        let above: BTreeSet<_> =
+        let above: SortedSet<_> =
             wanted.flat_map(|it| it.path.ancestors().skip(1)).map(Path::to_owned).collect();
         files.retain(|file| {
             is_wanted(&file.path) || file.original.is_none() && above.contains(&file.path)
@@ -176,7 +176,7 @@ fn describe(step: &Step) -> Option<ChangedFile> {
 }
 
 fn put_back(keeper: &mut Keeper, files: &[ChangedFile]) -> io::Result<Restored> {
-    let newest: BTreeMap<_, _> =
+    let newest: SortedMap<_, _> =
         files.iter().filter_map(|it| Some((&*it.path, &*it.original.as_ref()?.0))).collect();
     let mut restored = Restored { paths: Vec::new(), displaced: None };
     let job = keeper.job().to_owned();

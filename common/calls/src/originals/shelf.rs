@@ -1,6 +1,5 @@
 //! Makes, locks and finds shelves: the directories in which jobs keep originals.
 
-use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
@@ -9,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use allhands_common::sorted::SortedSet;
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::process::geteuid;
@@ -26,9 +26,9 @@ const TRIES_MAX: usize = 5;
 
 /// The shelves that a process has locked. A lock of `fcntl` is not inherited by a forked child,
 /// which may outlive a killed job, but neither does it exclude the threads of its own process.
-static LOCKED: Mutex<BTreeSet<(u32, PathBuf)>> = Mutex::new(BTreeSet::new());
+static LOCKED: Mutex<SortedSet<(u32, PathBuf)>> = Mutex::new(SortedSet::new());
 
-fn locked() -> MutexGuard<'static, BTreeSet<(u32, PathBuf)>> {
+fn locked() -> MutexGuard<'static, SortedSet<(u32, PathBuf)>> {
     LOCKED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -146,8 +146,8 @@ pub(super) fn parse_name(shelf: &Path) -> Option<(SystemTime, &str)> {
 /// has ended in order.
 pub(super) fn list(directory: &Path) -> Vec<(PathBuf, bool)> {
     let Ok(directory) = directory.canonicalize() else { return Vec::new() };
-    let all: BTreeSet<_> = entries(&directory.join(ORIGINALS_DIRECTORY)).collect();
-    let shelves: BTreeSet<_> = all.iter().map(|path| path.with_extension("")).collect();
+    let all: SortedSet<_> = entries(&directory.join(ORIGINALS_DIRECTORY)).collect();
+    let shelves: SortedSet<_> = all.iter().map(|path| path.with_extension("")).collect();
     let shelves = shelves.into_iter().filter(|shelf| parse_name(shelf).is_some());
     let has_ended = |shelf: &Path| !all.contains(&shelf.with_extension(LOCK_EXTENSION));
     shelves.map(|shelf| (shelf.clone(), has_ended(&shelf))).collect()
@@ -199,14 +199,14 @@ pub(super) fn unlink(from: &Path, to: &Path) {
 }
 
 /// `shelf`, and the job's other shelves to which its links lead. Those need not exist any more.
-pub(super) fn with_linked(shelf: &Path) -> BTreeSet<PathBuf> {
+pub(super) fn with_linked(shelf: &Path) -> SortedSet<PathBuf> {
     let is_link = |path: &PathBuf| {
         path.file_name().is_some_and(|name| name.as_bytes().starts_with(LINK_PREFIX.as_bytes()))
     };
     let is_of_job = |other: &PathBuf| {
         other.ends_with(Path::new(ORIGINALS_DIRECTORY).join(shelf.file_name().unwrap_or_default()))
     };
-    let mut all = BTreeSet::new();
+    let mut all = SortedSet::new();
     let mut unseen = vec![shelf.to_owned()];
     while let Some(next) = unseen.pop() {
         if all.insert(next.clone()) {

@@ -1,11 +1,11 @@
 //! Stages the changes of one task, and then applies all of them or none.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::Attributes;
 use allhands_os::disk::is_full;
 use allhands_os::shield::Shield;
@@ -29,10 +29,10 @@ pub(crate) struct Existing<'a> {
 #[derive(Debug)]
 pub(crate) struct Transaction<'a> {
     keeper: &'a mut Keeper,
-    new_directories: BTreeMap<PathBuf, u16>,
-    removed_directories: BTreeMap<PathBuf, u16>,
+    new_directories: SortedMap<PathBuf, u16>,
+    removed_directories: SortedMap<PathBuf, u16>,
     /// The attributes before and after.
-    set_attributes: BTreeMap<PathBuf, (Attributes, Attributes)>,
+    set_attributes: SortedMap<PathBuf, (Attributes, Attributes)>,
     /// The steps of files, each with its shelf.
     files: Vec<(Step, usize)>,
     /// A new file needs no shelf if it stays the only change.
@@ -52,9 +52,9 @@ impl<'a> Transaction<'a> {
     pub(crate) const fn new(keeper: &'a mut Keeper) -> Self {
         Self {
             keeper,
-            new_directories: BTreeMap::new(),
-            removed_directories: BTreeMap::new(),
-            set_attributes: BTreeMap::new(),
+            new_directories: SortedMap::new(),
+            removed_directories: SortedMap::new(),
+            set_attributes: SortedMap::new(),
             files: Vec::new(),
             first_file: None,
             any_directory: None,
@@ -261,7 +261,7 @@ impl<'a> Transaction<'a> {
 
     /// The shelves that are involved. The first one's journal decides, and the others link to it.
     fn choose_journals(&mut self) -> io::Result<Vec<usize>> {
-        let mut all = Vec::from_iter(BTreeSet::from_iter(self.files.iter().map(|(_, it)| *it)));
+        let mut all = Vec::from_iter(SortedSet::from_iter(self.files.iter().map(|(_, it)| *it)));
         if let Some((directory, output)) = self.any_directory.as_ref().filter(|_| all.is_empty()) {
             all.push(self.keeper.shelf_for(directory, output)?);
         }
@@ -276,7 +276,7 @@ impl<'a> Transaction<'a> {
 
     /// Keeps or deletes what the applied steps have left in their slots.
     fn settle(&mut self, steps: &[Step], files: &[(Step, usize)], shelves: &[usize]) {
-        let mut kept = BTreeMap::<usize, u64>::new();
+        let mut kept = SortedMap::<usize, u64>::new();
         for (step, shelf) in files {
             match step.settle(true) {
                 Ok(None) => {}

@@ -1,15 +1,16 @@
 //! Checks a task's changes against the program's files, and applies them in one
 //! [transaction](crate::originals).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::TaskId;
 use allhands_common::planted::planted;
+use allhands_common::sorted::SortedSet;
 use allhands_common::wire::folder::Attributes;
 use allhands_os::proc;
 use allhands_os::writers::Writers;
@@ -27,9 +28,9 @@ use crate::originals::{Existing, Keeper, OPEN_FOR_WRITING, Transaction, failure,
 pub(super) struct Delivery {
     keeper: Arc<Mutex<Keeper>>,
     /// The size and the digest of the job's own version of each path, which need not be kept.
-    own_versions: BTreeMap<[u8; 16], (u64, [u8; 16])>,
+    own_versions: HashMap<[u8; 16], (u64, [u8; 16])>,
     /// The paths whose originals are kept.
-    kept_paths: BTreeSet<[u8; 16]>,
+    kept_paths: HashSet<[u8; 16]>,
     writers: Writers,
 }
 
@@ -59,8 +60,8 @@ impl Delivery {
     pub(super) fn new(keeper: Arc<Mutex<Keeper>>) -> Self {
         Self {
             keeper,
-            own_versions: BTreeMap::new(),
-            kept_paths: BTreeSet::new(),
+            own_versions: HashMap::default(),
+            kept_paths: HashSet::default(),
             writers: Writers::default(),
         }
     }
@@ -84,7 +85,7 @@ impl Delivery {
         task: TaskId,
         archives: &mut [OpenArchive<'_>],
     ) -> io::Result<Delivered> {
-        let mut real_directories = BTreeSet::new();
+        let mut real_directories = SortedSet::new();
         let mut plans = Vec::new();
         let mut spared = None;
         let mut changes_others = false;
@@ -127,7 +128,7 @@ impl Delivery {
         &mut self,
         received: &'a ReceivedChange,
         output: &Path,
-        real_directories: &mut BTreeSet<&'a Path>,
+        real_directories: &mut SortedSet<&'a Path>,
     ) -> io::Result<Plan> {
         let ReceivedChange { path, change, .. } = received;
         let mut found = Found::at(path).map_err(|error| failure(path, &error))?;

@@ -1,18 +1,19 @@
 //! Notices that directories which tasks have made are gone again. A process keeps those of its
 //! initializer, and brings others back for a task that writes to them. So it must then be replaced.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use allhands_common::sorted::SortedSet;
 
 /// The most directories that are watched. An executor remembers no more.
 pub const DIRECTORIES_MAX: usize = 1024;
 
 /// The directories that this program has received from its tasks, and the counter that
 /// [`poll_removal_count`] returns.
-static WATCHED: Mutex<(BTreeSet<PathBuf>, u64)> = Mutex::new((BTreeSet::new(), 0));
+static WATCHED: Mutex<(SortedSet<PathBuf>, u64)> = Mutex::new((SortedSet::new(), 0));
 
-fn watched() -> MutexGuard<'static, (BTreeSet<PathBuf>, u64)> {
+fn watched() -> MutexGuard<'static, (SortedSet<PathBuf>, u64)> {
     WATCHED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -11,9 +11,11 @@ const WARNING: &str = "only some workers see the shared folder itself, so a task
     that its caller or its dependencies have written: run these tasks on workers of one kind, or \
     let the program wait for each stage before it calls the next";
 
+use allhands_common::sorted::SortedSet;
+
 /// What has been reported.
 #[derive(Debug, Default)]
-pub struct Placements(std::collections::BTreeSet<&'static str>);
+pub struct Placements(SortedSet<&'static str>);
 
 impl Placements {
     /// Returns the subjects that an executor has yet to report after a task.

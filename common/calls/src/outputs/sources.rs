@@ -1,12 +1,11 @@
 //! Tells a task whose files it inherits. A load does not say which of its tasks depends on what, so
 //! this travels as an extra string in the call's row, which the executor removes.
 
-use std::collections::BTreeMap;
-
 use allhands_common::codec;
 use allhands_common::execution::Dependency;
 use allhands_common::policy::BatchSpec;
 use allhands_common::segment::{ARITY_MAX, Segment, SegmentBuilder};
+use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -82,7 +81,7 @@ impl SourceWriter {
         if common.is_none() && dependencies.is_empty() {
             return Ok(());
         }
-        let mut by_task = BTreeMap::new();
+        let mut by_task = SortedMap::new();
         for one in dependencies {
             let sources = by_task.entry(one.dependent_index).or_insert_with(|| self.common.clone());
             one.kind.delays_start().then(|| sources.awaited.insert(one.target));

@@ -5,13 +5,13 @@
 //! never respond. Firewalls may admit only the usual port, so dials alternate between the usual
 //! port and a fresh one.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quinn::{Endpoint, EndpointConfig, TokioRuntime};
 
 use super::udp_socket;
+use crate::sorted::SortedSet;
 
 /// The maximum number of fresh ports at a time. Each is an open file.
 const FRESH_PORTS_MAX: usize = 32;
@@ -31,7 +31,7 @@ pub(super) struct FreshPorts {
 #[derive(Debug, Default)]
 struct State {
     /// The addresses whose next dial takes a fresh port.
-    needing_fresh_port: BTreeSet<SocketAddr>,
+    needing_fresh_port: SortedSet<SocketAddr>,
     open_ports: Vec<Endpoint>,
 }
 

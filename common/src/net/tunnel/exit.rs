@@ -1,7 +1,6 @@
 //! The remote end of a tunnel. It reads datagrams from a stream and sends them over UDP, and writes
 //! the responses back to the stream.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -20,6 +19,7 @@ use super::socket::to_ipv6_mapped;
 use super::stream::{self, BUFFER_BYTES, DATAGRAMS_BYTES_MAX, Datagrams, Frame, GREETING, Outbox};
 use crate::net::endpoint::udp_socket;
 use crate::net::spawn::{JoinSet, spawn};
+use crate::sorted::SortedMap;
 
 /// The tunnel closes after this long without input, because `sshd` may take hours to notice that
 /// its client is gone.
@@ -33,7 +33,7 @@ const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const FRESH_PORTS_MAX: usize = 256;
 
 /// For each peer, the time of the oldest datagram that got no response.
-type PeerSilenceTimes = Arc<Mutex<BTreeMap<SocketAddr, Instant>>>;
+type PeerSilenceTimes = Arc<Mutex<SortedMap<SocketAddr, Instant>>>;
 
 /// A socket, and the task that receives on it.
 struct Port {
@@ -89,7 +89,7 @@ pub async fn serve(
 async fn forward_to_udp(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> io::Result<()> {
     let silent_since = PeerSilenceTimes::default();
     let mut usual = Port::open(outbox, &silent_since)?;
-    let mut fresh = BTreeMap::new();
+    let mut fresh = SortedMap::new();
     loop {
         let Datagrams { peer, stride, bytes } =
             match stream::read_frame(&mut input, INPUT_TIMEOUT).await? {

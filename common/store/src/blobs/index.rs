@@ -4,10 +4,10 @@
 //! It changes no file: the store carries out its decisions. It is rebuilt from the file names at
 //! each start.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, ChunkId};
+use allhands_common::sorted::{SortedMap, SortedSet};
 
 use super::body::BlobBody;
 use super::entry::entry_bytes;
@@ -47,12 +47,12 @@ pub(super) struct Index {
     freeing_bytes: u64,
     /// A logical clock that advances with each use of a blob.
     clock: u64,
-    blobs: BTreeMap<BlobId, IndexedBlob>,
+    blobs: SortedMap<BlobId, IndexedBlob>,
     /// The blobs, by their last use.
-    by_last_use: BTreeMap<u64, BlobId>,
+    by_last_use: SortedMap<u64, BlobId>,
     /// The position at which each chunk first occurs in each blob's manifest, whether the chunk is
     /// stored or not. This map takes about 100 bytes per mebibyte of blobs.
-    chunk_positions: BTreeMap<(ChunkId, BlobId), u32>,
+    chunk_positions: SortedMap<(ChunkId, BlobId), u32>,
 }
 
 /// A candidate for eviction.
@@ -69,7 +69,7 @@ pub(super) enum Victim {
 pub(super) struct IndexedBlob {
     pub(super) body: Arc<BlobBody>,
     pub(super) last_use: u64,
-    pub(super) pin_owners: BTreeSet<Owner>,
+    pub(super) pin_owners: SortedSet<Owner>,
     /// The number of live handles on the blob, including partial handles.
     handle_count: usize,
     /// The number of partial handles, which protect only the chunks in use from eviction.
@@ -113,9 +113,9 @@ impl Index {
             incoming_bytes: 0,
             freeing_bytes: 0,
             clock: 0,
-            blobs: BTreeMap::new(),
-            by_last_use: BTreeMap::new(),
-            chunk_positions: BTreeMap::new(),
+            blobs: SortedMap::new(),
+            by_last_use: SortedMap::new(),
+            chunk_positions: SortedMap::new(),
         }
     }
 
@@ -150,7 +150,7 @@ impl Index {
         let blob = IndexedBlob {
             body,
             last_use,
-            pin_owners: BTreeSet::new(),
+            pin_owners: SortedSet::new(),
             handle_count: 0,
             partial_handles: 0,
             disk_bytes,

@@ -6,7 +6,6 @@
 //! blobs, and everything in `incoming/`. Files with unknown names are left alone. No data is read,
 //! because an entry's list of stored chunks is trusted until their first use (`body.rs`).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,6 +14,7 @@ use std::sync::{Arc, Mutex};
 
 use allhands_common::blob::BlobId;
 use allhands_common::id::ClusterId;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::disk::{Access, Disk};
 use allhands_os::lock;
 
@@ -122,8 +122,8 @@ fn check_or_write_stamp(
 
 /// Returns the valid entries, and removes the store's other files from `blobs/`.
 fn load_entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Entry)>> {
-    let mut bytes = BTreeSet::new();
-    let mut entries = BTreeSet::new();
+    let mut bytes = SortedSet::new();
+    let mut entries = SortedSet::new();
     for name in disk.list(&layout.blobs)? {
         match layout::parse_blob_file_name(&name) {
             Some(BlobFile::Bytes(id)) => _ = bytes.insert(id),
@@ -132,7 +132,7 @@ fn load_entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Ent
             None => {}
         }
     }
-    let mut found = BTreeMap::new();
+    let mut found = SortedMap::new();
     for id in &entries {
         match read_entry(disk, layout, id) {
             Ok(Some(entry)) if bytes.contains(id) => _ = found.insert(*id, entry),

@@ -1,7 +1,6 @@
 //! The names, sizes and attributes in all versions of a folder. A version costs only as much as its
 //! changes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read};
 use std::ops::Range;
@@ -10,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use allhands_common::codec;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::{Attributes, FileTime};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -91,7 +91,7 @@ type Timeline = Vec<(u32, Option<Entry>)>;
 #[derive(Debug, Default)]
 pub struct History {
     /// The names in each directory. The keys are strings, which compare much faster than paths.
-    directories: BTreeMap<OsString, BTreeMap<OsString, Timeline>>,
+    directories: SortedMap<OsString, SortedMap<OsString, Timeline>>,
     changed_paths: Vec<Vec<OsString>>,
     file_sizes: Vec<u64>,
 }
@@ -156,7 +156,7 @@ impl History {
     /// The paths at which two versions differ, with parents before their children.
     pub fn differences(&self, one: u32, other: u32) -> Vec<PathBuf> {
         let between = self.changed_paths.get(one.min(other) as usize + 1..=one.max(other) as usize);
-        let paths: BTreeSet<_> = between.into_iter().flatten().flatten().collect();
+        let paths: SortedSet<_> = between.into_iter().flatten().flatten().collect();
         let paths = paths.into_iter().map(PathBuf::from);
         paths.filter(|path| self.get(one, path) != self.get(other, path)).collect()
     }

@@ -25,6 +25,7 @@ use std::time::{Duration, SystemTime};
 
 use allhands_common::codec;
 use allhands_common::id::BlobId;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::hex;
 use serde::{Deserialize, Serialize};
 
@@ -75,8 +76,8 @@ enum Record {
 /// What some logs say together.
 #[derive(Default)]
 struct Writes {
-    sent: BTreeMap<PathKey, BTreeSet<Option<[u8; 16]>>>,
-    replaced: BTreeSet<PathKey>,
+    sent: SortedMap<PathKey, SortedSet<Option<[u8; 16]>>>,
+    replaced: SortedSet<PathKey>,
     direct_periods: Vec<Range<Duration>>,
 }
 
@@ -222,7 +223,7 @@ fn modified(path: &Path) -> Option<Duration> {
     path.metadata().ok()?.modified().ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()
 }
 
-fn list(directory: &Path, prefix: &str) -> BTreeSet<PathBuf> {
+fn list(directory: &Path, prefix: &str) -> SortedSet<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let matching =
         entries.filter(|it| it.file_name().as_encoded_bytes().starts_with(prefix.as_bytes()));
@@ -230,7 +231,7 @@ fn list(directory: &Path, prefix: &str) -> BTreeSet<PathBuf> {
 }
 
 /// The origins of `run`, oldest first. Removes the expired ones of all runs.
-fn list_origins(directory: &Path, run: &str) -> BTreeSet<PathBuf> {
+fn list_origins(directory: &Path, run: &str) -> SortedSet<PathBuf> {
     for origin in list(directory, "") {
         if modified(&origin).is_some_and(|time| time + ORIGIN_AGE_MAX < wall_clock()) {
             _ = fs::remove_dir_all(origin);
@@ -299,7 +300,7 @@ fn compare(
 }
 
 impl Writes {
-    fn read(logs: &BTreeSet<PathBuf>) -> Self {
+    fn read(logs: &SortedSet<PathBuf>) -> Self {
         let mut writes = Self::default();
         for log in logs {
             let bytes = fs::read(log).unwrap_or_default();

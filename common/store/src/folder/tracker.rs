@@ -1,7 +1,7 @@
 //! Compares a program's folder with its last version, and adds what has changed to its history.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::BlobId;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::Attributes;
 
 use super::watch::Watch;
@@ -43,14 +45,14 @@ pub struct Roots {
     pub inputs: Vec<(OsString, Kind)>,
     /// The outputs as the user has named them.
     pub outputs: Vec<PathBuf>,
-    pub resolved_outputs: BTreeSet<PathBuf>,
+    pub resolved_outputs: SortedSet<PathBuf>,
 }
 
 impl Roots {
     /// The nearest existing directory of each output.
     pub fn output_directories(&self) -> Vec<(OsString, Kind)> {
         let all = self.outputs.iter().filter_map(|path| path.ancestors().find(|it| it.is_dir()));
-        BTreeSet::from_iter(all).into_iter().map(|it| (it.into(), Kind::Empty)).collect()
+        SortedSet::from_iter(all).into_iter().map(|it| (it.into(), Kind::Empty)).collect()
     }
 
     pub(super) fn is_output(&self, path: &Path) -> bool {
@@ -89,13 +91,13 @@ pub struct Tracker {
     epoch: u32,
     watch: Option<Watch>,
     /// Where the inputs and their links have led at the last walk, and the paths on the way there.
-    resolved_roots: BTreeMap<PathBuf, Kind>,
-    passed_paths: BTreeSet<PathBuf>,
+    resolved_roots: SortedMap<PathBuf, Kind>,
+    passed_paths: SortedSet<PathBuf>,
     /// The directories and links that lead to the inputs.
-    way_to_inputs: BTreeMap<OsString, Entry>,
+    way_to_inputs: SortedMap<OsString, Entry>,
     /// All entries that are not in an input.
-    outline: BTreeMap<OsString, Entry>,
-    hashes: BTreeMap<u32, BlobId>,
+    outline: SortedMap<OsString, Entry>,
+    hashes: HashMap<u32, BlobId>,
     contents: Option<Arc<Contents>>,
 }
 
@@ -107,7 +109,7 @@ enum Found {
 /// What a walk has found in some directories.
 struct Survey {
     walked: Vec<PathBuf>,
-    found: BTreeMap<OsString, Found>,
+    found: SortedMap<OsString, Found>,
 }
 
 struct Surveyor<'a> {
@@ -218,7 +220,7 @@ impl Tracker {
         let old = below.chain(walked.clone()).map(OsString::from).chain(old_outline.into_keys());
         let gone =
             old.filter(|path| !found.contains_key(path) && self.latest(path.as_ref()).is_some());
-        let gone: BTreeSet<_> = gone.collect();
+        let gone: SortedSet<_> = gone.collect();
         found.retain(|path, found| path != "/" && !self.is_known(path.as_ref(), found));
         if !gone.is_empty() || !found.is_empty() || self.history.version_count() == 0 {
             self.add_version(gone, found, now);
@@ -285,8 +287,8 @@ impl Tracker {
     }
 
     /// Walks only `paths`. Returns `None` if the roots may have changed.
-    fn survey_paths(&mut self, paths: BTreeSet<PathBuf>) -> io::Result<Option<Survey>> {
-        if !paths.is_disjoint(&self.passed_paths) {
+    fn survey_paths(&mut self, paths: SortedSet<PathBuf>) -> io::Result<Option<Survey>> {
+        if self.passed_paths.iter().any(|path| paths.contains(path)) {
             return Ok(None);
         }
         let mut walked: Vec<_> =
@@ -304,13 +306,13 @@ impl Tracker {
         let TreeWalker { roots, files_by_package, .. } = walker;
         let mut found = to_found(files_by_package, surveyor.entered);
         self.resolved_roots = roots;
-        for parent in BTreeSet::from_iter(walked.iter().filter_map(|path| path.parent())) {
+        for parent in SortedSet::from_iter(walked.iter().filter_map(|path| path.parent())) {
             found.insert(parent.into(), Found::Other(self.whole_directory(parent)));
         }
         Ok(Some(Survey { walked, found }))
     }
 
-    fn find_outline(&self) -> io::Result<BTreeMap<OsString, Entry>> {
+    fn find_outline(&self) -> io::Result<SortedMap<OsString, Entry>> {
         let mut walker = TreeWalker::default();
         walker.walk(&self.roots.output_directories())?;
         let outputs = self.roots.resolved_outputs.iter().filter(|path| !self.is_input(path));
@@ -323,12 +325,12 @@ impl Tracker {
 
     fn add_version(
         &mut self,
-        gone: BTreeSet<OsString>,
-        mut found: BTreeMap<OsString, Found>,
+        gone: SortedSet<OsString>,
+        mut found: SortedMap<OsString, Found>,
         scanned_at: Duration,
     ) {
-        let mut paths = gone.iter().chain(found.keys());
-        self.epoch += u32::from(paths.any(|path| self.needs_new_processes(path.as_ref())));
+        let needs_new_processes = |path: &OsString| self.needs_new_processes(path.as_ref());
+        self.epoch += u32::from(gone.iter().chain(found.keys()).any(needs_new_processes));
         let files = found.values_mut().filter_map(|found| match found {
             Found::File(file) => Some(file),
             Found::Other(_) => None,
@@ -427,9 +429,9 @@ impl Tracker {
 }
 
 fn to_found(
-    files: BTreeMap<PathBuf, Vec<ScannedFile>>,
+    files: SortedMap<PathBuf, Vec<ScannedFile>>,
     directories: Vec<(OsString, Entry)>,
-) -> BTreeMap<OsString, Found> {
+) -> SortedMap<OsString, Found> {
     let files = files.into_values().flatten().map(|it| (it.file.path.clone(), Found::File(it)));
     files.chain(directories.into_iter().map(|(path, it)| (path, Found::Other(it)))).collect()
 }
@@ -437,9 +439,9 @@ fn to_found(
 /// The entries of these directories and links, and of the directories above them.
 fn with_ancestors(
     directories: impl Iterator<Item = OsString>,
-    links: BTreeMap<OsString, OsString>,
-) -> BTreeMap<OsString, Entry> {
-    let mut all = BTreeMap::new();
+    links: SortedMap<OsString, OsString>,
+) -> SortedMap<OsString, Entry> {
+    let mut all = SortedMap::new();
     let parents = links.keys().filter_map(|link| Some(Path::new(link).parent()?.into()));
     for directory in directories.chain(parents) {
         for path in Path::new(&directory).ancestors() {

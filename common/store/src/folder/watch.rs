@@ -1,12 +1,13 @@
 //! Learns from the kernel which paths of a folder may have changed, so that it need not be walked.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use allhands_common::hash_map::HashMap;
+use allhands_common::sorted::SortedSet;
 use allhands_os::{file_system, proc};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
@@ -24,13 +25,13 @@ pub(super) struct Watch {
     /// `None` once a directory could not be watched.
     inotify: Option<OwnedFd>,
     /// All paths that each directory has had. One that it has lost only causes a needless check.
-    directories: BTreeMap<i32, BTreeSet<PathBuf>>,
+    directories: HashMap<i32, SortedSet<PathBuf>>,
 }
 
 impl Watch {
     pub(super) fn new() -> Self {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
-        Self { inotify, directories: BTreeMap::new() }
+        Self { inotify, directories: HashMap::default() }
     }
 
     /// Watches the entries of `directory`.
@@ -47,10 +48,10 @@ impl Watch {
     }
 
     /// The paths that may have changed since the last call, or `None` if that is not known.
-    pub(super) fn take_changes(&mut self) -> Option<BTreeSet<PathBuf>> {
+    pub(super) fn take_changes(&mut self) -> Option<SortedSet<PathBuf>> {
         let mut buffer = [MaybeUninit::uninit(); 16 << 10];
         let mut events = inotify::Reader::new(self.inotify.as_ref()?, &mut buffer);
-        let mut paths = BTreeSet::from_iter(proc::files_mapped_for_writing());
+        let mut paths = SortedSet::from_iter(proc::files_mapped_for_writing());
         let mut is_complete = true;
         loop {
             let event = match events.next() {

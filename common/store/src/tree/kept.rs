@@ -2,7 +2,7 @@
 //! keeps the files that are most likely to have changed by then: those that have changed recently,
 //! and those that outputs replace. Of `files` that are not too large, it keeps a snapshot.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek, Write};
@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use allhands_common::sorted::SortedMap;
 use rustix::fs::{Mode, OFlags};
 use twox_hash::XxHash3_64;
 
@@ -51,7 +52,7 @@ enum Source {
 }
 
 struct Queue {
-    sources: BTreeMap<Key, Source>,
+    sources: SortedMap<Key, Source>,
     oldest_first: VecDeque<(Key, u64)>,
     cost: u64,
     cost_max: u64,
@@ -59,7 +60,7 @@ struct Queue {
 
 impl Queue {
     const fn new(cost_max: u64) -> Self {
-        Self { sources: BTreeMap::new(), oldest_first: VecDeque::new(), cost: 0, cost_max }
+        Self { sources: SortedMap::new(), oldest_first: VecDeque::new(), cost: 0, cost_max }
     }
 
     fn push(&mut self, key: Key, source: Source, cost: u64) {

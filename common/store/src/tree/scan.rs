@@ -1,7 +1,7 @@
 //! Walks the files of a [`Selection`], and groups them into packs. It reads files only to find
 //! their libraries or to recognise secrets.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, Metadata};
 use std::io;
@@ -10,6 +10,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use allhands_common::id::PackId;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::elf::Version;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -45,7 +46,7 @@ pub const ORIGINALS_DIRECTORY: &str = ".allhands-originals";
 #[derive(Debug)]
 pub struct Scan {
     pub listing: Listing,
-    pub packs: BTreeMap<PackId, Vec<ScannedFile>>,
+    pub packs: SortedMap<PackId, Vec<ScannedFile>>,
 }
 
 /// A file's metadata at the time of the scan, which identifies that version of the file.
@@ -198,16 +199,16 @@ pub(crate) trait Visitor {
 pub(crate) struct TreeWalker<'a> {
     visitor: Option<&'a mut dyn Visitor>,
     /// The resolved roots. `pending_roots` lists those that have not been walked yet.
-    pub(crate) roots: BTreeMap<PathBuf, Kind>,
+    pub(crate) roots: SortedMap<PathBuf, Kind>,
     pending_roots: VecDeque<PathBuf>,
     /// Files, by the package or root that they belong to.
-    pub(crate) files_by_package: BTreeMap<PathBuf, Vec<ScannedFile>>,
+    pub(crate) files_by_package: SortedMap<PathBuf, Vec<ScannedFile>>,
     file_count: usize,
     /// Files whose library dependencies are not yet resolved, each with the `RPATH` that it
     /// inherits.
     pending_binaries: VecDeque<(PathBuf, Vec<LibraryLocation>)>,
-    pub(crate) directories: BTreeSet<OsString>,
-    pub(crate) links: BTreeMap<OsString, OsString>,
+    pub(crate) directories: SortedSet<OsString>,
+    pub(crate) links: SortedMap<OsString, OsString>,
     /// The symbolic links that were met in directories, whose targets are not resolved yet.
     pending_symlinks: Vec<(PathBuf, Kind)>,
     is_python_environment: bool,
@@ -269,7 +270,8 @@ impl<'a> TreeWalker<'a> {
         let of_group = |entries: &Vec<ScannedFile>| {
             digest(&entries.iter().map(|one| &one.file).collect::<Vec<_>>())
         };
-        digest(&(self.files_by_package.values().map(of_group).collect::<Vec<_>>(), &self.links))
+        let groups = Vec::from_iter(self.files_by_package.values().map(of_group));
+        digest(&(groups, Vec::from_iter(&self.links)))
     }
 
     fn add_root(&mut self, path: PathBuf, kind: Kind) {
@@ -449,7 +451,7 @@ impl<'a> TreeWalker<'a> {
     /// root must be the Python interpreter.
     fn add_libraries(&mut self, mut loader: LoaderSearchPath) -> io::Result<()> {
         let mut is_first = true;
-        let mut requeued = BTreeSet::new();
+        let mut requeued = SortedSet::new();
         while let Some((path, inherited)) = self.pending_binaries.pop_front() {
             let Some(needs) = libraries::read_dependencies(&path) else { continue };
             if std::mem::take(&mut is_first) {
@@ -492,7 +494,7 @@ impl<'a> TreeWalker<'a> {
 
     fn finish(self, selection: &Selection) -> Scan {
         let mut listing = self.listing;
-        let mut packs = BTreeMap::new();
+        let mut packs = SortedMap::new();
         for group in self.files_by_package.into_values() {
             let mut bytes = 0;
             let go_together = |one: &ScannedFile, next: &ScannedFile| {

@@ -16,7 +16,6 @@
 
 mod assemble;
 
-use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -24,6 +23,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::codec;
+use allhands_common::hash_map::HashMap;
+use allhands_common::sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
@@ -52,9 +53,9 @@ pub struct Shelf {
 #[derive(Debug, Default)]
 struct State {
     /// All items, keyed by the logical time of their last use.
-    items: BTreeMap<u64, Arc<ShelfItem>>,
+    items: SortedMap<u64, Arc<ShelfItem>>,
     /// For each item that is believed to be intact, its key in `items`.
-    last_use_by_key: BTreeMap<Key, u64>,
+    last_use_by_key: HashMap<Key, u64>,
     /// Counts uses, and numbers new items.
     clock: u64,
 }

@@ -13,10 +13,10 @@ mod responses;
 mod tests;
 mod wants;
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use allhands_common::blob::BlobId;
+use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkSet;
 
@@ -114,10 +114,10 @@ impl PeerLoad {
 pub(super) struct Fetcher {
     /// Blobs, least recently requested first, so that a small blob does not wait for the end of a
     /// large one.
-    blob_queue: BTreeMap<u64, BlobId>,
-    blobs: BTreeMap<BlobId, BlobFetch>,
-    requests: BTreeMap<FetchRequestId, InFlightRequest>,
-    peer_loads: BTreeMap<Peer, PeerLoad>,
+    blob_queue: SortedMap<u64, BlobId>,
+    blobs: SortedMap<BlobId, BlobFetch>,
+    requests: SortedMap<FetchRequestId, InFlightRequest>,
+    peer_loads: SortedMap<Peer, PeerLoad>,
     next_number: u64,
     wake_at: Option<Instant>,
 }
@@ -248,8 +248,8 @@ impl Fetcher {
                 self.blobs.len()
             ));
         }
-        let mut loads: BTreeMap<Peer, (u32, u32)> = BTreeMap::new();
-        let mut pieces: BTreeMap<(BlobId, BlobPiece), FetchRequestId> = BTreeMap::new();
+        let mut loads: SortedMap<Peer, (u32, u32)> = SortedMap::new();
+        let mut pieces: SortedMap<(BlobId, BlobPiece), FetchRequestId> = SortedMap::new();
         for (number, request) in &self.requests {
             let (requests, came) = loads.entry(request.peer).or_default();
             *requests += 1;

@@ -10,9 +10,10 @@ mod redirects;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use allhands_common::blob::BlobId;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 
 use self::adverts::Adverts;
@@ -31,9 +32,9 @@ struct Requester {
     /// Queued requests, oldest first.
     queue: VecDeque<(u64, ChunkKey)>,
     /// Requests whose chunk is being read or sent.
-    sending: BTreeMap<u64, ActiveSend>,
+    sending: SortedMap<u64, ActiveSend>,
     /// Requests for chunks that this node is still fetching.
-    parked: BTreeMap<u64, ParkedRequest>,
+    parked: SortedMap<u64, ParkedRequest>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -61,11 +62,11 @@ impl Requester {
 
 #[derive(Debug, Default)]
 pub(super) struct Server {
-    requesters: BTreeMap<Peer, Requester>,
+    requesters: SortedMap<Peer, Requester>,
     /// Requesters with queued requests, in round-robin order.
     round_robin: VecDeque<Peer>,
     /// Parked requests, by the chunk that they wait for.
-    parked: BTreeMap<ChunkKey, BTreeSet<RequestTicket>>,
+    parked: SortedMap<ChunkKey, SortedSet<RequestTicket>>,
     recent_sends: RecentSends,
     adverts: Adverts,
     active_send_count: u32,
@@ -84,8 +85,8 @@ impl Server {
     pub(super) fn on_connected(&mut self, peer: Peer, reachable: bool) {
         self.on_disconnected(peer);
         let queue = VecDeque::new();
-        let sending = BTreeMap::new();
-        let parked = BTreeMap::new();
+        let sending = SortedMap::new();
+        let parked = SortedMap::new();
         self.requesters.insert(peer, Requester { reachable, queue, sending, parked });
     }
 
@@ -296,7 +297,7 @@ impl Server {
         may_park: &dyn Fn(BlobId, u32) -> bool,
         out: &mut Vec<Action>,
     ) {
-        for (peer, requester) in &mut self.requesters {
+        for (peer, requester) in self.requesters.iter_mut() {
             let over = requester.parked.iter().filter(|(_, parked)| parked.expires_at <= now);
             let over: Vec<(u64, ChunkKey)> =
                 over.map(|(request, parked)| (*request, parked.key)).collect();
@@ -328,7 +329,7 @@ impl Server {
             );
         }
         let parked: usize = self.requesters.values().map(|requester| requester.parked.len()).sum();
-        if parked != self.parked.values().map(BTreeSet::len).sum::<usize>() {
+        if parked != self.parked.values().map(SortedSet::len).sum::<usize>() {
             return wrong(
                 "the per-peer and per-chunk lists of waiting requests differ in their total \
                  length",
@@ -350,7 +351,7 @@ impl Server {
 }
 
 fn unpark(
-    parked: &mut BTreeMap<ChunkKey, BTreeSet<RequestTicket>>,
+    parked: &mut SortedMap<ChunkKey, SortedSet<RequestTicket>>,
     key: ChunkKey,
     ticket: RequestTicket,
 ) {

@@ -6,11 +6,12 @@
 //! dialled and may share a name. So each client is tracked by its connection and forgotten when
 //! that closes, and a client's name stands for all clients of that name.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use allhands_common::hash_map::HashMap;
 use allhands_common::net::access::Role;
 use allhands_common::net::connection::Connection;
+use allhands_common::sorted::SortedMap;
 use allhands_common::trust::NAME_BYTES_MAX;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder, Node};
 
@@ -34,8 +35,8 @@ pub(super) fn is_client_named(node: &Node, name: &str) -> bool {
 
 #[derive(Debug, Default)]
 pub(super) struct Peers {
-    entries: BTreeMap<Peer, PeerEntry>,
-    by_node: BTreeMap<Node, Peer>,
+    entries: SortedMap<Peer, PeerEntry>,
+    by_node: HashMap<Node, Peer>,
     next_number: u32,
 }
 

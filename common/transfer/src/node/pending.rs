@@ -1,9 +1,10 @@
 //! This node's outstanding requests: what each must deliver, and the manifest pages received so
 //! far.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use allhands_common::blob::{BlobId, ChunkId};
+use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 
 use crate::exchange::{FetchRequestId, Peer};
@@ -66,7 +67,7 @@ impl PartialManifest {
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    pending: BTreeMap<FetchRequestId, PendingRequest>,
+    pending: SortedMap<FetchRequestId, PendingRequest>,
     cancelled: VecDeque<FetchRequestId>,
 }
 

@@ -4,12 +4,12 @@
 //! fetches it back from that peer. In case that fails, the damage is also reported to the node's
 //! owner, which may know other holders ([`Transfer::fetch`](super::Transfer)).
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::blob::BlobId;
 use allhands_common::chain::chain;
+use allhands_common::sorted::SortedSet;
 use allhands_common::wire::data::Holder;
 use tokio::sync::{mpsc, oneshot};
 
@@ -31,7 +31,7 @@ const TRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The chunks that are being repaired.
 #[derive(Debug, Default)]
-pub(super) struct Repairs(BTreeSet<(BlobId, u32)>);
+pub(super) struct Repairs(SortedSet<(BlobId, u32)>);
 
 impl Repairs {
     /// Registers a repair. Returns `false` if it is already running, or too many are.

@@ -5,16 +5,17 @@ mod expected_clients;
 mod idle;
 mod input;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, chunks_covering};
 use allhands_common::chain::chain;
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::IncomingLink;
 use allhands_common::net::spawn::JoinSet;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time;
 use allhands_common::wire::data::{ChunkRange, ChunkSet, DataRequest, Holder, Node};
 use bytes::Bytes;
@@ -148,9 +149,9 @@ struct HolderLink {
 struct BlobWaiters {
     /// The manifest, kept in the store while there are waiters.
     stored_manifest: Option<CompletedFetch>,
-    waiters: BTreeMap<WantId, Waiter>,
+    waiters: SortedMap<WantId, Waiter>,
     /// Peers that report a length which no waiter expects, and that length.
-    mismatched_lengths: BTreeMap<Peer, u64>,
+    mismatched_lengths: SortedMap<Peer, u64>,
     /// The error, if the store has failed to keep the blob.
     store_error: Option<Arc<StoreError>>,
     /// Clients that were named as holders, and may still connect.
@@ -207,11 +208,11 @@ pub(super) struct Shell {
     peers: Peers,
     idle_sweeper: IdleSweeper,
     requests: Requests,
-    waiters_by_blob: BTreeMap<BlobId, BlobWaiters>,
-    holder_links: BTreeMap<Peer, HolderLink>,
+    waiters_by_blob: SortedMap<BlobId, BlobWaiters>,
+    holder_links: HashMap<Peer, HolderLink>,
     /// Peers whose last dial failed.
-    failed_dials: BTreeSet<Peer>,
-    requesters: BTreeMap<Peer, mpsc::Sender<OutgoingResponse>>,
+    failed_dials: HashSet<Peer>,
+    requesters: HashMap<Peer, mpsc::Sender<OutgoingResponse>>,
     last_link_id: u64,
     /// The channel to which incoming direct links are passed. While it is `None`, such links are
     /// refused.
@@ -222,7 +223,7 @@ pub(super) struct Shell {
     /// The number of manifest pages being read for requesters.
     manifest_reads: usize,
     /// The store queries that are in progress for [`Action::LookUp`].
-    pending_lookups: BTreeSet<(Peer, BlobId)>,
+    pending_lookups: SortedSet<(Peer, BlobId)>,
     tasks: JoinSet<()>,
     /// The buffer for the exchange's actions. Empty between steps.
     actions: Vec<Action>,
@@ -250,17 +251,17 @@ impl Shell {
             peers: Peers::default(),
             idle_sweeper: IdleSweeper::default(),
             requests: Requests::default(),
-            waiters_by_blob: BTreeMap::new(),
-            holder_links: BTreeMap::new(),
-            failed_dials: BTreeSet::new(),
-            requesters: BTreeMap::new(),
+            waiters_by_blob: SortedMap::new(),
+            holder_links: HashMap::default(),
+            failed_dials: HashSet::default(),
+            requesters: HashMap::default(),
             last_link_id: 0,
             direct_link_sender: None,
             repairs: Repairs::default(),
             want_ids,
             traffic_counter,
             manifest_reads: 0,
-            pending_lookups: BTreeSet::new(),
+            pending_lookups: SortedSet::new(),
             tasks: JoinSet::new(),
             actions: Vec::new(),
         }

@@ -4,7 +4,6 @@
 //! A program's chunks go straight into its file and are served from there. So a program is on the
 //! disk only once, and uses none of the data store's quota.
 
-use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
 use std::fs::File;
@@ -14,6 +13,7 @@ use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, Manifest, chunks_covering};
 use allhands_common::program::ProgramId;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_store::program::{self, Assembly};
 use tokio::sync::watch;
@@ -24,7 +24,7 @@ use super::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 /// store.
 pub struct ProgramOverlay {
     directory: Option<PathBuf>,
-    assemblies: watch::Sender<BTreeMap<BlobId, Arc<Assembly>>>,
+    assemblies: watch::Sender<SortedMap<BlobId, Arc<Assembly>>>,
     data_store: Arc<dyn ChunkStore>,
 }
 

@@ -6,7 +6,6 @@ mod invariants;
 pub(super) mod queue;
 
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
 use core::cmp::{Ordering, Reverse};
 
 use allhands_common::function::FunctionName;
@@ -15,7 +14,7 @@ use allhands_common::id::{AttemptId, BatchId, JobId, LogIndex, TaskId};
 use allhands_common::policy::Prefer;
 use allhands_common::program::ProgramId;
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::sorted::SortedMap;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::{ClusterTime, Instant};
 
 use super::attempts::Attempts;
@@ -67,13 +66,13 @@ pub(super) struct ActiveBatch {
     /// Tasks that belong to an attempt.
     pub(super) assigned: RangeSet,
     /// Tasks that wait for a delay or a retry, with the time at which they are due.
-    pub(super) delayed: BTreeMap<u32, ClusterTime>,
+    pub(super) delayed: SortedMap<u32, ClusterTime>,
     /// For each task that waits for dependencies: the number of unmet dependencies, and the last
     /// applied log index when they were counted.
-    awaiting_dependencies: BTreeMap<u32, (u32, LogIndex)>,
+    awaiting_dependencies: SortedMap<u32, (u32, LogIndex)>,
     /// When tasks that waited for dependencies or the cache became ready. Only recorded for a queue
     /// timeout, which counts from then.
-    pub(super) ready_at: BTreeMap<u32, ClusterTime>,
+    pub(super) ready_at: SortedMap<u32, ClusterTime>,
     /// Whether any of its tasks has ever blocked on another task after starting.
     pub(super) has_blocked: bool,
     /// Whether any of its tasks has ever run in two attempts at once.
@@ -84,7 +83,7 @@ pub(super) struct ActiveBatch {
     pub(super) awaiting_cache: RangeSet,
     /// Number of attempts that occupy slots. One counts once for each slot that it is spread over.
     running_ranges: u32,
-    pub(super) attempts: BTreeSet<AttemptId>,
+    pub(super) attempts: SortedSet<AttemptId>,
     /// Measured run time of a task.
     pub(super) cost: Cost,
     pub(super) memory_need: MemoryNeed,
@@ -100,15 +99,15 @@ impl ActiveBatch {
             large_value_consumers: RangeSet::new(),
             locality_wait_since: None,
             assigned: RangeSet::new(),
-            delayed: BTreeMap::new(),
-            awaiting_dependencies: BTreeMap::new(),
-            ready_at: BTreeMap::new(),
+            delayed: SortedMap::new(),
+            awaiting_dependencies: SortedMap::new(),
+            ready_at: SortedMap::new(),
             has_blocked: false,
             has_speculative_copies: false,
             awaiting_commit: RangeSet::new(),
             awaiting_cache: RangeSet::new(),
             running_ranges: 0,
-            attempts: BTreeSet::new(),
+            attempts: SortedSet::new(),
             cost: Cost::default(),
             memory_need: MemoryNeed::default(),
             tried_tasks: TriedTasks::default(),

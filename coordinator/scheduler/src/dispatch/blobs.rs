@@ -24,12 +24,12 @@ pub(super) mod unfetched;
 mod value_claims;
 mod view;
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Bound;
 
 use allhands_common::blob::BlobRef;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BlobId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::{HOLDERS_LISTED_MAX, WORKER_BLOB_REQUESTS_MAX, WORKER_BLOBS_MAX};
 use allhands_common::result_refs::required_blobs;
@@ -105,7 +105,7 @@ pub(super) struct Blobs {
     /// Lost blobs that tasks have just failed to read, and that a session can recompute.
     to_recompute: SortedSet<BlobId>,
     /// The blobs that are claimed for the value of each execution.
-    value_claims: BTreeMap<TaskId, (Owner, Vec<BlobRef>)>,
+    value_claims: HashMap<TaskId, (Owner, Vec<BlobRef>)>,
     /// The sessions whose programs can take over the blobs of draining workers.
     adopting_sessions: SortedSet<SessionId>,
     rescues: Rescues,

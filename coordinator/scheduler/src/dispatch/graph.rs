@@ -22,6 +22,7 @@ use alloc::vec::Vec;
 use allhands_common::bulk::Bulk;
 use allhands_common::execution::{Awaited, DependencyKind, OutcomeReply, SEGMENT_IDS_START};
 use allhands_common::failure::{Cause, Failed};
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BatchId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::AWAITED_OUTCOMES_MAX;
 use allhands_common::range::TaskRange;
@@ -79,7 +80,7 @@ pub(super) struct Graph {
     forward_targets: BTreeMap<TaskId, TaskId>,
     /// The values that are lost and have no rerun yet, each with the number of its loss. Their
     /// waiters are registered as if the task were unfinished.
-    lost_values: BTreeMap<TaskId, u32>,
+    lost_values: HashMap<TaskId, u32>,
     deadlock_check: DeadlockCheck,
 }
 

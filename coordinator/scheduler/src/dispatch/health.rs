@@ -12,12 +12,13 @@
 //! Nothing is recorded about a function before its first failure. A new leader starts without
 //! records.
 
-use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::{SortedMap, SortedSet};
@@ -57,7 +58,7 @@ pub(super) struct Health {
 #[derive(Debug, Default)]
 struct JobHealth {
     /// The job's functions that have failed, by label.
-    functions: BTreeMap<String, FunctionHealth>,
+    functions: SortedMap<String, FunctionHealth>,
     /// The workers whose exclusion has been announced to the job's program.
     announced_exclusions: SortedSet<WorkerId>,
 }
@@ -66,8 +67,8 @@ struct JobHealth {
 #[derive(Debug, Default)]
 pub(super) struct FunctionHealth {
     /// The workers whose last report of this function included a success.
-    proven_workers: BTreeSet<WorkerId>,
-    streaks: BTreeMap<WorkerId, Streak>,
+    proven_workers: HashSet<WorkerId>,
+    streaks: HashMap<WorkerId, Streak>,
     /// How many of the workers with a streak are excluded.
     excluded_count: u32,
     /// The number of successful calls.

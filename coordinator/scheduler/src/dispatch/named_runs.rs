@@ -5,11 +5,11 @@
 //! The remaining calls of the earlier run are cancelled: the new run has resubmitted those that it
 //! still wants, and both runs together would exceed its `n_jobs`.
 
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use allhands_common::caching::RUN_PREFIX;
 use allhands_common::range::TaskRange;
+use allhands_common::sorted::SortedMap;
 
 use super::{Dispatcher, cancellation_error};
 use crate::state::{Batch, Job};
@@ -28,7 +28,7 @@ impl Dispatcher {
         let runs = || {
             state.batches.iter().filter_map(|(id, it)| Some((*id, it, named_run_of(state, it)?)))
         };
-        let mut newest = BTreeMap::new();
+        let mut newest = SortedMap::new();
         for (_, batch, (job, name)) in runs() {
             let newest_job = newest.entry((&job.owner, name)).or_insert(batch.job);
             *newest_job = batch.job.max(*newest_job);

@@ -17,15 +17,17 @@
 mod copies;
 mod detection;
 
-use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::bulk::Bulk;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, BlobId, JobId, SessionId, TaskId};
 use allhands_common::limit::{BLOB_UPDATES_MAX, HEARTBEAT_MS};
 use allhands_common::lineage::DataId;
 use allhands_common::range::TaskRange;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::recovery::{
@@ -46,15 +48,15 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
     /// The losses that no log entry has resolved yet.
-    losses: BTreeMap<TaskId, Loss>,
-    by_job: BTreeMap<JobId, JobLosses>,
+    losses: HashMap<TaskId, Loss>,
+    by_job: SortedMap<JobId, JobLosses>,
     /// The lost values without a recipe, while their worker may still return.
-    awaiting_worker: BTreeSet<TaskId>,
+    awaiting_worker: SortedSet<TaskId>,
     /// The callers of which a reader has found a value lost. `None` stands for the job's program.
-    affected_callers: BTreeSet<(JobId, Option<TaskId>)>,
-    unheld_blobs: BTreeMap<BlobId, UnheldBlob>,
+    affected_callers: SortedSet<(JobId, Option<TaskId>)>,
+    unheld_blobs: SortedMap<BlobId, UnheldBlob>,
     /// The checkpoints whose copies are being made.
-    copying: BTreeSet<TaskId>,
+    copying: SortedSet<TaskId>,
     /// Whether programs have been told of the values that the last lost worker had.
     are_losses_announced: bool,
     /// Until when values get spare copies. It is set when a worker is lost.
@@ -74,7 +76,7 @@ struct Loss {
 struct JobLosses {
     queued: VecDeque<TaskId>,
     /// The losses that wait for the program's response or for the log, with the time to retry.
-    in_flight: BTreeMap<TaskId, Instant>,
+    in_flight: SortedMap<TaskId, Instant>,
 }
 
 /// A blob that was recently asked for while no node had it.
@@ -202,7 +204,7 @@ impl Dispatcher {
                 }
                 // The program has just attached, and may have missed messages.
                 let arrays = state.tracked_values().filter_map(|(_, value)| value.call_array);
-                for caller in arrays.map(|it| it.caller).filter(is_own).collect::<BTreeSet<_>>() {
+                for caller in arrays.map(|it| it.caller).filter(is_own).collect::<SortedSet<_>>() {
                     self.request_arguments(state, caller, out);
                 }
                 self.recovery.are_losses_announced = false;
@@ -345,7 +347,7 @@ impl Dispatcher {
     /// Tells programs which of their values are lost, so that they do not try to fetch them.
     fn announce_losses(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         let handler = self.attempt_handler(now, state);
-        let mut lost = BTreeMap::<SessionId, Vec<DataId>>::new();
+        let mut lost = SortedMap::<SessionId, Vec<DataId>>::new();
         for (task, value) in state.tracked_values().filter(|(_, value)| value.is_held) {
             let mut missing = handler.missing_data(task, value).peekable();
             if let Some(job) = missing.peek().and_then(|_| state.job_by_batch(&task.batch)) {
@@ -370,7 +372,7 @@ impl Dispatcher {
         if callers.is_empty() {
             return;
         }
-        let jobs: BTreeSet<JobId> = callers.iter().map(|(job, _)| *job).collect();
+        let jobs: SortedSet<JobId> = callers.iter().map(|(job, _)| *job).collect();
         let mut handler = self.attempt_handler(now, state);
         let results = state.tracked_values().filter(|(_, value)| value.call_array.is_none());
         for (task, value) in results.filter(|(_, value)| value.has_recipe()) {

@@ -8,14 +8,15 @@
 mod reservations;
 
 use alloc::collections::btree_map::Entry;
-use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
 use allhands_common::caching::{CacheKey, CacheSelection};
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::CacheStep;
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::sorted::SortedMap;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 
 use super::Timer;
@@ -37,9 +38,9 @@ pub(super) struct SingleFlight {
     /// The cache key of each task that computes a result.
     computing_keys: BTreeMap<TaskId, CacheKey>,
     /// Computing tasks that have ever had a waiter from another batch.
-    with_cross_batch_waiters: BTreeSet<TaskId>,
+    with_cross_batch_waiters: SortedSet<TaskId>,
     /// The cache key of each task that waits for another task's result.
-    waiter_keys: BTreeMap<TaskId, CacheKey>,
+    waiter_keys: HashMap<TaskId, CacheKey>,
     /// Computations that began before the cache was cleared, as a map from the computing task to
     /// its waiters. They accept no new waiters.
     closed_computations: SortedMap<TaskId, Vec<TaskId>>,

@@ -6,10 +6,11 @@
 //! stores it. That happens when the other replica is gone, when either drains, and when a reader
 //! reaches neither.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{TaskId, WorkerId};
 use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::lineage::DataId;
@@ -41,15 +42,15 @@ pub(super) struct LargeValues {
     by_replicas: BTreeMap<[Replica; 2], ReplicaPair>,
     /// The values that are being moved into the log, each with the replica that was asked to send
     /// it, and its size.
-    moving_to_log: BTreeMap<TaskId, (Replica, u32)>,
+    moving_to_log: SortedMap<TaskId, (Replica, u32)>,
     /// The replicas that have responded that they do not have a value.
-    reported_missing: BTreeSet<(TaskId, Replica)>,
+    reported_missing: HashSet<(TaskId, Replica)>,
     /// The readers that wait for each value to be stored in the log.
     waiting_readers: BTreeMap<ValueId, SortedSet<Requester>>,
     /// The values that the log must store although both replicas are well.
-    to_store: BTreeSet<TaskId>,
+    to_store: SortedSet<TaskId>,
     /// The workers that have fetched a large value for their tasks.
-    fetched_by: BTreeMap<TaskId, SortedSet<WorkerId>>,
+    fetched_by: HashMap<TaskId, SortedSet<WorkerId>>,
     /// Whether [`Self::finish_step`] may find something to do.
     needs_check: bool,
     has_timer: bool,
@@ -57,7 +58,7 @@ pub(super) struct LargeValues {
 
 #[derive(Debug, Default)]
 struct ReplicaPair {
-    tasks: BTreeSet<TaskId>,
+    tasks: SortedSet<TaskId>,
     /// When both replicas were first seen to be disconnected. `None` while either is connected.
     disconnected_since: Option<Instant>,
 }

@@ -14,7 +14,7 @@ pub(super) mod pools;
 mod roster;
 
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -76,7 +76,7 @@ pub(super) struct Workers {
     /// other jobs meanwhile.
     slot_lenders: SortedSet<WorkerId>,
     /// Per job, the workers that have run one of its tasks.
-    warm_by_job: SortedMap<JobId, BTreeSet<WorkerId>>,
+    warm_by_job: SortedMap<JobId, SortedSet<WorkerId>>,
     /// Whether a worker became usable or unusable in this step.
     slots_changed: bool,
     /// Workers that may have orders to be sent at the end of this step.
@@ -89,7 +89,7 @@ pub(super) struct Workers {
     /// Workers that were lost and have not come back. Only for display.
     lost: SortedMap<WorkerId, LostWorker>,
     /// Idle workers that want to shut down. Their blobs are being moved to other workers.
-    leaving: BTreeSet<WorkerId>,
+    leaving: SortedSet<WorkerId>,
     /// The kinds of workers that autoscaling pools can start (resources and architecture), each
     /// with the time at which the entry expires.
     pools: SortedMap<(Resources, Option<String>), Instant>,
@@ -140,7 +140,7 @@ pub(super) struct Worker {
     /// The batches for which the worker holds data, and whether it has received each batch's
     /// description (`Order::Batch`).
     held_batches: HashMap<BatchId, bool>,
-    pub(super) attempts: BTreeSet<AttemptId>,
+    pub(super) attempts: SortedSet<AttemptId>,
     /// Programs that the worker has recently refused to run.
     pub(super) refused_programs: SortedMap<ProgramId, ProgramRefusal>,
     /// Awaited outcomes that were sent to the worker but not yet processed, each with the number of
@@ -391,7 +391,7 @@ impl Workers {
             Some(worker) => {
                 (worker.occupied.clone(), worker.long_running_ranges, worker.attempts.clone())
             }
-            None => (Resources::cpus(0), 0, BTreeSet::new()),
+            None => (Resources::cpus(0), 0, SortedSet::new()),
         };
         self.update(id, |worker| worker.is_present = false);
         self.remove_holder(id);

@@ -155,7 +155,8 @@ impl<'de> Deserialize<'de> for Batches {
 
 #[cfg(test)]
 mod tests {
-    use alloc::collections::BTreeMap;
+    use allhands_common::sorted::SortedMap;
+
     use alloc::sync::Arc;
 
     use allhands_common::id::JobId;
@@ -195,7 +196,7 @@ mod tests {
         #[test]
         fn batch_table_behaves_like_a_map(steps in prop::collection::vec((0u8..40, any::<bool>()), 0..200)) {
             let mut batches = Batches::default();
-            let mut map = BTreeMap::new();
+            let mut map = SortedMap::new();
             for (sequence, (number, add)) in (0..).zip(steps) {
                 let id = id(number);
                 if add {

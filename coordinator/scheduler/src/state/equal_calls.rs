@@ -8,7 +8,7 @@
 //!
 //! The surviving call is cancelled once all callers have cancelled (`cancel.rs`).
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use allhands_common::execution::{Dependency, DependencyKind};
@@ -19,6 +19,7 @@ use allhands_common::options::environment::INCIDENTAL;
 use allhands_common::policy::{BatchSpec, EqualCalls};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, MERGED, Segment, SegmentBuilder, split_argument_tag};
+use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -76,7 +77,7 @@ impl CallKey {
 /// A digest of what a call depends on besides its arguments. The initializer is a variable too.
 fn settings_digest(options: &BatchOptions) -> blake3::Hash {
     // The calls of a task list the same variables in another order than those of its program.
-    let mut variables: BTreeMap<&str, &str> =
+    let mut variables: SortedMap<&str, &str> =
         options.env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     variables.retain(|name, _| !INCIDENTAL.contains(name));
     let paths = [&options.trees.files.id_and_fingerprints, &options.output_paths_hex];

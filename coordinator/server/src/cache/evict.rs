@@ -4,10 +4,9 @@
 //! and a second pass evicts the results last used before the cutoff. So no list of all results is
 //! needed.
 
-use std::collections::BTreeMap;
-
 use allhands_common::caching::CacheLimits;
 use allhands_common::id::BlobId;
+use allhands_common::sorted::SortedMap;
 
 use super::Config;
 use super::entry::ResultHeader;
@@ -31,7 +30,7 @@ pub(super) fn evict_to_limits(
     between_steps: &mut dyn FnMut(),
 ) -> Result<Vec<BlobId>, heed::Error> {
     let functions = table.functions()?;
-    let mut spaces: BTreeMap<(&str, &str), u64> = BTreeMap::new();
+    let mut spaces: SortedMap<(&str, &str), u64> = SortedMap::new();
     for function in functions.values() {
         *spaces.entry((&function.owner, &function.namespace)).or_default() += function.bytes;
     }
@@ -64,7 +63,7 @@ pub(super) fn evict_to_limits(
 
 /// Number and bytes of results, by hour of last use.
 #[derive(Debug, Default)]
-pub(super) struct UsageByHour(BTreeMap<u32, (u64, u64)>);
+pub(super) struct UsageByHour(SortedMap<u32, (u64, u64)>);
 
 /// Decides which results stay.
 #[derive(Debug)]

@@ -6,7 +6,8 @@ mod log_links;
 mod spools;
 pub(super) mod transfer;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -83,7 +84,7 @@ pub(super) struct Service {
     stale_calls: StaleCalls,
     /// Large results of an embedded cluster.
     large_results: LargeResultWriter,
-    spools: BTreeMap<BatchId, Spool>,
+    spools: HashMap<BatchId, Spool>,
     log_links: log_links::LogLinks,
     unpublished_bytes: Arc<AtomicUsize>,
     events: UnboundedSender<ServiceEvent>,
@@ -134,7 +135,7 @@ impl Service {
             functions: BTreeMap::new(),
             stale_calls: StaleCalls::default(),
             large_results: LargeResultWriter::default(),
-            spools: BTreeMap::new(),
+            spools: HashMap::default(),
             log_links: log_links::LogLinks::default(),
             unpublished_bytes,
             events,

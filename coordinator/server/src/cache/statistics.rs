@@ -1,11 +1,11 @@
 //! Statistics of the cache, as shown to users.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use allhands_common::caching::{
     CacheResponse, CachedFunction, CachedNamespace, FUNCTIONS_SHOWN_MAX,
 };
+use allhands_common::sorted::SortedMap;
 
 /// Lists the largest functions and namespaces. A namespace's totals include all of its functions.
 pub(super) fn summarize(
@@ -13,7 +13,7 @@ pub(super) fn summarize(
     now_ms: u64,
 ) -> CacheResponse {
     let mut listed = Vec::new();
-    let mut spaces = BTreeMap::new();
+    let mut spaces = SortedMap::new();
     for function in functions {
         let CachedFunction { owner, namespace, .. } = &function;
         let space = spaces.entry((owner.clone(), namespace.clone())).or_insert_with(|| {

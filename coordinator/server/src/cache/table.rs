@@ -6,7 +6,8 @@
 //! one writes at a time. Committed changes survive a crash. An unreadable table is moved aside and
 //! replaced by an empty one, since it is only a cache.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 #[cfg(test)]
@@ -18,6 +19,7 @@ use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::caching::{CacheKey, CacheLimits, CachedFunction, Caching};
 use allhands_common::codec;
 use allhands_common::id::BlobId;
+use allhands_common::sorted::SortedMap;
 use allhands_store::blobs::{Blob, Store};
 use heed::types::Bytes;
 use heed::{Database, Env, MdbError, RoTxn, RwTxn, WithTls};
@@ -54,7 +56,7 @@ const SCAN_BATCH_SIZE: usize = if cfg!(test) { 16 } else { 1 << 14 };
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The open tables of this process.
-static OPEN_TABLES: Mutex<BTreeMap<PathBuf, Weak<Table>>> = Mutex::new(BTreeMap::new());
+static OPEN_TABLES: Mutex<SortedMap<PathBuf, Weak<Table>>> = Mutex::new(SortedMap::new());
 
 /// Results by key.
 #[derive(Debug)]
@@ -95,7 +97,7 @@ pub(super) struct Changes {
     /// The hour in which each result was last used.
     pub(super) last_used: HashMap<CacheKey, u32>,
     /// Changes to the statistics, by function id.
-    pub(super) statistics_deltas: BTreeMap<u64, StatisticsDelta>,
+    pub(super) statistics_deltas: SortedMap<u64, StatisticsDelta>,
 }
 
 impl Changes {
@@ -152,7 +154,7 @@ fn blobs_of(bytes: &[u8]) -> Vec<BlobRef> {
 }
 
 /// Changes to the reference counts of blobs.
-type RefCountDeltas = BTreeMap<BlobRef, i64>;
+type RefCountDeltas = SortedMap<BlobRef, i64>;
 
 /// What a removal took out of the table.
 #[derive(Debug, Default)]
@@ -376,7 +378,7 @@ impl Table {
     fn subtract_result(
         &self,
         txn: &mut RwTxn<'_>,
-        counts: &mut BTreeMap<u64, StatisticsDelta>,
+        counts: &mut SortedMap<u64, StatisticsDelta>,
         ref_counts: &mut RefCountDeltas,
         key: &CacheKey,
     ) -> Result<(), heed::Error> {
@@ -426,7 +428,7 @@ impl Table {
     fn update_statistics(
         &self,
         txn: &mut RwTxn<'_>,
-        counts: BTreeMap<u64, StatisticsDelta>,
+        counts: SortedMap<u64, StatisticsDelta>,
         known_functions: &BTreeMap<u64, CachedFunction>,
     ) -> Result<(), heed::Error> {
         for (id, count) in counts {
@@ -581,7 +583,7 @@ impl Table {
             return Ok(Removal::default());
         }
         let mut txn = self.write_txn()?;
-        let mut counts = BTreeMap::new();
+        let mut counts = SortedMap::new();
         let mut ref_counts = RefCountDeltas::new();
         let mut result_count = 0;
         for key in keys {

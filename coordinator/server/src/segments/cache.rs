@@ -2,9 +2,9 @@
 //!
 //! Short segments are not cached: an entry costs about 150 bytes, and the kernel caches their page.
 
-use std::collections::BTreeMap;
-
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::SegmentId;
+use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 
 /// The minimum size of a cached segment, which is one page.
@@ -17,8 +17,8 @@ pub(super) struct Cache {
     budget_bytes: usize,
     held_bytes: usize,
     use_counter: u64,
-    segments: BTreeMap<SegmentId, (u64, Bytes)>,
-    lru_order: BTreeMap<u64, SegmentId>,
+    segments: HashMap<SegmentId, (u64, Bytes)>,
+    lru_order: SortedMap<u64, SegmentId>,
 }
 
 impl Cache {
@@ -27,8 +27,8 @@ impl Cache {
             budget_bytes,
             held_bytes: 0,
             use_counter: 0,
-            segments: BTreeMap::new(),
-            lru_order: BTreeMap::new(),
+            segments: HashMap::default(),
+            lru_order: SortedMap::new(),
         }
     }
 

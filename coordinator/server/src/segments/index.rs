@@ -3,7 +3,6 @@
 //!
 //! Headers are not kept here, to save memory: a coordinator has as many segments as batches.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use std::sync::Arc;
 use allhands_common::id::SegmentId;
 use allhands_common::net::random;
 use allhands_common::paged::PagedMap;
+use allhands_common::sorted::SortedMap;
 use allhands_os::disk::Disk;
 use bytes::Bytes;
 
@@ -140,7 +140,7 @@ struct SegmentFile {
 #[derive(Debug)]
 pub(super) struct Index {
     segments: PagedMap<Location>,
-    files: BTreeMap<u64, SegmentFile>,
+    files: SortedMap<u64, SegmentFile>,
     /// The number of the file that is being appended to. All other files are closed for writing.
     active_file: Option<u64>,
     next_file_number: u64,
@@ -158,7 +158,7 @@ impl Index {
         numbers.sort_unstable();
         let mut index = Self {
             segments: PagedMap::new(),
-            files: BTreeMap::new(),
+            files: SortedMap::new(),
             active_file: None,
             next_file_number: numbers.last().map_or(0, |last| last + 1),
             is_directory_unsynced: true,

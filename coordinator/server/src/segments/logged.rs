@@ -3,9 +3,8 @@
 //! This index is not persisted. After a restart, the snapshot provides the locations of its
 //! segments, and replaying the log adds the later segments again.
 
-use std::collections::BTreeMap;
-
 use allhands_common::id::SegmentId;
+use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 
 use super::{ReadError, SegmentHead};
@@ -17,9 +16,9 @@ const LIVE_BYTES_MIN: u64 = 2 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct LoggedSegments {
-    segments: BTreeMap<SegmentId, LoggedSegment>,
+    segments: SortedMap<SegmentId, LoggedSegment>,
     /// The live bytes of each file, by its number.
-    live_bytes: BTreeMap<u64, u64>,
+    live_bytes: SortedMap<u64, u64>,
     /// The files up to this number have outlasted a snapshot. Newer ones are not compacted, as most
     /// of their segments will soon be discarded.
     last_compactable_file: Option<u64>,

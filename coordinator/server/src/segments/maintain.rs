@@ -1,12 +1,12 @@
 //! Maintenance of the segment files, which the Raft layer runs outside the core loop: syncing,
 //! linking into snapshots, verifying, compacting and pruning.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use allhands_common::hash_map::{Entry, HashMap};
 use allhands_common::id::SegmentId;
+use allhands_common::sorted::SortedSet;
 
 use super::error::{MaintainError, ReadError};
 use super::format::{self, SegmentHead, SegmentPlace};
@@ -29,7 +29,7 @@ pub enum CheckDepth {
 #[derive(Debug)]
 pub struct LinkedFiles {
     dir: PathBuf,
-    files: BTreeMap<u64, SegmentReader>,
+    files: HashMap<u64, SegmentReader>,
     segments: Vec<(SegmentId, Location)>,
     in_log_files: Vec<LoggedSegment>,
 }
@@ -43,7 +43,7 @@ impl LinkedFiles {
             source.read_head(&self.dir, *id, *location)
         };
         let mut places: Vec<_> = self.segments.iter().map(place).collect::<Result<_, _>>()?;
-        let mut linked = BTreeSet::new();
+        let mut linked = SortedSet::new();
         for LoggedSegment { head, extent } in self.in_log_files {
             let file = format::LOG_FILE_BIT | extent.file.number;
             let path = &extent.file.path;
@@ -95,7 +95,7 @@ impl Segments {
         state.in_log_files.mark_files_compactable();
         let mut segments = Vec::with_capacity(ids.len());
         let mut in_log_files = Vec::new();
-        let mut files = BTreeMap::new();
+        let mut files = HashMap::default();
         for id in ids {
             if let Some(segment) = state.in_log_files.get(*id) {
                 in_log_files.push(segment.clone());
@@ -150,7 +150,7 @@ impl Segments {
 
     /// Discards all segments but `live`, and returns the live ones that are missing. Called after
     /// the state was replaced. A node that misses a segment must fetch it or stop.
-    pub fn retain(&self, live: &BTreeSet<SegmentId>) -> Result<Vec<SegmentId>, MaintainError> {
+    pub fn retain(&self, live: &SortedSet<SegmentId>) -> Result<Vec<SegmentId>, MaintainError> {
         let mut state = self.lock_for_write()?;
         let dead: Vec<_> = state
             .index

@@ -1,13 +1,13 @@
 //! Tests of the segment files under restarts, torn tails, flipped bits and a disk that fails at any
 //! step.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use allhands_common::sorted::SortedSet;
 use allhands_os::disk::DiskFile;
 
 use tempfile::TempDir;
@@ -152,7 +152,7 @@ fn flipped_bit_in_a_segment_header_loses_only_that_segment() {
         damage(&dir, at);
         let segments = small(&dir);
         whole(&segments, [0, 2, 3]);
-        let live: BTreeSet<_> = (0..4).map(SegmentId).collect();
+        let live: SortedSet<_> = (0..4).map(SegmentId).collect();
         assert_eq!(segments.retain(&live).unwrap(), [SegmentId(1)], "byte {at}");
     }
 }

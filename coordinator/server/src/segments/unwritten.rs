@@ -1,7 +1,6 @@
 //! Large segments of a temporary store that are only in RAM.
 
-use std::collections::BTreeMap;
-
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::SegmentId;
 use bytes::Bytes;
 
@@ -13,12 +12,12 @@ const RAM_SEGMENT_BYTES_MIN: usize = 64 << 10;
 pub(super) struct UnwrittenSegments {
     budget_bytes: usize,
     held_bytes: usize,
-    segments: BTreeMap<SegmentId, Bytes>,
+    segments: HashMap<SegmentId, Bytes>,
 }
 
 impl UnwrittenSegments {
-    pub(super) const fn new(budget_bytes: usize) -> Self {
-        Self { budget_bytes, held_bytes: 0, segments: BTreeMap::new() }
+    pub(super) fn new(budget_bytes: usize) -> Self {
+        Self { budget_bytes, held_bytes: 0, segments: HashMap::default() }
     }
 
     /// Keeps a new segment in RAM if it has at least [`RAM_SEGMENT_BYTES_MIN`] bytes and fits the

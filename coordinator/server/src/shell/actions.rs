@@ -1,7 +1,5 @@
 //! Carries out the dispatcher's actions: the only place from which the loop has side effects.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use allhands_common::chain::chain;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::{Cause, Failed};
@@ -10,6 +8,7 @@ use allhands_common::id::{BatchId, JobId, SegmentId, SessionId, TaskId, WorkerId
 use allhands_common::limit::ENTRY_BYTES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::admin::WorkerLoss;
 use allhands_common::wire::client::{CommittedTasks, ToClient};
 use allhands_common::wire::worker::{Order, ToWorker};
@@ -169,7 +168,7 @@ impl Shell {
             .state
             .batches_of(job)
             .filter_map(|(_, it)| it.spec.options.output_paths_hex.as_ref());
-        let output_paths: BTreeSet<&String> = output_paths.collect();
+        let output_paths: SortedSet<&String> = output_paths.collect();
         if !output_paths.is_empty() {
             let outputs = ToClient::JobOutputs(output_paths.into_iter().cloned().collect());
             self.links.send_to_session(session, outputs);
@@ -333,7 +332,7 @@ impl Shell {
         let read =
             |task| self.read_awaited_outcome(Awaited { task, follow: false }, None).outcome.bytes;
         let outdated = self.state.outdated_rows(awaited);
-        let mut rows: BTreeMap<u32, Bytes> =
+        let mut rows: SortedMap<u32, Bytes> =
             outdated.map(|task| (task.index - first, read(task))).collect();
         if rows.is_empty() {
             return outcomes;

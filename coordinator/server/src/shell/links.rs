@@ -1,11 +1,11 @@
 //! The links of connected clients and workers, and what the loop knows about each peer.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use allhands_common::frame::LINEAGE_VERSION;
 use allhands_common::id::{JobId, SessionId, Term, WorkerId};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::worker::{FromWorker, InventoryEntry, ToWorker};
@@ -62,12 +62,12 @@ pub(crate) struct ConnectedWorker {
 /// The links of all connected clients and workers.
 #[derive(Debug, Default)]
 pub(crate) struct LinkTable {
-    pub(crate) clients: BTreeMap<LinkId, ConnectedClient>,
-    pub(crate) workers: BTreeMap<LinkId, ConnectedWorker>,
+    pub(crate) clients: SortedMap<LinkId, ConnectedClient>,
+    pub(crate) workers: SortedMap<LinkId, ConnectedWorker>,
     /// The link of each session that is attached in this term.
-    pub(crate) sessions: BTreeMap<SessionId, LinkId>,
+    pub(crate) sessions: SortedMap<SessionId, LinkId>,
     /// The link of each worker that is registered in this term.
-    pub(crate) registered_workers: BTreeMap<WorkerId, LinkId>,
+    pub(crate) registered_workers: SortedMap<WorkerId, LinkId>,
     /// Whether the end of the cluster was announced.
     pub(crate) is_shutdown_announced: bool,
 }

@@ -8,17 +8,19 @@
 //! Chunks are read, hashed and written outside the loop, and requests for the program wait
 //! meanwhile.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::chain::chain;
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{CoordinatorId, WorkerId};
 use allhands_common::limit::PROGRAM_BYTES_MAX;
 use allhands_common::net::spawn::JoinSet;
 use allhands_common::program::{Piece, Program, ProgramId};
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Event, Job, Requester};
@@ -50,22 +52,22 @@ const CHUNKS_REQUESTED_MAX: usize = 4;
 pub(crate) struct Programs {
     /// `None` in an embedded cluster, whose worker has the program already.
     store: Option<Store>,
-    uploads: BTreeMap<ProgramId, Upload>,
+    uploads: HashMap<ProgramId, Upload>,
     /// Background tasks that fetch, verify or write programs. `busy_programs` lists the affected
     /// programs.
     background_tasks: JoinSet<WorkDone>,
-    busy_programs: BTreeSet<ProgramId>,
+    busy_programs: HashSet<ProgramId>,
     /// Workers waiting for a program, with the piece that each has requested.
-    waiting_workers: BTreeMap<ProgramId, BTreeMap<WorkerId, Piece>>,
+    waiting_workers: SortedMap<ProgramId, SortedMap<WorkerId, Piece>>,
     /// For each program in use, the tree that decides which worker fetches it from which other
     /// worker.
-    distribution_trees: BTreeMap<ProgramId, Tree>,
+    distribution_trees: SortedMap<ProgramId, Tree>,
     /// A permit for each chunk on its way over a worker's link.
     chunk_permits: Arc<Semaphore>,
     /// Clients that have offered a program, and are notified when it is stored.
-    subscribers: BTreeMap<ProgramId, BTreeMap<LinkId, Program>>,
+    subscribers: HashMap<ProgramId, SortedMap<LinkId, Program>>,
     /// The [rescued](rescue) blobs that are being copied here, and the nodes that wait for each.
-    rescue_copies: BTreeMap<BlobRef, BTreeSet<Requester>>,
+    rescue_copies: SortedMap<BlobRef, SortedSet<Requester>>,
     /// The other coordinators; `None` in an embedded cluster.
     pub(super) other_coordinators: Option<Arc<OtherCoordinators>>,
 }
@@ -85,7 +87,7 @@ struct Upload {
     /// Missing chunks that were not asked for yet.
     unrequested: VecDeque<u32>,
     /// Chunks that were requested and are not written yet, and whether each has arrived.
-    requested: BTreeMap<Piece, bool>,
+    requested: SortedMap<Piece, bool>,
     /// The total size of the received chunks, before decompression.
     sent_bytes: usize,
 }
@@ -132,14 +134,14 @@ impl Programs {
     ) -> io::Result<Self> {
         Ok(Self {
             store: dir.map(|dir| Store::open(dir, STORE_BYTES_MAX)).transpose()?,
-            uploads: BTreeMap::new(),
+            uploads: HashMap::default(),
             background_tasks: JoinSet::new(),
-            busy_programs: BTreeSet::new(),
-            waiting_workers: BTreeMap::new(),
-            distribution_trees: BTreeMap::new(),
+            busy_programs: HashSet::default(),
+            waiting_workers: SortedMap::new(),
+            distribution_trees: SortedMap::new(),
             chunk_permits: Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX)),
-            subscribers: BTreeMap::new(),
-            rescue_copies: BTreeMap::new(),
+            subscribers: HashMap::default(),
+            rescue_copies: SortedMap::new(),
             other_coordinators: others.map(Arc::new),
         })
     }

@@ -1,8 +1,7 @@
 //! What programs report to the leader about their jobs: the number of planned tasks, and how the
 //! program exits. Programs repeat their reports to a new leader.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{JobId, SessionId};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::history::{Summary, TEXT_BYTES_MAX};
@@ -14,12 +13,12 @@ use crate::shell::Shell;
 /// What programs have reported to this leader.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
-    by_session: BTreeMap<SessionId, SessionReport>,
+    by_session: HashMap<SessionId, SessionReport>,
     /// Jobs whose tasks have submitted tasks themselves. The total number of tasks of such a job
     /// cannot be predicted.
-    with_nested_calls: BTreeSet<JobId>,
+    with_nested_calls: HashSet<JobId>,
     /// Jobs whose report is in the history.
-    recorded_jobs: BTreeSet<JobId>,
+    recorded_jobs: HashSet<JobId>,
 }
 
 #[derive(Debug, Default)]

@@ -4,10 +4,10 @@
 //! The state is moved to that thread, since copying it would take as long as encoding it. So the
 //! core loop waits, while Raft's heartbeats continue.
 
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use allhands_common::net::spawn::spawn_blocking;
+use allhands_common::sorted::SortedSet;
 use allhands_scheduler::State;
 
 use super::Shell;
@@ -19,7 +19,7 @@ impl Shell {
     pub(super) async fn snapshot(&mut self) -> ControlFlow<(), SnapshotImage> {
         let encode = |state: &mut State| SnapshotImage {
             state: state.to_snapshot().into(),
-            segments: state.segments().collect::<BTreeSet<_>>().into_iter().collect(),
+            segments: state.segments().collect::<SortedSet<_>>().into_iter().collect(),
         };
         self.with_state_on_blocking_thread(encode).await
     }

@@ -5,7 +5,6 @@
 //! A committed change completes all requests for an equal change, so repeating a request is
 //! harmless.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -15,6 +14,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::join::{Certifier, JoinRefusal, JoinReply, JoinRequest};
 use allhands_common::net::validity::Validity;
 use allhands_common::role::Role;
+use allhands_common::sorted::SortedMap;
 use allhands_common::time::ClusterTime;
 use allhands_common::trust::{
     IDENTITIES_SHOWN_MAX, IssuedIdentity, JOINABLE_ROLES, Token, TrustChange, TrustError,
@@ -185,7 +185,7 @@ impl Shell {
 
     /// The certificate names of all connected clients and workers. The list covers the whole
     /// cluster, because every node connects to all coordinators.
-    fn connected_identities(&self) -> BTreeMap<&String, Role> {
+    fn connected_identities(&self) -> SortedMap<&String, Role> {
         let workers = self.links.workers.values().map(|link| (&link.node_name, Role::Worker));
         workers.chain(self.links.clients.values().map(|link| (&link.owner, Role::Client))).collect()
     }
@@ -333,7 +333,7 @@ impl Shell {
             is_connected: false,
             is_revoked: false,
         };
-        let mut all: BTreeMap<&String, IdentityView> = BTreeMap::new();
+        let mut all: SortedMap<&String, IdentityView> = SortedMap::new();
         for (name, role) in self.connected_identities() {
             let one = all.entry(name).or_insert_with(|| view(name));
             one.role = Some(role);

@@ -1,11 +1,11 @@
 //! Fetches resident values (results held in workers' memory), and inserts them into the outcomes
 //! that this worker's tasks receive. Each value is fetched once for the whole worker.
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::execution::{Awaited, OutcomeReply};
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, WorkerId};
 use allhands_common::resident::{ResidentRef, ValueId, inline_values};
 use allhands_common::wire::resident::Value;
@@ -17,11 +17,11 @@ use crate::{Agent, AgentAction};
 /// The outcomes that cannot be delivered until their resident values have been fetched.
 #[derive(Debug, Default)]
 pub(crate) struct PendingInputs {
-    incomplete: BTreeMap<Recipient, IncompleteOutcomes>,
-    recipients_by_value: BTreeMap<ValueId, Vec<Recipient>>,
+    incomplete: HashMap<Recipient, IncompleteOutcomes>,
+    recipients_by_value: HashMap<ValueId, Vec<Recipient>>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Hash, Ord)]
 enum Recipient {
     /// A range that has not started.
     Attempt(AttemptId),
@@ -32,7 +32,7 @@ enum Recipient {
 #[derive(Debug)]
 struct IncompleteOutcomes {
     outcomes: Vec<OutcomeReply>,
-    received_values: BTreeMap<ValueId, Bytes>,
+    received_values: HashMap<ValueId, Bytes>,
     missing_count: usize,
 }
 
@@ -86,7 +86,7 @@ impl Agent {
             return;
         }
         let mut incomplete =
-            IncompleteOutcomes { outcomes, received_values: BTreeMap::new(), missing_count: 0 };
+            IncompleteOutcomes { outcomes, received_values: HashMap::default(), missing_count: 0 };
         for resident in residents {
             if let Some(bytes) = store.get(&resident.id) {
                 incomplete.received_values.insert(resident.id, bytes);

@@ -1,13 +1,13 @@
 //! The task results in a worker's memory: those that it stores for the cluster as a replica, and
 //! cached copies that it has fetched for its own tasks.
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::resident::ValueId;
+use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 
 /// Values may use `1 / MEMORY_DIVISOR` of the worker's memory.
@@ -24,13 +24,13 @@ pub(crate) struct ValueStore {
     capacity_bytes: usize,
     /// The values that this worker stores for the cluster, each with its owner. A value stays until
     /// the leader orders its removal.
-    replicas: BTreeMap<ValueId, (Bytes, String)>,
+    replicas: SortedMap<ValueId, (Bytes, String)>,
     replica_bytes: usize,
     /// Cached copies of values that other workers keep, each with its key in `fetch_order`. They
     /// use the remaining capacity, and the oldest is evicted first.
-    fetched: BTreeMap<ValueId, (Bytes, u64)>,
+    fetched: SortedMap<ValueId, (Bytes, u64)>,
     fetched_bytes: usize,
-    fetch_order: BTreeMap<u64, ValueId>,
+    fetch_order: SortedMap<u64, ValueId>,
     /// The batches of the values that were added since the last report to the leader.
     unreported_batches: Vec<BatchId>,
 }

@@ -5,7 +5,6 @@
 //! time, so there is no message per call. A batch's id derives from its content. Segments are cut
 //! by call count alone, never by time, so that a retried task finds the batches of its earlier try.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::{Duration, Instant};
@@ -21,11 +20,13 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Failed;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::BatchId;
 use allhands_common::lineage::LOSSES_PER_READ_MAX;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment};
+use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 
 use crate::tasks::{self, AwaitGuard, CallBatch};
@@ -39,9 +40,9 @@ pub(super) struct ChildCalls {
 
 #[derive(Debug, Default)]
 struct State {
-    parts: BTreeMap<u32, PartCalls>,
+    parts: HashMap<u32, PartCalls>,
     /// Batches with missing outcomes.
-    open_batches: BTreeMap<BatchId, ChildBatch>,
+    open_batches: SortedMap<BatchId, ChildBatch>,
     /// Identifies this `Parallel` within the task, so that the cluster applies `n_jobs` to all its
     /// batches together.
     call_number: Option<u32>,
@@ -157,7 +158,7 @@ impl ChildCalls {
     fn request_segments(self: &Arc<Self>) -> Vec<Awaited> {
         let mut on = Vec::new();
         let mut new = Vec::new();
-        for (batch, child) in &mut self.state().open_batches {
+        for (batch, child) in self.state().open_batches.iter_mut() {
             let of = Awaited::segment(*batch, child.next_segment);
             if child.request.is_none() {
                 child.request = Some(tasks::mark_awaited([of]));

@@ -1,6 +1,5 @@
 //! Gathers the outcomes whose files a task inherits before it starts.
 
-use std::collections::BTreeMap;
 use std::sync::mpsc;
 
 use allhands_calls::outputs::sources::FileSources;
@@ -9,6 +8,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::TaskId;
 use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
 use allhands_common::segment::Segment;
+use allhands_common::sorted::SortedMap;
 
 use super::stand_ins::InputOutcomes;
 use super::tasks::{self, TaskCallError};
@@ -20,7 +20,7 @@ pub(super) fn unpack(
     sources: &FileSources,
     inputs: &InputOutcomes,
 ) -> Result<(), Cause> {
-    let mut outcomes = BTreeMap::new();
+    let mut outcomes = SortedMap::new();
     let mut missing = Vec::new();
     for task in sources.awaited.iter() {
         let is_needed = workspace.has_writable_inputs() || !sources.delivered.contains(task);
@@ -40,7 +40,7 @@ pub(super) fn unpack(
 }
 
 /// Asks for outcomes that the leader has not sent with the load.
-fn fetch(all: &[Awaited], outcomes: &mut BTreeMap<TaskId, Segment>) -> Result<(), TaskCallError> {
+fn fetch(all: &[Awaited], outcomes: &mut SortedMap<TaskId, Segment>) -> Result<(), TaskCallError> {
     let (sender, replies) = mpsc::channel();
     let waiter = all.as_ptr().addr();
     for awaited in all {

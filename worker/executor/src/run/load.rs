@@ -1,7 +1,6 @@
 //! A load is a range of tasks given to an executor. This module has the loop in which a lane runs
 //! one.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -12,6 +11,7 @@ use allhands_calls::outputs::sources::{FileSources, take_sources};
 use allhands_common::caching::{CacheKey, key_of};
 use allhands_common::execution::EarlierTries;
 use allhands_common::failure::Cause;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::lineage::first_run_of;
 use allhands_common::options::variables::{FIRST_RUN, OUTPUT_PATHS};
@@ -20,6 +20,7 @@ use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RUN_AGAIN, Segment,
     is_value,
 };
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::{self, FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
 use allhands_store::spool;
@@ -48,7 +49,7 @@ const FORMATTED_ARGUMENT_BYTES_MAX: usize = 16 << 10;
 const LARGE_LOAD_TASKS_MIN: u32 = 256;
 
 /// The shared data of each batch for which the worker may send loads.
-pub(super) type Batches = BTreeMap<BatchId, Arc<Batch>>;
+pub(super) type Batches = SortedMap<BatchId, Arc<Batch>>;
 
 /// The data that all loads of a batch share.
 pub(super) struct Batch {
@@ -105,7 +106,7 @@ pub(super) struct Load {
     segments: Vec<(TaskRange, Segment)>,
     inputs: InputOutcomes,
     /// Whose files its tasks inherit, by their places in the load.
-    file_sources: BTreeMap<u32, FileSources>,
+    file_sources: HashMap<u32, FileSources>,
     /// Information about earlier tries of its tasks.
     earlier_tries: Vec<EarlierTries>,
     /// Deadlines, in task order. Each applies from the given task index on.
@@ -151,7 +152,7 @@ impl Load {
         })?;
         let mut segments = Vec::with_capacity(load.segments.len());
         let mut end = 0;
-        let mut file_sources = BTreeMap::new();
+        let mut file_sources = HashMap::default();
         let has_outputs = batch.env.iter().any(|(name, _)| name == OUTPUT_PATHS);
         for segment in load.segments {
             let mut segment = Segment::parse(segment.bytes).map_err(io::Error::other)?;

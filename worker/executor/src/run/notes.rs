@@ -5,13 +5,13 @@
 //! the buffer or the rate limit are dropped and counted. Only the latest progress of a task is
 //! sent, at the same interval, and none after the task has ended.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{Line, NOTES_MAX, TaskMessage};
 
@@ -43,7 +43,7 @@ pub(super) struct Notes {
 #[derive(Default)]
 struct State {
     lines: Vec<(StartedTaskRef, Line)>,
-    progress: BTreeMap<StartedTaskRef, (u64, u64)>,
+    progress: SortedMap<StartedTaskRef, (u64, u64)>,
     /// The last task that lost a line, and the number of dropped lines.
     dropped: Option<(StartedTaskRef, u32)>,
     /// The start of the current one-second window, and the lines in it.

@@ -11,7 +11,6 @@
 //! task in this process. Once there are helper threads, the tasks that were ruled out resume one at
 //! a time.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -19,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::execution::Awaited;
 use allhands_common::limit::{BLOCKED_ON_OUTCOMES_MAX, WATCHED_OUTCOMES_MAX};
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_os::blocked::BlockedOn;
 use allhands_os::cell::{LOAD_SLOTS, Running, monotonic_us};
@@ -65,16 +65,16 @@ pub(super) struct State {
     /// Whether the task is known to own no helper thread, and so is not listed in [`Seats`].
     owns_no_helpers: bool,
     /// What each of its waiting threads waits for.
-    waits: BTreeMap<WaitId, Vec<Awaited>>,
+    waits: SortedMap<WaitId, Vec<Awaited>>,
     last_wait_id: WaitId,
     /// What the task's own thread sleeps on, if the task counts as blocked because that thread is
     /// [stuck](super::stalls).
     pub(super) stuck_on: Option<BlockedOn>,
     pub(super) calls: TaskCalls,
     /// The outcomes that the task's futures await, including any that another task requested first.
-    pub(super) awaited: BTreeSet<Awaited>,
+    pub(super) awaited: SortedSet<Awaited>,
     /// Outcomes that the worker will deliver without another request.
-    pub(super) watched: BTreeSet<Awaited>,
+    pub(super) watched: SortedSet<Awaited>,
     /// Since when the task has been polling for missing outcomes while holding its lane.
     pub(super) polling_since: Option<Instant>,
 }
@@ -103,7 +103,7 @@ pub(super) struct Seats {
 
 #[derive(Default)]
 struct SeatList {
-    by_address: BTreeMap<usize, Arc<Seat>>,
+    by_address: SortedMap<usize, Arc<Seat>>,
     removal_count: u64,
     /// How many threads wait for a removal.
     waiting_threads: usize,
@@ -220,12 +220,12 @@ impl Seat {
             pause: None,
             reserves_process: false,
             owns_no_helpers: false,
-            waits: BTreeMap::new(),
+            waits: SortedMap::new(),
             last_wait_id: 0,
             stuck_on: None,
             calls: TaskCalls::default(),
-            awaited: BTreeSet::new(),
-            watched: BTreeSet::new(),
+            awaited: SortedSet::new(),
+            watched: SortedSet::new(),
             polling_since: None,
         };
         Arc::new(Self {

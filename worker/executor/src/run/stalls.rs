@@ -6,12 +6,12 @@
 //! or if all threads are asleep and only a blocked task could wake them. It then counts as blocked
 //! until it runs again. A task that waits for a timer, a file or the network is never stuck.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_os::blocked::{self, BlockedOn};
 use allhands_os::own_threads;
@@ -82,7 +82,7 @@ impl StallDetector {
 #[derive(Default)]
 struct ScanResult {
     /// Tasks that seem stuck for the first time.
-    suspects: BTreeMap<StartedTaskRef, BlockedOn>,
+    suspects: SortedMap<StartedTaskRef, BlockedOn>,
     has_freed_slot: bool,
     /// Tasks that count as stuck.
     stuck: Vec<(Arc<Seat>, u32)>,
@@ -123,7 +123,7 @@ fn run_watchdog(executor: &Arc<Executor>) {
 
 /// Scans the running tasks. Marks as stuck the `suspects` from the previous scan that are still
 /// asleep.
-fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>) -> ScanResult {
+fn scan(executor: &Arc<Executor>, suspects: &SortedMap<StartedTaskRef, BlockedOn>) -> ScanResult {
     let mut seen = ScanResult::default();
     let mut are_all_asleep = None;
     for (seat, place) in executor.seats.running_tasks(usize::MAX) {

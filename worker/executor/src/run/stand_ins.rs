@@ -1,13 +1,13 @@
 //! Resolves stand-ins: arguments that are stored in blobs, or built from the outcomes of other
 //! tasks. Those outcomes are sent with the load.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_common::codec;
 use allhands_common::execution::{ArgumentRecipe, Awaited, OutcomeReply, StandIn};
 use allhands_common::failure::{Cause, Failed};
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, STORED, Segment, SegmentBuilder};
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use crate::program::{self, CallStatus, Codec};
 /// The outcomes from which a load's arguments are built, by task.
 pub(super) struct InputOutcomes {
     /// Outcomes sent with the load.
-    sent_with_load: BTreeMap<Awaited, Segment>,
+    sent_with_load: HashMap<Awaited, Segment>,
     /// In a chain, the outcome of the previous task.
     previous_in_chain: Mutex<Option<(TaskId, Segment)>>,
 }

@@ -380,7 +380,7 @@ pub fn mark_awaited(of: impl Into<Vec<Awaited>>) -> AwaitGuard {
         executor.waiters.add_awaiter(&of);
     }
     if let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) {
-        current.lock(executor).state.awaited.extend(&of);
+        current.lock(executor).state.awaited.extend(of.iter().copied());
     }
     AwaitGuard(of)
 }

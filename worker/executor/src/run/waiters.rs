@@ -1,14 +1,15 @@
 //! Tracks what this process's tasks wait for, and notifies them: of outcomes, of committed calls,
 //! and of cancellation.
 
-use std::collections::btree_map::{BTreeMap, Entry};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use allhands_common::execution::{Awaited, OutcomeReply};
+use allhands_common::hash_map::{Entry, HashMap, HashSet};
 use allhands_common::limit::UNCOMMITTED_SUBMIT_BYTES_MAX;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::executor::StartedTaskRef;
 
 use crate::workspace;
@@ -48,22 +49,22 @@ pub(super) struct Waiters {
 
 #[derive(Default)]
 struct State {
-    subscribers: BTreeMap<Awaited, Vec<(WaiterId, OnOutcome)>>,
+    subscribers: HashMap<Awaited, Vec<(WaiterId, OnOutcome)>>,
     /// How many futures await each outcome.
-    awaiter_counts: BTreeMap<Awaited, u32>,
+    awaiter_counts: HashMap<Awaited, u32>,
     /// Callbacks of non-blocking checks, called if the outcome does not exist yet.
-    polls: BTreeMap<Awaited, Vec<WakeFn>>,
+    polls: HashMap<Awaited, Vec<WakeFn>>,
     /// The sizes of uncommitted calls. Calls are usually committed in order.
     uncommitted_sizes: VecDeque<usize>,
     uncommitted_bytes: usize,
     /// Tasks that have begun and were cancelled.
-    cancelled: BTreeSet<StartedTaskRef>,
+    cancelled: HashSet<StartedTaskRef>,
     /// Blocked tasks, to be woken if they are cancelled.
-    parked: BTreeMap<(StartedTaskRef, WaitId), WakeFn>,
+    parked: SortedMap<(StartedTaskRef, WaitId), WakeFn>,
     /// Wakers of futures that await their task's cancellation.
-    cancel_wakers: BTreeMap<StartedTaskRef, Vec<Waker>>,
+    cancel_wakers: HashMap<StartedTaskRef, Vec<Waker>>,
     /// Callbacks to run when a task ends.
-    end_callbacks: BTreeMap<StartedTaskRef, Vec<OnTaskEnd>>,
+    end_callbacks: HashMap<StartedTaskRef, Vec<OnTaskEnd>>,
 }
 
 impl State {
@@ -133,7 +134,7 @@ impl Waiters {
 
     /// Keeps in `all` only the outcomes that futures await and that have not arrived, and returns
     /// them.
-    pub(super) fn retain_awaited(&self, all: &mut BTreeSet<Awaited>) -> Vec<Awaited> {
+    pub(super) fn retain_awaited(&self, all: &mut SortedSet<Awaited>) -> Vec<Awaited> {
         if all.is_empty() {
             return Vec::new();
         }

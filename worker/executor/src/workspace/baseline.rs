@@ -3,13 +3,13 @@
 //! The *baseline* is what the outputs contain at the start of each task. For a mounted workspace
 //! the worker knows it, and reports the changes. A copied one is listed and compared.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use allhands_common::options::variables::{FILES_TREE, tree_copy_variable};
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::{Attributes, Item};
 use allhands_store::attributes;
 use allhands_store::tree::under_root;
@@ -51,26 +51,26 @@ impl State {
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     /// The new or changed files, the new directories, and those whose attributes the task has set.
-    pub(super) written: BTreeMap<PathBuf, Metadata>,
+    pub(super) written: SortedMap<PathBuf, Metadata>,
     /// The other directories whose time has changed with their names.
     touched: Vec<PathBuf>,
     /// The paths that are gone, each with whether it was a directory.
-    pub(super) removed: BTreeMap<PathBuf, bool>,
+    pub(super) removed: SortedMap<PathBuf, bool>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Baseline {
     /// All of a copied workspace's baseline.
-    states: BTreeMap<PathBuf, State>,
-    attributes: BTreeMap<PathBuf, Attributes>,
+    states: SortedMap<PathBuf, State>,
+    attributes: SortedMap<PathBuf, Attributes>,
     /// The worker's copies of the files that have come after this process started.
-    originals: BTreeMap<PathBuf, PathBuf>,
+    originals: SortedMap<PathBuf, PathBuf>,
     /// The empty directories that an initializer has made, which later tasks may rely on.
-    prepared_directories: BTreeSet<PathBuf>,
+    prepared_directories: SortedSet<PathBuf>,
     /// Those of them that the program has received, and that are now in the baseline.
-    kept_directories: BTreeSet<PathBuf>,
+    kept_directories: SortedSet<PathBuf>,
     /// The paths that the running task has changed in a mounted workspace, with their baseline.
-    reported: BTreeMap<PathBuf, FolderEntry>,
+    reported: SortedMap<PathBuf, FolderEntry>,
 }
 
 impl Baseline {
@@ -207,7 +207,7 @@ impl Baseline {
     pub(super) fn keep_new_directories(&mut self, layout: &Layout) -> io::Result<()> {
         let Changes { written, .. } = self.changes(layout)?;
         let files = written.iter().filter(|(_, stat)| !stat.is_dir());
-        let filled: BTreeSet<_> = files.flat_map(|(path, _)| path.ancestors()).collect();
+        let filled: SortedSet<_> = files.flat_map(|(path, _)| path.ancestors()).collect();
         let is_kept =
             |path: &&PathBuf| self.state_at_start(path).is_none() && !filled.contains(&***path);
         let kept: Vec<_> = written.keys().filter(is_kept).take(DIRECTORIES_KEPT_MAX).collect();
@@ -219,7 +219,7 @@ impl Baseline {
     /// What the running task has changed so far.
     pub(super) fn changes(&mut self, layout: &Layout) -> io::Result<Changes> {
         let Some(root) = &layout.root else { return Ok(Changes::default()) };
-        let (mut now, before): (BTreeMap<_, _>, Vec<_>) = match layout.mount() {
+        let (mut now, before): (SortedMap<_, _>, Vec<_>) = match layout.mount() {
             Some(mount) => {
                 self.reported.extend(mount.take_changes(|path| layout.is_output(path))?);
                 self.reported.retain(|path, _| !path.iter().any(|name| name == "__pycache__"));
@@ -231,13 +231,13 @@ impl Baseline {
             None => (list_outputs(layout, root)?, self.states.keys().collect()),
         };
         let gone = before.into_iter().filter(|path| !now.contains_key(*path));
-        let removed: BTreeMap<_, _> = gone
+        let removed: SortedMap<_, _> = gone
             .filter_map(|path| {
                 Some((path.clone(), *self.state_at_start(path)? == State::Directory))
             })
             .collect();
         let added = now.keys().filter(|path| self.state_at_start(path).is_none());
-        let with_other_names: BTreeSet<_> = added
+        let with_other_names: SortedSet<_> = added
             .chain(removed.keys())
             .filter_map(|path| Some(path.parent()?.to_owned()))
             .collect();
@@ -276,7 +276,7 @@ impl Baseline {
                 && self.state_at_start(path).is_none()
                 && self.prepared_directories.contains(*path)
         });
-        let kept: BTreeSet<_> = new.map(|(path, _)| path).collect();
+        let kept: SortedSet<_> = new.map(|(path, _)| path).collect();
         let reported = std::mem::take(&mut self.reported);
         // A directory that was not sent counts as made by the next task.
         for path in kept.iter().copied().cloned() {
@@ -313,7 +313,7 @@ impl Baseline {
                 let paths =
                     changes.written.keys().chain(changes.removed.keys()).chain(&changes.touched);
                 // New files go first, since a restored link would lead their paths elsewhere.
-                let (old, new): (BTreeSet<_>, _) = paths
+                let (old, new): (SortedSet<_>, _) = paths
                     .filter(|it| !kept.contains(it))
                     .partition(|it| self.states.contains_key(*it));
                 new.into_iter().rev().chain(old).try_for_each(|path| {
@@ -354,8 +354,8 @@ pub(super) fn has_set_time(stat: &Metadata) -> bool {
 }
 
 /// Lists all files and directories under the output paths. One that its owner may not list is opened.
-fn list_outputs(layout: &Layout, root: &Path) -> io::Result<BTreeMap<PathBuf, Metadata>> {
-    let mut all = BTreeMap::new();
+fn list_outputs(layout: &Layout, root: &Path) -> io::Result<SortedMap<PathBuf, Metadata>> {
+    let mut all = SortedMap::new();
     let mut unseen = layout.outputs.clone();
     while let Some(path) = unseen.pop() {
         let place = under_root(root, &path);

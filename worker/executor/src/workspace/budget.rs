@@ -1,10 +1,10 @@
 //! Limits how many lookups (reports of files that tasks tried to access) one batch sends through
 //! the leader. Beyond the limit, only one lookup per directory is sent.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use allhands_calls::lookups::{Kind, Lookup};
+use allhands_common::sorted::SortedSet;
 
 use super::Layout;
 
@@ -20,7 +20,7 @@ pub(super) struct LookupBudget {
     period: u64,
     lookup_count: usize,
     /// The directories for which a lookup beyond the limit was sent.
-    directories: BTreeSet<(Kind, PathBuf)>,
+    directories: SortedSet<(Kind, PathBuf)>,
 }
 
 impl LookupBudget {

@@ -1,7 +1,6 @@
 //! The executor's side of [its worker's folder socket](allhands_common::wire::folder): gets the
 //! workspace to show the version of the program's folder that a call was made with.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
@@ -15,6 +14,7 @@ use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::options::environment::{FOLDER_ATTRIBUTES, FOLDER_SOCKET, MOUNT_HOLDER};
 use allhands_common::options::variables::FILES_TREE;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::folder::{Attributes, FullReply, Item, Request};
 use allhands_store::folder::split_tree_id;
 use allhands_store::scratch;
@@ -35,7 +35,7 @@ pub(super) struct FolderLink {
     has_attributes: bool,
     shown: Mutex<Shown>,
     /// The changes of a mounted workspace that the worker has reported, and nobody has taken.
-    changes: Mutex<BTreeMap<PathBuf, FolderEntry>>,
+    changes: Mutex<SortedMap<PathBuf, FolderEntry>>,
 }
 
 /// What the folder has at a path.
@@ -50,7 +50,7 @@ struct Shown {
     version: u32,
     guard: VersionGuard,
     /// What a copied workspace still lacks of that version, after its disk was full.
-    unapplied: BTreeMap<PathBuf, FolderEntry>,
+    unapplied: SortedMap<PathBuf, FolderEntry>,
 }
 
 /// The version of the folder that the value of [`FILES_TREE`] names.
@@ -68,7 +68,7 @@ impl FolderLink {
             socket: UnixStream::connect(socket)?.into(),
             is_mounted: std::env::var_os(MOUNT_HOLDER).is_some(),
             has_attributes: std::env::var_os(FOLDER_ATTRIBUTES).is_some(),
-            shown: Shown { version, guard: Arc::default(), unapplied: BTreeMap::new() }.into(),
+            shown: Shown { version, guard: Arc::default(), unapplied: SortedMap::new() }.into(),
             changes: Mutex::default(),
         };
         if link.has_attributes {
@@ -112,9 +112,9 @@ impl FolderLink {
         }
         shown.unapplied.retain(|_, entry| entry.item != Item::Nothing);
 
-        while let Some(update) = shown.unapplied.first_entry() {
-            apply(update.key(), update.get())?;
-            update.remove();
+        while let Some((path, entry)) = shown.unapplied.first_key_value() {
+            apply(path, entry)?;
+            shown.unapplied.pop_first();
         }
         Ok(Arc::clone(&shown.guard))
     }
@@ -124,7 +124,7 @@ impl FolderLink {
     pub(super) fn take_changes(
         &self,
         is_wanted: impl Fn(&Path) -> bool,
-    ) -> io::Result<BTreeMap<PathBuf, FolderEntry>> {
+    ) -> io::Result<SortedMap<PathBuf, FolderEntry>> {
         let mut changes = lock(&self.changes);
         changes.extend(self.ask(&Request::TakeChanges)?);
         Ok(changes.extract_if(.., |path, _| is_wanted(path)).collect())

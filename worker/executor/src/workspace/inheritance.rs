@@ -1,7 +1,6 @@
 //! The files that the running task gets from other tasks, and passes on to its calls and with its
 //! outcome. See `docs/decisions/0043-files-follow-dependencies.md`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -20,9 +19,11 @@ use allhands_calls::outputs::{OutputReceiver, ReceivedChange, unpack_rows};
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::{Dependency, OutcomeReply};
 use allhands_common::failure::Cause;
+use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::outputs::{INLINE_BYTES_MAX, Outputs, rows_with_files};
 use allhands_common::segment::{Segment, is_value};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_store::attributes::to_system_time;
 
@@ -67,11 +68,11 @@ pub(super) struct Inheritance {
     /// own, because a call comes after only some of them.
     last_step: Option<TaskId>,
     /// The task's steps and calls.
-    own_batches: BTreeSet<BatchId>,
+    own_batches: HashSet<BatchId>,
     /// The task's single calls whose files have not arrived, each with its dependencies.
-    unawaited_calls: BTreeMap<BatchId, Vec<BatchId>>,
+    unawaited_calls: HashMap<BatchId, Vec<BatchId>>,
     /// The ledger's revision for each call whose outcome repeats the files that it was given.
-    forwardable_calls: BTreeMap<BatchId, u64>,
+    forwardable_calls: HashMap<BatchId, u64>,
     /// A file whose removal does not come back.
     pub(super) removed_file: Option<PathBuf>,
 }
@@ -106,9 +107,9 @@ impl Inheritance {
             delivered: TaskSet::default(),
             sources,
             last_step: None,
-            own_batches: BTreeSet::new(),
+            own_batches: HashSet::default(),
             unawaited_calls,
-            forwardable_calls: BTreeMap::new(),
+            forwardable_calls: HashMap::default(),
             removed_file: None,
         }
     }
@@ -129,7 +130,7 @@ impl Inheritance {
     pub(super) fn inherit(
         &mut self,
         layout: &Layout,
-        outcomes: &BTreeMap<TaskId, Segment>,
+        outcomes: &SortedMap<TaskId, Segment>,
     ) -> Result<(), Cause> {
         if let Some(caller) = &self.sources.caller {
             let ancestry = match caller {

@@ -16,6 +16,7 @@ use allhands_calls::outputs::change::{Change, file_clock};
 use allhands_common::blob::BlobRef;
 use allhands_common::id::TaskId;
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::folder::Attributes;
 use allhands_store::attributes;
 use allhands_store::tree::under_root;
@@ -27,7 +28,7 @@ use super::packing::Packer;
 const CLOCK_TICK_MAX: Duration = Duration::from_millis(50);
 
 /// The paths that differ from the program's folder.
-pub(super) type ChangedPaths = BTreeMap<PathBuf, Circumstances>;
+pub(super) type ChangedPaths = SortedMap<PathBuf, Circumstances>;
 
 /// What a changed file does not tell by itself.
 #[derive(Debug, Clone, Copy, Default)]
@@ -214,7 +215,7 @@ impl Ledger {
             self.pack(root, packer, |path, it| it.stored_at.is_none() && is_selected(path, it))?;
         let new_blob = new.as_ref().and_then(Packed::blob);
         let mut new_entries = 0;
-        let mut by_blob = BTreeMap::<_, BTreeMap<TaskId, RangeSet>>::new();
+        let mut by_blob = SortedMap::<_, SortedMap<TaskId, RangeSet>>::new();
         for (_, record) in self.records.iter_mut().filter(|(path, it)| is_selected(path, it)) {
             let (blob, at) =
                 record.stored_at.map_or((new_blob, new_entries), |it| (Some(it.0), it.1));

@@ -6,7 +6,6 @@
 //! ended, its records become [lookups](allhands_calls::lookups) for the program.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -18,6 +17,7 @@ use allhands_calls::lookups::{self, Kind, Lookup, has_wildcard, is_code_file};
 use allhands_common::id::BatchId;
 use allhands_common::options::environment::{DIRECTORY_FINGERPRINT, LIBRARY_PATH};
 use allhands_common::options::variables::{PYTHON_TREE, tree_root_variable};
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::journal::Journal;
 use allhands_os::observe::{self, Call, PATH_BYTES_MAX};
 use allhands_os::view::MOUNT_POINT_MODE;
@@ -70,9 +70,9 @@ pub(super) struct LookupRecorder {
     journal: &'static Journal,
     /// The records that were already reported, for the kinds that are reported only once. The lock
     /// is held while the journal is read.
-    reported: Mutex<BTreeSet<Vec<u8>>>,
+    reported: Mutex<SortedSet<Vec<u8>>>,
     budget: Mutex<LookupBudget>,
-    owners: BTreeMap<PathBuf, PathOwner>,
+    owners: SortedMap<PathBuf, PathOwner>,
     /// If the worker relocates files, the workspace's root, both as given and with symbolic links
     /// resolved.
     roots: Vec<PathBuf>,
@@ -100,7 +100,7 @@ impl LookupRecorder {
     /// `installation` has the directories of the interpreter, if the program is one.
     pub(super) fn new(
         layout: &Layout,
-        mut owners: BTreeMap<PathBuf, PathOwner>,
+        mut owners: SortedMap<PathBuf, PathOwner>,
         installation: Option<Vec<PathBuf>>,
     ) -> io::Result<Self> {
         let with_real = |path: &Path| [path.into()].into_iter().chain(path.canonicalize());

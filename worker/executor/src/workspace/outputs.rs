@@ -2,7 +2,6 @@
 //! for the next task. A task with outputs has its process to itself, so every new file comes from
 //! that task, unless it has inherited the file.
 
-use std::collections::BTreeSet;
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -12,6 +11,7 @@ use allhands_calls::outputs::placement::Placements;
 use allhands_calls::outputs::{LOCK_SUBJECT, lock_warning};
 use allhands_common::failure::Cause;
 use allhands_common::id::TaskId;
+use allhands_common::sorted::SortedSet;
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_os::disk::is_full;
 use allhands_os::proc;
@@ -38,7 +38,7 @@ pub(super) struct OutputTracker {
     umask: u16,
     /// The SQLite databases to which earlier tasks have left a connection. New connections share its
     /// index, and so would miss any change.
-    connected_databases: BTreeSet<PathBuf>,
+    connected_databases: SortedSet<PathBuf>,
     /// Whether one of those has changed, so that this process should run no further task.
     pub(super) is_spoiled: bool,
 }
@@ -54,7 +54,7 @@ impl OutputTracker {
             inheritance: None,
             placements,
             umask,
-            connected_databases: BTreeSet::new(),
+            connected_databases: SortedSet::new(),
             is_spoiled: false,
         })
     }
@@ -104,7 +104,7 @@ impl OutputTracker {
         let databases = changed.iter().filter_map(|(path, circumstances)| {
             sqlite::database_of(path).or_else(|| circumstances.was_locked.then_some(&**path))
         });
-        let databases: BTreeSet<_> = databases.map(sqlite::files_of).collect();
+        let databases: SortedSet<_> = databases.map(sqlite::files_of).collect();
         for files @ [database, log, index] in &databases {
             if !sqlite::is_database(&under_root(root, database)) {
                 continue;

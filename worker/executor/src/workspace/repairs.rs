@@ -2,7 +2,6 @@
 //! `TMPDIR` into the outputs, and writing into a directory that the process has made for an earlier
 //! task.
 
-use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
@@ -10,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use allhands_calls::outputs::directories::DIRECTORIES_MAX;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::folder::Item;
 use allhands_os::writers;
 use allhands_store::attributes;
@@ -21,7 +21,7 @@ use super::{Layout, Warning, folder, lock};
 pub(super) struct Repairs {
     temporary_directory: PathBuf,
     /// The directories that earlier tasks have made.
-    earlier_directories: Mutex<BTreeMap<PathBuf, EarlierDirectory>>,
+    earlier_directories: Mutex<SortedMap<PathBuf, EarlierDirectory>>,
     /// A path to which the running task could not rename a file.
     refused_rename: Mutex<Option<PathBuf>>,
 }

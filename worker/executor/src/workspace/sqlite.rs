@@ -8,13 +8,14 @@
 
 #![expect(clippy::big_endian_bytes, reason = "SQLite's formats are big-endian")]
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+
+use allhands_common::sorted::{SortedMap, SortedSet};
 
 const DATABASE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
@@ -65,7 +66,7 @@ pub(super) fn has_same_pages(one: &Version, other: &Version) -> io::Result<bool>
     if (first.page_bytes, first.count) != (second.page_bytes, second.count) {
         return Ok(false);
     }
-    let logged: BTreeSet<_> = first.in_log.keys().chain(second.in_log.keys()).collect();
+    let logged: SortedSet<_> = first.in_log.keys().chain(second.in_log.keys()).collect();
     let may_differ = |number: &u32| one.database != other.database || logged.contains(number);
     for number in (1..=first.count).filter(may_differ) {
         if first.read(number)? != second.read(number)? {
@@ -82,7 +83,7 @@ struct Pages {
     page_bytes: usize,
     count: u32,
     /// Where the log has the newest version of a page.
-    in_log: BTreeMap<u32, u64>,
+    in_log: SortedMap<u32, u64>,
 }
 
 impl Pages {
@@ -90,7 +91,7 @@ impl Pages {
         let database = File::open(&version.database)?;
         let Some(page_bytes) = page_bytes(&database) else { return Ok(None) };
         let count = database.metadata()?.len().div_ceil(page_bytes as u64) as u32;
-        let mut pages = Self { database, log: None, page_bytes, count, in_log: BTreeMap::new() };
+        let mut pages = Self { database, log: None, page_bytes, count, in_log: SortedMap::new() };
         if let Some(log) = version.log.as_ref().map(File::open).transpose()? {
             match pages.read_log(BufReader::new(&log)) {
                 Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),

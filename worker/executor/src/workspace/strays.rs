@@ -1,7 +1,6 @@
 //! Scans between tasks for silent problems: files that were left outside the outputs and would be
 //! lost, and libraries that are not the program's.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -9,9 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use allhands_calls::lookups::{Kind, Lookup};
+use allhands_common::hash_map::HashSet;
 use allhands_common::options::variables::{
     LIBRARIES_TREE, PYTHON_TREE, tree_error_variable, tree_root_variable,
 };
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::loaded;
 use allhands_store::tree::under_root;
 
@@ -35,21 +36,21 @@ const UNCHANGED_MTIME: Duration = Duration::from_secs(315_705_600);
 #[derive(Debug)]
 pub(super) struct StrayScanner {
     /// The workspace's directories outside the outputs, each with its entries at the last scan.
-    directories: BTreeMap<PathBuf, Entries>,
+    directories: SortedMap<PathBuf, Entries>,
     /// Whether tasks can modify the files that the program has shipped. Those files are then
     /// private copies.
     has_writable_copies: bool,
     /// How many shared libraries were checked.
     libraries_checked: usize,
     /// The subjects of the warnings so far.
-    warned_subjects: BTreeSet<String>,
-    reported_directories: BTreeSet<PathBuf>,
+    warned_subjects: HashSet<String>,
+    reported_directories: SortedSet<PathBuf>,
     /// When the last scan ended, and how long it took.
     last_scan: Option<(Instant, Duration)>,
 }
 
 /// The names in a directory. A file's name comes with its inode and modification time.
-type Entries = BTreeMap<OsString, Option<(u64, i64, i64)>>;
+type Entries = SortedMap<OsString, Option<(u64, i64, i64)>>;
 
 fn list_and_mark_unchanged(place: &Path) -> Entries {
     let entry = |entry: fs::DirEntry| {
@@ -90,8 +91,8 @@ impl StrayScanner {
             directories: directories.map(|(entries, directory)| (directory, entries)).collect(),
             has_writable_copies: layout.has_shipped_files && rustix::process::geteuid().is_root(),
             libraries_checked: 0,
-            warned_subjects: BTreeSet::new(),
-            reported_directories: BTreeSet::new(),
+            warned_subjects: HashSet::default(),
+            reported_directories: SortedSet::new(),
             last_scan: None,
         }
     }

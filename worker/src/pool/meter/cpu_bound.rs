@@ -1,10 +1,10 @@
 //! Distinguishes executors whose tasks are CPU-bound from those whose tasks mostly wait.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use allhands_agent::ExecutorSample;
 use allhands_common::id::ExecutorId;
+use allhands_common::sorted::SortedMap;
 use tokio::time::Instant;
 
 /// An executor counts as CPU-bound once it has used this much processor time within [`WINDOW`]. The
@@ -15,7 +15,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 
 /// For each executor, when its window began and its processor time then.
 #[derive(Debug, Default)]
-pub(super) struct CpuBoundDetector(BTreeMap<ExecutorId, (Instant, u64)>);
+pub(super) struct CpuBoundDetector(SortedMap<ExecutorId, (Instant, u64)>);
 
 impl CpuBoundDetector {
     /// The executors that are CPU-bound, as of this sample.

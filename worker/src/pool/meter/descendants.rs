@@ -3,10 +3,10 @@
 //! Process ids are given out in order, so a search usually probes only those since the last one. A
 //! listing of `/proc` takes milliseconds on a machine with many processes.
 
-use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use allhands_common::sorted::SortedMap;
 use allhands_os::proc::{Stat, last_pid, processes};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -27,9 +27,9 @@ pub(super) struct Descendants {
     /// Whether [`last_pid`] can be trusted. Some sandboxes fake it.
     has_pid_counter: bool,
     /// Examined processes, each with the executor that it descends from.
-    ancestors: BTreeMap<i32, Option<i32>>,
+    ancestors: SortedMap<i32, Option<i32>>,
     /// The descendants of each executor that has any.
-    by_executor: BTreeMap<i32, Vec<i32>>,
+    by_executor: SortedMap<i32, Vec<i32>>,
     searched_at: Option<Instant>,
     /// The newest process id at each of the last two searches. Each id is probed in two searches,
     /// because the kernel allocates it before the process becomes visible.

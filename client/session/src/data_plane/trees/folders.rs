@@ -1,7 +1,7 @@
 //! The process-wide registry of [folders](allhands_store::folder): one for each set of paths that
 //! calls have named.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::fs::Metadata;
 use std::io;
 use std::path::{self, Component, Path, PathBuf};
@@ -21,6 +21,7 @@ use allhands_common::options::environment::{
     DIRECTORY_REMOVAL_COUNT, FOLDER_EPOCH, FOLDER_TIME, HOME_PATHS, SHARED_PATHS, UMASK,
 };
 use allhands_common::policy::BatchSpec;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::{hex, proc};
 use allhands_store::folder::runs::{self, RunLog};
 use allhands_store::folder::{
@@ -45,7 +46,7 @@ const HOME_PATHS_MAX: usize = 64;
 static FOLDERS: Mutex<VecDeque<Arc<Folder>>> = Mutex::new(VecDeque::new());
 
 /// The outputs that this process has named for cached calls and named runs.
-static STORED_OUTPUTS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static STORED_OUTPUTS: Mutex<SortedSet<PathBuf>> = Mutex::new(SortedSet::new());
 
 /// The paths that a user has named for a call.
 #[derive(Debug, Clone, Default)]
@@ -63,7 +64,7 @@ pub(super) struct Folder {
     roots: Roots,
     tracker: Mutex<Tracker>,
     /// For each version, the start of the last scan that has found it.
-    scan_times: Mutex<BTreeMap<u32, Instant>>,
+    scan_times: Mutex<SortedMap<u32, Instant>>,
     pub(super) late_file_warning: LateFileWarning,
 }
 
@@ -76,7 +77,7 @@ impl Folder {
         self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn scan_times(&self) -> MutexGuard<'_, BTreeMap<u32, Instant>> {
+    fn scan_times(&self) -> MutexGuard<'_, SortedMap<u32, Instant>> {
         self.scan_times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -124,7 +125,7 @@ fn folders() -> MutexGuard<'static, VecDeque<Arc<Folder>>> {
 }
 
 /// The paths of [`NamedPaths::allow_stored_outputs`].
-pub(crate) fn stored_outputs() -> MutexGuard<'static, BTreeSet<PathBuf>> {
+pub(crate) fn stored_outputs() -> MutexGuard<'static, SortedSet<PathBuf>> {
     STORED_OUTPUTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -302,13 +303,13 @@ pub(super) fn version_of(options: &BatchOptions) -> Option<(Arc<Folder>, u32)> {
 pub(crate) struct SharedVersion {
     folder: Arc<Folder>,
     version: u32,
-    shared: BTreeSet<PathBuf>,
+    shared: SortedSet<PathBuf>,
     may_be_stale: bool,
 }
 
 impl SharedVersion {
     pub(crate) fn of(spec: &BatchSpec) -> Option<Self> {
-        let shared = BTreeSet::from_iter(hex::decode_paths(spec.options.env_value(SHARED_PATHS)?));
+        let shared = SortedSet::from_iter(hex::decode_paths(spec.options.env_value(SHARED_PATHS)?));
         let (folder, version) = version_of(&spec.options)?;
         // The keys of Rust's calls and of named runs cover the folder.
         let caching = spec.policy.caching.as_ref().filter(|_| SCRIPT.get().is_some());
@@ -378,11 +379,11 @@ fn inputs() -> impl Iterator<Item = (PathBuf, Kind)> {
 }
 
 /// The files and directories that the user has listed to be sent to tasks.
-pub(crate) fn listed_user_files() -> BTreeSet<PathBuf> {
+pub(crate) fn listed_user_files() -> SortedSet<PathBuf> {
     inputs().map(|(path, _)| path).collect()
 }
 
-pub(crate) fn shared_paths() -> BTreeSet<PathBuf> {
+pub(crate) fn shared_paths() -> SortedSet<PathBuf> {
     inputs().filter(|(_, kind)| *kind == Kind::Shared).map(|(path, _)| path).collect()
 }
 

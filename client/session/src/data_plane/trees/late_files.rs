@@ -2,13 +2,13 @@
 //! so they would miss a new file, and silently read the old contents of another.
 
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Instant;
 
 use allhands_common::options::BatchOptions;
+use allhands_common::sorted::SortedSet;
 use allhands_os::proc;
 use allhands_store::folder::{Check, Entry, has_output_arrived};
 
@@ -61,7 +61,7 @@ pub struct LateFiles {
     version: u32,
     scanned_at: Instant,
     /// Unset until all calls have been read.
-    paths: OnceLock<BTreeSet<PathBuf>>,
+    paths: OnceLock<SortedSet<PathBuf>>,
 }
 
 impl LateFiles {

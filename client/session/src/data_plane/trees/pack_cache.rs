@@ -5,20 +5,20 @@
 //! cache, and its errors are ignored.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use allhands_calls::outputs::change::file_clock;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BlobId, PackId};
 
 const BYTES_MAX: u64 = 4 << 30;
 
 pub(super) struct PackCache {
     directory: PathBuf,
-    blobs: BTreeMap<PackId, BlobId>,
+    blobs: HashMap<PackId, BlobId>,
     added_bytes: AtomicU64,
 }
 

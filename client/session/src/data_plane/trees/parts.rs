@@ -2,12 +2,13 @@
 //! while. A folder may be larger than any disk of the cluster, so old blobs are withdrawn. A worker
 //! repeats its request while it fetches, which brings such a blob back.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::error::chain;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{PackId, TreeId};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::tree::FromProgram;
 use allhands_store::folder::{FolderId, Part, VersionReader, keep_snapshot, pack, split_tree_id};
 use allhands_store::in_place::FileInPlace;
@@ -32,11 +33,11 @@ pub(super) struct Parts(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    parts: BTreeMap<Key, Stage>,
+    parts: SortedMap<Key, Stage>,
     queue: VecDeque<(Key, Part)>,
     running_threads: usize,
     /// The offered parts, by the time of their last request.
-    by_last_use: BTreeMap<u64, Key>,
+    by_last_use: SortedMap<u64, Key>,
     clock: u64,
     cost: u64,
 }

@@ -3,13 +3,14 @@
 //! A program chooses the paths, and the worker may be root. So symbolic links are made last, and
 //! nothing is written through one.
 
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
+
+use allhands_common::sorted::SortedSet;
 
 use super::make_directory;
 use crate::tree::stamp::User;
@@ -23,7 +24,7 @@ pub(super) fn link_tree(
     packs: &[PathBuf],
     root: &Path,
 ) -> io::Result<u64> {
-    let mut directories = TreeDirectories { root, created: BTreeSet::from([root.to_owned()]) };
+    let mut directories = TreeDirectories { root, created: SortedSet::from([root.to_owned()]) };
     let mut to_relocate = Vec::new();
     let is_relocated = style == PathStyle::Relocated;
     for pack in packs {
@@ -92,7 +93,7 @@ pub(super) fn share_bytecode(
     make_directory(shared, 0o700)?;
     user.map_or(Ok(()), |(user, group)| lchown(shared, Some(user), Some(group)))?;
     let mut directories =
-        TreeDirectories { root: directory, created: BTreeSet::from([directory.to_owned()]) };
+        TreeDirectories { root: directory, created: SortedSet::from([directory.to_owned()]) };
     symlink(
         shared,
         directories
@@ -102,7 +103,7 @@ pub(super) fn share_bytecode(
 
 struct TreeDirectories<'a> {
     root: &'a Path,
-    created: BTreeSet<PathBuf>,
+    created: SortedSet<PathBuf>,
 }
 
 impl TreeDirectories<'_> {

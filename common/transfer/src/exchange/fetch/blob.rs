@@ -1,9 +1,10 @@
 //! The state of one blob that is being fetched.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use allhands_common::blob::{BlobId, chunks_covering};
+use allhands_common::hash_map::{HashMap, HashSet};
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
@@ -81,25 +82,25 @@ pub(super) struct BlobFetch {
     pub(super) order_key: u64,
     /// The blob's length; `None` until the manifest is known.
     pub(super) blob_bytes: Option<u64>,
-    pub(super) waiters: BTreeMap<WantId, Waiter>,
+    pub(super) waiters: SortedMap<WantId, Waiter>,
     pub(super) wanted: ChunkSet,
     pub(super) stored: ChunkSet,
     /// Missing chunks that are neither in flight nor waiting for a retry.
     pub(super) unrequested: ChunkSet,
     /// Missing chunks that wait for a retry.
-    pub(super) retries: BTreeMap<u32, RetryState>,
+    pub(super) retries: SortedMap<u32, RetryState>,
     /// The retry state of the manifest.
     pub(super) manifest_retry: RetryState,
-    pub(super) holders: BTreeMap<Peer, HolderState>,
+    pub(super) holders: SortedMap<Peer, HolderState>,
     /// The chunks that secondaries (holders not known to have the whole blob) have advertised.
     /// These chunks are not requested from a source.
     pub(super) secondary_chunks: ChunkSet,
     /// When to redial each source whose link was lost.
-    pub(super) redial_at: BTreeMap<Peer, Instant>,
-    pub(super) redial_counts: BTreeMap<Peer, u32>,
-    pub(super) banned_peers: BTreeSet<Peer>,
+    pub(super) redial_at: SortedMap<Peer, Instant>,
+    pub(super) redial_counts: HashMap<Peer, u32>,
+    pub(super) banned_peers: HashSet<Peer>,
     /// Every peer that ever was a holder, for the error message.
-    pub(super) past_holders: BTreeSet<Peer>,
+    pub(super) past_holders: SortedSet<Peer>,
     /// The chunk at which the search for the next request starts.
     pub(super) cursor: u32,
     /// Whether chunks are requested from front to back, and only from the holders that the caller
@@ -116,18 +117,18 @@ impl BlobFetch {
             id,
             order_key,
             blob_bytes: None,
-            waiters: BTreeMap::new(),
+            waiters: SortedMap::new(),
             wanted: ChunkSet::new(),
             stored: ChunkSet::new(),
             unrequested: ChunkSet::new(),
-            retries: BTreeMap::new(),
+            retries: SortedMap::new(),
             manifest_retry: RetryState::default(),
-            holders: BTreeMap::new(),
+            holders: SortedMap::new(),
             secondary_chunks: ChunkSet::new(),
-            redial_at: BTreeMap::new(),
-            redial_counts: BTreeMap::new(),
-            banned_peers: BTreeSet::new(),
-            past_holders: BTreeSet::new(),
+            redial_at: SortedMap::new(),
+            redial_counts: HashMap::default(),
+            banned_peers: HashSet::default(),
+            past_holders: SortedSet::new(),
             cursor: 0,
             is_pipelined: false,
             requests_in_flight: 0,

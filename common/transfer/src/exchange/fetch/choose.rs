@@ -1,8 +1,7 @@
 //! Chooses which chunk to request next, and from which peer.
 
-use std::collections::BTreeMap;
-
 use allhands_common::blob::BlobId;
+use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkRange;
 
@@ -36,7 +35,7 @@ impl Fetcher {
         out: &mut Vec<Action>,
     ) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        for (peer, holder) in &mut blob.holders {
+        for (peer, holder) in blob.holders.iter_mut() {
             if !holder.is_followed {
                 holder.is_followed = true;
                 out.push(Action::Follow { peer: *peer, blob: id });
@@ -305,7 +304,7 @@ impl Fetcher {
 
 fn decide_retry(
     blob: &BlobFetch,
-    loads: &BTreeMap<Peer, PeerLoad>,
+    loads: &SortedMap<Peer, PeerLoad>,
     config: &Config,
     chunk: u32,
     retry: &RetryState,
@@ -341,6 +340,6 @@ fn start_next_round(config: &Config, now: Instant, retry: &mut RetryState) {
     retry.failed_peers.clear();
 }
 
-fn outstanding_requests(loads: &BTreeMap<Peer, PeerLoad>, peer: Peer) -> u32 {
+fn outstanding_requests(loads: &SortedMap<Peer, PeerLoad>, peer: Peer) -> u32 {
     loads.get(&peer).map_or(0, |load| load.requests)
 }

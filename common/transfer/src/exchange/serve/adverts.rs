@@ -1,9 +1,8 @@
 //! Tracks the *followers* of each blob, the peers that subscribe to it, and batches the *adverts*
 //! that tell them about new chunks and about each other.
 
-use std::collections::BTreeMap;
-
 use allhands_common::blob::BlobId;
+use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, ChunkSet, HAVE_NODES_MAX, HAVE_RANGES_MAX};
 
@@ -20,7 +19,7 @@ struct Follower {
 
 #[derive(Debug, Default)]
 pub(super) struct Adverts {
-    followers_by_blob: BTreeMap<BlobId, BTreeMap<Peer, Follower>>,
+    followers_by_blob: SortedMap<BlobId, SortedMap<Peer, Follower>>,
     /// When the next adverts are sent.
     next_send_at: Option<Instant>,
 }
@@ -127,8 +126,8 @@ impl Adverts {
         }
         self.next_send_at = None;
         let mut more = false;
-        for (blob, followers) in &mut self.followers_by_blob {
-            for (peer, follower) in followers {
+        for (blob, followers) in self.followers_by_blob.iter_mut() {
+            for (peer, follower) in followers.iter_mut() {
                 if follower.unannounced_chunks.is_empty() && follower.peers_to_introduce.is_empty()
                 {
                     continue;

@@ -7,8 +7,9 @@
 //! failure is redirected only to an earlier one, so two nodes can wait for each other only after
 //! failures.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
+use allhands_common::hash_map::HashMap;
 use allhands_common::time::Instant;
 
 use super::super::Peer;
@@ -35,7 +36,7 @@ struct RedirectTree {
 
 #[derive(Debug, Default)]
 pub(super) struct RecentSends {
-    trees: BTreeMap<ChunkKey, RedirectTree>,
+    trees: HashMap<ChunkKey, RedirectTree>,
     /// When each tree may expire, oldest first.
     expiries: VecDeque<(Instant, ChunkKey)>,
 }

@@ -4,12 +4,12 @@
 //! every other. Workers can redial each other when needed. Connections with programs and relays
 //! stay open, since these may rely on a connection that they have not used yet.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use allhands_common::net::access::Role;
 use allhands_common::net::cause::CloseCode;
 use allhands_common::net::connection::Connection;
+use allhands_common::sorted::SortedMap;
 use tokio::time::Instant;
 
 use super::{HolderLinkError, Shell};
@@ -26,7 +26,7 @@ const GRACE_SWEEPS: u32 = 20;
 /// Tracks a worker's connections with other workers, in order to close the idle ones.
 #[derive(Debug, Default)]
 pub(super) struct IdleSweeper {
-    peers: BTreeMap<Peer, PeerConnections>,
+    peers: SortedMap<Peer, PeerConnections>,
     pub(super) next_sweep_at: Option<Instant>,
 }
 

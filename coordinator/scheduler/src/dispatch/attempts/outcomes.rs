@@ -1,7 +1,6 @@
 //! Handles the outcomes that workers report. A failure that will be retried counts as one try of
 //! its task. All other outcomes are proposed to the log.
 
-use alloc::collections::BTreeMap;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
@@ -14,6 +13,7 @@ use allhands_common::segment::{
     ARITY_MAX, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, RUN_AGAIN, Segment, SegmentBuilder,
     is_value,
 };
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::worker::Order;
 use bytes::Bytes;
 
@@ -181,8 +181,8 @@ impl AttemptHandler<'_> {
         origin: ReportOrigin,
         range: TaskRange,
         segment: Segment,
-    ) -> (Segment, BTreeMap<u32, u64>) {
-        let mut excused = BTreeMap::new();
+    ) -> (Segment, SortedMap<u32, u64>) {
+        let mut excused = SortedMap::new();
         if !self.state.has_lineage() {
             return (segment, excused);
         }
@@ -192,7 +192,7 @@ impl AttemptHandler<'_> {
         {
             excused.insert(range.start, wait.as_millis() as u64);
         }
-        let mut errors = BTreeMap::new();
+        let mut errors = SortedMap::new();
         let failures = segment.tag_ranges().filter(|(tag, _)| matches!(*tag, ERROR | FAILED));
         for row in failures.flat_map(|(_, rows)| rows.start..rows.end) {
             let index = range.start + row;

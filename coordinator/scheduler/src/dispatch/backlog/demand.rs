@@ -1,10 +1,9 @@
 //! Estimates how many additional workers of a given kind the waiting tasks could use. Only tasks
 //! that wait for free resources count.
 
-use alloc::collections::BTreeMap;
-
 use allhands_common::id::BatchId;
 use allhands_common::resources::Resources;
+use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::Demand;
 
@@ -48,7 +47,7 @@ impl Dispatcher {
         let batches =
             || runnable.iter().filter_map(|(id, tasks)| Some((*id, state.batches.get(id)?, tasks)));
         let cap = |batch: &Batch| u64::try_from(batch.spec.policy.n_jobs).ok();
-        let mut used = BTreeMap::<_, u64>::new();
+        let mut used = SortedMap::<_, u64>::new();
         for (_, batch, tasks) in batches().filter(|(_, batch, _)| cap(batch).is_some()) {
             *used.entry((batch.job, batch.call_number)).or_default() += tasks.running;
         }
@@ -90,12 +89,12 @@ impl Dispatcher {
         demand
     }
 
-    fn runnable_tasks(&self, state: &State) -> BTreeMap<BatchId, RunnableTasks> {
+    fn runnable_tasks(&self, state: &State) -> SortedMap<BatchId, RunnableTasks> {
         // With a `batch_size`, the tasks of each range run one after the other.
         let concurrency = |batch: &Batch, tasks: u32| {
             u64::from(tasks.div_ceil(batch.spec.policy.batch_size.unwrap_or(1).max(1)))
         };
-        let mut all = BTreeMap::<BatchId, RunnableTasks>::new();
+        let mut all = SortedMap::<BatchId, RunnableTasks>::new();
         // Include batches at their concurrency cap: a negative `n_jobs` is relative to the slot
         // count, so more workers would raise the cap.
         let at_cap = self.backlog.iter().map(|(id, _)| *id).filter(|id| {

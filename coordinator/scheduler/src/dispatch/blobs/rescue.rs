@@ -4,12 +4,13 @@
 //! The leader copies a blob first, and then lists it in the log. That makes the other coordinators
 //! copy it. The draining workers may go once a second coordinator has it.
 
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::blob::{BlobRef, CHUNK_BYTES};
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::BlobId;
+use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::NeededBy;
 
@@ -29,11 +30,11 @@ const CLAIMS_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Rescues {
-    by_blob: BTreeMap<BlobId, (BlobRef, Stage)>,
+    by_blob: SortedMap<BlobId, (BlobRef, Stage)>,
     /// The blobs to copy next, the most important last.
     queue: Vec<BlobRef>,
     copies_in_flight: usize,
-    failed_at: BTreeMap<BlobId, Instant>,
+    failed_at: HashMap<BlobId, Instant>,
     /// The sum of the [`weight`]s in `by_blob`.
     used_bytes: u64,
     bytes_max: u64,

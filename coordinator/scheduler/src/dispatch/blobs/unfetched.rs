@@ -4,12 +4,11 @@
 //! The count is soft state. It starts with the first fetch, restarts under a new leader, and is
 //! dropped with the batch.
 
-use alloc::collections::BTreeMap;
-
 use allhands_common::blob::BlobRef;
 use allhands_common::limit::UNFETCHED_BYTES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{STORED, Segment};
+use allhands_common::sorted::SortedMap;
 
 /// The sizes of a batch's unfetched results, by task.
 #[derive(Debug, Default)]
@@ -17,7 +16,7 @@ pub(in crate::dispatch) struct UnfetchedResults {
     /// Counting starts only when the client reports its first fetch. Otherwise a client that
     /// fetches results lazily would pause its batch for ever.
     is_counting: bool,
-    bytes_by_task: BTreeMap<u32, u64>,
+    bytes_by_task: SortedMap<u32, u64>,
     total_bytes: u64,
 }
 

@@ -4,12 +4,12 @@
 //! A value is normally kept by the worker that has made it, without a claim. It is claimed if it
 //! needs more copies, or if that worker drains.
 
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::BLOB_UPDATES_MAX;
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::recovery::RecoveryToClient;
 
@@ -124,7 +124,7 @@ impl BlobHandler<'_> {
         worker: WorkerId,
         out: &mut Vec<Action>,
     ) {
-        let mut by_session = BTreeMap::<SessionId, Vec<BlobRef>>::new();
+        let mut by_session = SortedMap::<SessionId, Vec<BlobRef>>::new();
         for id in self.blobs.stored_by(worker) {
             if let Some(claimed) = self.blobs.claimed.get(&id)
                 && !claimed.replicas.keys().any(|replica| self.workers.is_usable(*replica))

@@ -3,11 +3,11 @@
 //! Workers enforce their own memory limits, so this only avoids evictions and waiting. A new leader
 //! starts without measurements.
 
-use alloc::collections::BTreeMap;
 use core::time::Duration;
 
 use allhands_common::id::{AttemptId, BatchId, WorkerId};
 use allhands_common::range::TaskRange;
+use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
 use super::{CandidateBatch, WaitUntil, WorkerFilter};
@@ -28,7 +28,7 @@ pub(in crate::dispatch) struct MemoryNeed {
     /// report.
     last_measurement: Option<(u64, Instant)>,
     /// Tasks that were too large for a worker, each with the memory of that worker.
-    exceeded_limits: BTreeMap<u32, u64>,
+    exceeded_limits: SortedMap<u32, u64>,
 }
 
 impl MemoryNeed {

@@ -5,11 +5,11 @@
 //! a *proven* worker, on which its function has succeeded. This applies only if a proven worker
 //! exists or is likely to exist soon.
 
-use alloc::collections::BTreeMap;
 use core::time::Duration;
 
 use allhands_common::id::WorkerId;
 use allhands_common::range::TaskRange;
+use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use smallvec::SmallVec;
 
@@ -31,7 +31,7 @@ const RANGE_TASKS_MAX: usize = 256;
 
 /// The unfinished tasks of a batch that have been tried.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct TriedTasks(BTreeMap<u32, TryHistory>);
+pub(in crate::dispatch) struct TriedTasks(SortedMap<u32, TryHistory>);
 
 /// The workers on which a task has been tried. A new leader knows that the task was tried, but not
 /// where.

@@ -5,12 +5,12 @@
 //! slot. So while identities compete, ranges go only to idle slots, and unstarted tasks are
 //! retracted from identities that hold more ranges than a waiting identity does.
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::id::{AttemptId, JobId};
+use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
 use super::affinity::affinity;
@@ -32,14 +32,14 @@ const EXCESS_USE_MAX: Duration = Duration::from_secs(60);
 pub(in crate::dispatch) struct FairShare {
     /// How much longer each identity has recently held slots than the others. It breaks ties, for
     /// example in a cluster with a single slot.
-    excess_use: BTreeMap<String, Duration>,
+    excess_use: SortedMap<String, Duration>,
     next_retract_at: Option<Instant>,
 }
 
 /// A snapshot of how many ranges each identity holds, and which identities wait for slots.
 pub(super) struct Shares<'a> {
     state: &'a State,
-    ranges_by_owner: BTreeMap<&'a str, u32>,
+    ranges_by_owner: SortedMap<&'a str, u32>,
     /// Identities with queued batches that some worker could run.
     waiting_owners: Vec<&'a str>,
 }
@@ -75,7 +75,7 @@ impl FairShare {
 
 impl<'a> Shares<'a> {
     pub(super) fn new(state: &'a State, queues: &Queues, workers: &Workers) -> Self {
-        let mut ranges_by_owner = BTreeMap::new();
+        let mut ranges_by_owner = SortedMap::new();
         for (job, held) in queues.running_ranges() {
             *ranges_by_owner.entry(owner(state, *job)).or_default() += held;
         }

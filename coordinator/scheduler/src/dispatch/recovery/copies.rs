@@ -4,13 +4,13 @@
 //! A cluster that has lost a worker will probably lose more. So the blobs of slow tasks then get a
 //! *spare copy*, which a worker keeps only while it has room.
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::id::{JobId, TaskId, WorkerId};
 use allhands_common::lineage::DataId;
 use allhands_common::range::TaskRange;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::Order;
 
@@ -108,7 +108,7 @@ impl Dispatcher {
     pub(in crate::dispatch) fn hand_over_values(&mut self, state: &State, worker: WorkerId) {
         let producers =
             self.blobs.stored_by(worker).flat_map(|blob| state.producers_of(DataId::Blob(blob)));
-        for task in producers.collect::<BTreeSet<_>>() {
+        for task in producers.collect::<SortedSet<_>>() {
             // The calls that take an array have their own claim on it.
             let Some(value) = state.tracked_value(task).filter(|it| it.call_array.is_none()) else {
                 continue;
@@ -132,7 +132,7 @@ impl Dispatcher {
     fn store_values_of_silent_programs(&mut self, now: Instant, state: &State) {
         let silent =
             state.jobs.iter().filter(|(_, job)| self.clients.is_silent(now, state, &job.session));
-        let mut bytes_by_job: BTreeMap<JobId, u64> = silent.map(|(id, _)| (*id, 0)).collect();
+        let mut bytes_by_job: SortedMap<JobId, u64> = silent.map(|(id, _)| (*id, 0)).collect();
         if bytes_by_job.is_empty() {
             return;
         }

@@ -1,13 +1,13 @@
 //! Why pools cannot start workers. A program whose tasks wait for such a pool is told once, and
 //! `allhands explain` has the latest reason.
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::String;
 use core::time::Duration;
 
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::resources::Resources;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 
 use crate::State;
@@ -19,14 +19,14 @@ const REPORT_TTL: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct PoolFailures {
     /// The latest report for each kind of worker, by its resources and architecture.
-    reports: BTreeMap<(Resources, Option<String>), FailureReport>,
-    notified_jobs: BTreeSet<JobId>,
+    reports: SortedMap<(Resources, Option<String>), FailureReport>,
+    notified_jobs: SortedSet<JobId>,
 }
 
 #[derive(Debug)]
 struct FailureReport {
     text: String,
-    waiting_batches: BTreeSet<BatchId>,
+    waiting_batches: SortedSet<BatchId>,
     expires_at: Instant,
 }
 
@@ -40,7 +40,7 @@ impl Dispatcher {
         arch: Option<&str>,
         text: &str,
     ) {
-        let mut waiting_batches = BTreeSet::new();
+        let mut waiting_batches = SortedSet::new();
         self.estimate_demand(state, offer, arch, |batch| _ = waiting_batches.insert(batch));
         let PoolFailures { reports, notified_jobs } = &mut self.pool_failures;
         reports.retain(|_, report| now < report.expires_at);

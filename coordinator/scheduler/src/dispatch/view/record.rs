@@ -10,7 +10,8 @@
 //! A record outlives its job, because users often inspect it after the program has ended. If the
 //! job history is enabled, it gets an attempt's stretches when the attempt ends.
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::BTreeMap;
+use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
@@ -58,7 +59,7 @@ pub(in crate::dispatch) struct Records {
     pub(in crate::dispatch) history_buffer: Option<HistoryBuffer>,
     jobs: BTreeMap<JobId, Record>,
     /// The stretches of open attempts.
-    open_attempts: BTreeMap<AttemptId, OpenAttempt>,
+    open_attempts: SortedMap<AttemptId, OpenAttempt>,
     /// When tasks became ready, if that was later than their submission. Maps (batch, first task)
     /// to (end of the range, time).
     ready_times: SortedMap<(BatchId, u32), (u32, Moment)>,

@@ -1,7 +1,6 @@
 //! Jobs that have started no task yet. After ten seconds in the queue, such a job shows as queued,
 //! and its program is told once what it waits for.
 
-use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -101,8 +100,11 @@ impl Dispatcher {
     }
 
     /// Finds the attempts of all these jobs in one pass.
-    fn assignments_of(&self, jobs: &SortedMap<JobId, UnstartedJob>) -> BTreeMap<JobId, Assignment> {
-        let mut found = BTreeMap::new();
+    fn assignments_of(
+        &self,
+        jobs: &SortedMap<JobId, UnstartedJob>,
+    ) -> SortedMap<JobId, Assignment> {
+        let mut found = SortedMap::new();
         let running = self.backlog.queues().running_ranges();
         if !jobs.keys().any(|job| running.contains_key(job)) {
             return found;

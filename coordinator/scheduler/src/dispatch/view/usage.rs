@@ -1,13 +1,14 @@
 //! The running tasks and their resource usage, as workers have last reported them. A new leader
 //! starts empty.
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::time::Duration;
 
+use allhands_common::hash_map::HashSet;
 use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::truncate_name;
 use allhands_common::wire::history::truncate_text;
@@ -33,10 +34,10 @@ const FUNCTIONS_SHOWN_MAX: usize = 1000;
 
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct UsageTracker {
-    worker_reports: BTreeMap<WorkerId, UsageReport>,
-    functions: BTreeMap<JobId, BTreeMap<String, FunctionUsage>>,
+    worker_reports: SortedMap<WorkerId, UsageReport>,
+    functions: SortedMap<JobId, SortedMap<String, FunctionUsage>>,
     /// The jobs whose programs were told of a straggler.
-    warned_jobs: BTreeSet<JobId>,
+    warned_jobs: HashSet<JobId>,
 }
 
 #[derive(Debug)]
@@ -171,8 +172,8 @@ impl Dispatcher {
     }
 
     /// For each job with a straggler, the age of the oldest in milliseconds.
-    pub fn oldest_straggler_ages(&self, now: Instant, state: &State) -> BTreeMap<JobId, u64> {
-        let mut oldest = BTreeMap::new();
+    pub fn oldest_straggler_ages(&self, now: Instant, state: &State) -> SortedMap<JobId, u64> {
+        let mut oldest = SortedMap::new();
         for open_task in
             self.open_tasks(now, state).filter(|open_task| open_task.peer_mean_us.is_some())
         {
@@ -217,7 +218,7 @@ impl Dispatcher {
         let theirs = self.open_tasks(now, state).filter(|open_task| open_task.job == job);
         let attempts =
             theirs.map(|open_task| open_task.peer_mean_us.and(Some(open_task.sample.attempt)));
-        Some(attempts.collect::<Option<BTreeSet<_>>>()?.len())
+        Some(attempts.collect::<Option<SortedSet<_>>>()?.len())
     }
 
     fn open_tasks<'a>(

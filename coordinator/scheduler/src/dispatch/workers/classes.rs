@@ -5,13 +5,11 @@
 //! form a *family*, and share its index of workers. Nothing that happens for each range visits all
 //! classes.
 
-use alloc::collections::{BTreeMap, BTreeSet};
-
 use allhands_common::id::WorkerId;
 use allhands_common::policy::Policy;
 use allhands_common::program::{Program, ProgramId};
 use allhands_common::resources::Resources;
-use allhands_common::sorted::SortedMap;
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 
 use super::{Worker, Workers};
@@ -49,7 +47,7 @@ pub(super) struct Family {
     /// What each of the family's classes needs at least.
     pub(super) least_need: Resources,
     /// The workers that can run that, with their loads, least loaded first.
-    pub(super) workers: BTreeSet<(u32, WorkerId)>,
+    pub(super) workers: SortedSet<(u32, WorkerId)>,
 }
 
 #[derive(Debug)]
@@ -93,8 +91,8 @@ impl Class<'_> {
 /// All classes of the programs that jobs run.
 #[derive(Debug, Default)]
 pub(super) struct Classes {
-    by_id: BTreeMap<ClassId, ClassEntry>,
-    by_requirements: BTreeMap<(ProgramId, Resources), ClassId>,
+    by_id: SortedMap<ClassId, ClassEntry>,
+    by_requirements: SortedMap<(ProgramId, Resources), ClassId>,
     pub(super) families: SortedMap<FamilyId, Family>,
     next_family: u32,
     next_number: u32,
@@ -214,7 +212,7 @@ impl Workers {
     /// Forgets the classes of programs that no job runs any more.
     pub(in crate::dispatch) fn retain_programs(&mut self, used: impl Fn(&ProgramId) -> bool) {
         let programs = self.classes.families.values().map(|family| family.program.id);
-        let gone: BTreeSet<ProgramId> = programs.filter(|id| !used(id)).collect();
+        let gone: SortedSet<ProgramId> = programs.filter(|id| !used(id)).collect();
         if !gone.is_empty() {
             self.classes.retain(|program, _| !gone.contains(program));
         }
@@ -227,7 +225,7 @@ impl Workers {
             let class_of = |batch: &Batch| {
                 self.find_class(&state.job_of(batch)?.program, &batch.spec.policy.resources)
             };
-            let used: BTreeSet<ClassId> = state.batches.values().filter_map(class_of).collect();
+            let used: SortedSet<ClassId> = state.batches.values().filter_map(class_of).collect();
             self.classes.retain(|_, id| used.contains(&id));
         }
     }

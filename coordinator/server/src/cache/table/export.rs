@@ -1,12 +1,12 @@
 //! Counts and reads the results that a user exports, in key order and in short steps. The results
 //! of one owner are neighbours in that order.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::ops::Bound;
 
 use allhands_common::caching::{CacheKey, CachedFunction, RUN_PREFIX};
 use allhands_common::codec;
+use allhands_common::hash_map::{Entry, HashMap};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::cache_transfer::{
     PageFunction, PageResult, ResultFilter, ResultPage, Summary, Tally, TransferResponse,
 };
@@ -103,7 +103,7 @@ impl Table {
         let mut page = ResultPage::default();
         let mut damaged = Vec::new();
         let mut size = PageSize::default();
-        let mut function_indexes = BTreeMap::new();
+        let mut function_indexes = SortedMap::new();
         let mut buffer = Vec::new();
         let next = self.scan_selected(filter, after, now_ms, |result| {
             let is_other_owner = result.origin.is_some_and(|(owner, _)| *owner != page.owner);
@@ -153,7 +153,7 @@ impl Table {
         let last = of_owner(CacheKey([u8::MAX; 32]));
         let range = (start.as_ref().map(|key| &key.0[..]), Bound::Included(&last.0[..]));
         let txn = self.env.read_txn()?;
-        let mut origins = BTreeMap::new();
+        let mut origins = HashMap::default();
         for (seen, row) in self.results.range(&txn, &range)?.enumerate() {
             let (key, encoded) = row?;
             let Ok(key) = key.try_into().map(CacheKey) else { continue };

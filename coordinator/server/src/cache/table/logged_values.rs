@@ -4,13 +4,13 @@
 //! results use. Once the cache has the only link to a file, holes are punched into the unused
 //! ranges. So the cache takes only the space of its results, and never moves a result.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use allhands_common::sorted::SortedSet;
 use allhands_os::disk::{Disk, DiskFile, RealDisk};
 use heed::types::{Bytes, Unit};
 use heed::{Database, RwTxn};
@@ -27,7 +27,7 @@ pub(super) struct LoggedValues {
     /// segment share a location.
     locations: Database<Bytes, Unit>,
     /// The files that may have unused space.
-    untrimmed_files: Mutex<BTreeSet<u64>>,
+    untrimmed_files: Mutex<SortedSet<u64>>,
 }
 
 impl LoggedValues {
@@ -76,7 +76,7 @@ impl LoggedValues {
         self.directory.join(file.to_string())
     }
 
-    fn lock_untrimmed(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+    fn lock_untrimmed(&self) -> MutexGuard<'_, SortedSet<u64>> {
         self.untrimmed_files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

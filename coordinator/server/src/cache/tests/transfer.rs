@@ -1,5 +1,7 @@
 //! Exports and imports keep the results' owners, ages and promises.
 
+use std::collections::BTreeMap;
+
 use allhands_common::wire::cache_transfer::{
     PageFunction, PageResult, ResultFilter, ResultPage, TransferRequest,
 };

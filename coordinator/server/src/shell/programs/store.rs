@@ -3,7 +3,6 @@
 //! A file gets its name only after it is synced. A file found at start is served only after its
 //! hash was checked, so neither a crash nor an outside change can make the store serve wrong bytes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,6 +10,7 @@ use std::sync::Arc;
 
 use allhands_common::blob::Manifest;
 use allhands_common::program::{Piece, ProgramId};
+use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_store::program::{self, id_of, manifest_of};
 use bytes::Bytes;
 
@@ -22,7 +22,7 @@ pub(super) const STORE_BYTES_MAX: u64 = 8 << 30;
 pub(super) struct Store {
     dir: PathBuf,
     bytes_max: u64,
-    programs: BTreeMap<ProgramId, StoredProgram>,
+    programs: SortedMap<ProgramId, StoredProgram>,
     /// A logical clock that advances at each use of a program.
     use_counter: u64,
 }
@@ -55,7 +55,7 @@ impl Store {
         // Uses before this process started are unknown, so modification times approximate their
         // order.
         found.sort();
-        let mut store = Self { dir, bytes_max, programs: BTreeMap::new(), use_counter: 0 };
+        let mut store = Self { dir, bytes_max, programs: SortedMap::new(), use_counter: 0 };
         for (_, id, bytes) in found {
             store.insert(id, bytes, None);
         }
@@ -108,7 +108,7 @@ impl Store {
     }
 
     /// Removes the least recently used programs until the rest fits. Never removes a `live` one.
-    pub(super) fn evict(&mut self, live: &BTreeSet<ProgramId>) {
+    pub(super) fn evict(&mut self, live: &SortedSet<ProgramId>) {
         let mut total: u64 = self.programs.values().map(|stored| stored.size_bytes).sum();
         while total > self.bytes_max {
             let idle = self.programs.iter().filter(|(id, _)| !live.contains(id));

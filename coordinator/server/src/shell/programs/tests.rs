@@ -8,6 +8,7 @@ use allhands_common::frame::PROTOCOL_VERSION;
 use allhands_common::id::{CoordinatorId, LogIndex, RequestId, SessionId};
 use allhands_common::program::Platform;
 use allhands_common::role::Role;
+use allhands_common::sorted::SortedSet;
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::data::{Holder, Node};
 use allhands_scheduler::{Command, Entry};
@@ -351,7 +352,7 @@ fn least_recently_used_program_is_evicted_unless_in_use() {
         id
     });
     store.is_verified(ids[0]);
-    store.evict(&BTreeSet::from([ids[1]]));
+    store.evict(&SortedSet::from([ids[1]]));
     assert_eq!(ids.map(|id| store.contains(id)), [true, true, false, false]);
     assert_eq!(ids.map(|id| store.path(id).exists()), [true, true, false, false]);
     store.evict(&ids.into());

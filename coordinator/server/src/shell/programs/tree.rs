@@ -4,9 +4,9 @@
 //! leader sends one, and a chunk reaches a thousand workers within ten hops. A worker fetches only
 //! from earlier requesters, so no two workers wait for each other.
 
-use std::collections::BTreeMap;
 use std::iter::successors;
 
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::WorkerId;
 
 /// The workers that have asked for one program.
@@ -15,7 +15,7 @@ pub(super) struct Tree {
     /// The parent of the worker at index `n` is at `(n - 1) / 2`.
     workers: Vec<WorkerId>,
     /// Each worker's place in `workers`, and how often it has asked.
-    positions: BTreeMap<WorkerId, (usize, usize)>,
+    positions: HashMap<WorkerId, (usize, usize)>,
 }
 
 impl Tree {

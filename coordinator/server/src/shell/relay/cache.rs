@@ -1,10 +1,11 @@
 //! The relay's memory: the most recent chunks, kept for other nodes that request them soon.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::blob::{BlobId, Manifest};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_transfer::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 use bytes::Bytes;
@@ -20,8 +21,8 @@ pub(super) struct Cache(Mutex<Contents>);
 
 #[derive(Debug, Default)]
 struct Contents {
-    manifests: BTreeMap<BlobId, Arc<Manifest>>,
-    chunks: BTreeMap<(BlobId, u32), Bytes>,
+    manifests: SortedMap<BlobId, Arc<Manifest>>,
+    chunks: SortedMap<(BlobId, u32), Bytes>,
     /// The cached chunks, oldest first.
     eviction_order: VecDeque<(BlobId, u32)>,
 }

@@ -1,12 +1,12 @@
 //! The store that the relay serves from. It appears to have every blob in full, and fetches each
 //! chunk on request.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
+use allhands_common::sorted::SortedMap;
 use allhands_common::wire::data::{ChunkRange, ChunkSet, Holder};
 use allhands_transfer::node::{Fetch, Transfer};
 use allhands_transfer::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
@@ -23,7 +23,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The holders of the relayed blobs.
 #[derive(Debug, Default)]
-pub(super) struct Sources(Mutex<BTreeMap<BlobId, Source>>);
+pub(super) struct Sources(Mutex<SortedMap<BlobId, Source>>);
 
 /// A blob's length and holders.
 type Source = (u64, Vec<(Holder, bool)>);
@@ -49,13 +49,13 @@ pub(super) struct PassThroughStore {
     /// The transfer node that serves this store, and also fetches for it.
     node: OnceLock<Transfer>,
     /// The manifests of the blobs that are files of this coordinator, while those exist.
-    files: Mutex<BTreeMap<BlobId, Weak<Manifest>>>,
+    files: Mutex<SortedMap<BlobId, Weak<Manifest>>>,
     runtime: Handle,
 }
 
 impl PassThroughStore {
     pub(super) const fn new(cache: Arc<Cache>, sources: Arc<Sources>, runtime: Handle) -> Self {
-        Self { cache, sources, node: OnceLock::new(), files: Mutex::new(BTreeMap::new()), runtime }
+        Self { cache, sources, node: OnceLock::new(), files: Mutex::new(SortedMap::new()), runtime }
     }
 
     /// Sets the node that fetches requested chunks.

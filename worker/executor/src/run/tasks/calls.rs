@@ -3,11 +3,12 @@
 //!
 //! A task with too many unfinished calls waits for some to end before it makes another.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_calls::writer::CallSegment;
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
 use allhands_common::options::variables::Variables;
@@ -33,7 +34,7 @@ static HAS_ANONYMOUS_REQUEST: AtomicBool = AtomicBool::new(false);
 #[derive(Debug, Default)]
 pub(in crate::run) struct TaskCalls {
     /// How often each call was made, by hash.
-    count_by_hash: BTreeMap<[u8; 32], u32>,
+    count_by_hash: HashMap<[u8; 32], u32>,
     total: u32,
     /// Single calls that may be unfinished, oldest first.
     unchecked: VecDeque<BatchId>,
@@ -198,6 +199,8 @@ fn call_number(batch: BatchId) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use allhands_common::sorted::SortedMap;
+
     use super::*;
 
     #[test]
@@ -216,7 +219,7 @@ mod tests {
     fn scanning_pending_child_calls_for_finished_ones_takes_linear_time() {
         let task = TaskId { batch: BatchId::default(), index: 0 };
         let id = |number: u32| BatchId::of_task(task, &[0; 32], number);
-        let mut ids = BTreeMap::new();
+        let mut ids = SortedMap::new();
         let mut calls = TaskCalls::default();
         // Nearly as many as may be open never end, the others at once.
         let stays = UNFINISHED_CALLS_MAX as u32 - 10;
