@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import os
 import shutil
 import subprocess
@@ -79,6 +80,12 @@ class Sandbox:
                 digest = hashlib.sha256(file.read_bytes()).hexdigest()
                 text += f"{file.relative_to(project)} {digest}\n"
         return text
+
+    def job_state(self, allhands: Path, name: str) -> str | None:
+        """The state of the job of this name, if there is one."""
+        jobs = json.loads(self.run(allhands, "jobs", "--json"))
+        states = {job["name"]: job.get("state") for job in jobs["jobs"] + jobs["over"]}
+        return states.get(name)
 
     @contextlib.contextmanager
     def cluster(self, allhands: Path, *options: str, hide: Path | None = None) -> Iterator[None]:
