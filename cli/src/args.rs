@@ -89,11 +89,7 @@ pub(crate) enum Command {
     CreateWorker { dir: PathBuf },
     /// Internal: forward the UDP traffic of a program that connects through a gateway
     #[command(hide = true)]
-    Tunnel {
-        /// Forward one TCP connection instead
-        #[arg(long, value_name = "HOST:PORT")]
-        tcp: Option<String>,
-    },
+    Tunnel,
     /// Show coordinators, workers and totals
     Status(QueryArgs),
     /// List running and finished jobs

@@ -199,10 +199,10 @@ impl AdminClient {
         &self,
         selection: InspectRequest,
     ) -> Result<InspectResponse, AdminError> {
-        self.request(&AdminRequest::Inspect(selection))
-            .await?
-            .into_inspection()
-            .ok_or(AdminError::Unexpected)
+        match self.request(&AdminRequest::Inspect(selection)).await? {
+            AdminResponse::Inspect(inspection) => Ok(inspection),
+            _ => Err(AdminError::Unexpected),
+        }
     }
 
     /// Whether any coordinator accepts a connection. This check works with an identity of any role.
@@ -368,19 +368,11 @@ async fn send_to_coordinator(
     request: AdminRequest,
 ) -> Result<AdminResponse, CoordinatorError> {
     let (mut link, connection) = admin_dialler(endpoint, address).dial().await?;
-    // A coordinator that would not understand the request is only asked whether it leads.
-    let is_understood = request.exists_in(link.version());
-    let request = if is_understood { request } else { AdminRequest::Jobs };
     let response = exchange(&mut link, request).await?;
     connection.close(CloseCode::Done, "");
     match response {
         AdminResponse::NotLeader { leader } => Err(CoordinatorError::NotLeader { leader }),
-        response if is_understood => Ok(response),
-        _ => Ok(AdminResponse::Refused(
-            "the leader's release is too old for this request, so nothing was done: upgrade the \
-             coordinators"
-                .into(),
-        )),
+        response => Ok(response),
     }
 }
 
@@ -393,7 +385,6 @@ pub(crate) async fn exchange(
     link: &mut AdminLink,
     request: AdminRequest,
 ) -> Result<AdminResponse, CoordinatorError> {
-    let request = request.for_protocol(link.version());
     let round_trip = async {
         link.send(request, Vec::new().into()).await?;
         link.recv().await?.ok_or(LinkDown::Ended)

@@ -48,20 +48,10 @@ pub const MAGIC: [u8; 4] = *b"AHND";
 /// The newest protocol that this build speaks.
 pub const PROTOCOL_VERSION: u16 = 19;
 
-/// The first protocol that has [`InspectRequest`](crate::wire::admin::InspectRequest).
-pub const INSPECT_VERSION: u16 = 19;
-
-/// The first protocol in which an admin link can name an owner of cached results, or carry the
-/// dashboard.
-pub const REMOTE_USERS_VERSION: u16 = 19;
-
-/// The first protocol that can [export and import](crate::wire::cache_transfer) cached results.
+/// The first protocol version whose log may [import](crate::wire::cache_transfer) cached results.
 pub const CACHE_TRANSFER_VERSION: u16 = 19;
 
-/// The first protocol whose workers show a renewed certificate to their coordinators.
-pub const SHOWN_RENEWAL_VERSION: u16 = 19;
-
-/// The first protocol in which coordinators keep [lineage](crate::lineage) and park sessions.
+/// The first protocol version whose log keeps [lineage](crate::lineage) and parks sessions.
 pub const LINEAGE_VERSION: u16 = 19;
 
 /// The first protocol version whose log may refer to [results in workers' memory](crate::resident).
@@ -69,7 +59,7 @@ pub const LINEAGE_VERSION: u16 = 19;
 pub const RESIDENT_VALUES_VERSION: u16 = 18;
 
 /// The oldest supported protocol: that of the last release.
-pub const OLDEST_VERSION: u16 = 18;
+pub const OLDEST_VERSION: u16 = 19;
 
 /// The newest protocol version that this process speaks. Tests can override the number, without
 /// changing any behaviour.

@@ -7,7 +7,6 @@ use std::time::Instant;
 use allhands_authority::IntermediateAuthority;
 use allhands_authority::renewal;
 use allhands_common::chain::chain;
-use allhands_common::frame::SHOWN_RENEWAL_VERSION;
 use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{
@@ -197,15 +196,9 @@ impl Acceptor {
 
     async fn serve_worker(self, peer: &PeerIdentity, link: Link<ToWorker, FromWorker>) {
         let certificates = &self.peer_service.observer.worker_certificates;
-        // An older worker may renew its certificate without this coordinator's knowledge.
-        let is_tracked = link.version() >= SHOWN_RENEWAL_VERSION;
-        if is_tracked {
-            certificates.on_link_up(peer);
-        }
+        certificates.on_link_up(peer);
         self.server.serve_worker(&peer.name, link.into()).await;
-        if is_tracked {
-            certificates.on_link_down(peer);
-        }
+        certificates.on_link_down(peer);
     }
 
     async fn serve_link(self, incoming: IncomingLink) {

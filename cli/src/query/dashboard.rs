@@ -25,7 +25,6 @@ use crate::operator::AdminError;
 use crate::output;
 
 mod forward;
-mod protocol_18;
 
 use forward::Forwarder;
 
@@ -68,10 +67,11 @@ pub(crate) fn show_dashboard(query: &QueryArgs) -> anyhow::Result<()> {
                 return output::print(&LinksView { links }, query.json);
             }
         }
-        let Some(forwarder) = Forwarder::open(operator).await? else {
-            return protocol_18::show(operator, &view, query.json).await;
-        };
-        print_login_hint("allhands dashboard");
+        let forwarder = Forwarder::open(operator).await?;
+        output::notice(
+            "Open this login link. It works once, within five minutes, and goes through `allhands \
+             dashboard` until Ctrl-C:",
+        );
         let links = [(forwarder.coordinator.0, forwarder.login_link.clone())].into();
         output::print(&LinksView { links }, query.json)?;
         forwarder.serve().await
@@ -120,12 +120,6 @@ fn link_address(link: &str) -> anyhow::Result<&str> {
     link.split('/')
         .nth(2)
         .context("the dashboard's login link has no address: this is a bug in allhands")
-}
-
-fn print_login_hint(gateway: &str) {
-    output::notice(format_args!(
-        "Open this login link. It works once, within five minutes, and goes through `{gateway}` until Ctrl-C:"
-    ));
 }
 
 impl Display for LinksView {

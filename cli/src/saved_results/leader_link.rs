@@ -80,7 +80,7 @@ impl<'a> LeaderLink<'a> {
 
 /// Returns `None` if the leader was lost just after it had answered.
 async fn find_leader(cluster: &AdminClient) -> Result<Option<OpenLink>, AdminError> {
-    // This waits for a leader, and explains if there is none or if its release is too old.
+    // This waits for a leader, and explains if there is none.
     cluster.request(&PROBE).await?;
     let AdminResponse::Members(members) = cluster.request(&AdminRequest::Members).await? else {
         return Err(AdminError::Unexpected);
@@ -90,8 +90,8 @@ async fn find_leader(cluster: &AdminClient) -> Result<Option<OpenLink>, AdminErr
     for dialler in cluster.diallers(listed) {
         probes.spawn(async move {
             let (mut link, _connection): (AdminLink, _) = dialler.dial().await.ok()?;
-            let leads = PROBE.exists_in(link.version())
-                && matches!(exchange(&mut link, PROBE).await, Ok(AdminResponse::TransferCache(_)));
+            let leads =
+                matches!(exchange(&mut link, PROBE).await, Ok(AdminResponse::TransferCache(_)));
             let (sender, receiver) = link.split();
             leads.then_some(OpenLink { sender, receiver, _connection })
         });

@@ -1,9 +1,7 @@
 //! What containers need of the command. `tests/kubernetes` has the tests with a real Kubernetes.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use allhands_common::net::identity::Identity;
 use allhands_common::net::join::JoinToken;
@@ -159,18 +157,4 @@ fn worker_names_the_temporary_directory_that_it_cannot_write() {
         allhands(["worker", "--join", "127.0.0.1:1", "--dir", env!("CARGO_TARGET_TMPDIR")]);
     let (_, _, stderr) = run(worker.env("TMPDIR", "/proc"));
     assert!(stderr.contains("in /proc: ") && stderr.contains("Set TMPDIR"), "{stderr}");
-}
-
-#[test]
-fn tunnel_forwards_a_tcp_connection_without_waiting_for_lines() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut tunnel = allhands(["tunnel", "--tcp", &listener.local_addr().unwrap().to_string()]);
-    let mut tunnel = tunnel.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut far = listener.accept().unwrap().0;
-    let mut bytes = [0; 8];
-    tunnel.stdin.as_mut().unwrap().write_all(b"ping").unwrap();
-    far.read_exact(&mut bytes[..4]).unwrap();
-    far.write_all(b"pong").unwrap();
-    tunnel.stdout.as_mut().unwrap().read_exact(&mut bytes[4..]).unwrap();
-    assert_eq!((&bytes, tunnel.wait().unwrap().code()), (b"pingpong", Some(0)));
 }

@@ -1,6 +1,6 @@
 //! The lineage of a `Parallel`'s tasks: everything needed to rerun one whose result was lost with a
 //! worker. `shell/lineage.rs` does the rerun. The lineage of executions is with the coordinators,
-//! unless those are of an earlier release.
+//! unless their log is still at an older protocol.
 //!
 //! A handle on an array holds the array's lineage, and the session holds the lineage of each
 //! undelivered large result. A lineage in turn keeps alive the values that the task's arguments

@@ -1,7 +1,6 @@
 //! Command line ↔ coordinator: an operator's queries and commands. Each request gets one reply.
 
 mod inspect;
-mod protocol_18;
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -103,7 +102,7 @@ pub enum AdminRequest {
         /// Whether workers should capture the tasks' stacks. The stacks appear in later responses.
         capture_stacks: bool,
     },
-    /// Protocol 18's form of [`InspectRequest::pool_resources`].
+    /// Retired, and kept for its position. See [`InspectRequest::pool_resources`].
     Demand(Resources),
     /// Announces that the cluster is shutting down. This concerns autoscaling pools, and workers
     /// that have an idle timeout.
@@ -111,10 +110,9 @@ pub enum AdminRequest {
     /// Has the leader send [`ToWorker::Drain`](super::worker::ToWorker::Drain) to a worker. The
     /// caller repeats the request until the worker has drained.
     Drain { worker: WorkerId, immediately: bool },
-    /// Protocol 18's form of [`InspectRequest::workers`]. It reports only whether each worker shows
-    /// programs' files at their original paths.
+    /// Retired, and kept for its position. See [`InspectRequest::workers`].
     PathModes,
-    /// Like [`Self::Demand`], for workers with this CPU architecture.
+    /// Retired, and kept for its position. See [`InspectRequest::pool_arch`].
     DemandForArch { worker_resources: Resources, arch: String },
     /// Requests the information that the [`InspectRequest`] selects. Add new queries there, instead
     /// of adding variants here.
@@ -204,10 +202,9 @@ pub enum AdminResponse {
     Usage(Usage),
     /// The response to [`AdminRequest::Tasks`].
     Tasks(RunningTasks),
-    /// The response to [`AdminRequest::Demand`]. `None` after [`AdminRequest::DismissWorkers`].
+    /// Retired, and kept for its position. See [`InspectResponse::demand`].
     Demand(Option<Demand>),
-    /// The response to [`AdminRequest::PathModes`]. Workers that have not reported their mode are
-    /// left out.
+    /// Retired, and kept for its position. See [`WorkerDetails::paths`].
     PathModes(Vec<(WorkerId, super::measurement::PathMode)>),
     /// The response to [`AdminRequest::Inspect`].
     Inspect(InspectResponse),

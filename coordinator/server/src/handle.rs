@@ -70,9 +70,7 @@ impl ServerHandle {
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let convert = |link, event| match event {
-                Event::Up { out, version, .. } => {
-                    LinkEvent::ClientUp { link, version, owner: owner.clone(), out }
-                }
+                Event::Up { out, .. } => LinkEvent::ClientUp { link, owner: owner.clone(), out },
                 Event::Received(message) => LinkEvent::Client { link, message },
                 Event::Down(_) => LinkEvent::Down { link },
             };
@@ -88,9 +86,7 @@ impl ServerHandle {
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let convert = |link, event| match event {
-                Event::Up { out, version, .. } => {
-                    LinkEvent::WorkerUp { link, version, node: node.to_owned(), out }
-                }
+                Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
                 Event::Received(message) => LinkEvent::Worker { link, message },
                 Event::Down(_) => LinkEvent::Down { link },
             };

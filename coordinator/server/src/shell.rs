@@ -77,11 +77,11 @@ const ACTIONS_CAPACITY: usize = 1024;
 #[derive(Debug)]
 pub(crate) enum LinkEvent {
     /// A client has connected.
-    ClientUp { link: LinkId, version: u16, owner: String, out: mpsc::UnboundedSender<ToClient> },
+    ClientUp { link: LinkId, owner: String, out: mpsc::UnboundedSender<ToClient> },
     /// A client has sent a message.
     Client { link: LinkId, message: FromClient },
     /// A worker has connected.
-    WorkerUp { link: LinkId, version: u16, node: String, out: mpsc::UnboundedSender<ToWorker> },
+    WorkerUp { link: LinkId, node: String, out: mpsc::UnboundedSender<ToWorker> },
     /// A worker has sent a message.
     Worker { link: LinkId, message: FromWorker },
     /// A link is gone.

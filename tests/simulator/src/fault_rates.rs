@@ -11,7 +11,7 @@ pub(crate) const SECOND: u64 = 1_000_000;
 pub(crate) struct Climate {
     /// When faults end and the liveness phase begins.
     pub(crate) faults_end: u64,
-    /// Leaders that are elected before this time have the last release's protocol, without lineage.
+    /// Leaders that are elected before this time keep the log at protocol 18, without lineage.
     pub(crate) upgrade_at: u64,
     /// Whether graphs run on machines that keep being killed, so that many values are lost.
     pub(crate) is_spot: bool,

@@ -8,7 +8,7 @@ use allhands_common::id::CoordinatorId;
 use allhands_common::net::dial::Dialler;
 use allhands_common::net::log_throttle::LogThrottle;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
@@ -24,27 +24,24 @@ pub(super) struct Forwarder {
 }
 
 impl Forwarder {
-    /// Chooses the coordinator that answers first. Returns `None` if all that answer are too old.
-    pub(super) async fn open(operator: &AdminClient) -> anyhow::Result<Option<Self>> {
+    /// Chooses the coordinator that answers first.
+    pub(super) async fn open(operator: &AdminClient) -> anyhow::Result<Self> {
         let diallers = operator.diallers(std::iter::empty());
         let mut attempts: JoinSet<_> = diallers.into_iter().map(Self::open_at).collect();
-        let mut outcome = None;
+        let mut first_error = None;
         while let Some(attempt) = attempts.join_next().await {
             match attempt? {
-                Ok(Some(forwarder)) => return Ok(Some(forwarder)),
-                Ok(None) => outcome = Some(Ok(None)),
-                failed => outcome = outcome.or(Some(failed)),
+                Ok(forwarder) => return Ok(forwarder),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        outcome.unwrap_or(Ok(None)).context("cannot forward the dashboard")
+        let error = first_error.unwrap_or_else(|| anyhow!("no coordinator's address is known"));
+        Err(error.context("cannot forward the dashboard"))
     }
 
-    async fn open_at(dialler: Dialler) -> anyhow::Result<Option<Self>> {
+    async fn open_at(dialler: Dialler) -> anyhow::Result<Self> {
         let (mut link, _): (AdminLink, _) = dialler.dial().await?;
         let request = AdminRequest::ForwardDashboard { include_login: true };
-        if !request.exists_in(link.version()) {
-            return Ok(None);
-        }
         let status = exchange(&mut link, AdminRequest::NodeStatus).await?;
         let (
             AdminResponse::NodeStatus(status),
@@ -55,7 +52,7 @@ impl Forwarder {
         };
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let login_link = format!("http://{}{path}", listener.local_addr()?);
-        Ok(Some(Self { coordinator: status.coordinator, login_link, dialler, listener }))
+        Ok(Self { coordinator: status.coordinator, login_link, dialler, listener })
     }
 
     /// Forwards connections until this process is stopped. An outage does not end it, because the

@@ -89,7 +89,7 @@ impl Shell {
         } else if spec.as_ref().is_some_and(|spec| !spec.policy.idempotent) {
             Remedy::None(Unrecoverable::NotIdempotent)
         } else {
-            // An earlier release would let the rerun repeat calls that are not idempotent.
+            // Without the cluster's lineage, the rerun could repeat calls that are not idempotent.
             let is_safe = !refs.has_called_tasks || self.client.has_cluster_lineage();
             let lineage = is_safe.then(|| self.task_lineage(task)).flatten().map(Arc::new);
             lineage.map_or(Remedy::None(Unrecoverable::NoLineage), Remedy::Rerun)

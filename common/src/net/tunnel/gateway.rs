@@ -56,7 +56,7 @@ impl Gateway {
     }
 
     /// An `ssh` command to `host` with `options`. It never prompts, since no user may be present.
-    pub fn ssh_command(host: &str, options: &[&str]) -> Command {
+    fn ssh_command(host: &str, options: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=10"]);
         // Use an existing control master, but never become one, or ending this process would end

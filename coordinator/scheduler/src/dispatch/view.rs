@@ -20,22 +20,12 @@ use allhands_common::wire::admin::{
     BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status, WorkerDetails,
     WorkerView, truncate_name,
 };
-use allhands_common::wire::measurement::PathMode;
 
 use super::Dispatcher;
 use crate::State;
 use crate::state::{Batch, Job};
 
 impl Dispatcher {
-    /// For each worker that has reported it, how the worker makes programs' files available to
-    /// tasks.
-    pub fn worker_path_modes(&self) -> Vec<(WorkerId, PathMode)> {
-        self.workers
-            .iter()
-            .filter_map(|(id, worker)| Some((*id, worker.path_mode.clone()?)))
-            .collect()
-    }
-
     /// How a worker makes programs' files available, and every reason why the leader withholds
     /// tasks from it.
     pub fn worker_details(&self, id: WorkerId) -> WorkerDetails {

@@ -3,7 +3,6 @@
 use allhands_common::chain::chain;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::frame::LINEAGE_VERSION;
 use allhands_common::id::{BatchId, JobId, SegmentId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::ENTRY_BYTES_MAX;
 use allhands_common::range::TaskRange;
@@ -100,13 +99,7 @@ impl Shell {
                 }
             }
             Action::BlobLost { worker, blob } => {
-                let is_understood =
-                    self.links.worker_link(worker).is_some_and(|it| it.version >= LINEAGE_VERSION);
-                let message = match is_understood {
-                    true => ToWorker::BlobLost(blob),
-                    false => ToWorker::Holders { blob, holders: Vec::new() },
-                };
-                self.links.send_to_worker(worker, message);
+                self.links.send_to_worker(worker, ToWorker::BlobLost(blob));
             }
             Action::WantInventory { worker } => {
                 self.links.send_to_worker(worker, ToWorker::WantInventory);

@@ -94,9 +94,10 @@ impl Shell {
                 AdminResponse::Tasks(dispatcher.running_tasks(self.now(), state, *job))
             }
             AdminRequest::Inspect(selection) => AdminResponse::Inspect(self.inspect(selection)),
-            AdminRequest::Demand(offer) => AdminResponse::Demand(self.pool_demand(offer, None)),
-            AdminRequest::DemandForArch { worker_resources, arch } => {
-                AdminResponse::Demand(self.pool_demand(worker_resources, Some(arch)))
+            AdminRequest::Demand(_)
+            | AdminRequest::DemandForArch { .. }
+            | AdminRequest::PathModes => {
+                AdminResponse::Refused("this request is retired: upgrade the command".into())
             }
             AdminRequest::DismissWorkers => {
                 self.links.announce_shutdown();
@@ -108,7 +109,6 @@ impl Shell {
             AdminRequest::Drain { worker, immediately } => {
                 self.drain_worker(&name, *worker, *immediately)
             }
-            AdminRequest::PathModes => AdminResponse::PathModes(dispatcher.worker_path_modes()),
             AdminRequest::Blobs => AdminResponse::Blobs(dispatcher.blobs()),
             AdminRequest::Tokens => {
                 let tokens = state.trust.tokens.iter();

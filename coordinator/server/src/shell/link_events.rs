@@ -18,7 +18,7 @@ use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 impl Shell {
     pub(super) fn handle_link_event(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::ClientUp { link, version, owner, out: outgoing } => {
+            LinkEvent::ClientUp { link, owner, out: outgoing } => {
                 self.announce_leader(|term, leader| {
                     let _ = outgoing.send(ToClient::Leader { term, leader });
                 });
@@ -28,7 +28,6 @@ impl Shell {
                 let last_calls_all_hit = Arc::default();
                 let new = ConnectedClient {
                     owner,
-                    version,
                     outgoing,
                     attach_message: None,
                     session: None,
@@ -37,7 +36,7 @@ impl Shell {
                 };
                 self.links.clients.insert(link, new);
             }
-            LinkEvent::WorkerUp { link, version, node: node_name, out: outgoing } => {
+            LinkEvent::WorkerUp { link, node: node_name, out: outgoing } => {
                 self.announce_leader(|term, leader| {
                     let _ = outgoing.send(ToWorker::Leader { term, leader });
                 });
@@ -46,7 +45,6 @@ impl Shell {
                 }
                 let new = ConnectedWorker {
                     node_name,
-                    version,
                     outgoing,
                     address: None,
                     partial_inventory: Vec::new(),

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use allhands_common::frame::LINEAGE_VERSION;
 use allhands_common::id::{JobId, SessionId, Term, WorkerId};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::{FromClient, ToClient};
@@ -20,8 +19,6 @@ pub(crate) struct LinkId(pub(crate) u64);
 pub(crate) struct ConnectedClient {
     /// The name in the client's certificate.
     pub(crate) owner: String,
-    /// The protocol version that both ends support.
-    pub(crate) version: u16,
     /// The outgoing queue. It needs no bound: outcomes are limited by each batch's flow control,
     /// and responses by the number of requests that the client may have in flight.
     pub(crate) outgoing: UnboundedSender<ToClient>,
@@ -41,8 +38,6 @@ pub(crate) struct ConnectedClient {
 pub(crate) struct ConnectedWorker {
     /// The name in the worker's certificate.
     pub(crate) node_name: String,
-    /// The protocol version that both ends support.
-    pub(crate) version: u16,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
     pub(crate) outgoing: UnboundedSender<ToWorker>,
     /// The name and addresses at which other workers can dial this worker, once it has registered
@@ -91,9 +86,7 @@ impl LinkTable {
 
     /// Sends over a client's link, whether or not this node leads.
     pub(crate) fn send_to_client(&self, link: LinkId, message: ToClient) {
-        if let Some(link) = self.clients.get(&link)
-            && (link.version >= LINEAGE_VERSION || !matches!(message, ToClient::Recovery(_)))
-        {
+        if let Some(link) = self.clients.get(&link) {
             // A closed link is noticed by its reader.
             let _ = link.outgoing.send(message);
         }

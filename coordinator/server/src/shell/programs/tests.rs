@@ -4,7 +4,6 @@ use std::fs;
 use std::path::Path;
 
 use allhands_common::blob::CHUNK_BYTES;
-use allhands_common::frame::PROTOCOL_VERSION;
 use allhands_common::id::{CoordinatorId, LogIndex, RequestId, SessionId};
 use allhands_common::program::Platform;
 use allhands_common::role::Role;
@@ -97,7 +96,6 @@ fn rig_in(dir: TempDir) -> Rig {
         let attach_message = None;
         let attached_term = None;
         let link = ConnectedClient {
-            version: PROTOCOL_VERSION,
             owner,
             outgoing,
             attach_message,
@@ -126,7 +124,6 @@ fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
     let pending_registration = None;
     let registered_term = None;
     let link = ConnectedWorker {
-        version: PROTOCOL_VERSION,
         node_name,
         outgoing,
         address,
