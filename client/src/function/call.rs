@@ -39,7 +39,7 @@ pub(crate) type EncodeArguments<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(
 pub(crate) struct Call {
     pub(crate) entry: &'static Entry,
     pub(crate) arguments: Arguments,
-    rare_fields: Option<Box<RareFields>>,
+    rare_fields: Option<Arc<RareFields>>,
 }
 
 /// An iterator of calls. Unlike with `dyn Iterator`, the compiler generates only these two methods
@@ -52,7 +52,8 @@ pub(crate) trait CallSource {
     fn size_hint(&self) -> (usize, Option<usize>);
 }
 
-/// Rarely used fields of a [`Call`]. They are boxed, so that `Call` stays small.
+/// Rarely used fields of a [`Call`]. They are behind a pointer, so that `Call` stays small.
+/// Unlike a `Box`, an `Arc` is dropped by code that each program need not compile again.
 #[derive(Debug, Clone, Default)]
 struct RareFields {
     overrides: CallOverrides,
@@ -111,14 +112,18 @@ impl Call {
         let (written, needs) =
             referenced::collect_executions(|| put(&mut ArgWriter::new(&mut self.arguments)));
         self.set_references(handles::take(), needs);
-        self.rare_fields.get_or_insert_default().stored_array_bytes = stored_bytes;
+        self.rare_fields_mut().stored_array_bytes = stored_bytes;
         written.unwrap_or_else(|error| self.set_encode_error(&error));
+    }
+
+    fn rare_fields_mut(&mut self) -> &mut RareFields {
+        Arc::make_mut(self.rare_fields.get_or_insert_default())
     }
 
     #[cold]
     fn set_encode_error(&mut self, error: &EncodeError) {
         let error = argument_error(self.entry, self.arguments.arity() as u8, error);
-        self.rare_fields.get_or_insert_default().encode_error = Some(error);
+        self.rare_fields_mut().encode_error = Some(error);
     }
 
     /// Encodes the arguments directly into the call. Encoding them elsewhere and then copying them
@@ -165,7 +170,7 @@ impl Call {
         if let Err(error) =
             key::set_cache_key(self.entry, cached, referenced::argument_mask(), put, arguments)
         {
-            self.rare_fields.get_or_insert_default().encode_error = Some(error);
+            self.rare_fields_mut().encode_error = Some(error);
         }
     }
 
@@ -177,7 +182,7 @@ impl Call {
         needs: Vec<ReferencedExecution>,
     ) {
         let waits = self.entry.task().map_or(0, |task| task.wait);
-        let extra = self.rare_fields.get_or_insert_default();
+        let extra = self.rare_fields_mut();
         extra.arrays = arrays;
         extra.dependencies = apply_wait_mask(needs, waits);
     }
@@ -189,7 +194,7 @@ impl Call {
         memory: &MemoryCacheSettings,
         put: EncodeArguments<'_>,
     ) {
-        let extra = self.rare_fields.get_or_insert_default();
+        let extra = Arc::make_mut(self.rare_fields.get_or_insert_default());
         extra.cluster = Some(memory.cluster.clone());
         extra.cache_validator = memory.cache_validator.clone();
         let Some(cached) = &memory.cache_settings else { return };
@@ -210,7 +215,7 @@ impl Call {
     }
 
     pub(crate) fn set_legacy_digest(&mut self, digest: [u8; 32]) {
-        self.rare_fields.get_or_insert_default().legacy_digest = Some(digest);
+        self.rare_fields_mut().legacy_digest = Some(digest);
     }
 
     /// The cache key that [`derive_cache_key`](Self::derive_cache_key) would compute from the legacy
@@ -300,7 +305,8 @@ impl Call {
     /// `submit` return it.
     #[inline]
     pub(crate) fn take_error(&mut self) -> Option<ArgumentError> {
-        self.rare_fields.as_mut().and_then(|extra| extra.encode_error.take())
+        let extra = self.rare_fields.as_mut().filter(|extra| extra.encode_error.is_some())?;
+        Arc::make_mut(extra).encode_error.take()
     }
 
     /// Arrays that the arguments refer to. They must be kept until the call has ended.
@@ -323,7 +329,7 @@ impl Call {
 
     /// Takes the cluster that the call is bound to, if any.
     pub(crate) fn take_cluster(&mut self) -> Option<Cluster> {
-        self.rare_fields.as_mut()?.cluster.take()
+        Arc::make_mut(self.rare_fields.as_mut()?).cluster.take()
     }
 
     /// The options set on the call, if any.
@@ -333,7 +339,7 @@ impl Call {
 
     /// Gives mutable access to the options that are set on this call.
     pub(crate) fn overrides_mut(&mut self) -> &mut CallOverrides {
-        &mut self.rare_fields.get_or_insert_default().overrides
+        &mut self.rare_fields_mut().overrides
     }
 
     /// The options that the call runs with. Options on the call override those of the `#[task]`

@@ -32,7 +32,7 @@ const GATE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) struct Results<R, I: Iterator> {
     /// Declared before `source` so that it is dropped first. The calls are then cancelled promptly
     /// even if dropping the source is slow.
-    reader: Box<OutcomeReader>,
+    reader: Box<dyn Outcomes>,
     source: TypedCallSource<R, I>,
 }
 
@@ -44,7 +44,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
 
     /// Reads a call from the source only when `gate` reports that it is ready.
     pub(super) fn with_gate(mut self, gate: Arc<FeedGate>) -> Self {
-        self.reader.calls.gate = Some(gate);
+        self.reader.set_gate(gate);
         self
     }
 
@@ -64,9 +64,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
 
     /// Records that the run has failed. If it is a named run, this process may resume it later.
     pub(super) fn mark_failed(&self) {
-        if let RunEngine::Cluster(cluster) = &self.reader.engine {
-            cluster.run.outcomes.run.mark_failed();
-        }
+        self.reader.mark_failed();
     }
 
     /// Returns the next outcome. Blocks, unless a `waker` is given.
@@ -102,7 +100,22 @@ impl<R, I: Iterator<Item = Delayed<R>> + Unpin> Stream for Results<R, I> {
     }
 }
 
-/// The non-generic part of [`Results`], which works on encoded values.
+/// The non-generic part of [`Results`], which works on encoded values. It is a trait object so that
+/// the code that drops it is not compiled again in each program.
+trait Outcomes: Send + Sync {
+    /// Passes the next value to `decode`. Blocks until a value arrives, unless a `waker` is given.
+    fn poll(
+        &mut self,
+        source: &mut dyn CallSource,
+        decode: DecodeFn<'_>,
+        waker: Option<&Waker>,
+    ) -> Poll<Option<IndexedOutcome>>;
+
+    fn set_gate(&mut self, gate: Arc<FeedGate>);
+
+    fn mark_failed(&self);
+}
+
 struct OutcomeReader {
     engine: RunEngine,
     calls: CallReader,
@@ -132,22 +145,7 @@ pub(super) struct ClusterEngine {
     unsent_errors_yielded: usize,
 }
 
-impl OutcomeReader {
-    fn open(plan: RunConfig<'_>, source: &mut dyn CallSource, ordered: bool) -> Box<Self> {
-        let RunConfig { options, failure_limit, .. } = plan;
-        let calls = CallReader::new(source, options.runs_inline());
-        let engine = RunEngine::new(plan, calls.is_inline(), ordered);
-        Box::new(Self {
-            engine: engine.unwrap_or_else(|error| RunEngine::FailedToOpen(Some(Box::new(error)))),
-            display: options.progress_display(calls.remaining(source)),
-            calls,
-            failure_count: 0,
-            failures_left: failure_limit,
-            is_finished: false,
-        })
-    }
-
-    /// Passes the next value to `decode`. Blocks until a value arrives, unless a `waker` is given.
+impl Outcomes for OutcomeReader {
     fn poll(
         &mut self,
         source: &mut dyn CallSource,
@@ -163,6 +161,32 @@ impl OutcomeReader {
             }
         }
         Poll::Ready(None)
+    }
+
+    fn set_gate(&mut self, gate: Arc<FeedGate>) {
+        self.calls.gate = Some(gate);
+    }
+
+    fn mark_failed(&self) {
+        if let RunEngine::Cluster(cluster) = &self.engine {
+            cluster.run.outcomes.run.mark_failed();
+        }
+    }
+}
+
+impl OutcomeReader {
+    fn open(plan: RunConfig<'_>, source: &mut dyn CallSource, ordered: bool) -> Box<dyn Outcomes> {
+        let RunConfig { options, failure_limit, .. } = plan;
+        let calls = CallReader::new(source, options.runs_inline());
+        let engine = RunEngine::new(plan, calls.is_inline(), ordered);
+        Box::new(Self {
+            engine: engine.unwrap_or_else(|error| RunEngine::FailedToOpen(Some(Box::new(error)))),
+            display: options.progress_display(calls.remaining(source)),
+            calls,
+            failure_count: 0,
+            failures_left: failure_limit,
+            is_finished: false,
+        })
     }
 
     /// Blocks until an outcome or a new call may be ready. Given a `waker`, registers it instead,

@@ -168,10 +168,15 @@ pub(crate) fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
     }
 }
 
+/// Kept apart from the generic function below, so that programs do not compile a handle's decoder.
+fn load_stored_context(handle: &[u8]) -> Result<Shared<[u8]>, DecodeError> {
+    decode_argument(Codec::Described, handle)
+}
+
 pub(crate) fn decode_context<C: Arg>(bytes: &[u8]) -> Option<Result<C, DecodeError>> {
     let (codec, bytes) = bytes.split_first()?;
     if *codec == STORED_CONTEXT_TAG {
-        return match decode_argument::<Shared<[u8]>>(Codec::Described, bytes) {
+        return match load_stored_context(bytes) {
             Ok(stored) => decode_context(&stored),
             Err(error) => Some(Err(error)),
         };

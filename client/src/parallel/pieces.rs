@@ -82,6 +82,10 @@ impl PieceRun {
         Ok(Self::new(parallel.fail_after(1), map_context, total))
     }
 
+    fn run_config(&self) -> RunConfig<'_> {
+        RunConfig { map_context: self.map_context.clone(), ..self.parallel.run_config() }
+    }
+
     /// Runs `calls`, and passes each result to `consume` as it arrives, with the index of its call.
     pub(crate) fn stream<R>(
         &self,
@@ -90,9 +94,7 @@ impl PieceRun {
     ) -> Result<(), RunError> {
         let is_sending = Cell::new(true);
         let calls = std::iter::from_fn(|| is_sending.get().then(|| calls.next())?);
-        let config =
-            RunConfig { map_context: self.map_context.clone(), ..self.parallel.run_config() };
-        let mut results = Results::new(config, calls, false);
+        let mut results = Results::new(self.run_config(), calls, false);
         while let Some((index, result)) = results.next() {
             match result.map(|value| consume(index, value)) {
                 Ok(Flow::Continue) => {}

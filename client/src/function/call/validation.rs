@@ -32,7 +32,7 @@ impl fmt::Debug for CacheValidator {
 impl Call {
     /// Lets `validation` decide whether a cached result is used.
     pub(crate) fn set_cache_validator(&mut self, validation: CacheValidator) {
-        self.rare_fields.get_or_insert_default().cache_validator = Some(validation);
+        self.rare_fields_mut().cache_validator = Some(validation);
     }
 
     /// The call's predicate, if it has one and may use a cached result.
@@ -63,7 +63,7 @@ pub(crate) fn validate_cached_results(calls: &mut [Call], on: Option<&Cluster>) 
         let Some(CacheValidator(is_good)) = call.active_cache_validator() else { continue };
         // A cache miss needs no `refresh`, because the call runs anyway.
         let is_good = found.next().is_some_and(|found| found.as_ref().is_none_or(|it| is_good(it)));
-        if !is_good && let Some(extra) = &mut call.rare_fields {
+        if !is_good && let Some(extra) = call.rare_fields.as_mut().map(Arc::make_mut) {
             extra.overrides.refresh = true;
         }
     }

@@ -145,7 +145,6 @@ impl AnyDeserializer<'_, '_> {
 /// is not generic, and so is compiled only once.
 type DeserializeFn<'a> = &'a mut dyn FnMut(AnyDeserializer<'_, '_>) -> Result<()>;
 
-#[inline]
 fn decode_with(
     bytes: &[u8],
     read: DeserializeFn<'_>,

@@ -32,7 +32,6 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Res
 
 type SerializeFn<'a> = &'a dyn Fn(&mut Writer<'_>) -> Result<()>;
 
-#[inline]
 fn encode_with(write: SerializeFn<'_>, out: &mut Vec<u8>) -> Result<()> {
     let start = out.len();
     match try_encode(write, out, DepthBudget::ON_CALLER_STACK) {
