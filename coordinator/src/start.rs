@@ -12,6 +12,7 @@ use allhands_common::chain::chain;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::endpoint::{BindError, Endpoint};
 use allhands_common::net::host_port::{self, HostPort};
+use allhands_common::net::spawn::BoxFuture;
 use allhands_common::wire::members::Members;
 use allhands_history::History;
 use allhands_server::log::{CORE_REQUESTS_MAX, Leadership};
@@ -124,7 +125,11 @@ pub struct Coordinator {
 ///
 /// # Errors
 /// Fails if the address, the data directory or the identity cannot be used.
-pub async fn run(config: Config) -> Result<Coordinator, RunError> {
+pub fn run(config: Config) -> BoxFuture<'static, Result<Coordinator, RunError>> {
+    Box::pin(start(config))
+}
+
+async fn start(config: Config) -> Result<Coordinator, RunError> {
     let own = config.identity.subject().clone();
     let expected = certificate_name(config.id);
     if own.name != expected {
