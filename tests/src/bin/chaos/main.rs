@@ -26,7 +26,8 @@ use plan::{Fault, Round};
 const UNABLE: u8 = 77;
 
 /// The command that builds this program and those that it starts.
-const BUILD: &str = "cargo build --workspace --bin allhands --bin chaos --example steady";
+const BUILD: &str =
+    "cargo build --workspace --profile test --bin allhands --bin chaos --example steady";
 
 /// A shell command that checks for the required tools and privileges.
 const TOOLS: &str =
