@@ -166,6 +166,17 @@ fn expired_or_not_yet_valid_certificate_is_rejected_on_load() {
 }
 
 #[test]
+fn dates_are_read_on_both_sides_of_2050_where_their_encoding_changes() {
+    let date = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+    // 1 January 2020 and 2060.
+    let validity = Validity { not_before: date(1_577_836_800), not_after: date(2_840_140_800) };
+    let files = authority(1).issue(Role::Worker, "w", validity, "w".into()).unwrap();
+    assert_eq!(Identity::verify(&files, SystemTime::now()).unwrap().subject().validity, validity);
+    let error = Identity::verify(&files, date(2_840_140_801)).unwrap_err().to_string();
+    assert!(error.starts_with("w/cert.pem expired on 2060-01-01T00:00:00Z;"), "{error}");
+}
+
+#[test]
 fn certificate_signed_by_a_worker_is_rejected() {
     let ca = authority(1);
     let impostor = files(&ca, Role::Worker, "w");
