@@ -1,8 +1,8 @@
-//! A hash map without a random seed, for maps that grow with the number of calls that tasks make.
+//! A hash map and set without a random seed, for tables that are only looked up.
 //!
-//! Batch ids are random, so a `BTreeMap` with thousands of them would miss the CPU cache at each
-//! level. This map's iteration order differs between architectures, so deterministic code must not
-//! depend on the order.
+//! They compile to far less code than a `BTreeMap`, which with random ids as keys also misses the
+//! CPU cache at each level. Their iteration order differs between architectures, so no behaviour
+//! may depend on it.
 
 pub use hashbrown::hash_map::Entry;
 

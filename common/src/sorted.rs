@@ -1,13 +1,13 @@
 //! A sorted map and set that are quick to compile.
 //!
-//! The standard B-tree takes half a second to compile for each pair of key and value types, and the
-//! state machines use over a hundred pairs. These types have the same behaviour and order, with a
+//! The standard B-tree takes half a second to compile for each pair of key and value types, and a
+//! program contains hundreds of pairs. These types have the same behaviour and order, with a
 //! quarter of the code. The entries are in a list of sorted chunks. A lookup is two binary
 //! searches. An update moves entries within one chunk, and only rarely changes the list.
 //!
 //! `BTreeMap` is 20% faster up to a thousand entries, and two to three times as fast at a million.
-//! So it is still used for maps with an entry per range or per task, and for the public maps of the
-//! replicated state.
+//! So it is used for the leader's largest maps, and for whatever is stored or sent. Where the order
+//! does not matter, use a [`HashMap`](crate::hash_map::HashMap).
 
 mod set;
 #[cfg(test)]
@@ -30,7 +30,7 @@ const CHUNK_ENTRIES_MIN: usize = if cfg!(test) { 4 } else { 32 };
 /// end.
 type Position = (usize, usize);
 
-/// A sorted map with the subset of `BTreeMap`'s interface that the state machines use.
+/// A sorted map with the subset of `BTreeMap`'s interface that allhands uses.
 #[derive(Clone)]
 pub struct SortedMap<K, V> {
     /// The entries in key order. No chunk is empty, unless the whole map is.
