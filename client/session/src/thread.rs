@@ -12,7 +12,6 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::host_port::HostPort;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::local;
-use allhands_common::net::spawn::spawn_local;
 
 pub use allhands_common::net::random::bytes as random_id;
 #[cfg(any(test, feature = "played"))]
@@ -332,7 +331,7 @@ async fn run_over_channel(
     fatal_error: std::rc::Rc<std::cell::OnceCell<String>>,
 ) {
     let (events, link_events) = unbounded_channel();
-    spawn_local(async move {
+    allhands_common::net::spawn::spawn_local(async move {
         if let Some(link_ended) =
             link::serve_channel(allhands_protocol::Peer(0), client, &events).await
         {
@@ -360,7 +359,7 @@ pub fn start_with_fake<F: Future<Output = ()> + 'static>(
     std::thread::spawn(move || {
         local::run(async move {
             let (client, theirs) = Channel::pair();
-            spawn_local(coordinator(theirs));
+            allhands_common::net::spawn::spawn_local(coordinator(theirs));
             let executable = Executable::for_remote();
             let (config, executable) =
                 session_config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), executable)
