@@ -194,13 +194,12 @@ impl FromIterator<TaskRange> for RangeSet {
 
 #[cfg(test)]
 mod tests {
-    use crate::sorted::SortedSet;
-
     use proptest::prelude::*;
+    use std::collections::BTreeSet;
 
     use super::*;
 
-    fn tasks(set: &RangeSet) -> SortedSet<u32> {
+    fn tasks(set: &RangeSet) -> BTreeSet<u32> {
         set.iter().flat_map(|range| range.start..range.end).collect()
     }
 
@@ -221,7 +220,7 @@ mod tests {
             probe in (0u32..60, 0u32..20),
         ) {
             let mut set = RangeSet::new();
-            let mut model = SortedSet::new();
+            let mut model = BTreeSet::new();
             for (add, start, len) in steps {
                 let range = TaskRange::new(start, start + len);
                 if add {
@@ -240,8 +239,8 @@ mod tests {
             let range = TaskRange::new(probe.0, probe.0 + probe.1);
             let inside: RangeSet = set.intersection(range).collect();
             let outside: RangeSet = set.gaps(range).collect();
-            let expected: SortedSet<u32> = (range.start..range.end).filter(|i| model.contains(i)).collect();
-            let missing: SortedSet<u32> = (range.start..range.end).filter(|i| !model.contains(i)).collect();
+            let expected: BTreeSet<u32> = (range.start..range.end).filter(|i| model.contains(i)).collect();
+            let missing: BTreeSet<u32> = (range.start..range.end).filter(|i| !model.contains(i)).collect();
             prop_assert_eq!(tasks(&inside), expected);
             prop_assert_eq!(set.covers(range), missing.is_empty());
             prop_assert_eq!(tasks(&outside), missing);
