@@ -22,7 +22,7 @@ use crate::value_digest::ValueDigest;
 
 /// Identifies a resident value. The attempt is included, because another attempt of the same task
 /// may have produced different bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Hash, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ValueId {
     pub task: TaskId,
     pub attempt: AttemptId,
@@ -30,7 +30,7 @@ pub struct ValueId {
 
 /// A worker that holds a copy of a value. The boot id is included, because a restart loses the
 /// copy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Hash, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Replica {
     pub worker: WorkerId,
     pub boot: BootId,

@@ -49,7 +49,7 @@ pub enum Coordinators {
 }
 
 /// One of the links, by its index in the configuration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Hash, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct LinkId(pub(crate) usize);
 
 /// A worker's links to all coordinators.

@@ -45,7 +45,7 @@ const TASK_BYTES_PER_RTT_MS: usize = 256;
 const DIAL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Identifies a direct link.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Hash, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WorkerLinkId(pub u64);
 
 /// An event on a direct link.

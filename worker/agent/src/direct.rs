@@ -37,7 +37,7 @@ const RESEND_DELAY_MAX: Duration = Duration::from_secs(16);
 const DELIVERING_BYTES_MAX: usize = 8 << 20;
 
 /// The client at the other end of a direct link.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Hash, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobClient {
     pub job: JobId,
     /// The user name in the client's certificate.

@@ -30,7 +30,7 @@ use self::value_store::ValueStore;
 use crate::{Agent, AgentAction, JobClient};
 
 /// Identifies a link that another worker has opened to this one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Hash, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerLink(pub u64);
 
 /// An event on the link that this worker has opened to a replica.

@@ -21,7 +21,7 @@ pub(crate) struct PendingInputs {
     recipients_by_value: HashMap<ValueId, Vec<Recipient>>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Hash, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Recipient {
     /// A range that has not started.
     Attempt(AttemptId),
