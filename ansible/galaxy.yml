@@ -1,7 +1,7 @@
 ---
 namespace: allhands
 name: cluster
-version: 0.1.4
+version: 0.1.5
 readme: README.md
 authors:
   - the allhands maintainers
