@@ -65,7 +65,7 @@ pub const LINEAGE_VERSION: u16 = 19;
 pub const RESIDENT_VALUES_VERSION: u16 = 18;
 
 /// The oldest supported protocol: that of the last release.
-pub const OLDEST_VERSION: u16 = 19;
+pub const OLDEST_VERSION: u16 = 20;
 
 /// The newest protocol version that this process speaks. Tests can override the number, without
 /// changing any behaviour.

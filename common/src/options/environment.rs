@@ -73,7 +73,8 @@ pub const WORKSPACE: &str = "ALLHANDS_WORKSPACE";
 /// Set by the worker to a socket for [requests about the folder](crate::wire::folder).
 pub const FOLDER_SOCKET: &str = "ALLHANDS_FOLDER_SOCKET";
 
-/// Set by a worker that tells the attributes of files on that socket.
+/// Set by a worker that tells the attributes of files on that socket. Executors of 0.1.4 ask for
+/// them only then.
 pub const FOLDER_ATTRIBUTES: &str = "ALLHANDS_FOLDER_ATTRIBUTES";
 
 /// Set by the worker if the workspace is mounted. The value is the id of the process in whose

@@ -90,9 +90,7 @@ impl ServerHandle {
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let convert = |link, event| match event {
-                Event::Up { out, version, .. } => {
-                    LinkEvent::WorkerUp { link, node: node.to_owned(), version, out }
-                }
+                Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
                 Event::Received(message) => LinkEvent::Worker { link, message },
                 Event::Down(_) => LinkEvent::Down { link },
             };

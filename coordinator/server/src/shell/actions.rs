@@ -65,8 +65,7 @@ impl Shell {
                     ToWorker::Orders { term, number: message_number, orders },
                 );
             }
-            Action::SendHolders { worker, blob, mut holders } => {
-                self.name_drivers_for(worker, &mut holders);
+            Action::SendHolders { worker, blob, holders } => {
                 self.links.send_to_worker(worker, ToWorker::Holders { blob, holders });
             }
             Action::SourceChanged { worker, blob, path } => {

@@ -5,17 +5,15 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_common::chain::chain;
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::frame::DRIVER_VERSION;
 use allhands_common::id::{JobId, SessionId, TaskId, WorkerId};
 use allhands_common::net::join::JoinRefusal;
 use allhands_common::net::validity::{IDENTITY_VALID_DAYS, Validity};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::admin::AdminResponse;
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::data::Holder;
 use allhands_common::wire::driver::{
     CHUNK_BYTES_MAX, COLLECTION_VARIABLE, Credential, DriverReport, Grant, OutputPage, Phase,
-    Restart, Scope, holder_name,
+    Restart, Scope,
 };
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Command, Driver, DriverChange, Explanation, TaskEnd};
@@ -118,27 +116,9 @@ impl Shell {
     }
 
     pub(super) fn send_grants(&self, worker: WorkerId, grants: Vec<Grant>) {
-        if self.credentials.is_some() && self.knows_drivers(worker) {
+        if self.credentials.is_some() {
             self.links.send_to_worker(worker, ToWorker::Grants(grants));
         }
-    }
-
-    /// A worker of release 0.1.3 knows a driver's program by its owner's name.
-    pub(super) fn name_drivers_for(&self, worker: WorkerId, holders: &mut [(Holder, bool)]) {
-        if self.knows_drivers(worker) {
-            return;
-        }
-        for Grant { scope, .. } in self.state.grants() {
-            let Some(job) = self.state.jobs.get(&scope.job) else { continue };
-            let name = holder_name(scope.job);
-            for (holder, _) in holders.iter_mut().filter(|(it, _)| it.node.name == name) {
-                holder.node.name.clone_from(&job.owner);
-            }
-        }
-    }
-
-    fn knows_drivers(&self, worker: WorkerId) -> bool {
-        self.links.worker_link(worker).is_some_and(|link| link.version >= DRIVER_VERSION)
     }
 
     /// Answers the requests that a change of the job's driver has settled.

@@ -37,7 +37,7 @@ impl Shell {
                 };
                 self.links.clients.insert(link, new);
             }
-            LinkEvent::WorkerUp { link, node: node_name, version, out: outgoing } => {
+            LinkEvent::WorkerUp { link, node: node_name, out: outgoing } => {
                 self.announce_leader(|term, leader| {
                     let _ = outgoing.send(ToWorker::Leader { term, leader });
                 });
@@ -46,7 +46,6 @@ impl Shell {
                 }
                 let new = ConnectedWorker {
                     node_name,
-                    version,
                     outgoing,
                     address: None,
                     partial_inventory: Vec::new(),

@@ -31,8 +31,6 @@ pub(crate) type VersionGuard = Arc<()>;
 pub(super) struct FolderLink {
     socket: Mutex<UnixStream>,
     pub(super) is_mounted: bool,
-    /// Workers of 0.1.3 neither tell attributes, nor lend the originals of a mounted folder.
-    has_attributes: bool,
     shown: Mutex<Shown>,
     /// The changes of a mounted workspace that the worker has reported, and nobody has taken.
     changes: Mutex<SortedMap<PathBuf, FolderEntry>>,
@@ -64,29 +62,30 @@ impl FolderLink {
         let socket = std::env::var_os(FOLDER_SOCKET);
         let version = std::env::var(FILES_TREE).ok().and_then(|stamp| version_of(&stamp));
         let Some((socket, version)) = socket.zip(version) else { return Ok(None) };
+        // Such a worker has the same version of the executor's messages, so it was not refused.
+        if std::env::var_os(FOLDER_ATTRIBUTES).is_none() {
+            return Err(io::Error::other("the worker has a release before 0.1.4: upgrade it"));
+        }
         let link = Self {
             socket: UnixStream::connect(socket)?.into(),
             is_mounted: std::env::var_os(MOUNT_HOLDER).is_some(),
-            has_attributes: std::env::var_os(FOLDER_ATTRIBUTES).is_some(),
             shown: Shown { version, guard: Arc::default(), unapplied: SortedMap::new() }.into(),
             changes: Mutex::default(),
         };
-        if link.has_attributes {
-            link.ask(&Request::WantAttributes)?;
-        }
+        link.ask(&Request::WantAttributes)?;
         Ok(Some(link))
     }
 
     /// The worker's copy of a file of a mounted folder, which stays until the next revert.
     pub(super) fn original(&self, path: &Path) -> Option<PathBuf> {
         let request = Request::Original { path: path.as_os_str().as_bytes().into() };
-        let (_, entry) = self.has_attributes.then(|| self.ask(&request))?.ok()?.pop()?;
+        let (_, entry) = self.ask(&request).ok()?.pop()?;
         if let Item::File { original } = entry.item { Some(to_path(&original)) } else { None }
     }
 
-    /// Has the worker kill this process, and give its tasks to a new one. A worker of 0.1.3 cannot.
+    /// Has the worker kill this process, and give its tasks to a new one.
     pub(super) fn ask_for_new_process(&self) -> io::Result<()> {
-        if self.has_attributes { self.ask(&Request::Replace).map(drop) } else { Ok(()) }
+        self.ask(&Request::Replace).map(drop)
     }
 
     /// Shows `version`, and calls `apply` for each path that differs. While
@@ -150,11 +149,8 @@ impl FolderLink {
         socket.read_exact(&mut length)?;
         bytes.resize(u32::from_le_bytes(length) as usize, 0);
         socket.read_exact(&mut bytes)?;
-        let reply = match self.has_attributes {
-            true => codec::decode_snapshot::<FullReply>(&bytes),
-            false => codec::decode_snapshot(&bytes).map(|reply| (reply, Vec::new())),
-        };
-        let (items, attributes) = reply.map_err(io::Error::other)?;
+        let (items, attributes): FullReply =
+            codec::decode_snapshot(&bytes).map_err(io::Error::other)?;
         let mut attributes = attributes.into_iter();
         let entry = |(path, item): (Vec<u8>, _)| {
             (to_path(&path), FolderEntry { item, attributes: attributes.next().flatten() })

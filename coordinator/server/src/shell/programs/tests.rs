@@ -4,7 +4,6 @@ use std::fs;
 use std::path::Path;
 
 use allhands_common::blob::CHUNK_BYTES;
-use allhands_common::frame::PROTOCOL_VERSION;
 use allhands_common::id::{CoordinatorId, LogIndex, RequestId, SessionId};
 use allhands_common::program::Platform;
 use allhands_common::role::Role;
@@ -127,7 +126,6 @@ fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
     let registered_term = None;
     let link = ConnectedWorker {
         node_name,
-        version: PROTOCOL_VERSION,
         outgoing,
         address,
         partial_inventory,
