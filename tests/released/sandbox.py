@@ -31,6 +31,13 @@ def build_release(commit: str) -> Path:
     return Path(built.stdout.strip(), "target/debug")
 
 
+def remove(directory: Path) -> None:
+    """Removes `directory` if it exists. A worker's copies of folders in it are read-only."""
+    if directory.exists():
+        subprocess.run(["chmod", "--recursive", "u+w", directory], check=True)
+        shutil.rmtree(directory)
+
+
 class Sandbox:
     """`data` holds what is stored: the folder of a cluster, and the embedded cluster's cache."""
 
@@ -40,23 +47,25 @@ class Sandbox:
         self.data.mkdir()
         self.env = {k: v for k, v in os.environ.items() if not k.startswith("ALLHANDS_")}
         self.env["ALLHANDS_CACHE"] = str(self.data / "embedded")
+        self.env["XDG_STATE_HOME"] = str(self.data / "state")
 
     def unpack(self, archive: Path) -> None:
         """Restores `data`, and sets the date to that of the archive, so that nothing expires."""
-        self.run("tar", "--extract", "--no-same-owner", "--file", archive, "-C", self.data)
+        options = ("--no-same-owner", "--same-permissions")
+        self.run("tar", "--extract", *options, "--file", archive, "-C", self.data)
         with tarfile.open(archive) as files:
             recorded = max(file.mtime for file in files)
         self.run("cc", "-shared", "-fPIC", "-o", "clock.so", HERE / "clock.c")
         self.env["LD_PRELOAD"] = str(self.home / "clock.so")
         self.env["CLOCK_SHIFT_SECONDS"] = str(round(recorded + 60 - time.time()))
 
-    def run(self, *command: str | Path) -> str:
-        """Returns what the command prints."""
+    def run(self, *command: str | Path, cwd: Path | None = None, status: int = 0) -> str:
+        """Returns what the command prints. It must exit with `status`."""
         words = " ".join(map(str, command))
         try:
             ended = subprocess.run(
                 command,
-                cwd=self.home,
+                cwd=cwd or self.home,
                 env=self.env,
                 capture_output=True,
                 text=True,
@@ -64,7 +73,7 @@ class Sandbox:
             )
         except subprocess.TimeoutExpired:
             raise Broken(f"`{words}` has not ended within {PATIENCE_SECONDS} s") from None
-        if ended.returncode:
+        if ended.returncode != status:
             raise Broken(f"`{words}` has exited with {ended.returncode}:\n{ended.stderr}")
         return ended.stdout
 
@@ -117,17 +126,47 @@ class Sandbox:
 
 
 @contextlib.contextmanager
-def project_directory(commit: str, language: str) -> Iterator[Path]:
-    """An empty working directory. Its path is fixed, because stored outputs contain it."""
-    project = Path(f"/tmp/allhands-released-{commit}-{language}")
+def fixed_directory(commit: str, kind: str, parent: str = "/tmp") -> Iterator[Path]:
+    """An empty directory. Its path is fixed, because stored outputs and journals contain it."""
+    directory = Path(parent, f"allhands-released-{commit}-{kind}")
     # A run that was killed may have left it.
-    shutil.rmtree(project, ignore_errors=True)
-    project.mkdir(mode=0o700)
+    remove(directory)
+    directory.mkdir(mode=0o700)
     try:
+        yield directory
+    finally:
+        remove(directory)
+
+
+@contextlib.contextmanager
+def project_directory(commit: str, language: str) -> Iterator[Path]:
+    """A working directory with an empty `out`."""
+    with fixed_directory(commit, language) as project:
         (project / "out").mkdir()
         yield project
-    finally:
-        shutil.rmtree(project)
+
+
+@contextlib.contextmanager
+def fixed_sandbox(commit: str, kind: str) -> Iterator[Sandbox]:
+    """In this sandbox, all of `data` is unpacked where it was recorded."""
+    with fixed_directory(commit, kind) as home:
+        yield Sandbox(home)
+
+
+@contextlib.contextmanager
+def distant_cache(box: Sandbox, commit: str) -> Iterator[None]:
+    """Moves the cache to another file system meanwhile, so that originals stay beside the files."""
+    usual = box.env["ALLHANDS_CACHE"]
+    with fixed_directory(commit, "cache", "/dev/shm") as cache:
+        kept = box.data / "distant"
+        kept.mkdir(exist_ok=True)
+        box.run("cp", "--archive", "--no-target-directory", kept, cache)
+        box.env["ALLHANDS_CACHE"] = str(cache)
+        try:
+            yield
+        finally:
+            box.env["ALLHANDS_CACHE"] = usual
+        box.run("cp", "--archive", "--no-target-directory", cache, kept)
 
 
 @contextlib.contextmanager
