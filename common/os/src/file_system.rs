@@ -31,6 +31,15 @@ const SHARED_FILE_SYSTEMS: [u32; 20] = [
     0x786f_4256, // VirtualBox's
 ];
 
+/// The magic numbers of ext4, XFS, Btrfs, F2FS and tmpfs.
+const NATIVE_FILE_SYSTEMS: [u32; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x0102_1994];
+
+/// Whether `path` is on one of Linux's own file systems. These are known to exchange two files
+/// atomically, to keep inode numbers, and to hold any name of up to 255 bytes.
+pub fn is_native(path: &Path) -> bool {
+    statfs(path).is_ok_and(|system| NATIVE_FILE_SYSTEMS.contains(&(system.f_type as u32)))
+}
+
 /// Whether other machines may use `directory`. If `statfs` fails, the directory counts as local.
 pub fn is_shared(directory: &Path) -> bool {
     statfs(directory).is_ok_and(|system| SHARED_FILE_SYSTEMS.contains(&(system.f_type as u32)))

@@ -14,6 +14,7 @@
 //! * [`disk`] has the operations on files that must be durable. [`lock`] locks a directory,
 //!   and [`file_system`] tells whether other machines may use it. [`writers`] tells whether a file
 //!   is open for writing, and a [`shield`] keeps Ctrl-C from interrupting a change of several files.
+//!   [`writeback`] writes many files out before one sync.
 //! * [`elf`] and [`glibc`] read glibc versions, and [`loaded`] asks which shared libraries this
 //!   process has.
 //! * [`variables`] reports which environment variables the program has set itself. [`view`] mounts
@@ -23,8 +24,8 @@
 //!   record them.
 //!
 //! Only `abort_message`, `account`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `glibc`,
-//! `interpose`, `journal`, `loaded`, `observe`, `shield`, `stack`, `variables`, `view` and
-//! `writers` use `unsafe`.
+//! `interpose`, `journal`, `loaded`, `observe`, `shield`, `stack`, `variables`, `view`,
+//! `writeback` and `writers` use `unsafe`.
 
 pub mod abort_message;
 pub mod account;
@@ -57,4 +58,5 @@ pub mod shield;
 pub mod stack;
 pub mod variables;
 pub mod view;
+pub mod writeback;
 pub mod writers;

@@ -44,6 +44,11 @@ pub fn boot_id() -> String {
     read_text("sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
+/// Two processes of one boot that agree on this also agree on the ids of processes.
+pub fn pid_namespace() -> Option<u64> {
+    rustix::fs::stat("/proc/self/ns/pid").ok().map(|stat| stat.st_ino)
+}
+
 /// The lowest port of the kernel's range for ephemeral ports.
 pub fn first_ephemeral_port() -> Option<u16> {
     read_text("sys/net/ipv4/ip_local_port_range")?.split_whitespace().next()?.parse().ok()

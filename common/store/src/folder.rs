@@ -22,7 +22,7 @@ use std::time::Instant;
 use allhands_common::id::{PackId, TreeId};
 use allhands_common::sorted::{SortedMap, SortedSet};
 
-pub use crate::tree::kept::VersionReader;
+pub use crate::tree::kept::{COPY_BYTES_MAX, VersionReader};
 pub use crate::tree::scan::ORIGINALS_DIRECTORY;
 use crate::tree::scan::ScannedFile;
 use crate::tree::{digest, kept};
@@ -101,6 +101,14 @@ pub fn before_replacing(path: &Path, contents: Option<[u8; 16]>) {
         lock(&ARRIVALS).insert(digest(&path.as_os_str()), Instant::now());
     }
     runs::note_output(path, contents);
+}
+
+/// Called before the file at `path` gets a second name. With its new ctime, earlier calls would not
+/// find it among the kept files.
+pub fn before_linking(path: &Path) {
+    if is_input(path) {
+        kept::keep_replaced(path);
+    }
 }
 
 /// Whether a task's output has arrived at the input `path` after `time`.

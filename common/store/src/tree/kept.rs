@@ -19,7 +19,7 @@ use super::error_context;
 use super::scan::ScannedFile;
 
 /// The largest file that is kept in memory. A larger one is kept open when an output replaces it.
-pub(crate) const COPY_BYTES_MAX: u64 = 1 << 20;
+pub const COPY_BYTES_MAX: u64 = 1 << 20;
 
 /// Each queue drops its oldest files when they cost more than this.
 const COPIES_BYTES_MAX: u64 = 64 << 20;

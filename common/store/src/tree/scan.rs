@@ -12,6 +12,7 @@ use std::time::Duration;
 use allhands_common::id::PackId;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::elf::Version;
+use allhands_os::file_system;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
@@ -40,6 +41,11 @@ const UNSHARED_DIRECTORY_MARKS: [&str; 3] = ["pyvenv.cfg", ".rustc_info.json", "
 
 /// The name of the directories that keep the user's files which tasks have replaced.
 pub const ORIGINALS_DIRECTORY: &str = ".allhands-originals";
+
+/// Whether this is that name, or one that an arriving file has for a moment.
+fn is_originals_name(name: &str) -> bool {
+    name.strip_prefix(ORIGINALS_DIRECTORY).is_some_and(|end| end.is_empty() || end.starts_with('.'))
+}
 
 /// The result of scanning a tree: its listing, and the files of each pack as they were at the time
 /// of the scan.
@@ -92,10 +98,15 @@ impl ScannedFile {
     }
 
     /// Whether the file is unchanged since the scan. The ctime is ignored, because uv changes it
-    /// when it hard-links the file into another venv.
+    /// when it hard-links the file into another venv. It stands in for the inode on disks that
+    /// renumber their files, as sshfs does.
     pub(crate) fn is_unchanged(&self, stat: &Metadata) -> bool {
         let now = Self::new(self.path(), stat, self.may_change);
-        (now.inode, &now.file) == (self.inode, &self.file)
+        let is_renumbered = || {
+            now.ctime == self.ctime
+                && self.path().parent().is_some_and(|directory| !file_system::is_native(directory))
+        };
+        now.file == self.file && (now.inode == self.inode || is_renumbered())
     }
 
     pub fn path(&self) -> &Path {
@@ -408,7 +419,7 @@ impl<'a> TreeWalker<'a> {
         let is_library = kind == Kind::StandardLibrary;
         // Bytecode comes and goes as the program runs, and each worker makes its own.
         name == "__pycache__"
-            || name == ORIGINALS_DIRECTORY
+            || is_originals_name(name)
             || secrets::is_secret_name(name)
             || scratch::is_scratch_name(name)
             || is_library && is_top && matches!(name, "test" | "site-packages" | "dist-packages")
