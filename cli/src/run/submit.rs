@@ -12,7 +12,7 @@ use allhands::interpreter::{self, CallOptions, EnvSettings, Script, Settings};
 use allhands_common::id::JobId;
 use allhands_common::net::random;
 use allhands_common::options::variables::{DRIVER, Variables};
-use allhands_common::wire::driver::{COLLECTION_VARIABLE, CREDENTIAL_VARIABLE};
+use allhands_common::wire::driver::COLLECTION_VARIABLE;
 use allhands_os::hex;
 use anyhow::{Context, ensure};
 use rustix::fs::{FileType, fstat};
@@ -74,11 +74,7 @@ impl Submission {
         let mut settings = program_settings(args)?;
         settings.push((ID_VARIABLE.into(), id.clone().into()));
         // With the id, a worker's refusal of this script concerns no other job.
-        let text = format!(
-            "#!/bin/sh\n# {id}\n[ -n \"${{{CREDENTIAL_VARIABLE}:-}}\" ] || {{ echo 'this worker \
-             has a release before 0.1.4, and cannot run programs: upgrade it' >&2; exit 78; }}\n\
-             {start_script}"
-        );
+        let text = format!("#!/bin/sh\n# {id}\n{start_script}");
         Ok(Self {
             name: args.name.clone().unwrap_or_else(|| name.clone()),
             keep: args.keep,
