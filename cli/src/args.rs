@@ -160,7 +160,7 @@ pub(crate) enum CacheCommand {
     /// Remove all cached results, or only the least recently used ones until a limit is met
     ///
     /// The cache's database file does not shrink; its space is reused. To free the space, delete
-    /// the cache directory while no program or coordinator uses it.
+    /// the cache's subdirectory `results` while no program or coordinator uses it.
     Clear(ClearCacheArgs),
     /// Save cached results and named runs in a file, with their arrays and output files
     ///

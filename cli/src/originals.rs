@@ -1,11 +1,11 @@
 //! `allhands originals`: lists what jobs have changed on this machine, and puts the
-//! [originals](allhands_calls::originals) back. It needs no cluster.
+//! [originals](allhands_originals) back. It needs no cluster.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use allhands_calls::originals::{
-    ChangeKind, ChangedFile, JobRecord, Restored, Settings, finish_interrupted_in,
+use allhands_originals::{
+    ChangeKind, ChangedFile, JobChanges, JobRecord, Restored, Settings, finish_interrupted_in,
 };
 use allhands_session::data_plane::trees::resolved;
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -36,7 +36,7 @@ pub(crate) fn run(command: &OriginalsArgs) -> anyhow::Result<()> {
     let settings = Settings::from_env(PROGRAM.into()).map_err(|it| anyhow!(it))?;
     let here = std::env::current_dir().context("cannot find the working directory")?;
     let directories: Vec<_> =
-        here.ancestors().map(Path::to_owned).chain(settings.cache.clone()).collect();
+        here.ancestors().map(Path::to_owned).chain(settings.central_directories()).collect();
     directories.iter().flat_map(|directory| finish_interrupted_in(directory)).for_each(notice);
     let jobs = JobRecord::find_all(&directories);
     let Some(id) = &command.id else { return list_jobs(&jobs, command.json) };
@@ -48,7 +48,11 @@ pub(crate) fn run(command: &OriginalsArgs) -> anyhow::Result<()> {
     })?;
     let paths =
         command.paths.iter().map(|path| resolve(path)).collect::<anyhow::Result<Vec<_>>>()?;
-    let mut files = job.changes()?.files;
+    let changes = job.changes()?;
+    if command.restore && paths.is_empty() {
+        check_folder(&changes, &here, id)?;
+    }
+    let mut files = changes.files;
     if let Some(path) = paths.iter().find(|path| !files.iter().any(|it| it.path.starts_with(path)))
     {
         bail!(
@@ -58,7 +62,8 @@ pub(crate) fn run(command: &OriginalsArgs) -> anyhow::Result<()> {
     }
     let is_wanted = |path: &Path| paths.is_empty() || paths.iter().any(|it| path.starts_with(it));
     if command.restore {
-        let Restored { paths, displaced } = job.restore(&settings, is_wanted)?;
+        let Restored { paths, displaced, notices } = job.restore(&settings, is_wanted)?;
+        notices.iter().for_each(notice);
         report("put back", &paths, displaced, command)
     } else if command.discard {
         report("deleted the original of", &job.discard(is_wanted)?, None, command)
@@ -66,6 +71,22 @@ pub(crate) fn run(command: &OriginalsArgs) -> anyhow::Result<()> {
         files.retain(|file| is_wanted(&file.path));
         list_files(&files, command.json)
     }
+}
+
+/// Any other folder may be a copy of the job's, which the user takes for the one that will change.
+fn check_folder(changes: &JobChanges, here: &Path, id: &str) -> anyhow::Result<()> {
+    let folder = &changes.working_directory;
+    // The records of 0.1.4 have no outputs.
+    let outputs = changes.outputs.iter().chain(changes.outputs.is_empty().then_some(folder));
+    let mut paths = outputs.chain(changes.files.iter().map(|file| &file.path));
+    ensure!(
+        here == folder || paths.any(|path| here.starts_with(path) || path.starts_with(here)),
+        "that job has changed the files of {}, and not those of this folder. Run the command there. \
+         If you have renamed that folder, give it its old name for a moment, or copy the originals \
+         that `allhands originals {id}` lists",
+        folder.display()
+    );
+    Ok(())
 }
 
 /// A link that is named itself is not followed, since it may be what a task has replaced.
@@ -138,12 +159,13 @@ fn list_jobs(jobs: &[JobRecord], json: bool) -> anyhow::Result<()> {
 fn list_files(files: &[ChangedFile], json: bool) -> anyhow::Result<()> {
     let mut table = Table::new(["change", "path", "size", "original"]);
     let mut rows = Vec::new();
-    for ChangedFile { path, kind, original } in files {
+    for ChangedFile { path, kind, original, .. } in files {
         let (change, without_original) = match kind {
             ChangeKind::Added => ("added", ""),
-            ChangeKind::Replaced => ("replaced", "put back, or deleted"),
-            ChangeKind::Removed => ("removed", "put back, or deleted"),
+            ChangeKind::Replaced => ("replaced", "deleted"),
+            ChangeKind::Removed => ("removed", "deleted"),
             ChangeKind::RemovedDirectory { .. } => ("removed", "a folder"),
+            ChangeKind::Unknown => ("unknown", ""),
         };
         let (place, bytes) =
             original.as_ref().map(|(it, bytes)| (it.display().to_string(), *bytes)).unzip();

@@ -63,7 +63,7 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<()> {
                 next_steps(job)
             ));
         })?;
-        files::fetch(client, job, ended, files::Destination::OwnPaths).await.map(Some)
+        files::fetch(client, job, ended, files::Target::OwnPaths).await.map(Some)
     })?;
     job.map_or(Ok(()), exit_with)
 }
@@ -81,9 +81,8 @@ pub(crate) fn logs(LogsArgs { job, follow, connect }: &LogsArgs) -> anyhow::Resu
 pub(crate) fn collect(CollectArgs { job, into, connect }: &CollectArgs) -> anyhow::Result<()> {
     exit_with(with_cluster(connect, async |client, _| {
         let ended = Follower::connect(client, *job).await?.wait_for_end().await?;
-        let destination =
-            into.as_deref().map_or(files::Destination::CurrentFolder, files::Destination::Folder);
-        files::fetch(client, *job, ended, destination).await
+        let target = into.as_deref().map_or(files::Target::CurrentFolder, files::Target::Folder);
+        files::fetch(client, *job, ended, target).await
     })?)
 }
 

@@ -170,13 +170,12 @@ impl Cluster {
     ///
     /// # Errors
     /// The cluster is embedded, and so has only one session. Or the session cannot be started.
-    pub(crate) fn open_session(&self, name: Option<String>, job_kind: JobKind) -> Result<Self> {
+    pub(crate) fn open_session(&self, job: JobSpec) -> Result<Self> {
         let Some(data_plane) = self.blobs().data_plane() else {
             return Err(Error::new(ErrorKind::EmbeddedJob));
         };
         let (identity, addresses) = data_plane.identity_and_addresses();
-        let job = JobSpec { name, job_kind };
-        let timeouts = if job_kind == JobKind::NamedRuns {
+        let timeouts = if job.job_kind == JobKind::NamedRuns {
             self.0.timeouts
         } else {
             SessionTimeouts::default()
@@ -197,7 +196,8 @@ impl Cluster {
         if let Some(existing) = &*runs {
             return Ok(Self(Arc::clone(existing)));
         }
-        let new = self.open_session(None, JobKind::NamedRuns)?;
+        let new =
+            self.open_session(JobSpec { job_kind: JobKind::NamedRuns, ..JobSpec::ORDINARY })?;
         // Wait until the job is open. The program cannot ask workers whether they need its files
         // until it has a job.
         new.session()

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use allhands_calls::arrays::{handles, mapping};
 use allhands_calls::context;
+use allhands_calls::outputs::collection::Collection;
 use allhands_calls::promise::referenced;
 use allhands_common::codec;
 use allhands_common::function::FunctionName;
-use allhands_common::id::BatchId;
+use allhands_common::id::{BatchId, JobId};
 use allhands_common::options::BatchOptions;
 use allhands_executor::program::{Callable, Program};
 use allhands_session::program::{JOB_NAME, SCRIPT};
@@ -68,6 +69,14 @@ use crate::parallel::Options;
 use crate::payload;
 use crate::shared::Shared;
 use crate::source::Digest;
+
+/// Attaches to the job of a whole program, whose files go where `collection` allows.
+///
+/// # Errors
+/// As for [`Cluster::job`].
+pub fn collect(cluster: &Cluster, job: JobId, collection: Collection) -> Result<Job> {
+    cluster.attach(job, Some(collection))
+}
 
 /// A Rust function of the extension that returns `R`, possibly under another name.
 #[derive(Debug)]

@@ -7,6 +7,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use allhands_calls::outputs::collection::Collection;
 use allhands_calls::promise::{Outcome, Promise, PromiseParams, ReturnType, Settled};
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, JobId, TaskId};
@@ -15,6 +16,7 @@ use allhands_common::wire;
 use allhands_protocol::{AttachedJob, JobKind};
 use allhands_session::detached::PlacementError;
 use allhands_session::notice::notice;
+use allhands_session::thread::JobSpec;
 use allhands_session::thread::LEADER_TIMEOUT;
 use serde::de::DeserializeOwned;
 
@@ -333,8 +335,9 @@ impl Cluster {
     /// The cluster is embedded, and so ends with this process. Or no leader accepts the job.
     pub fn detached(&self, name: impl Into<String>, retention: Duration) -> Result<Detached> {
         let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        let purpose = JobKind::Detached { retention_ms };
-        let (cluster, opened) = self.open_job_session(Some(name.into()), purpose)?;
+        let job_kind = JobKind::Detached { retention_ms };
+        let spec = JobSpec { name: Some(name.into()), job_kind, collection: None };
+        let (cluster, opened) = self.open_job_session(spec)?;
         Ok(Detached { cluster, job: opened.job, left: false })
     }
 
@@ -347,7 +350,13 @@ impl Cluster {
     /// The cluster is embedded, this identity has no such job, the job's retention has passed,
     /// another process is attached, or no leader has answered.
     pub fn job(&self, id: JobId) -> Result<Job> {
-        let (cluster, job) = self.open_job_session(None, JobKind::Attach(id))?;
+        self.attach(id, None)
+    }
+
+    /// With a `collection`, the job is a whole program, and that says where its files may go.
+    pub(crate) fn attach(&self, id: JobId, collection: Option<Collection>) -> Result<Job> {
+        let spec = JobSpec { name: None, job_kind: JobKind::Attach(id), collection };
+        let (cluster, job) = self.open_job_session(spec)?;
         let batch = job.batches.iter();
         let returned = |batch: &wire::client::JobBatch| ReturnType {
             name: batch.return_type.as_str().into(),
@@ -358,12 +367,8 @@ impl Cluster {
     }
 
     /// Opens a separate session with this cluster, and waits until its job is created or attached.
-    fn open_job_session(
-        &self,
-        name: Option<String>,
-        purpose: JobKind,
-    ) -> Result<(Self, AttachedJob)> {
-        let cluster = self.open_session(name, purpose)?;
+    fn open_job_session(&self, spec: JobSpec) -> Result<(Self, AttachedJob)> {
+        let cluster = self.open_session(spec)?;
         let job = cluster.session().wait_for_job_open(LEADER_TIMEOUT).map_err(job_request_error)?;
         Ok((cluster, job))
     }

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 import textwrap
 
@@ -72,6 +73,23 @@ def test_command_that_the_program_names_puts_the_originals_back(laptop, has_cach
     assert [(laptop.project / name).read_text() for name in names] == names
     originals(laptop, displaced, "--restore")
     assert (laptop.project / "notes").read_text() == "task"
+
+
+@pytest.mark.gate(laptop="dev")
+def test_originals_are_in_the_state_directory_and_are_not_restored_from_a_copy(laptop, monkeypatch):
+    home = laptop.project.parent
+    monkeypatch.delenv("ALLHANDS_CACHE")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(home / "cache"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(home / "state"))
+    laptop.write("notes", "own")
+    run(laptop, "task(os.remove)('notes')", ALLHANDS_ORIGINALS_BYTES="20GB")
+    [job] = originals(laptop)
+    assert originals(laptop, job["id"])[0]["original"].startswith(str(home / "state/allhands"))
+    copy = shutil.copytree(laptop.project, home / "copy")
+    command = [COMMAND, "originals", job["id"], "--restore"]
+    refused = subprocess.run(command, cwd=copy, capture_output=True, text=True)
+    assert f"has changed the files of {laptop.project}" in refused.stderr
+    assert not (laptop.project / "notes").exists()
 
 
 @pytest.mark.gate(laptop="dev")

@@ -10,7 +10,7 @@ pub(crate) struct OriginalsArgs {
     pub(crate) id: Option<String>,
     /// Only these files and folders
     pub(crate) paths: Vec<PathBuf>,
-    /// Put the originals back; what is in their place now is kept in turn, and added files stay
+    /// Put copies of the originals back; what is in their place now is kept in turn, and added files stay
     #[arg(long, requires = "id")]
     pub(crate) restore: bool,
     /// Delete the originals, to free their space

@@ -3,13 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use allhands::interpreter::warnings;
+use allhands::interpreter::{self, warnings};
 use allhands::{Cause, TaskError};
-use allhands_calls::outputs::change::file_clock;
-use allhands_calls::outputs::collection::{Collection, Redirection};
+use allhands_calls::outputs::collection::{Collection, Redirection, newest_change};
 use allhands_common::id::JobId;
 use allhands_os::hex;
-use allhands_session::outputs::COLLECTION;
 use anyhow::{Context, anyhow, bail};
 use tokio::task::spawn_blocking;
 
@@ -20,27 +18,28 @@ use crate::operator::AdminClient;
 use crate::output;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Destination<'a> {
+pub(super) enum Target<'a> {
     /// This process has made the job, and so has named the paths itself.
     OwnPaths,
     CurrentFolder,
     Folder(&'a Path),
 }
 
-/// What a job that begins now tells whoever collects it: the time, and the paths in which the program
-/// may replace files.
+/// What a job that begins now tells whoever collects it: the paths in which the program may replace
+/// files, and when those have last changed.
 pub(super) fn describe(replaceable: &[PathBuf]) -> String {
-    let now = file_clock().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    format!("{} {}", now.as_nanos(), hex::encode_paths(replaceable))
+    let time =
+        newest_change(replaceable).duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    format!("{} {}", time.as_nanos(), hex::encode_paths(replaceable))
 }
 
 fn collection(description: &str, redirection: Option<Redirection>) -> Option<Collection> {
     let (nanoseconds, paths) = description.split_once(' ')?;
-    let started_at = SystemTime::UNIX_EPOCH + Duration::from_nanos(nanoseconds.parse().ok()?);
+    let newest_change = SystemTime::UNIX_EPOCH + Duration::from_nanos(nanoseconds.parse().ok()?);
     // The program has seen nothing of another folder.
     let is_elsewhere = redirection.as_ref().is_some_and(|it| it.from != it.to);
     let replaceable = if is_elsewhere { Vec::new() } else { hex::decode_paths(paths) };
-    Some(Collection { redirection, started_at, replaceable })
+    Some(Collection { redirection, newest_change, replaceable })
 }
 
 /// Writes the job's files, and returns the program's exit status.
@@ -48,13 +47,13 @@ pub(super) async fn fetch(
     client: &AdminClient,
     job: JobId,
     ended: Ended,
-    destination: Destination<'_>,
+    target: Target<'_>,
 ) -> anyhow::Result<u8> {
     let status = ended.status(job)?;
     let from = common_folder(&ended.outputs);
-    let redirection = match destination {
-        Destination::OwnPaths => None,
-        Destination::CurrentFolder => {
+    let redirection = match target {
+        Target::OwnPaths => None,
+        Target::CurrentFolder => {
             let here = std::env::current_dir().context("cannot find the current folder")?;
             if here != from && here.starts_with(&from) && !ended.outputs.is_empty() {
                 bail!(
@@ -65,7 +64,7 @@ pub(super) async fn fetch(
             }
             Some(redirection(from, here))
         }
-        Destination::Folder(folder) => {
+        Target::Folder(folder) => {
             let made = std::fs::create_dir_all(folder).and_then(|()| folder.canonicalize());
             Some(redirection(
                 from,
@@ -74,15 +73,14 @@ pub(super) async fn fetch(
         }
     };
     let collection = collection(&ended.collection, redirection).context("the job is damaged")?;
-    COLLECTION.get_or_init(|| collection);
     let client = client.clone();
-    let read = spawn_blocking(move || read_result(&client, job)).await?;
+    let read = spawn_blocking(move || read_result(&client, job, collection)).await?;
     for warning in warnings::take_pending() {
         output::notice(format_args!("allhands: {warning}"));
     }
     let read = read.with_context(|| format!("cannot fetch the files of job {job}"))?;
     let Ending { is_in_place } = read.map_err(|error| explain(&error, job, status))?;
-    if is_in_place && !matches!(destination, Destination::OwnPaths) {
+    if is_in_place && !matches!(target, Target::OwnPaths) {
         output::notice(
             "allhands: no files are fetched: the worker sees the program's folder, so the program \
              has written there",
@@ -91,9 +89,13 @@ pub(super) async fn fetch(
     Ok(status)
 }
 
-fn read_result(client: &AdminClient, job: JobId) -> anyhow::Result<Result<Ending, TaskError>> {
+fn read_result(
+    client: &AdminClient,
+    job: JobId,
+    collection: Collection,
+) -> anyhow::Result<Result<Ending, TaskError>> {
     driver::register_reader();
-    let mut job = connect_as_program(client)?.job(job)?;
+    let mut job = interpreter::collect(&connect_as_program(client)?, job, collection)?;
     Ok(job.results().next().context("it has no call")?.result())
 }
 

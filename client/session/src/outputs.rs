@@ -4,17 +4,15 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::SystemTime;
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::lookups::Lookup;
-use allhands_calls::originals::Keeper;
-use allhands_calls::outputs::OutputReceiver;
 use allhands_calls::outputs::ancestry::Ancestry;
-use allhands_calls::outputs::collection::Collection;
 use allhands_calls::outputs::edits::SharedFolder;
+use allhands_calls::outputs::{Destination, OutputReceiver, Receipt};
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::OutcomeReply;
@@ -29,8 +27,8 @@ use crate::notice::notice;
 use crate::remote;
 use crate::warnings::Warnings;
 
-/// Set in a process that fetches the files of a whole program.
-pub static COLLECTION: OnceLock<Collection> = OnceLock::new();
+/// Tasks that wait for a sync do not also wait for the download of more than this.
+const WAITED_FOR_BYTES_MAX: u64 = 16 << 20;
 
 /// An item from the cluster that passes through the writer thread on its way to a caller. Outcomes
 /// carry the arrays that they refer to.
@@ -80,6 +78,26 @@ impl Arrival {
             Self::End(..) | Self::Lookups(_) => None,
         }
     }
+
+    /// Replaces the outcomes by those whose files have been written.
+    fn with_outcomes(mut self, written: Result<Segment, String>) -> Self {
+        match (&mut self, written) {
+            (Self::Outcomes { segment, .. } | Self::Replacement { segment, .. }, Ok(written)) => {
+                *segment = written;
+            }
+            (
+                Self::Outcomes { batch, .. } | Self::Replacement { task: TaskId { batch, .. }, .. },
+                Err(why),
+            ) => return Self::End(*batch, BatchEnd::Unreadable(why)),
+            // On failure the outcome becomes an empty segment, which the caller then reports as
+            // damaged.
+            (Self::AwaitedOutcome(given, _), written) => {
+                given.outcome = written.map(|it| it.bytes().clone()).unwrap_or_default().into();
+            }
+            (Self::End(..) | Self::Lookups(_), _) => {}
+        }
+        self
+    }
 }
 
 #[derive(Debug)]
@@ -96,83 +114,110 @@ pub(super) enum WriterCommand {
 /// arrival after its files are written, in order. The leader's flow control limits how many
 /// arrivals are queued.
 pub(super) fn start(
-    keeper: Arc<Mutex<Keeper>>,
+    destination: Destination,
     warnings: Arc<Warnings>,
     done: impl Fn(Arrival) + Send + 'static,
 ) -> io::Result<Sender<WriterCommand>> {
-    let (orders, ordered) = channel();
+    let (commands, queue) = channel();
     let serve = move || {
-        let mut receiver =
-            OutputReceiver::with_keeper(Arc::clone(&keeper)).collecting(COLLECTION.get().cloned());
-        for order in ordered {
-            match order {
-                WriterCommand::AllowPaths(outputs) => receiver.allow(outputs),
-                WriterCommand::OpenBatch(batch, at, folder) => {
-                    receiver.on_batch_opened(batch, at, folder)
-                }
-                WriterCommand::CloseBatch(batch) => receiver.on_batch_ended(batch),
-                WriterCommand::Write(arrival) => {
-                    let arrival = process_arrival(&mut receiver, &warnings, arrival);
-                    let mut keeper = keeper.lock().unwrap_or_else(PoisonError::into_inner);
-                    keeper.tidy();
-                    keeper.take_notices().iter().for_each(notice);
-                    drop(keeper);
-                    done(arrival);
-                }
-            }
+        let receiver = OutputReceiver::new(destination);
+        let mut writer = Writer { receiver, warnings, done: &done, unfinished: Vec::new() };
+        for first in &queue {
+            // What has queued up meanwhile arrives together.
+            [first].into_iter().chain(queue.try_iter()).for_each(|command| writer.obey(command));
+            writer.finish();
         }
     };
     std::thread::Builder::new().name("allhands-outputs".into()).spawn(serve)?;
-    Ok(orders)
+    Ok(commands)
 }
 
-fn process_arrival(
-    receiver: &mut OutputReceiver,
-    warnings: &Warnings,
-    mut arrival: Arrival,
-) -> Arrival {
-    match &mut arrival {
-        Arrival::Outcomes { batch, range, segment, arrays } => {
-            let first = TaskId { batch: *batch, index: range.start };
-            match write_output_files(receiver, first, segment.clone(), arrays) {
-                Ok(written) => *segment = written,
-                Err(why) => return Arrival::End(*batch, BatchEnd::Unreadable(why)),
-            }
-        }
-        Arrival::AwaitedOutcome(given, named) => {
-            let outcome = Segment::parse(given.outcome.bytes.clone()).map_err(|it| it.to_string());
-            let written =
-                outcome.and_then(|it| write_output_files(receiver, given.awaited.task, it, named));
-            // On failure the outcome becomes an empty segment, which the caller then reports as
-            // damaged.
-            given.outcome = written.map(|it| it.bytes().clone()).unwrap_or_default().into();
-        }
-        Arrival::Replacement { task, segment, arrays, .. } => {
-            match write_output_files(receiver, *task, segment.clone(), arrays) {
-                Ok(written) => *segment = written,
-                Err(why) => return Arrival::End(task.batch, BatchEnd::Unreadable(why)),
-            }
-        }
-        Arrival::End(..) => {}
-        Arrival::Lookups(lookups) => {
-            crate::lookups::refresh_written(lookups, |path| receiver.is_output(path));
-            warnings.warn_about_files(lookups, |path| receiver.is_output(path))
-        }
-    }
-    for (subject, text) in receiver.warnings.drain(..) {
-        warnings.warn(subject.into(), text);
-    }
-    arrival
+struct Writer<'a> {
+    receiver: OutputReceiver,
+    warnings: Arc<Warnings>,
+    done: &'a dyn Fn(Arrival),
+    /// The arrivals whose files, or those of an earlier one, are not in place yet. Those with
+    /// outcomes come with their receipt, or with why they are unreadable.
+    unfinished: Vec<(Arrival, Option<Result<Receipt, String>>)>,
 }
 
-/// Writes the output files of `outcomes`. Large archives of files are removed from `arrays`, so
-/// that workers can delete them.
-fn write_output_files(
+impl Writer<'_> {
+    fn obey(&mut self, command: WriterCommand) {
+        match command {
+            WriterCommand::AllowPaths(outputs) => self.receiver.allow(outputs),
+            WriterCommand::OpenBatch(batch, at, folder) => {
+                self.receiver.on_batch_opened(batch, at, folder);
+            }
+            WriterCommand::CloseBatch(batch) => self.receiver.on_batch_ended(batch),
+            WriterCommand::Write(arrival) => self.write(arrival),
+        }
+    }
+
+    fn write(&mut self, mut arrival: Arrival) {
+        let outcomes = arrival.outcomes();
+        let receipt = match &mut arrival {
+            Arrival::Outcomes { arrays, .. }
+            | Arrival::AwaitedOutcome(_, arrays)
+            | Arrival::Replacement { arrays, .. } => Some(match outcomes {
+                Some((first, outcomes)) => self.receive(first, outcomes, arrays),
+                None => Err("the outcome is damaged".into()),
+            }),
+            Arrival::End(..) => None,
+            Arrival::Lookups(lookups) => {
+                crate::lookups::refresh_written(lookups, |path| self.receiver.is_output(path));
+                self.warnings.warn_about_files(lookups, |path| self.receiver.is_output(path));
+                None
+            }
+        };
+        self.unfinished.push((arrival, receipt));
+        if !self.receiver.has_waiting_tasks() {
+            self.finish();
+        }
+    }
+
+    fn receive(
+        &mut self,
+        first: TaskId,
+        outcomes: Segment,
+        arrays: &mut Vec<Arc<Mapping>>,
+    ) -> Result<Receipt, String> {
+        let stored = Outputs::of_all_rows(&outcomes).filter_map(|(_, outputs)| match outputs {
+            Outputs::Stored(blob) => Some(blob.bytes),
+            Outputs::Inline(_) => None,
+        });
+        if stored.sum::<u64>() > WAITED_FOR_BYTES_MAX {
+            self.finish();
+        }
+        receive_output_files(&mut self.receiver, first, outcomes, arrays)
+    }
+
+    /// Puts all files in place, and passes their arrivals on.
+    fn finish(&mut self) {
+        if self.unfinished.is_empty() {
+            return;
+        }
+        self.receiver.tidy().iter().for_each(notice);
+        for (subject, text) in self.receiver.warnings.drain(..) {
+            self.warnings.warn(subject.into(), text);
+        }
+        for (arrival, receipt) in self.unfinished.drain(..) {
+            let finish = |receipt| self.receiver.finish(receipt).map_err(|error| error.to_string());
+            (self.done)(match receipt {
+                Some(receipt) => arrival.with_outcomes(receipt.and_then(finish)),
+                None => arrival,
+            });
+        }
+    }
+}
+
+/// Begins to write the output files of `outcomes`. Large archives of files are removed from `arrays`,
+/// so that workers can delete them.
+fn receive_output_files(
     receiver: &mut OutputReceiver,
     first: TaskId,
     outcomes: Segment,
     arrays: &mut Vec<Arc<Mapping>>,
-) -> Result<Segment, String> {
+) -> Result<Receipt, String> {
     let outcomes = fetch_archives(outcomes, arrays).map_err(|error| error.to_string())?;
     let mut blobs = SortedSet::new();
     for row in rows_with_files(&outcomes) {
@@ -189,7 +234,7 @@ fn write_output_files(
         let message = "no worker has the task's files any more".into();
         archive.cloned().ok_or(Cause::BlobLost { message, blob: Some(blob.id) })
     };
-    receiver.receive(first, outcomes, find).map_err(|error| error.to_string())
+    Ok(receiver.receive(first, outcomes, &find))
 }
 
 /// Fetches the archives of `outcomes`. Where one was lost, the outcome of its rerun takes its

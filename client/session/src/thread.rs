@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use allhands_calls::error::{Error, chain};
 use allhands_calls::limits::check_job_name;
+use allhands_calls::outputs::collection::Collection;
 use allhands_calls::promise::OutcomeSource;
 use allhands_common::id::{ClusterId, SessionId};
 #[cfg(any(test, feature = "played"))]
@@ -59,13 +60,16 @@ pub struct JobSpec {
     /// The job's name. Defaults to the program's name.
     pub name: Option<String>,
     pub job_kind: JobKind,
+    /// Set if the job is a whole program, whose files this session fetches.
+    pub collection: Option<Collection>,
 }
 
 impl JobSpec {
     /// An ordinary job, which ends with its session.
-    pub const ORDINARY: Self = Self { name: None, job_kind: JobKind::Ordinary };
+    pub const ORDINARY: Self = Self { name: None, job_kind: JobKind::Ordinary, collection: None };
     /// No job, for a session that only moves blobs.
-    pub const BLOBS_ONLY: Self = Self { name: None, job_kind: JobKind::BlobsOnly };
+    pub const BLOBS_ONLY: Self =
+        Self { name: None, job_kind: JobKind::BlobsOnly, collection: None };
 }
 
 /// How long a session may be without a leader.
@@ -146,7 +150,12 @@ fn running_sessions() -> Vec<Arc<RunningSession>> {
 /// The thread, socket, executable or embedded cluster is unavailable. Unreachable coordinators are
 /// not an error here: see [`Session::wait_attached`].
 pub fn start(source: ClusterLocation, timeouts: SessionTimeouts) -> Result<RunningSession, Error> {
-    let session = Arc::new(Session { originals: Originals::open()?, ..Session::default() });
+    let collection = match &source {
+        ClusterLocation::Remote { job, .. } => job.collection.clone(),
+        ClusterLocation::Embedded(_) => None,
+    };
+    let session =
+        Arc::new(Session { originals: Originals::open(collection)?, ..Session::default() });
     let (started, start_result) = mpsc::sync_channel(1);
     let (alive, ended) = mpsc::sync_channel(1);
     let thread_session = Arc::clone(&session);
@@ -410,7 +419,7 @@ pub(super) fn session_config(
     let executable = executable.map_err(Error::executable)?;
     let session = SessionId(random_id().map_err(Error::thread)?);
     let program = executable.program.clone();
-    let JobSpec { name, job_kind } = job;
+    let JobSpec { name, job_kind, .. } = job;
     let name = name.or_else(|| JOB_NAME.lock().ok()?.clone());
     let job_name = name.unwrap_or_else(program_name);
     check_job_name(&job_name)?;

@@ -5,7 +5,7 @@
 //! * [`submission`], [`promise`]: the arguments and the outcome of a single call.
 //! * [`arrays`]: the mappings behind array handles.
 //! * [`outputs`]: the files that tasks send back. [`lookups`]: the files that tasks have tried to
-//!   access. [`originals`]: the user's files that those have replaced.
+//!   access.
 //!
 //! This crate knows no type of the user's program: functions are names, arguments and results are
 //! byte strings.
@@ -22,7 +22,6 @@ pub mod language;
 pub mod limits;
 pub mod lookups;
 pub mod needs;
-pub mod originals;
 pub mod outbox;
 pub mod outcomes;
 pub mod outputs;

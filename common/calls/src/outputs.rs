@@ -7,7 +7,8 @@
 //! may a task that depends on the writer.
 //!
 //! A program gets a task's changes whole or not at all (`delivery`), and only if they undo nothing
-//! of the user's (`edits`). A task gets them in its `workspace`.
+//! of the user's (`plan`, `edits`, `databases`). Tasks that arrive together share one sync
+//! (`group`). A task gets files in its `workspace`.
 //!
 //! One task cannot replace a file by a directory, or the reverse. A directory is removed only if it
 //! is empty, so one with `.env` or `__pycache__` stays.
@@ -17,11 +18,13 @@ pub mod archive;
 pub mod attributes;
 pub mod change;
 pub mod collection;
-mod contents;
+mod databases;
 mod delivery;
 pub mod directories;
 pub mod edits;
+mod group;
 pub mod placement;
+mod plan;
 pub mod sources;
 pub mod task_set;
 #[cfg(test)]
@@ -43,10 +46,10 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_originals::Keeper;
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 
 use crate::arrays::mapping::Mapping;
-use crate::originals::Keeper;
 use crate::outcomes::rewrite_rows;
 use ancestry::{Ancestry, Predecessors};
 pub use archive::ReceivedChange;
@@ -54,8 +57,11 @@ use archive::{ArchiveReader, BlobReader, OpenArchive};
 use attributes::{AttributeList, OutputAttributes};
 use change::{Change, truncate_hash};
 use collection::{Collection, Redirection};
-use delivery::{Delivered, Delivery};
+use delivery::{Delivery, Versions};
 use edits::SharedFolder;
+use group::Group;
+pub use group::Receipt;
+use plan::{Planned, Probes};
 
 /// The subject of the warnings about locks and appends, of which a program gets one.
 pub const LOCK_SUBJECT: &str = "lock";
@@ -79,6 +85,14 @@ fn lost_update_warning(path: &Path) -> String {
     )
 }
 
+fn spared_warning(path: &Path) -> String {
+    format!(
+        "a task has written or removed {}, but the program's file has changed since the call or was \
+         left out, and so it stays: if you do not need it, remove it and get the task's result again",
+        path.display()
+    )
+}
+
 fn hash_path(path: &Path) -> [u8; 16] {
     truncate_hash(blake3::hash(path.as_os_str().as_bytes()))
 }
@@ -86,16 +100,47 @@ fn hash_path(path: &Path) -> [u8; 16] {
 /// Maps an archive that is stored as a blob.
 pub type FindArchive<'a> = &'a dyn Fn(BlobRef) -> Result<Arc<Mapping>, Cause>;
 
+/// Where a receiver writes.
+#[derive(Debug)]
+pub enum Destination {
+    /// A task's own copy of the folder, below this directory.
+    Workspace(PathBuf),
+    /// The user's folder, for the calls of this program. The keeper gets what is replaced.
+    Folder(Arc<Mutex<Keeper>>),
+    /// The user's folder, for a whole program that has run on the cluster.
+    Collection(Arc<Mutex<Keeper>>, Collection),
+}
+
+impl Destination {
+    /// `None` for a workspace, which is reset after its task.
+    const fn keeper(&self) -> Option<&Arc<Mutex<Keeper>>> {
+        match self {
+            Self::Workspace(_) => None,
+            Self::Folder(keeper) | Self::Collection(keeper, _) => Some(keeper),
+        }
+    }
+
+    const fn collection(&self) -> Option<&Collection> {
+        match self {
+            Self::Workspace(_) | Self::Folder(_) => None,
+            Self::Collection(_, collection) => Some(collection),
+        }
+    }
+
+    fn redirection(&self) -> Option<&Redirection> {
+        self.collection()?.redirection.as_ref()
+    }
+}
+
 /// Writes the output files of tasks, and tracks which task has written each.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct OutputReceiver {
-    /// The directory below which a task writes absolute paths.
-    root: PathBuf,
-    /// Set in a program, which writes to the real paths.
-    delivery: Option<Delivery>,
+    destination: Destination,
     /// The paths that were declared as outputs. Nothing is written elsewhere.
     allowed_paths: SortedSet<PathBuf>,
-    collection: Option<Collection>,
+    probes: Probes,
+    versions: Versions,
+    group: Group,
     /// A logical clock, which counts the files that have been written.
     logical_clock: u64,
     open_batches: HashMap<BatchId, OpenBatch>,
@@ -108,6 +153,16 @@ pub struct OutputReceiver {
     pub known: Predecessors,
     /// What the user has yet to be warned of: each a subject and a text.
     pub warnings: Vec<(&'static str, String)>,
+}
+
+/// The changes of one task, which have been checked and staged.
+#[derive(Debug)]
+struct Arrival {
+    changes: Vec<ReceivedChange>,
+    /// The writers that count as known once these are in place.
+    writers: Predecessors,
+    /// `None` if nothing is left to do on the disk.
+    delivery: Option<Delivery>,
 }
 
 #[derive(Debug)]
@@ -159,28 +214,30 @@ pub fn unpack_rows(
 }
 
 impl OutputReceiver {
-    /// A receiver for a task, which writes below `root`.
-    pub fn with_root(root: PathBuf) -> Self {
-        Self { root, ..Self::default() }
+    pub fn new(destination: Destination) -> Self {
+        Self {
+            destination,
+            allowed_paths: SortedSet::new(),
+            probes: Probes::default(),
+            versions: Versions::default(),
+            group: Group::default(),
+            logical_clock: 0,
+            open_batches: HashMap::default(),
+            last_opened_at: 0,
+            written_files: HashMap::default(),
+            has_written_inputs: false,
+            known: Predecessors::default(),
+            warnings: Vec::new(),
+        }
     }
 
-    /// A receiver for a program, which gives `keeper` what it replaces.
-    pub fn with_keeper(keeper: Arc<Mutex<Keeper>>) -> Self {
-        Self { delivery: Some(Delivery::new(keeper)), ..Self::default() }
-    }
-
-    #[must_use]
-    pub fn collecting(self, collection: Option<Collection>) -> Self {
-        Self { collection, ..self }
-    }
-
-    fn writes_real_paths(&self) -> bool {
-        self.root.as_os_str().is_empty()
+    const fn writes_real_paths(&self) -> bool {
+        self.destination.keeper().is_some()
     }
 
     /// Lets tasks write to these absolute paths, and below them.
     pub fn allow(&mut self, outputs: impl IntoIterator<Item = PathBuf>) {
-        match self.collection.as_ref().and_then(|it| it.redirection.as_ref()) {
+        match self.destination.redirection() {
             None => self.allowed_paths.extend(outputs),
             Some(Redirection { from, to }) if from == to => {
                 self.allowed_paths.extend(outputs.into_iter().filter(|it| it.starts_with(to)));
@@ -222,21 +279,6 @@ impl OutputReceiver {
         self.open_batches.get(&task.batch).map_or(self.last_opened_at, |batch| batch.opened_at)
     }
 
-    /// Writes all files in `outcomes` to disk, which blocks. See [`unpack_rows`].
-    ///
-    /// # Errors
-    /// The rewritten segment is invalid.
-    pub fn receive(
-        &mut self,
-        first: TaskId,
-        outcomes: Segment,
-        find: impl Fn(BlobRef) -> Result<Arc<Mapping>, Cause>,
-    ) -> Result<Segment, SegmentError> {
-        unpack_rows(first, outcomes, |task, ancestry, own| {
-            self.unpack(task, ancestry, own, &find, &|_| true).map(drop)
-        })
-    }
-
     /// Applies the new changes in the outcome of `task` for which `is_wanted` holds, and returns
     /// them.
     ///
@@ -250,6 +292,18 @@ impl OutputReceiver {
         find: FindArchive<'_>,
         is_wanted: &dyn Fn(&ReceivedChange) -> bool,
     ) -> Result<Vec<ReceivedChange>, Cause> {
+        let archives = self.open_archives(ancestry, own, find, is_wanted)?;
+        let arrival = self.stage(task, ancestry, own.is_some(), archives).map_err(bad_result)?;
+        self.commit_one(arrival).map_err(bad_result)
+    }
+
+    fn open_archives<'a>(
+        &self,
+        ancestry: &'a Ancestry,
+        own: Option<Outputs<'a>>,
+        find: FindArchive<'_>,
+        is_wanted: &dyn Fn(&ReceivedChange) -> bool,
+    ) -> Result<Vec<OpenArchive<'a>>, Cause> {
         let all = [(ancestry.writer, RangeSet::from_range(TaskRange::new(0, u32::MAX)))];
         let inherited = ancestry.archives.iter().map(|it| (it.archive.as_outputs(), &*it.writers));
         let mut archives = Vec::new();
@@ -264,23 +318,14 @@ impl OutputReceiver {
                 received.attributes = list.get(&received.path).unwrap_or(received.attributes);
             }
         }
-        if let Some(Collection { redirection: Some(Redirection { from, to }), .. }) =
-            &self.collection
-        {
+        if let Some(Redirection { from, to }) = self.destination.redirection() {
             for received in archives.iter_mut().flat_map(|it| &mut it.changes) {
                 if let Ok(rest) = received.path.strip_prefix(from) {
                     received.path = to.iter().chain(rest).collect();
                 }
             }
         }
-        let changes = self.apply(task, &ancestry.predecessors, archives).map_err(bad_result)?;
-        own.inspect(|_| self.known.included.insert(ancestry.writer));
-        self.known.included.add_all(&ancestry.predecessors.included);
-        self.known.separate.add_all(&ancestry.predecessors.separate);
-        for received in &changes {
-            self.known.included.insert(received.writer);
-        }
-        Ok(changes)
+        Ok(archives)
     }
 
     /// Returns `None`, and fetches nothing, if the files of all `writers` have arrived before.
@@ -328,12 +373,69 @@ impl OutputReceiver {
             && written().is_some_and(|it| it.written_at > self.called_at(received.writer))
     }
 
-    fn apply(
+    /// Checks the changes of `task`, and writes their contents. Only a workspace changes yet.
+    fn stage(
+        &mut self,
+        task: TaskId,
+        ancestry: &Ancestry,
+        has_own_files: bool,
+        mut archives: Vec<OpenArchive<'_>>,
+    ) -> io::Result<Arrival> {
+        self.check_conflicts(task, &ancestry.predecessors, &archives)?;
+        let delivery = match &self.destination {
+            Destination::Workspace(root) => workspace::apply(root, &mut archives).map(|()| None)?,
+            Destination::Folder(keeper) | Destination::Collection(keeper, _) => {
+                let keeper = Arc::clone(keeper);
+                match self.plan(task, &archives)? {
+                    Planned::Changes(plans) => {
+                        Some(Delivery::stage(&keeper, &mut archives, plans)?)
+                    }
+                    Planned::Spared(path) => {
+                        self.warnings.push(("spared", spared_warning(&path)));
+                        archives.clear();
+                        None
+                    }
+                }
+            }
+        };
+        let changes: Vec<_> = archives.into_iter().flat_map(|archive| archive.changes).collect();
+        let mut writers = ancestry.predecessors.clone();
+        let own = has_own_files.then_some(ancestry.writer);
+        for writer in changes.iter().map(|received| received.writer).chain(own) {
+            writers.included.insert(writer);
+        }
+        Ok(Arrival { changes, writers, delivery })
+    }
+
+    /// Puts the files of `arrivals` in place, which must concern different paths. Returns the
+    /// changes of each, or why it has none.
+    fn commit(&mut self, mut arrivals: Vec<Arrival>) -> Vec<io::Result<Vec<ReceivedChange>>> {
+        let outcomes = match self.destination.keeper() {
+            Some(keeper) => delivery::commit(keeper, &mut self.versions, &mut arrivals),
+            None => arrivals.iter().map(|_| Ok(())).collect(),
+        };
+        let note = |(Arrival { changes, writers, .. }, outcome): (_, io::Result<()>)| {
+            outcome?;
+            for received in changes.iter().filter(|it| it.change != Change::Directory) {
+                self.note_written(&received.path, received.change, received.writer);
+            }
+            self.known.included.add_all(&writers.included);
+            self.known.separate.add_all(&writers.separate);
+            Ok(changes)
+        };
+        arrivals.into_iter().zip(outcomes).map(note).collect()
+    }
+
+    fn commit_one(&mut self, arrival: Arrival) -> io::Result<Vec<ReceivedChange>> {
+        self.commit(vec![arrival]).remove(0)
+    }
+
+    fn check_conflicts(
         &mut self,
         task: TaskId,
         predecessors: &Predecessors,
-        mut archives: Vec<OpenArchive<'_>>,
-    ) -> io::Result<Vec<ReceivedChange>> {
+        archives: &[OpenArchive<'_>],
+    ) -> io::Result<()> {
         let mut lost_update = None;
         for received in archives.iter().flat_map(|archive| &archive.changes) {
             self.declared_output_of(&received.path)?;
@@ -349,29 +451,7 @@ impl OutputReceiver {
             }
         }
         self.warnings.extend(lost_update.map(|text| (LOCK_SUBJECT, text)));
-        let delivered = match self.delivery.take() {
-            Some(mut delivery) => {
-                let delivered = delivery.deliver(self, task, &mut archives);
-                self.delivery = Some(delivery);
-                delivered?
-            }
-            None => workspace::apply(&self.root, &mut archives).map(|()| Delivered::All)?,
-        };
-        if let Delivered::Spared(path) = delivered {
-            let text = format!(
-                "a task has written or removed {}, but the program's file has changed since the \
-                 call or was left out, and so it stays: if you do not need it, remove it and get \
-                 the task's result again",
-                path.display()
-            );
-            self.warnings.push(("spared", text));
-            return Ok(Vec::new());
-        }
-        let all: Vec<_> = archives.into_iter().flat_map(|archive| archive.changes).collect();
-        for received in all.iter().filter(|it| it.change != Change::Directory) {
-            self.note_written(&received.path, received.change, received.writer);
-        }
-        Ok(all)
+        Ok(())
     }
 
     /// The declared output path that contains `path`, or an error if there is none.
@@ -420,7 +500,8 @@ impl OutputReceiver {
         };
         let second =
             if *writer == task { "this one".into() } else { format!("execution {writer}") };
-        let command = self.delivery.as_ref().and_then(|it| it.command_to_restore(path));
+        let keeper = self.destination.keeper();
+        let command = keeper.and_then(|keeper| self.versions.command_to_restore(keeper, path));
         let original = command.map(|it| format!(", and `{it}` puts your original back"));
         io::Error::other(format!(
             "{what} {}: {second} and execution {written_by}. The file stays as the first has left \

@@ -156,8 +156,10 @@ impl Shell {
         if self.output_writer.commands.is_none() {
             let session = Arc::clone(&self.session);
             let warnings = Arc::clone(&self.output_writer.warnings);
-            let keeper = session.originals.keeper();
-            match outputs::start(keeper, warnings, move |it| session.report_outputs_written(it)) {
+            let destination = session.originals.destination();
+            match outputs::start(destination, warnings, move |it| {
+                session.report_outputs_written(it)
+            }) {
                 Ok(commands) => self.output_writer.commands = Some(commands),
                 Err(error) => {
                     let why = format!("cannot start the thread that writes outputs: {error}");

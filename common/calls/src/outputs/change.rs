@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use allhands_common::outputs::{Entry, OutputFileInfo};
+use allhands_originals::contents::Digest;
 
 /// The permissions of the group and of other users.
 pub(super) const NON_OWNER_BITS: u16 = 0o077;
@@ -48,7 +49,7 @@ impl Change {
                  write a copy",
             ));
         }
-        let (bytes, digest) = length_and_digest(&File::open(place)?)?;
+        let Digest { bytes, hash: digest } = Digest::of_file(&File::open(place)?)?;
         Ok(Self::File {
             contents: OutputFileInfo { bytes, digest, is_executable: stat.mode() & 0o100 != 0 },
             is_private: stat.mode() & u32::from(NON_OWNER_BITS) == 0,
@@ -124,13 +125,6 @@ impl Change {
 #[expect(clippy::disallowed_methods, reason = "files are dated by this clock")]
 pub fn file_clock() -> SystemTime {
     SystemTime::now()
-}
-
-/// The length and the digest of a file.
-pub(super) fn length_and_digest(file: &File) -> io::Result<(u64, [u8; 16])> {
-    let mut hasher = blake3::Hasher::new();
-    hasher.update_reader(file)?;
-    Ok((hasher.count(), truncate_hash(hasher.finalize())))
 }
 
 pub fn truncate_hash(hash: blake3::Hash) -> [u8; 16] {

@@ -7,14 +7,18 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::ReceivedChange;
+use allhands_common::planted::planted;
+use allhands_originals::disk::disk;
+use allhands_store::tree::{Kind, scan};
+
+use super::change::{Change, file_clock};
 use super::edits::Found;
 
 #[derive(Debug, Clone)]
 pub struct Collection {
     pub redirection: Option<Redirection>,
-    /// When the job was made.
-    pub started_at: SystemTime,
+    /// The [`newest_change`] when the job was made.
+    pub newest_change: SystemTime,
     /// The paths at or below which files that are older than the job may be replaced or removed.
     pub replaceable: Vec<PathBuf>,
 }
@@ -26,30 +30,63 @@ pub struct Redirection {
     pub to: PathBuf,
 }
 
+/// When anything at or below `paths` has last changed. The time is the disk's own, since the clock of
+/// a file server may differ from this machine's.
+pub fn newest_change(paths: &[PathBuf]) -> SystemTime {
+    if planted("clock_trusted") {
+        return file_clock();
+    }
+    let mut newest = UNIX_EPOCH;
+    let mut unseen: Vec<_> = paths.iter().map(|root| (root, root.clone())).collect();
+    while let Some((root, path)) = unseen.pop() {
+        let Ok(stat) = disk().stat(&path) else { continue };
+        newest = newest.max(disk().changed_at(&stat));
+        if stat.is_dir() && !scan::is_left_out(root, Kind::Shared, &path) {
+            let names = disk().list(&path).unwrap_or_default();
+            unseen.extend(names.into_iter().map(|name| (root, path.join(name))));
+        }
+    }
+    newest
+}
+
 impl Collection {
     /// Refuses a change to a file that the user has edited, or that the program knows nothing of.
     pub(super) fn check(
         &self,
-        ReceivedChange { path, change, .. }: &ReceivedChange,
+        (path, change): (&Path, Change),
         found: &Found,
         is_left_out: impl FnOnce(&Path) -> bool,
     ) -> io::Result<()> {
-        let problem = if found.equals(path, *change) {
+        if found.equals(path, change) {
             return Ok(());
-        } else if !self.replaceable.iter().any(|it| path.starts_with(it)) {
+        }
+        if change.seen_at().is_some() && is_left_out(path) {
+            let problem =
+                "your file was left out of the shared folder, since no `--share` names it";
+            return Err(refusal(path, problem));
+        }
+        self.check_unedited(path, found)?;
+        if change.seen_at().is_some_and(|time| !is_as_seen(&found.stat, time)) {
+            return Err(refusal(path, "your file is not the one that it has seen"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_unedited(&self, path: &Path, found: &Found) -> io::Result<()> {
+        let problem = if !self.replaceable.iter().any(|it| path.starts_with(it)) {
             "it has not seen the file that is there, and may replace only those in `--share` and \
              `--outputs`"
-        } else if !found.is_older_than(self.started_at) {
+        } else if !found.is_older_than(self.newest_change) {
             "your file has changed since the job began"
-        } else if change.seen_at().is_some() && is_left_out(path) {
-            "your file was left out of the shared folder, since no `--share` names it"
-        } else if change.seen_at().is_some_and(|time| !is_as_seen(&found.stat, time)) {
-            "your file is not the one that it has seen"
         } else {
             return Ok(());
         };
-        Err(io::Error::other(format!("the program has changed {}, but {problem}", path.display())))
+        Err(refusal(path, problem))
     }
+}
+
+fn refusal(path: &Path, problem: &str) -> io::Error {
+    io::Error::other(format!("the program has changed {}, but {problem}", path.display()))
 }
 
 /// Whether this is the shared file that a program has found with the modification time `seen`, which

@@ -3,19 +3,20 @@
 
 use std::cell::OnceCell;
 use std::fmt::Debug;
-use std::fs::{File, Metadata};
+use std::fs::Metadata;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use allhands_common::id::TaskId;
 use allhands_common::planted::planted;
+use allhands_originals::CHANGED;
+use allhands_originals::contents::Digest;
+use allhands_originals::disk::{self, disk};
 use allhands_store::tree::{Kind, scan};
 
-use super::change::{Change, length_and_digest};
-use super::{OutputReceiver, ReceivedChange, hash_path};
-use crate::originals::CHANGED;
+use super::change::Change;
+use super::{OutputReceiver, hash_path};
 
 const LEFT_OUT: &str = "the program's file is left out of the shared folder. Name it in `share`";
 const REMOVED: &str = "the program's file has been removed or renamed since the call. Wait for \
@@ -40,32 +41,27 @@ pub trait SharedFolder: Debug + Send {
 #[derive(Debug)]
 pub(super) struct Found {
     pub(super) stat: Metadata,
-    digest: OnceCell<Option<[u8; 16]>>,
+    digest: OnceCell<Option<Digest>>,
 }
 
 impl Found {
     pub(super) fn at(path: &Path) -> io::Result<Option<Self>> {
-        match path.symlink_metadata() {
-            Ok(stat) => Ok(Some(Self { stat, digest: OnceCell::new() })),
-            Err(it)
-                if matches!(it.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
-            {
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
+        Ok(disk::stat(path)?.map(|stat| Self { stat, digest: OnceCell::new() }))
     }
 
-    /// Whether it has not changed after `time`.
+    /// Whether it has not changed after `time`, which is by the disk's own clock.
     pub(super) fn is_older_than(&self, time: SystemTime) -> bool {
-        let (seconds, nanoseconds) = (self.stat.ctime().max(0), self.stat.ctime_nsec());
-        UNIX_EPOCH + Duration::new(seconds as u64, nanoseconds as u32) <= time
+        disk().changed_at(&self.stat) <= time
     }
 
-    /// Whether this is a file with that digest. It is read only once.
-    pub(super) fn has_digest(&self, path: &Path, digest: [u8; 16]) -> bool {
-        let read = || File::open(path).and_then(|file| length_and_digest(&file)).ok();
-        self.stat.is_file() && *self.digest.get_or_init(|| Some(read()?.1)) == Some(digest)
+    /// `None` unless this is a file that can be read. It is read only once.
+    pub(super) fn digest(&self, path: &Path) -> Option<Digest> {
+        let read = || self.stat.is_file().then(|| Digest::read(path, &self.stat).ok())?;
+        *self.digest.get_or_init(read)
+    }
+
+    pub(super) fn has_digest(&self, path: &Path, hash: [u8; 16]) -> bool {
+        self.digest(path).is_some_and(|digest| digest.hash == hash)
     }
 
     /// Whether this is a file with the contents that `change` would give it.
@@ -86,7 +82,7 @@ impl OutputReceiver {
     pub(super) fn unseen_edit(
         &self,
         task: TaskId,
-        ReceivedChange { path, change, .. }: &ReceivedChange,
+        (path, change): (&Path, Change),
         found: Option<&Found>,
     ) -> Option<&'static str> {
         let folder = self.shared_folder(task, path);
@@ -99,7 +95,7 @@ impl OutputReceiver {
                 .then_some(REMOVED);
         };
         let is_older = |seen_at| found.is_older_than(seen_at);
-        let is_seen = match (folder, *change) {
+        let is_seen = match (folder, change) {
             (Some(folder), Change::Removal(seen_at)) if folder.may_be_stale() => {
                 is_older(seen_at) && folder.has_file(path, &found.stat)
             }
@@ -108,7 +104,7 @@ impl OutputReceiver {
             (None, _) => change.seen_at().is_none_or(|at| is_older(at) && !self.is_left_out(path)),
         };
         if is_seen
-            || found.equals(path, *change)
+            || found.equals(path, change)
             || written.is_some_and(|it| found.has_digest(path, it.digest))
             || planted("unseen_edit_replaced")
         {

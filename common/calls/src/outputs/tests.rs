@@ -1,7 +1,9 @@
 //! Tests what a program writes, and refuses to write, when the output files of tasks arrive.
 
+mod databases;
 mod keeping;
 mod model;
+mod simulated_disk;
 mod support;
 
 use std::fs;
@@ -12,10 +14,10 @@ use allhands_common::codec;
 use allhands_common::failure::Failed;
 use allhands_common::outputs::{Entry, OutputFileInfo};
 use allhands_common::segment::{DONE, SegmentBuilder};
+use allhands_originals::Settings;
 use tempfile::TempDir;
 
 use super::*;
-use crate::originals::Settings;
 
 /// A program whose only output is the directory `out`.
 struct Program {
@@ -27,8 +29,9 @@ struct Program {
 impl Program {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let mut receiver =
-            OutputReceiver::with_keeper(Arc::new(Keeper::new(Settings::default()).into()));
+        let mut receiver = OutputReceiver::new(Destination::Folder(Arc::new(
+            Keeper::new(Settings::default()).into(),
+        )));
         receiver.allow([directory.path().join("out")]);
         receiver.on_batch_opened(BatchId([1; 16]), file_clock(), None);
         Self { directory, receiver, tasks: 0 }
@@ -66,7 +69,8 @@ impl Program {
         self.tasks += 1;
         let task = TaskId { batch: BatchId([batch; 16]), index: self.tasks };
         let outcomes = Segment::parse(builder.finish()).unwrap();
-        let outcomes = self.receiver.receive(task, outcomes, |_| unreachable!()).unwrap();
+        let receipt = self.receiver.receive(task, outcomes, &|_| unreachable!());
+        let outcomes = self.receiver.finish(receipt).unwrap();
         assert_eq!(
             Outputs::of_all_rows(&outcomes).count(),
             0,

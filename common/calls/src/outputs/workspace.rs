@@ -7,13 +7,13 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
 use allhands_common::wire::folder::Attributes;
+use allhands_originals::{contents, failure};
 use allhands_store::attributes;
 use allhands_store::tree::under_root;
 
+use super::ReceivedChange;
 use super::archive::OpenArchive;
 use super::change::Change;
-use super::{ReceivedChange, contents};
-use crate::originals::failure;
 
 pub(super) fn apply(root: &Path, archives: &mut [OpenArchive<'_>]) -> io::Result<()> {
     for OpenArchive { reader, changes } in archives.iter_mut() {

@@ -12,13 +12,12 @@ use std::time::{Duration, SystemTime};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::arrays::task::catch_lost_blob;
-use allhands_calls::originals::{Keeper, Settings};
 use allhands_calls::outputs::ancestry::{Ancestry, Packed, Predecessors};
 use allhands_calls::outputs::attributes::AttributeList;
 use allhands_calls::outputs::change::{Change, file_clock, truncate_hash};
 use allhands_calls::outputs::sources::{DependencyFiles, FileSources, SourceWriter};
 use allhands_calls::outputs::task_set::TaskSet;
-use allhands_calls::outputs::{OutputReceiver, ReceivedChange, unpack_rows};
+use allhands_calls::outputs::{Destination, OutputReceiver, ReceivedChange, unpack_rows};
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::{Dependency, OutcomeReply};
 use allhands_common::failure::Cause;
@@ -28,6 +27,7 @@ use allhands_common::outputs::{INLINE_BYTES_MAX, Outputs, rows_with_files};
 use allhands_common::segment::{Segment, is_value};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::StartedTaskRef;
+use allhands_originals::{Keeper, Settings};
 use allhands_store::attributes::to_system_time;
 
 use super::ledger::{ChangedPaths, Ledger, OwnChange, Record};
@@ -92,11 +92,11 @@ impl Inheritance {
         sources: FileSources,
         folder_time: Option<SystemTime>,
     ) -> Self {
-        let mut receiver = match &layout.root {
-            Some(root) => OutputReceiver::with_root(root.clone()),
+        let mut receiver = OutputReceiver::new(match &layout.root {
+            Some(root) => Destination::Workspace(root.clone()),
             // The task uses the program's own folder.
-            None => OutputReceiver::with_keeper(Arc::new(Keeper::new(Settings::default()).into())),
-        };
+            None => Destination::Folder(Arc::new(Keeper::new(Settings::default()).into())),
+        });
         receiver.allow(layout.outputs.iter().cloned());
         let unread = sources.unread.iter().filter(|call| !sources.awaited.contains(*call));
         let unawaited_calls = unread.map(|call| (call.batch, Vec::new())).collect();

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::error::Error;
-use allhands_calls::originals::finish_interrupted_in;
 use allhands_calls::outputs::directories::poll_removal_count;
 use allhands_calls::outputs::edits::SharedFolder;
 use allhands_common::caching::RUN_PREFIX;
@@ -22,6 +21,7 @@ use allhands_common::options::environment::{
 };
 use allhands_common::policy::BatchSpec;
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_originals::finish_interrupted_in;
 use allhands_os::{hex, proc};
 use allhands_store::folder::runs::{self, RunLog};
 use allhands_store::folder::{

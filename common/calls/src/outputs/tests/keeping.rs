@@ -2,57 +2,31 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, symlink};
-use std::panic::{catch_unwind, resume_unwind};
-use std::path::PathBuf;
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
+use allhands_originals::{ChangeKind, JobRecord, finish_interrupted, finish_interrupted_in};
 use allhands_store::folder::ORIGINALS_DIRECTORY;
-use tempfile::TempDir;
 
-use super::support::{Job, Node, originals};
-use crate::originals::faults::set_hook;
-use crate::originals::{JobRecord, Settings, finish_interrupted, finish_interrupted_in};
+use super::simulated_disk::{SimulatedDisk, Weaknesses, kill};
+use super::support::{Job, Project};
 
-struct Project {
-    _directory: TempDir,
-    root: PathBuf,
-    settings: Settings,
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
-impl Project {
-    fn new(has_cache: bool) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let root = directory.path().canonicalize().unwrap().join("project");
-        fs::create_dir(&root).unwrap();
-        let cache = has_cache.then(|| root.with_file_name("cache"));
-        Self { _directory: directory, root, settings: Settings { cache, ..Settings::default() } }
-    }
-
-    fn job(&self) -> Job {
-        Job::new(&self.settings, std::slice::from_ref(&self.root))
-    }
-
-    fn write(&self, name: &str, text: &str) {
-        fs::write(self.root.join(name), text).unwrap();
-    }
-
-    /// Runs a task that writes each of `files`, or removes it if its text is `None`.
-    fn run(&self, job: &mut Job, files: &[(&str, Option<&str>)]) -> Result<bool, String> {
-        let (task, _) = job.call();
-        let change = |(name, text): &(&str, Option<&str>)| {
-            (self.root.join(name), text.map(|text| Node::File(text.into())))
-        };
-        job.deliver(task, &files.iter().map(change).collect())
-    }
-
-    fn directories(&self) -> Vec<PathBuf> {
-        self.settings.cache.iter().chain([&self.root]).cloned().collect()
-    }
-
-    fn originals(&self) -> Vec<String> {
-        originals(&self.directories())
-    }
+/// Kills a job whose task replaces `a` and `b`, when the first has arrived.
+fn kill_halfway(project: &Project, disk: &SimulatedDisk) {
+    let names = ["a", "b"];
+    names.iter().for_each(|name| project.write(name, "own"));
+    let first = project.root.join("a");
+    let hook = move |_: Option<&Path>| match fs::read(&first).is_ok_and(|text| text == b"task") {
+        true => kill(),
+        false => Ok(()),
+    };
+    let run = || project.run(&mut project.job(), &names.map(|name| (name, Some("task"))));
+    assert_eq!(disk.run(Box::new(hook), run), None);
 }
 
 #[test]
@@ -66,14 +40,50 @@ fn versions_of_the_user_are_kept_without_a_copy_and_those_of_the_job_are_not() {
     }
     project.write("file", "edit");
     project.run(&mut job, &[("file", None)]).unwrap();
-    assert_eq!(project.originals(), ["first", "edit"]);
-    let record = JobRecord::find_all(&project.directories()).remove(0);
-    for text in ["edit", "first"] {
+    assert_eq!(project.originals(), ["edit", "first"]);
+    let record = project.records().remove(0);
+    let (first, _) = record.changes().unwrap().files.remove(0).original.unwrap();
+    assert_eq!(first.metadata().unwrap().ino(), inode);
+    for expected in ["file=edit", "file=first", "file=first"] {
         record.restore(&project.settings, |_| true).unwrap();
-        assert_eq!(fs::read_to_string(project.root.join("file")).unwrap(), text);
+        assert_eq!(project.files(), [expected]);
     }
-    assert_eq!(project.root.join("file").metadata().unwrap().ino(), inode);
     assert_eq!(fs::read_dir(&project.root).unwrap().count(), 1);
+}
+
+#[test]
+fn original_stays_as_it_is_when_its_restored_copy_is_edited() {
+    let project = Project::new(true);
+    project.write("file", "own");
+    let mut job = project.job();
+    project.run(&mut job, &[("file", None)]).unwrap();
+    for _ in 0..2 {
+        project.records()[0].restore(&project.settings, |_| true).unwrap();
+        assert_eq!(project.files(), ["file=own"]);
+        project.write("file", "edit");
+    }
+}
+
+#[test]
+fn tasks_that_arrive_together_share_their_syncs_and_adding_files_needs_none() {
+    for (weaknesses, expected) in
+        [(Weaknesses::default(), 1), (Weaknesses { lacks_flags: true, ..Weaknesses::default() }, 2)]
+    {
+        let (project, disk) = Project::simulated(true, weaknesses);
+        let mut job = project.job();
+        let mut syncs = |names: &[&str], text| {
+            let calls = names.iter().map(|name| project.call(&mut job, &[(name, Some(text))]));
+            let calls: Vec<_> = calls.collect();
+            disk.sync_count.set(0);
+            assert!(job.deliver(&calls).iter().all(|outcome| *outcome == Ok(true)));
+            disk.sync_count.get()
+        };
+        ["a", "b", "c", "d"].iter().for_each(|name| project.write(name, "own"));
+        assert_eq!(syncs(&["new", "deep/new"], "task"), 0);
+        assert_eq!(syncs(&["a"], "own"), 0, "a touched file should stay in place");
+        syncs(&["a"], "task");
+        assert_eq!(syncs(&["b", "c", "d"], "task"), expected);
+    }
 }
 
 #[test]
@@ -91,52 +101,94 @@ fn hidden_directory_exists_only_for_originals_and_moves_with_the_folder() {
     drop(job);
     let moved = project.root.with_file_name("moved");
     fs::rename(std::mem::replace(&mut project.root, moved), &project.root).unwrap();
-    JobRecord::find_all(&project.directories())[0].restore(&project.settings, |_| true).unwrap();
+    project.records()[0].restore(&project.settings, |_| true).unwrap();
     assert_eq!(fs::read_to_string(project.root.join("own")).unwrap(), "own");
+    project.records()[0].discard(|_| true).unwrap();
     assert!(!project.root.join(ORIGINALS_DIRECTORY).exists());
+}
+
+#[test]
+fn restoring_in_a_copy_leaves_the_project_alone() {
+    let mut project = Project::new(false);
+    let elsewhere = tempfile::tempdir_in("/dev/shm").unwrap();
+    project.settings.central = Some(elsewhere.path().into());
+    project.write("file", "own");
+    project.run(&mut project.job(), &[("file", Some("task"))]).unwrap();
+    let first = project.root.clone();
+    project.root.set_file_name("copy");
+    copy(&first, &project.root);
+    project.records()[0].restore(&project.settings, |_| true).unwrap();
+    assert_eq!(project.files(), ["file=own"]);
+    assert_eq!(fs::read_to_string(first.join("file")).unwrap(), "task");
+}
+
+#[test]
+fn restoring_makes_no_folder_with_the_old_name_of_a_project() {
+    let project = Project::new(true);
+    project.write("file", "own");
+    project.run(&mut project.job(), &[("file", None)]).unwrap();
+    fs::rename(&project.root, project.root.with_file_name("renamed")).unwrap();
+    let error = project.records()[0].restore(&project.settings, |_| true).unwrap_err();
+    assert!(error.to_string().contains("is gone") && !project.root.exists(), "{error}");
+}
+
+/// Lets a task remove each file, and returns the notices about the limit.
+fn remove(project: &Project, job: &mut Job, names: &[&str]) -> Vec<String> {
+    for name in names {
+        project.write(name, name);
+        project.run(job, &[(name, None)]).unwrap();
+    }
+    job.notices.drain(..).filter(|text| text.contains("ALLHANDS_ORIGINALS_BYTES")).collect()
 }
 
 #[test]
 fn oldest_originals_of_ended_jobs_make_room_and_that_is_announced() {
     let mut project = Project::new(true);
     project.settings.bytes_max = 3 * 4096;
-    let remove = |job: &mut Job, names: &[&str]| {
-        for name in names {
-            project.write(name, name);
-            project.run(job, &[(name, None)]).unwrap();
-        }
-        let notices = job.keeper.lock().unwrap().take_notices();
-        notices.into_iter().filter(|it| it.contains("ALLHANDS_ORIGINALS_BYTES")).collect::<Vec<_>>()
-    };
-    assert_eq!(remove(&mut project.job(), &["a", "b"]), [""; 0]);
+    assert_eq!(remove(&project, &mut project.job(), &["a", "b"]), [""; 0]);
     let mut running = project.job();
-    let notices = remove(&mut running, &["c", "d"]);
+    let notices = remove(&project, &mut running, &["c", "d"]);
     assert!(
         matches!(&notices[..], [only] if only.contains("the oldest are dropped")),
         "{notices:?}"
     );
-    assert_eq!(sorted(project.originals()), ["b", "c", "d"]);
-    let notices = remove(&mut running, &["e", "f", "g"]);
+    assert_eq!(project.originals(), ["b", "c", "d"]);
+    let notices = remove(&project, &mut running, &["e", "f", "g"]);
     assert!(matches!(&notices[..], [only] if only.contains("take over")), "{notices:?}");
-    remove(&mut project.job(), &["h"]);
-    assert_eq!(sorted(project.originals()), ["c", "d", "e", "f", "g", "h"]);
-}
-
-fn sorted(mut texts: Vec<String>) -> Vec<String> {
-    texts.sort();
-    texts
+    remove(&project, &mut project.job(), &["h"]);
+    assert_eq!(project.originals(), ["c", "d", "e", "f", "g", "h"]);
 }
 
 #[test]
-fn originals_expire_a_month_after_the_last_change_of_their_job() {
-    let project = Project::new(true);
+fn original_of_a_renamed_file_evicts_no_other_and_goes_first_if_its_copy_is_unchanged() {
+    let mut project = Project::new(true);
+    project.settings.bytes_max = 3 * 4096;
+    remove(&project, &mut project.job(), &["a"]);
+    let mut job = project.job();
+    for name in ["b", "c", "d"] {
+        project.write(name, name);
+        project.run(&mut job, &[(name, None), (&format!("{name}2"), Some(name))]).unwrap();
+    }
+    project.run(&mut job, &[("c2", None), ("c3", Some("c"))]).unwrap();
+    drop(job);
+    assert_eq!(project.originals(), ["a", "b", "c", "d"]);
+    project.write("b2", "edited");
+    assert_eq!(remove(&project, &mut project.job(), &["e"]), [""; 0]);
+    assert_eq!(project.originals(), ["a", "b", "e"]);
+}
+
+#[test]
+fn originals_expire_a_month_after_the_last_change_of_their_job_also_in_the_former_place() {
+    let mut project = Project::new(true);
     project.write("file", "own");
     project.run(&mut project.job(), &[("file", None)]).unwrap();
-    let hidden = project.settings.cache.as_ref().unwrap().join(ORIGINALS_DIRECTORY);
-    let shelf = fs::read_dir(&hidden).unwrap().map(|it| it.unwrap().path()).find(|it| it.is_dir());
+    let hidden = project.settings.central.as_ref().unwrap().join(ORIGINALS_DIRECTORY);
+    project.settings.former_central = project.settings.central.take();
+    let backup = fs::read_dir(&hidden).unwrap().map(|it| it.unwrap().path()).find(|it| it.is_dir());
     let started_long_ago = hidden.join("0000000000001-ab");
-    fs::rename(shelf.unwrap(), &started_long_ago).unwrap();
+    fs::rename(backup.unwrap(), &started_long_ago).unwrap();
     finish_interrupted(&project.settings);
+    assert_eq!(project.originals(), ["own"]);
     let journal = File::open(started_long_ago.join("journal")).unwrap();
     journal.set_modified(UNIX_EPOCH + Duration::from_secs(1)).unwrap();
     finish_interrupted(&project.settings);
@@ -144,27 +196,51 @@ fn originals_expire_a_month_after_the_last_change_of_their_job() {
 }
 
 #[test]
-fn killed_job_is_finished_in_its_folder_but_not_in_a_copy() {
+fn killed_job_is_brought_to_an_end_in_a_copy_without_a_change_to_its_folder() {
+    let (mut project, disk) = Project::simulated(false, Weaknesses::default());
+    kill_halfway(&project, disk);
+    disk.stop();
+    let first = project.root.clone();
+    project.root.set_file_name("copy");
+    copy(&first, &project.root);
+    let notices = finish_interrupted_in(&project.root);
+    assert!(matches!(&notices[..], [only] if only.contains("undone")), "{notices:?}");
+    assert_eq!(project.files(), ["a=own", "b=own"]);
+    project.root = first;
+    assert_eq!(project.files(), ["a=task", "b=own"]);
+}
+
+#[test]
+fn killed_job_on_a_shared_disk_is_finished_only_by_its_own_machine() {
+    let (project, disk) =
+        Project::simulated(false, Weaknesses { has_local_locks: true, ..Weaknesses::default() });
+    kill_halfway(&project, disk);
+    disk.on_other_machine(|| {
+        let notices = finish_interrupted_in(&project.root);
+        assert!(matches!(&notices[..], [only] if only.contains("on here")), "{notices:?}");
+        assert_eq!(project.files(), ["a=task", "b=own"]);
+        assert_eq!(project.originals(), ["own", "own"]);
+    });
+    let notices = finish_interrupted_in(&project.root);
+    assert!(matches!(&notices[..], [only] if only.contains("put in place")), "{notices:?}");
+    assert_eq!(project.files(), ["a=task", "b=task"]);
+}
+
+#[test]
+fn files_beside_an_empty_journal_are_kept_and_listed() {
     let project = Project::new(false);
-    let names = ["a", "b"];
-    names.iter().for_each(|name| project.write(name, "own"));
-    let first = project.root.join("a");
-    set_hook(Some(Box::new(move || match fs::read_to_string(&first).unwrap() == "task" {
-        true => resume_unwind(Box::new("killed")),
-        false => Ok(()),
-    })));
-    let run = || project.run(&mut project.job(), &names.map(|name| (name, Some("task"))));
-    catch_unwind(run).unwrap_err();
-    set_hook(None);
-    let copy = project.root.with_file_name("copy");
-    assert!(Command::new("cp").arg("-a").args([&project.root, &copy]).status().unwrap().success());
-    for (folder, notice, text) in
-        [(&copy, "is a copy", "own"), (&project.root, "put in place", "task")]
+    let backup = project.root.join(ORIGINALS_DIRECTORY).join("9000000000000-ab");
+    fs::create_dir_all(&backup).unwrap();
+    for (name, text) in
+        [("journal", ""), ("1-a", "a"), ("2.slot", "b"), ("../9000000000000-ab.lock", "")]
     {
-        let notices = finish_interrupted_in(folder);
-        assert!(matches!(&notices[..], [only] if only.contains(notice)), "{notices:?}");
-        assert_eq!(fs::read_to_string(folder.join("b")).unwrap(), text);
+        fs::write(backup.join(name), text).unwrap();
     }
+    finish_interrupted_in(&project.root);
+    assert_eq!(project.originals(), ["a", "b"]);
+    let [record] = &JobRecord::find_all(&project.directories())[..] else { panic!() };
+    assert!(record.changes().unwrap().files.iter().all(|file| file.kind == ChangeKind::Unknown));
+    assert_eq!(record.restore(&project.settings, |_| true).unwrap().notices.len(), 2);
 }
 
 #[test]
@@ -173,9 +249,9 @@ fn link_that_the_user_has_put_in_the_place_of_a_file_stays() {
     let [file, target] = ["file", "target"].map(|name| project.root.join(name));
     project.write("file", "own");
     let mut job = project.job();
-    let (task, _) = job.call();
+    let call = project.call(&mut job, &[("file", Some("task"))]);
     fs::rename(&file, &target).and_then(|()| symlink(&target, &file)).unwrap();
-    let error = job.deliver(task, &[(file.clone(), Some(Node::File("task".into())))].into());
+    let error = job.deliver(&[call]).remove(0);
     assert!(error.unwrap_err().contains("has changed since the call"));
     assert!(file.is_symlink());
 }

@@ -1,4 +1,4 @@
-//! Writes the contents of one output file.
+//! Writes and compares the contents of files.
 
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
@@ -11,6 +11,9 @@ use allhands_common::wire::folder::FileTime;
 use allhands_store::attributes::to_system_time;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{Mode, XattrFlags, fchmod, fsetxattr, lgetxattr, llistxattr};
+use serde::{Deserialize, Serialize};
+
+use crate::disk::{self, Open, disk};
 
 /// A block of this many zeros becomes a hole, so that a sparse file stays sparse.
 const BLOCK_BYTES: u64 = 128 << 10;
@@ -18,8 +21,61 @@ const BLOCK_BYTES: u64 = 128 << 10;
 /// Linux has this limit for the value of an extended attribute, and for the list of their names.
 const EXTENDED_BYTES_MAX: usize = 64 << 10;
 
+/// Identifies the contents of a file, or the target of a link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Digest {
+    pub bytes: u64,
+    pub hash: [u8; 16],
+}
+
+impl Digest {
+    /// # Errors
+    /// The file cannot be read.
+    pub fn of_file(file: &File) -> io::Result<Self> {
+        Ok(Self::finish(blake3::Hasher::new().update_reader(file)?))
+    }
+
+    fn finish(hasher: &blake3::Hasher) -> Self {
+        let hash = hasher.finalize();
+        Self { bytes: hasher.count(), hash: std::array::from_fn(|at| hash.as_bytes()[at]) }
+    }
+
+    /// Reads the file or link at `path`, of which `stat` is known.
+    ///
+    /// # Errors
+    /// It cannot be read, or is neither.
+    pub fn read(path: &Path, stat: &Metadata) -> io::Result<Self> {
+        if stat.is_symlink() {
+            let mut hasher = blake3::Hasher::new_derive_key("allhands symbolic link");
+            Ok(Self::finish(hasher.update(path.read_link()?.as_os_str().as_bytes())))
+        } else if stat.is_file() {
+            Self::of_file(&disk().open(path, Open::Read)?)
+        } else {
+            Err(io::Error::other("it is neither a file nor a link"))
+        }
+    }
+
+    /// Whether `path` can be read, and has these contents.
+    pub(crate) fn is_at(self, path: &Path) -> bool {
+        disk().stat(path).is_ok_and(|stat| {
+            stat.len() == self.bytes && Self::read(path, &stat).is_ok_and(|found| found == self)
+        })
+    }
+}
+
+/// Whether `copy` has the contents of `original`, and keeps them after a power cut.
+pub(crate) fn is_durable_copy(copy: &Path, original: &Path) -> bool {
+    let digest = disk().stat(original).and_then(|stat| Digest::read(original, &stat));
+    digest.is_ok_and(|digest| digest.is_at(copy))
+        && (original.is_symlink() || disk::sync_path(copy).is_ok())
+        && disk::sync_name(copy).is_ok()
+}
+
 /// Copies the next `bytes` bytes of `archive` into the empty `file`. `check` may stop that.
-pub(super) fn copy(
+///
+/// # Errors
+/// The archive is too short, or the disk fails.
+pub fn copy(
     archive: &mut dyn Read,
     bytes: u64,
     file: &File,
@@ -42,7 +98,7 @@ pub(super) fn copy(
 }
 
 /// Sets what is given, as far as the file system has modes and times.
-pub(super) fn set_attributes(file: &File, mode: Option<u16>, modified: Option<FileTime>) {
+pub fn set_attributes(file: &File, mode: Option<u16>, modified: Option<FileTime>) {
     if let Some(mode) = mode {
         _ = fchmod(file, Mode::from_raw_mode(mode.into()));
     }
@@ -52,7 +108,7 @@ pub(super) fn set_attributes(file: &File, mode: Option<u16>, modified: Option<Fi
 }
 
 /// Gives `file` the owner and the extended attributes of the one at `path`, as far as this user may.
-pub(super) fn take_over(file: &File, path: &Path, old: &Metadata) {
+pub fn take_over(file: &File, path: &Path, old: &Metadata) {
     let group = Some(old.gid());
     _ = fchown(file, Some(old.uid()), group).or_else(|_| fchown(file, None, group));
     let mut names = Vec::with_capacity(EXTENDED_BYTES_MAX);
