@@ -37,6 +37,13 @@ FILES_PER_DIRECTORY = 1000
 FEW_FILES = 100
 READ_PAIRS = 5
 
+SLOW_SYNC = """
+#include <sys/syscall.h>
+#include <unistd.h>
+#define SLOW(call) int call(int file) { usleep(MICROSECONDS); return syscall(SYS_##call, file); }
+SLOW(fsync) SLOW(fdatasync) SLOW(syncfs)
+"""
+
 
 # The program and its tasks
 
@@ -126,6 +133,14 @@ def fill(folder: Path, count: int, size: int) -> dict[str, int]:
     return checksums
 
 
+def build_slow_sync(directory: Path, milliseconds: int) -> str:
+    """Build a library that delays each sync of the process which preloads it."""
+    library = str(directory / "slow_sync.so")
+    command = ["cc", "-shared", "-fPIC", f"-DMICROSECONDS={milliseconds * 1000}", "-xc", "-"]
+    subprocess.run([*command, "-o", library], input=SLOW_SYNC, text=True, check=True)
+    return library
+
+
 def traffic(cluster: Cluster) -> tuple[int, int]:
     """The bytes that the daemons have received from the program, and from anyone."""
     lines = Path(f"/proc/{cluster.pids['coordinator-1']}/net/dev").read_text().splitlines()
@@ -153,6 +168,8 @@ class Bench:
         meter = Meter({role: [pid for name, pid in pids if role in name] for role in roles})
         command = ["ip", "netns", "exec", PROGRAM, sys.executable, __file__, "program"]
         env = cluster.env | {"TMPDIR": str(cluster.home), "ALLHANDS_CACHE": str(cluster.home)}
+        if self.options.sync_ms:
+            env["LD_PRELOAD"] = build_slow_sync(cluster.home, self.options.sync_ms)
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         with running(command, cwd=self.folder, env=env, text=True, **pipes) as process:
             print(json.dumps(job), file=process.stdin, flush=True)
@@ -262,6 +279,7 @@ def parse_options() -> argparse.Namespace:
         job.add_argument("--workers", type=int, default=2, help="of one slot [%(default)s]")
         job.add_argument("--store-bytes", type=int, help="of each worker [%(default)s]")
         job.add_argument("--round-trip-ms", type=int, default=0)
+        job.add_argument("--sync-ms", type=int, default=0, help="delay the program's syncs")
         job.add_argument("--sleep", type=float, default=0, help="seconds in each task")
         job.add_argument("--copy-files", action="store_true", help="pass this flag to the workers")
         job.add_argument(
