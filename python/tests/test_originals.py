@@ -233,3 +233,14 @@ def test_equal_lines_that_tasks_append_to_one_file_give_a_warning(laptop, mode, 
     """
     run(laptop, text)
     assert laptop.stderr.count("appended lines do not add up") == warnings
+
+
+@pytest.mark.gate
+def test_files_that_exceed_what_the_leader_sends_unasked_all_arrive(project, with_gpu):
+    # With one worker, results arrive in order, and so none has to wait in the program.
+    text = """
+        def work(n):
+            return Path(f"{n}.bin").write_bytes(bytes(900_000))
+        print(len(Parallel(2)(map(delayed(work), range(40)))))
+    """
+    assert run(Laptop(project, with_gpu.directory), text) == "40\n"

@@ -77,6 +77,7 @@ struct OutboxState {
     consumed_segments: u32,
     /// The bytes of outcomes that the caller has read since the session last took the changes.
     consumed_bytes: usize,
+    has_output_files: bool,
     cancel_reason: Option<String>,
     cancel_from: Option<u32>,
     /// No further task will run.
@@ -137,6 +138,7 @@ impl Outbox {
             is_seal_reported: false,
             consumed_segments: 0,
             consumed_bytes: 0,
+            has_output_files: false,
             cancel_reason: None,
             cancel_from: None,
             stopped: false,
@@ -301,11 +303,17 @@ impl Outbox {
         let mut state = self.lock_state();
         state.consumed_segments += segments;
         state.consumed_bytes += bytes;
-        if state.consumed_bytes >= NOTIFY_CONSUMED_BYTES {
+        if state.consumed_bytes >= NOTIFY_CONSUMED_BYTES || state.has_output_files {
             state.mark_notified()
         } else {
             Notify::NotNeeded
         }
+    }
+
+    /// Makes each read segment notify the session. The caller gets outcomes without their files, so
+    /// their size says nothing about how much the leader has sent.
+    pub fn note_output_files(&self) {
+        self.lock_state().has_output_files = true;
     }
 
     /// Rejects further tasks, because none would run.

@@ -241,6 +241,11 @@ impl Shell {
         if has_files && self.blobs.data_plane().is_none() {
             self.prepare_imported_files(batch);
         }
+        if has_files
+            && let Some(ActiveBatch::Parallel(call)) = batch.and_then(|it| self.batches.get(&it))
+        {
+            call.outbox.note_output_files();
+        }
         if let Some(batch) = batch {
             *self.output_writer.pending_arrivals.entry(batch).or_default() += 1;
         }
