@@ -73,20 +73,22 @@ pub(crate) fn run(command: &OriginalsArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Any other folder may be a copy of the job's, which the user takes for the one that will change.
+/// Any other folder than the job's may be a copy of that, and the user expects only it to change.
 fn check_folder(changes: &JobChanges, here: &Path, id: &str) -> anyhow::Result<()> {
-    let folder = &changes.working_directory;
-    // The records of 0.1.4 have no outputs.
-    let outputs = changes.outputs.iter().chain(changes.outputs.is_empty().then_some(folder));
-    let mut paths = outputs.chain(changes.files.iter().map(|file| &file.path));
-    ensure!(
-        here == folder || paths.any(|path| here.starts_with(path) || path.starts_with(here)),
-        "that job has changed the files of {}, and not those of this folder. Run the command there. \
-         If you have renamed that folder, give it its old name for a moment, or copy the originals \
-         that `allhands originals {id}` lists",
-        folder.display()
-    );
-    Ok(())
+    if here == changes.working_directory && !changes.has_moved {
+        return Ok(());
+    }
+    let is_elsewhere = |file: &&ChangedFile| {
+        ![ChangeKind::Added, ChangeKind::Unknown].contains(&file.kind)
+            && !file.path.starts_with(here)
+    };
+    let Some(outside) = changes.files.iter().find(is_elsewhere) else { return Ok(()) };
+    bail!(
+        "that would change {}, which is outside this folder. Run the command where the job has run, \
+         or name the paths that you want back. If you have renamed the job's folder, give it its old \
+         name for a moment, or copy the originals that `allhands originals {id}` lists",
+        outside.path.display()
+    )
 }
 
 /// A link that is named itself is not followed, since it may be what a task has replaced.

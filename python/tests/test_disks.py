@@ -149,6 +149,22 @@ def test_name_that_the_disk_cannot_hold_is_refused_and_nothing_changes(disk, nam
         assert (error, disk.files()) == ("", SEED | dict.fromkeys(["a.txt", *names], "task"))
 
 
+@pytest.mark.parametrize("disk", ["bindfs", "overlay"], indirect=True)
+def test_new_files_get_the_default_access_list_and_replaced_ones_do_not(disk):
+    project = disk.laptop.project
+    subprocess.run(["setfacl", "--default", "--modify=group:0:rwx", project], check=True)
+    (project / "own").write_text("own")
+    (project / "own-folder").mkdir()
+    assert disk.run_task("write('a.txt'); write('new'); os.mkdir('new-folder')") == ""
+
+    def access_list(name):
+        command = ["getfacl", "--omit-header", name]
+        return subprocess.check_output(command, cwd=project, text=True)
+
+    for task, expected in ("new", "own"), ("new-folder", "own-folder"), ("a.txt", "b.txt"):
+        assert access_list(task) == access_list(expected)
+
+
 def test_many_tasks_replace_their_files_although_the_kernel_forgets_its_inodes(disk):
     text = """
         names = [f"many/{n}" for n in range(200)]

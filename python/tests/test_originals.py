@@ -88,7 +88,7 @@ def test_originals_are_in_the_state_directory_and_are_not_restored_from_a_copy(l
     copy = shutil.copytree(laptop.project, home / "copy")
     command = [COMMAND, "originals", job["id"], "--restore"]
     refused = subprocess.run(command, cwd=copy, capture_output=True, text=True)
-    assert f"has changed the files of {laptop.project}" in refused.stderr
+    assert f"would change {laptop.project}/notes" in refused.stderr
     assert not (laptop.project / "notes").exists()
 
 

@@ -19,7 +19,7 @@ use crate::error::{Obstacle, failure};
 use crate::journal::{Entry, Offset, State};
 use crate::keeper::{Keeper, KeptBytes};
 use crate::sqlite;
-use crate::step::{Action, FileChange, New, Step};
+use crate::step::{Action, FileChange, Step};
 use crate::transaction::{Staged, UnnamedFile};
 
 /// What is about to happen to the files of a transaction.
@@ -218,12 +218,8 @@ impl Commit<'_> {
 
     /// Counts what an applied transaction has kept, and deletes the job's own versions.
     fn settle(&mut self, mut open: Open) {
-        let written: SortedSet<_> = (open.files())
-            .filter_map(|(_, _, change, _)| match change.new? {
-                New::ByDigest(digest) => Some(digest),
-                New::ByStat(_) => None,
-            })
-            .collect();
+        let written: SortedSet<_> =
+            open.staged.steps.iter().filter_map(|(step, _)| step.contents()).collect();
         let mut stays_listed =
             open.records.iter().any(|(at, _)| self.keeper.backups[*at].is_central);
         for (position, step, change, at) in open.files() {

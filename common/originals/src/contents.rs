@@ -1,7 +1,7 @@
 //! Writes and compares the contents of files.
 
 use std::ffi::OsStr;
-use std::fs::{File, Metadata};
+use std::fs::{File, FileTimes, Metadata};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, fchown};
@@ -10,7 +10,7 @@ use std::path::Path;
 use allhands_common::wire::folder::FileTime;
 use allhands_store::attributes::to_system_time;
 use rustix::buffer::spare_capacity;
-use rustix::fs::{Mode, XattrFlags, fchmod, fsetxattr, lgetxattr, llistxattr};
+use rustix::fs::{Mode, XattrFlags, fchmod, fremovexattr, fsetxattr, lgetxattr, llistxattr};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::{self, Open, disk};
@@ -103,7 +103,10 @@ pub fn set_attributes(file: &File, mode: Option<u16>, modified: Option<FileTime>
         _ = fchmod(file, Mode::from_raw_mode(mode.into()));
     }
     if let Some(time) = modified {
-        _ = file.set_modified(to_system_time(time));
+        let times = FileTimes::new().set_modified(to_system_time(time));
+        // Version 2 of libfuse sets both times or none.
+        let accessed = file.metadata().and_then(|stat| stat.accessed());
+        _ = file.set_times(accessed.map_or(times, |accessed| times.set_accessed(accessed)));
     }
 }
 
@@ -111,6 +114,8 @@ pub fn set_attributes(file: &File, mode: Option<u16>, modified: Option<FileTime>
 pub fn take_over(file: &File, path: &Path, old: &Metadata) {
     let group = Some(old.gid());
     _ = fchown(file, Some(old.uid()), group).or_else(|_| fchown(file, None, group));
+    // The directory's default access list could let others read what they could not.
+    _ = fremovexattr(file, "system.posix_acl_access");
     let mut names = Vec::with_capacity(EXTENDED_BYTES_MAX);
     _ = llistxattr(path, spare_capacity(&mut names));
     // The others are about the old contents, or give a program privileges.

@@ -52,6 +52,8 @@ pub struct ChangedFile {
 pub struct JobChanges {
     pub program: String,
     pub working_directory: PathBuf,
+    /// Whether the folder has been renamed or copied since. The paths here have followed it.
+    pub has_moved: bool,
     /// The paths that the user has named. The journals of 0.1.4 lack them.
     pub outputs: SortedSet<PathBuf>,
     /// Sorted by path. A path that has held several files of the user's has the oldest first.
@@ -114,6 +116,7 @@ impl JobRecord {
         }
         let mut listed = SortedSet::new();
         for journal in journals.iter().rev().filter_map(|(_, journal)| journal.as_ref()) {
+            changes.has_moved |= journal.move_of_folder().is_some();
             changes.program.clone_from(&journal.header.program);
             changes.working_directory = journal.header.working_directory.clone().into();
             changes.outputs.extend(journal.outputs.iter().map(PathBuf::from));
@@ -239,6 +242,7 @@ fn kind_of(step: &Step, has_original: bool, is_written: bool) -> Option<ChangeKi
         }
         Action::RemoveDirectory { .. }
         | Action::MakeDirectory { .. }
+        | Action::Present(_)
         | Action::SetAttributes { .. } => None,
     }
 }

@@ -4,7 +4,7 @@
 use std::io;
 use std::path::{Component, Path};
 
-use allhands_common::sorted::SortedMap;
+use allhands_common::sorted::{SortedMap, SortedSet};
 
 use crate::commit::undo_steps;
 use crate::disk;
@@ -87,12 +87,32 @@ fn finish_job(backup: &Path) -> io::Result<Ending> {
         journals.extend(Contents::read(lock.backup())?);
     }
     locks.push(lock);
+    if let Some(folder) = journals.iter().find_map(missing_folder)
+        && !retention::is_expired(backup)
+    {
+        return Err(io::Error::other(format!(
+            "its folder {} is gone. If you have renamed it, give it its old name for a moment, and \
+             run `allhands originals`",
+            folder.display()
+        )));
+    }
     let ending = match journals.iter().all(is_trusted) {
         true => finish_transactions(&journals)?,
         false => in_doubt(&journals),
     };
     locks.into_iter().for_each(retention::close);
     Ok(ending)
+}
+
+/// A folder in which a transaction is half done, and which that has neither made nor removed.
+fn missing_folder(journal: &Contents) -> Option<&Path> {
+    let half_done = journal.records.iter().filter(|record| is_half_done(record.state));
+    let paths: SortedSet<_> =
+        half_done.flat_map(|it| &it.steps).map(|(_, step)| step.path()).collect();
+    let named = journal.outputs.iter().chain([&journal.header.working_directory]).map(Path::new);
+    let used = named.filter(|output| paths.iter().any(|path| path.starts_with(output)));
+    let mut folders = used.filter_map(|output| output.ancestors().find(|it| !paths.contains(it)));
+    folders.find(|folder| !folder.exists())
 }
 
 /// A journal that has come with a copy or an archive could have any steps. So it may change only the

@@ -1,12 +1,13 @@
 //! Puts copies of a job's originals back. The originals stay as they are, so that neither an edit
 //! nor a power cut can cost them.
 
-use std::fs::Metadata;
-use std::io;
+use std::fs::{File, Metadata};
+use std::io::{self, Seek};
 use std::path::{Path, PathBuf};
 
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::folder::Attributes;
+use allhands_os::disk::is_full;
 use allhands_os::writers::Writers;
 use allhands_store::attributes;
 
@@ -15,6 +16,7 @@ use crate::contents::{self, Digest};
 use crate::disk::{self, Open, disk};
 use crate::error::failure;
 use crate::keeper::Keeper;
+use crate::names::{Spellings, existing_parent};
 use crate::record::{ChangeKind, ChangedFile, JobChanges, JobRecord};
 use crate::settings::Settings;
 use crate::transaction::{Existing, NewFile, Transaction};
@@ -65,9 +67,11 @@ impl JobRecord {
             {
                 let output = changes.output_of(path, &removed_directories)?;
                 let exact = Attributes { mode, modified: None };
-                transaction.make_directory(path, output, mode);
+                let place = &resolve(path);
+                transaction.allow_writing_in(existing_parent(place));
+                transaction.make_directory(place, output, mode);
                 let open = Attributes { mode: mode | 0o700, ..exact };
-                transaction.set_attributes(path, output, (open, exact));
+                transaction.set_attributes(place, output, (open, exact));
                 restored.paths.push(path.clone());
             }
         }
@@ -79,9 +83,10 @@ impl JobRecord {
                 if is_in_place {
                     continue;
                 }
+                let output = changes.output_of(path, &removed_directories)?;
+                let path = &resolve(path);
                 let found = disk::stat(path)?;
                 check_free(path, found.as_ref(), &mut writers)?;
-                let output = changes.output_of(path, &removed_directories)?;
                 // What is displaced goes to the same hidden directory.
                 let beside = original.as_ref().and_then(|it| it.parent()).map(backup::base);
                 let output = beside.filter(|base| path.starts_with(base)).unwrap_or(output);
@@ -89,14 +94,16 @@ impl JobRecord {
                     found.as_ref().map(|stat| Existing { stat, digest: None, is_kept: true });
                 old.inspect(|_| restored.displaced = Some(job.clone()));
                 let mut stage = || {
-                    if let Some(old) = old.take_if(|_| version.len() > 1) {
+                    if let Some(old) =
+                        old.take_if(|_| version.len() > 1 || is_spelled_otherwise(path))
+                    {
                         transaction.remove_first();
                         transaction.remove(path, output, old)?;
                     }
                     let Some(original) = original else { return Ok(()) };
                     stage_copy(&mut transaction, original, (path, output), old)
                 };
-                stage().map_err(|error| failure(path, &error))?;
+                stage().map_err(|error| explain(path, original.as_deref(), &error))?;
             }
         }
         let staged = transaction.finish()?;
@@ -189,7 +196,7 @@ fn choose_versions(
     chosen
 }
 
-/// Whether each path has the contents and the permissions of its original.
+/// Whether each path has the contents and the attributes of its original, as after a restore.
 fn is_in_place(version: &Version) -> bool {
     version.iter().all(|(path, original)| {
         let (Some(original), Ok(found)) = (original, disk().stat(path)) else {
@@ -197,10 +204,24 @@ fn is_in_place(version: &Version) -> bool {
         };
         disk().stat(original).is_ok_and(|stat| {
             (stat.is_symlink() || attributes::of(&stat).mode == attributes::of(&found).mode)
+                && (stat.is_symlink() || stat.modified().ok() == found.modified().ok())
                 && stat.len() == found.len()
+                && !is_spelled_otherwise(path)
                 && Digest::read(original, &stat).is_ok_and(|digest| digest.is_at(path))
         })
     })
+}
+
+/// Whether a disk that ignores case has the existing `path` under another name.
+fn is_spelled_otherwise(path: &Path) -> bool {
+    Spellings::default().on_disk(path, path.parent().unwrap_or(path)) != path
+}
+
+/// Follows the links that the user has put in the place of directories.
+fn resolve(path: &Path) -> PathBuf {
+    let resolved =
+        |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+    path.ancestors().skip(1).find_map(resolved).unwrap_or_else(|| path.into())
 }
 
 fn check_free(path: &Path, found: Option<&Metadata>, writers: &mut Writers) -> io::Result<()> {
@@ -217,22 +238,38 @@ fn check_free(path: &Path, found: Option<&Metadata>, writers: &mut Writers) -> i
     Err(io::Error::other(format!("cannot put {} back: {problem}", path.display())))
 }
 
+/// The usual advice for a full disk would be to delete originals.
+fn explain(path: &Path, original: Option<&Path>, error: &io::Error) -> io::Error {
+    match original.filter(|_| is_full(error)) {
+        Some(original) => io::Error::other(format!(
+            "cannot put {} back: the disk has no room for a copy. Free some space, or move the \
+             original there yourself: it is {}",
+            path.display(),
+            original.display()
+        )),
+        None => failure(path, error),
+    }
+}
+
 fn stage_copy(
     transaction: &mut Transaction<'_>,
     original: &Path,
     (path, output): (&Path, &Path),
     old: Option<Existing<'_>>,
 ) -> io::Result<()> {
+    transaction.allow_writing_in(existing_parent(path));
     let stat = disk().stat(original)?;
-    let digest = Digest::read(original, &stat).map_err(|error| {
-        io::Error::other(format!("its original {} cannot be read: {error}", original.display()))
-    })?;
     if stat.is_symlink() {
+        let digest = Digest::read(original, &stat)?;
         return transaction.write_link(path, output, (digest, old), &original.read_link()?);
     }
     let Attributes { mode, modified } = attributes::of(&stat);
+    let mut source = open_original(original, mode).map_err(|error| {
+        io::Error::other(format!("its original {} cannot be read: {error}", original.display()))
+    })?;
+    let digest = Digest::of_file(&source)?;
+    source.rewind()?;
     transaction.write(path, output, (NewFile { digest, mode: mode.into() }, old), |copy| {
-        let mut source = disk().open(original, Open::Read)?;
         // Some disks can share the blocks.
         if rustix::fs::ioctl_ficlone(copy, &source).is_err() {
             contents::copy(&mut source, digest.bytes, copy, || Ok(()))?;
@@ -241,4 +278,17 @@ fn stage_copy(
         contents::set_attributes(copy, Some(mode), modified);
         disk::sync(copy)
     })
+}
+
+/// Its owner may have no permission to read it.
+fn open_original(original: &Path, mode: u16) -> io::Result<File> {
+    let set_mode = |mode| attributes::apply(original, Attributes { mode, modified: None });
+    match disk().open(original, Open::Read) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            set_mode(mode | 0o400)?;
+            let opened = disk().open(original, Open::Read);
+            set_mode(mode).and(opened)
+        }
+        opened => opened,
+    }
 }

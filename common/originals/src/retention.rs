@@ -12,7 +12,6 @@ use crate::contents::{Digest, is_durable_copy};
 use crate::disk::{self, disk};
 use crate::journal::{self, Contents};
 use crate::lock::Lock;
-use crate::step::New;
 use crate::{backup, sqlite};
 
 /// How long after a job's last change its originals stay.
@@ -100,6 +99,9 @@ fn groups(backup: &Path, journal: Option<&Contents>) -> Vec<Vec<(u64, PathBuf)>>
     groups.into_values().rev().collect()
 }
 
+/// The originals of a file or a database, each with the paths to which a job has moved its contents.
+type Renamed = Vec<(PathBuf, Vec<PathBuf>)>;
+
 /// The originals of the ended jobs in one hidden directory.
 #[derive(Debug)]
 pub(crate) struct EarlierJobs {
@@ -107,9 +109,8 @@ pub(crate) struct EarlierJobs {
     backups: Vec<PathBuf>,
     /// What is left in the last of those, once one of its originals had to go.
     oldest: Vec<Vec<(u64, PathBuf)>>,
-    /// The originals whose contents a job has put at other paths, newest first, with those paths.
-    /// `None` until room is needed.
-    renamed: Option<Vec<(PathBuf, Vec<PathBuf>)>>,
+    /// Newest first. `None` until room is needed.
+    renamed: Option<Vec<Renamed>>,
     bytes: u64,
 }
 
@@ -128,15 +129,20 @@ impl EarlierJobs {
     pub(crate) fn drop_renamed(&mut self, bytes: u64) {
         let mut changed = SortedSet::new();
         while self.bytes > bytes
-            && let Some((original, copies)) =
+            && let Some(group) =
                 self.renamed.get_or_insert_with(|| find_renamed(&self.backups)).pop()
         {
-            let backup = original.parent().unwrap_or(&original);
-            if copies.iter().any(|copy| is_durable_copy(copy, &original))
+            let Some(backup) = group.first().and_then(|(original, _)| original.parent()) else {
+                continue;
+            };
+            let has_copy = |(original, copies): &(PathBuf, Vec<PathBuf>)| {
+                copies.iter().any(|copy| is_durable_copy(copy, original))
+            };
+            if group.iter().all(has_copy)
                 && (changed.contains(backup) || before_deleting(backup).is_ok())
             {
                 changed.insert(backup.to_owned());
-                self.delete(&original);
+                group.iter().for_each(|(original, _)| self.delete(original));
             }
         }
         changed.iter().for_each(|backup| tidy_ended(backup));
@@ -174,25 +180,25 @@ impl EarlierJobs {
     }
 }
 
-fn find_renamed(backups: &[PathBuf]) -> Vec<(PathBuf, Vec<PathBuf>)> {
+fn find_renamed(backups: &[PathBuf]) -> Vec<Renamed> {
     let mut places = SortedMap::<Digest, Vec<PathBuf>>::new();
-    let mut originals = Vec::new();
+    let mut candidates: Vec<Vec<(PathBuf, Digest)>> = Vec::new();
     for journal in backups.iter().filter_map(|backup| Contents::read(backup).ok()?) {
         let mut digests = SortedMap::new();
-        for (step, change) in journal.steps().filter_map(|step| Some((step, step.file()?))) {
-            if let Some(New::ByDigest(digest)) = change.new {
+        for step in journal.steps() {
+            if let Some(digest) = step.contents() {
                 places.entry(digest).or_default().push(step.path().into());
             }
-            digests.extend(change.old.and_then(|old| Some((change.number, old.digest?))));
+            digests
+                .extend(step.file().and_then(|change| Some((change.number, change.old?.digest?))));
         }
-        for group in groups(&journal.backup, Some(&journal)) {
-            if let [(number, original)] = &group[..]
-                && let Some(digest) = digests.get(number)
-            {
-                originals.push((original.clone(), *digest));
-            }
-        }
+        let with_digest = |(number, original)| Some((original, *digests.get(&number)?));
+        let groups = groups(&journal.backup, Some(&journal)).into_iter();
+        candidates.extend(groups.filter_map(|group| group.into_iter().map(with_digest).collect()));
     }
     let with_places = |(original, digest)| Some((original, places.get(&digest)?.clone()));
-    originals.into_iter().filter_map(with_places).collect()
+    candidates
+        .into_iter()
+        .filter_map(|group| group.into_iter().map(with_places).collect())
+        .collect()
 }

@@ -46,6 +46,8 @@ pub(crate) enum Action {
     },
     /// A new file that was linked into place at once. That is only recorded.
     Linked,
+    /// The path has the contents of a file that another step takes away. That is only recorded.
+    Present(Digest),
 }
 
 /// The staged file `new` takes the place of `old`. Without `new` this is a removal.
@@ -127,6 +129,15 @@ impl Step {
         if let Action::File(change) = &self.action { Some(change) } else { None }
     }
 
+    /// What the step leaves at its path, as far as that is recorded.
+    pub(crate) const fn contents(&self) -> Option<Digest> {
+        match self.action {
+            Action::File(FileChange { new: Some(New::ByDigest(digest)), .. })
+            | Action::Present(digest) => Some(digest),
+            _ => None,
+        }
+    }
+
     pub(crate) fn apply(&self) -> Result<(), Obstacle> {
         let path = self.path();
         match &self.action {
@@ -137,7 +148,7 @@ impl Step {
             Action::RemoveDirectory { .. } => remove_directory(path)?,
             // It may be another user's, or on a file system without modes.
             Action::SetAttributes { after, .. } => _ = attributes::apply(path, *after),
-            Action::Linked => {}
+            Action::Linked | Action::Present(_) => {}
         }
         Ok(())
     }
@@ -154,7 +165,7 @@ impl Step {
                 _ = fs::set_permissions(path, Permissions::from_mode((*mode).into()));
             }
             Action::SetAttributes { before, .. } => _ = attributes::apply(path, *before),
-            Action::RemoveDirectory { .. } | Action::Linked => {}
+            Action::RemoveDirectory { .. } | Action::Linked | Action::Present(_) => {}
         }
         Ok(())
     }

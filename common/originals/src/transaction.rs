@@ -48,6 +48,8 @@ pub struct Transaction<'a> {
     /// It has the steps of files until [`Self::finish`].
     staged: Staged,
     outputs: SortedSet<PathBuf>,
+    /// Files of the task that the folder has already.
+    present: SortedMap<Digest, PathBuf>,
     removes_first: bool,
 }
 
@@ -78,6 +80,7 @@ impl<'a> Transaction<'a> {
             set_attributes: SortedMap::new(),
             staged: Staged::default(),
             outputs: SortedSet::new(),
+            present: SortedMap::new(),
             removes_first: false,
         }
     }
@@ -86,6 +89,21 @@ impl<'a> Transaction<'a> {
     /// Otherwise removals come last, so that a renamed file is in the folder at all times.
     pub const fn remove_first(&mut self) {
         self.removes_first = true;
+    }
+
+    /// Notes that the task has left a file which is there already. It may have renamed another to it.
+    pub fn note_present(&mut self, path: &Path, digest: Digest) {
+        self.present.insert(digest, path.into());
+    }
+
+    /// Makes a read-only directory writable while the steps are applied.
+    pub(crate) fn allow_writing_in(&mut self, directory: &Path) {
+        if let Ok(before) = disk().stat(directory).map(|stat| attributes::of(&stat))
+            && u32::from(before.mode) & OWNER_WRITES == 0
+        {
+            let before = Attributes { modified: None, ..before };
+            self.set_attributes.entry(directory.into()).or_insert((before, before));
+        }
     }
 
     fn add_output(&mut self, output: &Path) {
@@ -192,12 +210,8 @@ impl<'a> Transaction<'a> {
         let directory = existing_parent(path);
         let at = self.backup_for(directory, path)?;
         // Writing to a file needs no permission of its directory, but replacing it does.
-        if old.is_some()
-            && let Ok(before) = disk().stat(directory).map(|stat| attributes::of(&stat))
-            && u32::from(before.mode) & OWNER_WRITES == 0
-        {
-            let before = Attributes { modified: None, ..before };
-            self.set_attributes.entry(directory.into()).or_insert((before, before));
+        if old.is_some() {
+            self.allow_writing_in(directory);
         }
         let number = self.keeper.next_number();
         let backup = &self.keeper.backups[at];
@@ -296,7 +310,11 @@ impl<'a> Transaction<'a> {
         let set = self.set_attributes.iter().rev();
         let set =
             set.map(|(path, &(before, after))| step(path, Action::SetAttributes { before, after }));
-        let all: Vec<_> = opened.chain(halves.into_iter().flatten()).chain(set).collect();
+        let old = self.staged.steps.iter().filter_map(|(step, _)| step.file()?.old?.digest);
+        let present =
+            old.filter_map(|old| Some(step(self.present.get(&old)?, Action::Present(old))));
+        let all: Vec<_> =
+            opened.chain(halves.into_iter().flatten()).chain(set).chain(present).collect();
         let mut involved: SortedSet<_> = self.staged.steps.iter().map(|(_, at)| *at).collect();
         let place = |(step, at): (Step, Option<usize>)| {
             let at = at.map_or_else(|| self.journal_for(step.path(), &involved), Ok);

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use allhands_common::wire::folder::{Attributes, FileTime};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
 /// The bits of a mode that travel. The others could give a program of the task's the user's rights.
 pub const MODE_BITS: u32 = 0o777;
@@ -27,7 +27,8 @@ pub fn apply(path: &Path, Attributes { mode, modified }: Attributes) -> io::Resu
         modified.filter(|_| modified != of(&stat).modified)
     {
         let times = Timestamps {
-            last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+            // Version 2 of libfuse sets both times or none.
+            last_access: Timespec { tv_sec: stat.atime(), tv_nsec: stat.atime_nsec() },
             last_modification: Timespec { tv_sec: seconds, tv_nsec: nanoseconds.into() },
         };
         utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?;

@@ -44,6 +44,13 @@ impl OutputAttributes {
         self.attributes.mode & MODE_BITS as u16
     }
 
+    /// Like [`Self::new_mode`], but gives back what the umask has taken from a usual mode. In a
+    /// directory with a default access list, the umask does not count.
+    pub(super) const fn mode_to_create(self, usual: u16, umask: u16) -> u16 {
+        let mode = self.new_mode();
+        if mode == usual & !umask && mode & NON_OWNER_BITS != 0 { usual } else { mode }
+    }
+
     /// The mode for what takes the place of `old`. A private file stays private if it gets other
     /// contents, also by way of a temporary file.
     pub(super) fn mode_after(self, old: &Metadata, has_other_contents: bool) -> u16 {

@@ -74,7 +74,9 @@ impl Versions {
             keeper.note_removal(path);
         }
         match digest_of(*change) {
-            Some(digest) if plan.has_other_contents => _ = self.own.insert(hash_path(path), digest),
+            Some(digest) if plan.has_other_contents || plan.is_of_database => {
+                self.own.insert(hash_path(path), digest);
+            }
             // A file that only got another time may still have the user's contents.
             Some(_) if !plan.is_users => {}
             _ => _ = self.own.remove(&hash_path(path)),
@@ -96,8 +98,13 @@ impl Delivery {
         };
         let changes = archives.iter().flat_map(|archive| &archive.changes);
         let written_sizes = changes.filter_map(|it| Some(it.change.contents()?.bytes)).collect();
-        let mut stager =
-            Stager { transaction: Transaction::new(&mut keeper), written_sizes, check: &check };
+        let umask = proc::umask().unwrap_or(0o077) as u16;
+        let mut stager = Stager {
+            transaction: Transaction::new(&mut keeper),
+            written_sizes,
+            umask,
+            check: &check,
+        };
         if plans.respells || plans.changes.iter().any(|plan| plan.is_of_database) {
             stager.transaction.remove_first();
         }
@@ -161,6 +168,13 @@ pub(super) fn commit(
                 versions.remember(&mut keeper, received, plan);
             }
         }
+        // Their originals are kept, and these are copies.
+        for Companion { path, found, stays, .. } in &delivery.plans.companions {
+            match found.digest(path).filter(|_| *stays) {
+                Some(digest) => versions.own.insert(hash_path(path), digest),
+                None => versions.own.remove(&hash_path(path)),
+            };
+        }
         Ok(())
     };
     arrivals.iter().map(end).collect()
@@ -170,6 +184,7 @@ struct Stager<'a> {
     transaction: Transaction<'a>,
     /// The sizes of the task's files. Only a file with one of them can have been renamed.
     written_sizes: SortedSet<u64>,
+    umask: u16,
     /// Fails if the program is ending.
     check: &'a dyn Fn() -> io::Result<()>,
 }
@@ -193,6 +208,9 @@ impl Stager<'_> {
         let in_place = |stat: &Metadata| {
             (attributes::of(stat), Attributes { mode: wanted.mode_after(stat, false), modified })
         };
+        if let Some(digest) = digest_of(*change).filter(|_| plan.is_done || plan.stays) {
+            self.transaction.note_present(path, digest);
+        }
         match (change, found) {
             _ if plan.is_done => archive.skip(change.contents().map_or(0, |it| it.bytes)),
             (Change::File { contents, .. }, Some(found))
@@ -209,10 +227,10 @@ impl Stager<'_> {
                 self.transaction.set_attributes(path, output, in_place(&found.stat));
             }
             (Change::Directory, None) => {
-                let mode = wanted.new_mode();
+                let mode = wanted.mode_to_create(0o777, self.umask);
                 self.transaction.make_directory(path, output, mode);
                 if modified.is_some() || mode & 0o700 != 0o700 {
-                    let mode = mode & !(proc::umask().unwrap_or(0o077) as u16);
+                    let mode = mode & !self.umask;
                     let before = Attributes { mode: mode | 0o700, modified: None };
                     let after = Attributes { mode, modified };
                     self.transaction.set_attributes(path, output, (before, after));
@@ -244,7 +262,7 @@ impl Stager<'_> {
         }
         let file = found.as_ref().map(|found| &found.stat).filter(|stat| stat.is_file());
         let mode = file.map(|stat| wanted.mode_after(stat, *has_other_contents));
-        let new = NewFile { digest, mode: wanted.new_mode().into() };
+        let new = NewFile { digest, mode: wanted.mode_to_create(0o666, self.umask).into() };
         self.transaction.write(path, output, (new, old), |new| {
             contents::copy(archive, digest.bytes, new, self.check)?;
             file.inspect(|stat| contents::take_over(new, path, stat));

@@ -13,6 +13,7 @@ use allhands_originals::{OPEN_FOR_WRITING, failure, name_clash, refusal};
 use allhands_os::writers::Writers;
 use allhands_store::attributes;
 use allhands_store::folder::COPY_BYTES_MAX;
+use rustix::io::Errno;
 use rustix::process::geteuid;
 
 use super::archive::OpenArchive;
@@ -252,7 +253,9 @@ fn find<'a>(
     }
     match Found::at(path) {
         // Some disks do not even look for a name that they cannot hold. Staging says that.
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(None),
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::INVAL | Errno::ILSEQ)) => {
+            Ok(None)
+        }
         found => found.map_err(|error| failure(path, &error)),
     }
 }

@@ -61,6 +61,35 @@ fn any_file_of_a_database_puts_back_all_of_them_and_takes_a_newer_log_away() {
 }
 
 #[test]
+fn tasks_that_change_only_the_log_keep_one_version_of_the_database() {
+    let project = Project::new(true);
+    project.write("db", &database("1"));
+    let mut job = project.job();
+    for rows in ["one", "two", "three"] {
+        project.run(&mut job, &[("db-wal", Some(rows))]).unwrap();
+    }
+    assert_eq!(project.originals(), [database("1")]);
+    project.records()[0].restore(&project.settings, |_| true).unwrap();
+    assert_eq!(versions(&project), ["db=1"]);
+}
+
+#[test]
+fn renamed_database_goes_before_an_only_copy() {
+    let mut project = Project::new(true);
+    project.settings.bytes_max = 3 * 4096;
+    let first = database("1");
+    for (name, text) in [("a", "a"), ("b", "b"), ("db", &first), ("db-wal", "of 1")] {
+        project.write(name, text);
+    }
+    let rename =
+        [("db", None), ("db-wal", None), ("new", Some(&*first)), ("new-wal", Some("of 1"))];
+    for files in [&[("a", None)][..], &rename, &[("b", None)]] {
+        project.run(&mut project.job(), files).unwrap();
+    }
+    assert_eq!(project.originals(), ["a", "b"]);
+}
+
+#[test]
 fn files_that_are_only_named_like_a_database_and_its_journal_stay_apart() {
     let project = Project::new(true);
     let names = ["travel", "travel-journal"];

@@ -178,6 +178,67 @@ fn original_of_a_renamed_file_evicts_no_other_and_goes_first_if_its_copy_is_unch
 }
 
 #[test]
+fn rename_onto_an_equal_file_evicts_no_other_original() {
+    let mut project = Project::new(true);
+    project.settings.bytes_max = 4096;
+    remove(&project, &mut project.job(), &["a"]);
+    ["b", "done"].iter().for_each(|name| project.write(name, "b"));
+    project.run(&mut project.job(), &[("b", None), ("done", Some("b"))]).unwrap();
+    assert_eq!(project.originals(), ["a", "b"]);
+}
+
+#[test]
+fn newest_original_comes_back_although_the_job_has_left_the_contents_of_an_older_one() {
+    let project = Project::new(true);
+    let mut job = project.job();
+    project.write("file", "first");
+    File::open(project.root.join("file")).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    project.run(&mut job, &[("file", Some("task"))]).unwrap();
+    project.write("file", "edit");
+    project.run(&mut job, &[("file", Some("first"))]).unwrap();
+    project.records()[0].restore(&project.settings, |_| true).unwrap();
+    assert_eq!(project.files(), ["file=edit"]);
+}
+
+#[test]
+fn restoring_follows_a_link_in_the_place_of_a_directory() {
+    let project = Project::new(true);
+    let [data, moved] = ["data", "moved"].map(|name| project.root.join(name));
+    fs::create_dir(&data).unwrap();
+    project.write("data/file", "own");
+    project.run(&mut project.job(), &[("data/file", None)]).unwrap();
+    fs::rename(&data, &moved).and_then(|()| symlink(&moved, &data)).unwrap();
+    project.records()[0].restore(&project.settings, |_| true).unwrap();
+    assert_eq!(fs::read_to_string(moved.join("file")).unwrap(), "own");
+}
+
+#[test]
+fn rename_by_case_can_be_undone() {
+    let (project, _) =
+        Project::simulated(true, Weaknesses { ignores_case: true, ..Weaknesses::default() });
+    project.write("IMG", "photo");
+    project.run(&mut project.job(), &[("IMG", None), ("img", Some("photo"))]).unwrap();
+    assert_eq!(project.files(), ["img=photo"]);
+    project.records()[0].restore(&project.settings, |_| true).unwrap();
+    assert_eq!(project.files(), ["IMG=photo"]);
+}
+
+#[test]
+fn killed_job_of_a_renamed_folder_waits_until_that_is_back() {
+    let (project, disk) = Project::simulated(true, Weaknesses::default());
+    kill_halfway(&project, disk);
+    let renamed = project.root.with_file_name("renamed");
+    for (from, to, notice) in
+        [(&project.root, &renamed, "is gone"), (&renamed, &project.root, "put in place")]
+    {
+        fs::rename(from, to).unwrap();
+        let notices = finish_interrupted(&project.settings);
+        assert!(matches!(&notices[..], [only] if only.contains(notice)), "{notices:?}");
+    }
+    assert_eq!(project.files(), ["a=task", "b=task"]);
+}
+
+#[test]
 fn originals_expire_a_month_after_the_last_change_of_their_job_also_in_the_former_place() {
     let mut project = Project::new(true);
     project.write("file", "own");
