@@ -1,4 +1,4 @@
-"""Tests the arrival of files on real mounts of other file systems. `.ci/nightly disks` runs these."""
+"""Tests the arrival of files on real mounts of other file systems, for `.ci/nightly disks`."""
 
 import json
 import os
