@@ -416,6 +416,10 @@ def take_warnings() -> list[str]:
 def advice_for(path: str, is_write: bool) -> str | None:
     """Say what to share so that tasks can use `path`. Returns None if it is listed already."""
 
+def become_template() -> None:
+    """Take the limits of an executor, and die with the worker."""
+
+def umask() -> int | None: ...
 def enter_view() -> None:
     """In a child of the fork server, mount the program's files at their original paths."""
 

@@ -44,6 +44,17 @@ pub(crate) fn enter_view() -> PyResult<()> {
 }
 
 #[pyfunction]
+pub(crate) fn become_template() -> PyResult<()> {
+    Ok(interpreter::become_template()?)
+}
+
+/// Python can read it only by changing it, which other threads would notice.
+#[pyfunction]
+pub(crate) fn umask() -> Option<u32> {
+    interpreter::umask()
+}
+
+#[pyfunction]
 pub(crate) fn note_variable(name: &[u8]) {
     workspace::note_unset_variable(name);
 }

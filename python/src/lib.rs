@@ -44,9 +44,9 @@ mod _native {
     use crate::delayed::{Delayed, delayed};
     #[pymodule_export]
     use crate::environment::{
-        add_module, advice_for, assigned, assignments, enter_view, follow_loader, is_of_machine,
-        named_by_variables, note_command, note_initialized, note_miss, note_variable, skip_listing,
-        take_warnings,
+        add_module, advice_for, assigned, assignments, become_template, enter_view, follow_loader,
+        is_of_machine, named_by_variables, note_command, note_initialized, note_miss,
+        note_variable, skip_listing, take_warnings, umask,
     };
     #[pymodule_export]
     use crate::execution::{Execution, TentativeRead, Watch};

@@ -167,7 +167,7 @@ impl Pool {
             trees: self.trees.clone(),
             credentials: self.credentials.clone(),
             forwarder: self.forwarder.clone(),
-            template: self.templates.get_or_create(&spawn),
+            template: self.templates.get_or_create(&spawn, &self.config.launch),
             config: Rc::clone(&self.config),
             events: self.events.clone(),
         };
@@ -177,8 +177,10 @@ impl Pool {
         spawn_local(supervisor.run(spawn, of_job));
     }
 
-    /// Removes the temporary files of jobs that are not in `jobs`, once their executors have ended.
+    /// Removes the templates and temporary files of jobs that are not in `jobs`, once their executors
+    /// have ended.
     pub fn retain_jobs(&mut self, jobs: &[JobId]) {
+        self.templates.retain(jobs);
         self.job_directories.retain(jobs);
     }
 
@@ -312,7 +314,11 @@ impl Pool {
             let is_importing = handle.cell.is_importing();
             let sample =
                 ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running, is_importing };
-            Some((sample, handle.pid.get()?))
+            Some(meter::SampleTarget {
+                sample,
+                process: handle.pid.get()?,
+                is_fork: handle.shares_packages.get(),
+            })
         });
         subjects.collect()
     }

@@ -53,6 +53,10 @@ pub const INPUTS_DIGEST: &str = "ALLHANDS_GIVEN";
 /// from a call that it has not made itself spares newer ones.
 pub const FOLDER_TIME: &str = "ALLHANDS_FOLDER_TIME";
 
+/// What an interpreter's template imports before it forks. That only makes new processes start
+/// sooner, so calls that differ in it share their processes.
+pub const TEMPLATE_IMPORTS: &str = "ALLHANDS_TEMPLATE_IMPORTS";
+
 /// The variables that may differ between two calls that compute the same.
 pub const INCIDENTAL: [&str; 6] = [
     DIRECTORY_FINGERPRINT,

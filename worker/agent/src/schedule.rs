@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, ExecutorId};
-use allhands_common::options::environment::{FOLDER_TIME, INPUTS_DIGEST};
+use allhands_common::options::environment::{FOLDER_TIME, INPUTS_DIGEST, TEMPLATE_IMPORTS};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_common::resources::{Resources, is_saving_after};
 use allhands_common::time::Instant;
@@ -229,6 +229,7 @@ impl Agent {
         // Sort the environment variables so that kinds compare equal: nested calls list the same
         // variables in another order.
         options.env.sort_by(|(one, _), (other, _)| one.cmp(other));
+        options.env.retain(|(name, _)| name != TEMPLATE_IMPORTS);
         // These differ between versions, and executors take them from each batch.
         if options.has_versioned_files() {
             options.trees.files.id_and_fingerprints = None;
@@ -295,6 +296,8 @@ impl Agent {
         let first_job = shared.job;
         let mut options = kind.options.clone();
         options.trees.files = shared.spec.options.trees.files.clone();
+        let imports = shared.spec.options.env_value(TEMPLATE_IMPORTS).filter(|it| !it.is_empty());
+        options.env.extend(imports.map(|imports| (TEMPLATE_IMPORTS.into(), imports.into())));
         if !self.has_room_for_executors() && !options.is_driver {
             // If no executor can be stopped, the limit may be exceeded in two cases: blocked tasks
             // may be waiting for this piece, or a slowly starting executor has lent its slots.

@@ -166,7 +166,7 @@ pub(crate) fn program_directory() -> Option<PathBuf> {
 /// Removes the program's copies of system libraries from `LD_LIBRARY_PATH`, so that commands
 /// started by tasks use the worker's libraries. This process is unaffected, because its loader has
 /// already read the path.
-fn hide_shipped_libraries() {
+pub(crate) fn hide_shipped_libraries() {
     let variable = |name: &str| std::env::var(name).ok();
     let ours = variable(&tree_libraries_variable(LIBRARIES_TREE)).filter(|ours| !ours.is_empty());
     if let (Some(ours), Some(kept), Some(all)) =

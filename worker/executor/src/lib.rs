@@ -110,11 +110,8 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
             &format!("cannot tie this process's lifetime to the worker: {error}"),
         );
     }
-    // Without this a crash in user code writes gigabytes of core somewhere.
-    let none = Rlimit { current: Some(0), maximum: Some(0) };
-    _ = rustix::process::setrlimit(Resource::Core, none);
+    set_limits();
     raise_oom_score();
-    open_files::restore_limit();
     environment::install();
     allhands_os::c_output::set_line_buffered();
     program::set(program);
@@ -128,6 +125,25 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
             exit_with(EXIT_LINK_FAILED, &format!("cannot take tasks from the worker: {error}"))
         }
     }
+}
+
+/// Gives a template, which runs the user's imports, what its forks will have as executors. It dies
+/// with the thread of the worker that has started it.
+///
+/// # Errors
+/// The kernel refuses to tie this process to its parent.
+pub fn become_template() -> std::io::Result<()> {
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    set_limits();
+    environment::hide_shipped_libraries();
+    Ok(())
+}
+
+fn set_limits() {
+    // Without this a crash in user code writes gigabytes of core somewhere.
+    let none = Rlimit { current: Some(0), maximum: Some(0) };
+    _ = rustix::process::setrlimit(Resource::Core, none);
+    open_files::restore_limit();
 }
 
 /// Makes the kernel's OOM killer prefer this executor to its worker and to the program.

@@ -33,6 +33,8 @@ pub(super) struct ExecutorHandle {
     pub(super) outbox: Outbox,
     /// The process id while the executor lives. It is also the id of its process group.
     pub(super) pid: Cell<Option<Pid>>,
+    /// Whether it is a fork of a template that has imported packages.
+    pub(super) shares_packages: Cell<bool>,
     /// When the executor is killed if it has not exited by then.
     pub(super) exit_deadline: Cell<Option<Instant>>,
     /// Wakes the supervisor to recompute its deadlines.
@@ -105,6 +107,7 @@ impl ExecutorHandle {
             lanes,
             outbox: Outbox::default(),
             pid: Cell::default(),
+            shares_packages: Cell::new(false),
             exit_deadline: Cell::default(),
             changed: Notify::new(),
             kill_reason: RefCell::default(),

@@ -42,8 +42,15 @@ const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 /// bounds the overhead with many processes.
 const PAUSE_TO_COST_RATIO: u32 = 20;
 
-/// An executor's sample with its usage still to be measured, and the executor's process id.
-pub(crate) type SampleTarget = (ExecutorSample, Pid);
+/// An executor to be measured.
+#[derive(Debug, Clone)]
+pub(crate) struct SampleTarget {
+    /// Its usage is still to be filled in.
+    pub(crate) sample: ExecutorSample,
+    pub(crate) process: Pid,
+    /// Whether it shares the pages of packages with the other forks of its template.
+    pub(crate) is_fork: bool,
+}
 
 /// Decides when samples are taken.
 #[derive(Debug)]
@@ -96,9 +103,9 @@ impl Meter {
                     if is_daemon {
                         let computing = reader.cpu_bound.find(Instant::now(), &sample.executors);
                         let theirs =
-                            targets.iter().filter(|(one, _)| computing.contains(&one.executor));
-                        for (_, id) in theirs {
-                            priority::lower_group(*id);
+                            targets.iter().filter(|it| computing.contains(&it.sample.executor));
+                        for target in theirs {
+                            priority::lower_group(target.process);
                         }
                     }
                     (reader, sample)
@@ -153,18 +160,21 @@ impl Sampler {
         let began = thread_cpu_time();
         if !targets.is_empty() && (self.is_memory_tight || self.descendants.is_search_due()) {
             self.descendants
-                .search(&targets.iter().map(|(_, id)| id.as_raw_pid()).collect::<Vec<_>>());
+                .search(&targets.iter().map(|it| it.process.as_raw_pid()).collect::<Vec<_>>());
         }
-        let executors = targets.iter().cloned().map(|(mut sample, id)| {
-            let descendants = self.descendants.of_executor(id.as_raw_pid());
-            for process in descendants.iter().copied().chain([id.as_raw_pid()]) {
-                let own_share =
-                    (!descendants.is_empty()).then(|| proportional_bytes(process)).flatten();
-                sample.memory_bytes += own_share.or_else(|| private_bytes(process)).unwrap_or(0);
-                sample.cpu_us += Stat::read(process).map_or(0, |stat| stat.cpu_us);
-            }
-            sample
-        });
+        let executors =
+            targets.iter().cloned().map(|SampleTarget { mut sample, process: id, is_fork }| {
+                let descendants = self.descendants.of_executor(id.as_raw_pid());
+                for process in descendants.iter().copied().chain([id.as_raw_pid()]) {
+                    let own_share = (is_fork || !descendants.is_empty())
+                        .then(|| proportional_bytes(process))
+                        .flatten();
+                    sample.memory_bytes +=
+                        own_share.or_else(|| private_bytes(process)).unwrap_or(0);
+                    sample.cpu_us += Stat::read(process).map_or(0, |stat| stat.cpu_us);
+                }
+                sample
+            });
         let executors: Vec<ExecutorSample> = executors.collect();
         let room = self.gauge.read();
         let until_full = room.free_bytes / GROWTH_BYTES_PER_MS / executors.len().max(1) as u64;
@@ -231,7 +241,9 @@ mod tests {
         let mut cpu_us = 0;
         while niceness() != low && cpu_us < 10_000_000 {
             meter.next_sample_at = Some(Instant::now());
-            meter.advance(true, || vec![(empty.clone(), id)]);
+            meter.advance(true, || {
+                vec![SampleTarget { sample: empty.clone(), process: id, is_fork: false }]
+            });
             cpu_us = meter.next().await.unwrap().executors[0].cpu_us;
         }
         assert_eq!(niceness(), low);
@@ -250,11 +262,40 @@ mod tests {
         let running = Vec::new();
         let empty =
             ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running, is_importing: false };
-        let sample = Sampler::new().read(&[(empty, Pid::from_child(&shell))]);
+        let sample = Sampler::new().read(&[SampleTarget {
+            sample: empty,
+            process: Pid::from_child(&shell),
+            is_fork: false,
+        }]);
         assert!(
             sample.executors[0].memory_bytes >= 8_000_000,
             "the task's memory should include its child's: {sample:?}"
         );
         shell.wait().unwrap();
+    }
+
+    #[test]
+    fn a_fork_is_charged_only_its_share_of_the_template() {
+        let script = "x=$(head -c 8000000 /dev/zero | tr '\\0' x)
+            (read -r id _ </proc/self/stat; echo $id; read -r _); true";
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut template = command.spawn().unwrap();
+        let mut line = String::new();
+        BufReader::new(template.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        let process = Pid::from_raw(line.trim().parse().unwrap()).unwrap();
+        let [share, whole] = [true, false].map(|is_fork| {
+            let sample = ExecutorSample {
+                executor: ExecutorId(0),
+                memory_bytes: 0,
+                cpu_us: 0,
+                running: Vec::new(),
+                is_importing: false,
+            };
+            let sample = Sampler::new().read(&[SampleTarget { sample, process, is_fork }]);
+            sample.executors[0].memory_bytes
+        });
+        assert!(share < whole / 4 * 3, "{share} bytes should be about half of {whole}");
+        template.wait().unwrap();
     }
 }

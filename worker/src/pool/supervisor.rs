@@ -30,7 +30,7 @@ use tokio::net::unix::{OwnedReadHalf, pipe};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::blob_socket;
 use super::command::start_timeout;
@@ -40,7 +40,7 @@ use super::handle::{ExecutorHandle, KillReason};
 use super::inbox::{Inbox, ReadStatus};
 use super::output::{self, OutputLines, Stream, Tail};
 use super::spawner::Spawner;
-use super::template::{ForkedProcess, TemplateRef, template_params};
+use super::template::{ForkedProcess, TemplateRef, has_packages, template_params};
 use super::timeouts::{self, TimeoutCheck};
 use super::{Launch, PoolConfig, escaped, postmortem, stacks, temporary};
 use crate::credentials::Credentials;
@@ -62,6 +62,9 @@ const STDERR_WAIT_MAX: Duration = Duration::from_millis(100);
 /// How long the report of an executor's death waits for its last output to be forwarded. Output
 /// that takes longer is still forwarded afterwards.
 const OUTPUT_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// How long an executor waits for a template whose time to start has passed.
+const TEMPLATE_WAIT_MIN: Duration = Duration::from_secs(1);
 
 /// The tokio task that owns an executor's process and socket.
 pub(super) struct Supervisor {
@@ -285,12 +288,12 @@ impl Supervisor {
         }
     }
 
-    /// Creates the private directory for an executor or a template. Its name begins with `letter`.
+    /// Creates the private directory for an executor or a template. Its name begins with `prefix`.
     async fn create_workspace(
         &self,
         spawn: &SpawnParams,
         provided: &ProvidedFiles,
-        letter: &str,
+        prefix: &str,
         alarm: Alarm,
     ) -> io::Result<Workspace> {
         let Launch::Daemon(stored) = &self.config.launch else { return Ok(Workspace::default()) };
@@ -298,7 +301,7 @@ impl Supervisor {
         let of_driver = spawn.options.is_driver.then(|| format!("d{}", spawn.first_job));
         let of_driver = of_driver.map(|name| stored.workspaces_dir().join(name));
         let directory = of_driver.filter(|directory| !directory.exists()).unwrap_or_else(|| {
-            stored.workspaces_dir().join(format!("{letter}{}", self.handle.executor))
+            stored.workspaces_dir().join(format!("{prefix}{}", self.handle.executor))
         });
         let host = Host {
             worker_directories: [&stored.programs_dir, &self.config.directory].map(Clone::clone),
@@ -336,17 +339,24 @@ impl Supervisor {
         tmpdir: Option<&Path>,
     ) -> Option<ForkedProcess> {
         let TemplateRef { template, .. } = self.template.as_ref().filter(|kin| kin.should_fork)?;
-        let command = async |mark: &Path| {
-            let workspace = self.create_workspace(spawn, provided, "t", Alarm::default()).await?;
+        let command = async |earlier_starts: usize, mark: &Path| {
+            let prefix = format!("t{earlier_starts}-");
+            let workspace =
+                self.create_workspace(spawn, provided, &prefix, Alarm::default()).await?;
             Ok((self.config.command(&template_params(spawn), &workspace, mark, tmpdir)?, workspace))
         };
-        let ready =
-            template.ensure_ready(&self.spawner, command, socket.with_file_name("template"));
+        let mark = socket.with_file_name("template");
+        let ready = template.ensure_ready(&self.spawner, command, &mark);
+        // Another executor may hold the template for a moment, even if it is ready.
+        let deadline =
+            template.deadline(start_timeout(spawn)).max(Instant::now() + TEMPLATE_WAIT_MIN);
         tokio::select! {
-            ready = timeout(start_timeout(spawn), ready) => ready.ok()?,
+            ready = timeout_at(deadline, ready) => ready.ok()?,
             () = self.wait_until_killed() => return None,
         }
-        template.fork(spawn, workspace, socket).await
+        let fork = template.fork(spawn, workspace, socket).await?;
+        self.handle.shares_packages.set(has_packages(spawn));
+        Some(fork)
     }
 
     /// The status of the process, which has ended or was killed.

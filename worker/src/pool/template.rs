@@ -1,26 +1,30 @@
-//! Forks executors from a *template*: an interpreter process that has loaded only allhands' task
-//! runner. Forking is ten times as fast as starting a new interpreter.
+//! Forks executors from a *template*: an interpreter process that has loaded allhands' task runner,
+//! and the packages of [`TEMPLATE_IMPORTS`]. Its forks share those, and need not import them.
 //!
-//! The template gets a socket as its standard input, and sends 0 when it is ready. Then it answers
-//! each request with an `i32`:
+//! The template gets a socket as its standard input. Before each import, it sends the package's
+//! number as an `i32`, and then 0 when it is ready. If forks cannot share a package, it sends the
+//! reason as text and exits. It is then started again without that package. Once it is ready, it
+//! answers each request with an `i32`:
 //!
 //! | request | answer |
 //! |---|---|
 //! | `f`, the path of the executor's socket, and for each variable of its own a zero byte and `NAME=VALUE`; its standard output and error as files | the id of the fork |
 //! | `w`, the id of a fork that has ended | its wait status. Until then the id is not reused |
 
+use std::cell::Cell;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::time::Duration;
 
 use allhands_agent::SpawnParams;
-use allhands_common::id::ExecutorId;
+use allhands_common::id::{ExecutorId, JobId};
 use allhands_common::options::BatchOptions;
+use allhands_common::options::environment::TEMPLATE_IMPORTS;
 use allhands_common::options::variables::Variables;
 use allhands_os::fd_passing;
 use allhands_os::proc::Stat;
@@ -28,10 +32,10 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use super::escaped;
 use super::spawner::Spawner;
+use super::{Launch, escaped};
 use crate::workspace::Workspace;
 
 /// The environment variable by which a program says that it can act as a template. Its value is a
@@ -43,30 +47,52 @@ const TEMPLATE_VARIABLE: &str = "ALLHANDS_TEMPLATE";
 /// How long a template that is ready may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The templates of a pool. Each lives as long as an executor of its kind does.
+/// Tells a template the numbers of the packages that it must not import.
+const LEFT_OUT_VARIABLE: &str = "ALLHANDS_TEMPLATE_LEFT_OUT";
+
+/// Each start repeats the imports before the package that has failed. After this many, executors
+/// start without a template.
+const STARTS_MAX: usize = 4;
+
+/// How many templates without executors stay for each job. Each holds its packages in memory.
+const IDLE_MAX: usize = 4;
+
+/// The longest reason that a template gives.
+const REASON_BYTES_MAX: usize = 1024;
+
+/// The templates of a pool, the most recently used first. Each stays until its job ends.
 #[derive(Debug, Default)]
-pub(super) struct Templates(Vec<(SpawnParams, Weak<Template>)>);
+pub(super) struct Templates(Vec<(SpawnParams, Rc<Template>)>);
 
 /// An executor's reference to its template. The reference keeps the template process alive.
 #[derive(Debug)]
 pub(super) struct TemplateRef {
     pub(super) template: Rc<Template>,
-    /// Whether other executors of this kind exist. For a single one, a template is not worth the
-    /// extra process.
+    /// Without packages, a template is not worth the extra process for the first executor.
     pub(super) should_fork: bool,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Template(Mutex<State>);
+pub(super) struct Template {
+    state: Mutex<State>,
+    /// When the first executor has asked for it.
+    asked_at: Cell<Option<Instant>>,
+}
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 enum State {
-    #[default]
-    Unstarted,
+    /// It is to start without the packages that have these numbers.
+    Unstarted(Vec<i32>),
     Running(TemplateProcess),
     /// The template has failed. Executors are started without it, and report the cause if they fail
     /// too.
     Failed,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self::Unstarted(Vec::new())
+    }
 }
 
 #[derive(Debug)]
@@ -74,6 +100,9 @@ struct TemplateProcess {
     child: Option<Child>,
     socket: AsyncFd<OwnedFd>,
     is_ready: bool,
+    left_out: Vec<i32>,
+    /// The number of the package that it has begun to import last.
+    importing: Option<i32>,
     /// The socket path in the template's environment. Descendants that have not called `exec` still
     /// show this path, so they can be found and killed.
     marker_socket: PathBuf,
@@ -86,54 +115,96 @@ struct TemplateProcess {
 pub(super) type ForkedProcess = (Pid, [OwnedFd; 2]);
 
 impl Templates {
-    /// Returns the template for this kind of executor, or `None` if the program cannot act as a
-    /// template.
-    pub(super) fn get_or_create(&mut self, spawn: &SpawnParams) -> Option<TemplateRef> {
+    /// Returns the template for this kind of executor, or `None` if it is to start without one.
+    pub(super) fn get_or_create(
+        &mut self,
+        spawn: &SpawnParams,
+        launch: &Launch,
+    ) -> Option<TemplateRef> {
         spawn.options.env_value(TEMPLATE_VARIABLE)?;
-        self.0.retain(|(_, template)| template.strong_count() > 0);
-        let kind = template_params(spawn);
-        let existing = self.0.iter().find(|(other, _)| *other == kind);
-        if let Some(template) = existing.and_then(|(_, template)| template.upgrade()) {
-            return Some(TemplateRef { template, should_fork: true });
+        // An embedded executor inherits from the program, which is worth more than a quick start.
+        if !has_packages(spawn) && matches!(launch, Launch::Embedded(_)) {
+            return None;
         }
-        let template = Rc::default();
-        self.0.push((kind, Rc::downgrade(&template)));
-        Some(TemplateRef { template, should_fork: false })
+        let kind = template_params(spawn);
+        let existing = self.0.iter().position(|(other, _)| *other == kind);
+        let template = existing.map_or_else(Rc::default, |at| self.0.remove(at).1);
+        self.0.insert(0, (kind, Rc::clone(&template)));
+        let mut idle_count = 0;
+        self.0.retain(|(other, template)| {
+            let is_idle = other.first_job == spawn.first_job && Rc::strong_count(template) == 1;
+            idle_count += usize::from(is_idle);
+            !is_idle || idle_count <= IDLE_MAX
+        });
+        Some(TemplateRef { template, should_fork: existing.is_some() || has_packages(spawn) })
+    }
+
+    /// Ends the templates of the jobs that are not in `jobs`, once their executors have ended.
+    pub(super) fn retain(&mut self, jobs: &[JobId]) {
+        self.0.retain(|(kind, _)| jobs.contains(&kind.first_job));
     }
 }
 
-/// Splits an executor's environment variables into those that are set after the fork, and those
-/// that the template starts with.
-fn split_variables(spawn: &SpawnParams) -> (Variables, Variables) {
-    let list = spawn.options.env_value(TEMPLATE_VARIABLE).unwrap_or_default();
-    spawn.options.env.iter().cloned().partition(|(name, _)| list.split(',').any(|own| own == name))
+pub(super) fn has_packages(spawn: &SpawnParams) -> bool {
+    spawn.options.env_value(TEMPLATE_IMPORTS).is_some()
 }
 
 /// Returns the start parameters that an executor shares with its template.
 pub(super) fn template_params(spawn: &SpawnParams) -> SpawnParams {
-    let options = BatchOptions { env: split_variables(spawn).1, ..spawn.options.clone() };
+    let list = spawn.options.env_value(TEMPLATE_VARIABLE).unwrap_or_default();
+    let mut options = BatchOptions { affinity: None, ..spawn.options.clone() };
+    options.env.retain(|(name, _)| !list.split(',').any(|own| own == name));
     SpawnParams { executor: ExecutorId(0), options, ..spawn.clone() }
 }
 
+/// The variables of an executor that its template lacks.
+fn own_variables(spawn: &SpawnParams) -> Variables {
+    let of_template = Variables::from(template_params(spawn).options);
+    let mut own = Variables::from(spawn.options.clone());
+    own.retain(|variable| !of_template.contains(variable));
+    own
+}
+
 impl Template {
-    /// Starts the template with `command` unless it runs, and waits until it is ready. May be
-    /// cancelled.
+    /// Until when executors wait for this template, if each would wait for `patience`. So an import
+    /// that hangs delays only the first ones.
+    pub(super) fn deadline(&self, patience: Duration) -> Instant {
+        let asked_at = self.asked_at.get().unwrap_or_else(Instant::now);
+        self.asked_at.set(Some(asked_at));
+        asked_at + patience
+    }
+
+    /// Starts the template unless it runs, and waits until it is ready or has failed. `command` gets
+    /// the number of earlier starts, and the template's `mark`. May be cancelled.
     pub(super) async fn ensure_ready(
         &self,
         spawner: &Spawner,
-        command: impl AsyncFnOnce(&Path) -> io::Result<(Command, Workspace)>,
-        mark: PathBuf,
+        command: impl AsyncFn(usize, &Path) -> io::Result<(Command, Workspace)>,
+        mark: &Path,
     ) {
-        let mut state = self.0.lock().await;
-        if let State::Unstarted = *state {
-            let started =
-                async { TemplateProcess::start(spawner, command(&mark).await?, mark).await }.await;
-            *state = started.map_or(State::Failed, State::Running);
-        }
-        if let State::Running(server @ TemplateProcess { is_ready: false, .. }) = &mut *state {
-            match server.read_response().await {
-                Ok(_) => server.is_ready = true,
-                Err(_) => *state = State::Failed,
+        let mut state = self.state.lock().await;
+        loop {
+            match &mut *state {
+                State::Unstarted(left_out) if left_out.len() < STARTS_MAX => {
+                    let mark = mark.with_extension(left_out.len().to_string());
+                    let start = async {
+                        let command = command(left_out.len(), &mark).await?;
+                        TemplateProcess::start(spawner, command, mark.clone(), left_out).await
+                    };
+                    *state = start.await.map_or(State::Failed, State::Running);
+                }
+                State::Running(server @ TemplateProcess { is_ready: false, .. }) => {
+                    match (server.read_response().await, server.importing) {
+                        (Ok(0), _) => server.is_ready = true,
+                        (Ok(package), _) => server.importing = Some(package),
+                        (Err(why), Some(package)) => {
+                            tracing::info!(%why, "a package stays out of the template");
+                            *state = State::Unstarted([&server.left_out[..], &[package]].concat());
+                        }
+                        (Err(_), None) => *state = State::Failed,
+                    }
+                }
+                State::Unstarted(_) | State::Running(_) | State::Failed => return,
             }
         }
     }
@@ -147,13 +218,14 @@ impl Template {
         socket: &Path,
     ) -> Option<ForkedProcess> {
         // A fork stays in its template's namespace, and so reaches no other mount.
-        if !matches!(&*self.0.lock().await, State::Running(it) if it.workspace.is_like(workspace)) {
+        if !matches!(&*self.state.lock().await, State::Running(it) if it.workspace.is_like(workspace))
+        {
             return None;
         }
         let (out, their_out) = io::pipe().ok()?;
         let (err, their_err) = io::pipe().ok()?;
         let mut request = [b"f", socket.as_os_str().as_bytes()].concat();
-        for (name, value) in split_variables(spawn).0.iter().chain(workspace.variables()) {
+        for (name, value) in own_variables(spawn).iter().chain(workspace.variables()) {
             request.extend(format!("\0{name}={value}").bytes());
         }
         let (fork, parent) =
@@ -171,7 +243,7 @@ impl Template {
 
     /// Sends a request. Returns the response and the template's process id.
     async fn request(&self, request: &[u8], files: &[BorrowedFd<'_>]) -> Option<(i32, u32)> {
-        let mut state = self.0.lock().await;
+        let mut state = self.state.lock().await;
         let State::Running(server @ TemplateProcess { is_ready: true, .. }) = &*state else {
             return None;
         };
@@ -194,13 +266,16 @@ impl TemplateProcess {
         spawner: &Spawner,
         (mut command, workspace): (Command, Workspace),
         marker_socket: PathBuf,
+        left_out: &[i32],
     ) -> io::Result<Self> {
         let (socket, theirs) = fd_passing::pair()?;
         rustix::io::ioctl_fionbio(&socket, true)?;
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
+        let numbers: Vec<_> = left_out.iter().map(i32::to_string).collect();
         command
             .env(TEMPLATE_VARIABLE, "serve")
+            .env(LEFT_OUT_VARIABLE, numbers.join(" "))
             .stdin(theirs)
             .stdout(Stdio::null())
             .stderr(Stdio::null());
@@ -208,15 +283,23 @@ impl TemplateProcess {
             child: Some(spawner.spawn(command).await?),
             socket,
             is_ready: false,
+            left_out: left_out.into(),
+            importing: None,
             marker_socket,
             workspace: workspace.into(),
         })
     }
 
     async fn read_response(&self) -> io::Result<i32> {
-        let receive = |socket: &OwnedFd| fd_passing::receive(socket, size_of::<i32>());
+        let receive = |socket: &OwnedFd| fd_passing::receive(socket, REASON_BYTES_MAX);
         let (bytes, _) = self.socket.async_io(Interest::READABLE, receive).await?;
-        Ok(i32::from_le_bytes(bytes.try_into().map_err(|_| io::ErrorKind::UnexpectedEof)?))
+        match bytes.try_into() {
+            Ok(number) => Ok(i32::from_le_bytes(number)),
+            Err::<_, Vec<u8>>(reason) if reason.is_empty() => {
+                Err(io::ErrorKind::UnexpectedEof.into())
+            }
+            Err(reason) => Err(io::Error::other(String::from_utf8_lossy(&reason))),
+        }
     }
 }
 
