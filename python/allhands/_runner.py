@@ -57,7 +57,18 @@ NATIVELY_ENCODED_TYPES = SCALAR_TYPES | {str, bytes, tuple, list, dict}
 
 def main() -> None:
     _workspace.activate()
-    _template.serve()
+    # The imports of a template need these too.
+    loguru = _output.capture(lambda: _session.thread.is_loading)
+    _script.clear_main()
+    _settings.is_program = _reuse.may_report = False
+    _identity.become_child()
+    _imports.watch()
+    context_applier = ContextApplier(loguru)
+    _session.thread.is_loading = True
+    _template.serve(context_applier.apply_to_template)
+    _session.thread.is_loading = False
+    _imports.executor = os.getpid()
+    _identity.take_name()
     _workspace.enter()
     # On a fatal error, print the stack. The worker includes that output in the task's error.
     faulthandler.enable(all_threads=False)
@@ -67,17 +78,12 @@ def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(line_buffering=True)
-    loguru = _output.capture(lambda: _session.thread.is_loading)
-    _script.clear_main()
-    _settings.is_program = _reuse.may_report = False
     _shutdown.prepare()
-    _identity.become_child()
     reduce = partial(_reduce_for_child, os.getpid())
     ForkingPickler.reducer_override = staticmethod(reduce)  # type: ignore[method-assign]
     _lookup_hooks.watch()
-    _imports.watch()
     _log_levels.watch()
-    if not _native.enter(_Runner(ContextApplier(loguru))):
+    if not _native.enter(_Runner(context_applier)):
         sys.exit(
             f"cannot run tasks: {sys.executable} is a wrapper that starts Python as a child "
             "process. Make the wrapper `exec` Python"
@@ -240,6 +246,8 @@ class _Runner:
         if parcels[0][0] != self._context:
             _session.entered = self._context_applier.apply(parcels[0])
             self._context = parcels[0][0]
+            while _template.unset_variables:
+                _native.note_variable(os.fsencode(_template.unset_variables.pop()))
         if settings and not self._has_settings:
             self._settings, of_process = _load(unpack, settings)
             if self._settings:

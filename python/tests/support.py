@@ -171,7 +171,8 @@ class Laptop:
     def run(self, text, **env):
         """Runs `text` as a script and returns its output. Its warnings are put in `self.stderr`."""
         self.write("program.py", textwrap.dedent(text))
-        env = os.environ | {"ALLHANDS_CLUSTER": str(self.cluster)} | env
+        cluster = {"ALLHANDS_CLUSTER": str(self.cluster)} if self.cluster else {}
+        env = os.environ | cluster | env
         command = [self.python, "program.py"]
         ended = subprocess.run(command, cwd=self.project, env=env, capture_output=True, text=True)
         assert ended.returncode == 0, ended.stderr

@@ -86,6 +86,15 @@ def enter() -> None:
         _separate_bytecode(sys.pycache_prefix)
 
 
+def has_own_paths() -> bool:
+    """Whether the program's directory has another path in each process of this worker."""
+    return bool(os.environ.get("ALLHANDS_FILES_TREE_ROOT"))
+
+
+def has_own_home() -> bool:
+    return "ALLHANDS_RELOCATES" in os.environ and "ALLHANDS_HOME_PATHS" in os.environ
+
+
 def close_forgotten_databases() -> None:
     """Close the unreferenced connections to SQLite in WAL mode, before the outputs are collected.
 

@@ -185,6 +185,7 @@ class CallEncoder:
 
     def _append(self, call: Call, others: Iterator[Call]) -> None:
         with self._lock:
+            self._caller.choose_packages(call)
             opened = len(self._parts)
             part, has_function = self._part_of(call[0])
             if (

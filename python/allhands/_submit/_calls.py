@@ -18,7 +18,7 @@ from allhands._serialize._arrays import INLINE_BYTES_MAX, ArrayDirectory, Arrays
 from allhands._serialize._globals import CallSerializer, Lifetime
 from allhands._serialize._pickling import Parcel, pack, pickling_error, unpack
 from allhands._serialize._prepared import Prepared, Preparer
-from allhands._shipping import _process_settings, _settings
+from allhands._shipping import _preload, _process_settings, _settings
 from allhands._submit import _session, _slots, _warnings
 from allhands._submit._context import RELOAD_COUNT_VARIABLE, REPEATED_BYTES_MAX, CallEnvironment
 from allhands._worker import _exceptions, _nesting
@@ -162,6 +162,10 @@ class Caller:
         self._process_settings: _process_settings.Taken | None = None
         self._is_like_fork = is_like_fork
         self._has_modules = False
+        #: The modules for the template, once the first call is known, and their variable.
+        self._packages: list[str] | None = None
+        self._preload: str | None = None
+        self._initializer_call = () if initializer is None else (initializer, tuple(initargs))
         if initializer is not None:
             self._initialize(initializer, tuple(initargs))
         # Set after pickling the initializer, so that the modules' state is captured at the first
@@ -190,6 +194,20 @@ class Caller:
         self._initializer = [parcel]
         self._setup = None
 
+    def choose_packages(self, call: Call) -> None:
+        """Let the first call decide which packages new processes get from their template."""
+        if self._packages is not None:
+            return
+        initializer, self._initializer_call = self._initializer_call, ()
+        if self._inherited:
+            self._packages = []
+            if initializer:
+                # The caller's packages would be imported before this initializer has run.
+                self._env[_preload.VARIABLE] = ""
+        else:
+            self._packages = _preload.choose(call, initializer, self._has_own_processes)
+        self._setup = self._preload = None
+
     def take_process_settings(self) -> None:
         """Take settings such as the decimal context now, unless that was done before."""
         self._process_settings = self._process_settings or _process_settings.take()
@@ -206,6 +224,10 @@ class Caller:
             if self._startup_env is None or not self._has_own_processes:
                 self._startup_env = now.startup_env
             env = self._startup_env | now.env | self._env
+            if self._packages and now.surroundings:
+                if self._preload is None or not self._has_own_processes:
+                    self._preload = _preload.variable(self._packages, now.surroundings)
+                env[_preload.VARIABLE] = self._preload
             options = self._options(env)
             if self._has_modules and self._reload_count != now.env[RELOAD_COUNT_VARIABLE]:
                 self.take_process_settings()
@@ -240,6 +262,7 @@ class Caller:
         self, name: str, call: Call, retry_when: object = None, text: str | None = None
     ) -> "PackedCall":
         """Encode a single call. The job history shows `text`, or by default its arguments."""
+        self.choose_packages(call)
         setup = self.current_setup()
         modules = len(sys.modules)
         settings = (

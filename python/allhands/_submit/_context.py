@@ -21,6 +21,7 @@ from allhands._serialize._pickling import Parcel
 from allhands._shipping import _launcher, _workspace
 from allhands._shipping._environment import Environment
 from allhands._shipping._importer import Importer
+from allhands._shipping._preload import Surroundings
 from allhands._shipping._sources import Sources, is_installed
 from allhands._worker import _log_levels, _loguru, _output
 
@@ -79,6 +80,8 @@ class CallEnvironment(NamedTuple):
     env: dict[str, str]
     #: Variables set by the program that only a new process reads, such as `OMP_NUM_THREADS`.
     startup_env: dict[str, str]
+    #: For the imports of a template. A task's calls have none, and inherit those of their caller.
+    surroundings: Surroundings | None = None
 
 
 class Files(NamedTuple):
@@ -183,7 +186,13 @@ class ContextObserver:
             startup_env["ALLHANDS_MODULE_FOLDERS"] = os.fsencode("\0".join(directories)).hex()
         if self._environment:
             startup_env |= self._environment.variables(self._reloads())
-        return CallEnvironment((pickle.dumps(context), arrays, []), env, startup_env)
+        decoded = {
+            os.fsdecode(name): None if value is None else os.fsdecode(value)
+            for name, value in sorted(later.items())
+        }
+        path = list(map(str, sys.path)) if local else None
+        surroundings = Surroundings(directory, context.argv, decoded, path)
+        return CallEnvironment((pickle.dumps(context), arrays, []), env, startup_env, surroundings)
 
     def _module_directories(self, working_directory: str) -> list[str]:
         """Return the directories of the script and its modules, except the working directory."""
@@ -316,6 +325,21 @@ class ContextApplier:
         self._last = context
         _workspace.warn_of_own_python()
         return context
+
+    def apply_to_template(self, surroundings: Surroundings) -> None:
+        """Apply what packages may read at their import. Each fork then applies its own context."""
+        directory, argv, variables, path = surroundings
+        encoded = {
+            os.fsencode(name): None if value is None else os.fsencode(value)
+            for name, value in variables.items()
+        }
+        self._set_variables({}, encoded)
+        sys.argv[:] = argv
+        sys.path[:] = sys.path if path is None else path
+        with suppress(OSError):
+            os.chdir(os.environ.get("ALLHANDS_FILES_TREE_ROOT", "") + directory)
+        local = None if path is None else Local(path, b"", "")
+        self._last = self._last._replace(argv=argv, variables=encoded, local=local)
 
     def _set_variables(self, before: Variables, now: Variables) -> None:
         for name in now:

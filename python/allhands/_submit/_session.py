@@ -89,9 +89,8 @@ class Session:
         )
         self.listener.start()
         env = dict(env)
-        if not self.is_embedded:
-            env[_template.TEMPLATE_VARIABLE] = _template.CHILD_ONLY_VARIABLES
-        elif paths := files.outputs + files.shared:
+        env[_template.TEMPLATE_VARIABLE] = _template.CHILD_ONLY_VARIABLES
+        if self.is_embedded and (paths := files.outputs + files.shared):
             env[EMBEDDED_OUTPUTS] = _encode_paths(paths)
         if metadata:
             env.setdefault("ALLHANDS_START_SECONDS", str(_launcher.INSTALL_SECONDS_MAX))

@@ -20,9 +20,14 @@ def become_child() -> None:
     # `multiprocessing` takes a closed pipe to mean that the parent died, so this one stays open.
     process._parent_process = process._ParentProcess("MainProcess", os.getppid(), os.pipe()[0])
     own = process.current_process()
-    own.name = _output.process_name(os.getpid())
     del own._identity
     type(own)._identity = _Identity()
+    take_name()
+
+
+def take_name() -> None:
+    """Call this again in a fork of the template."""
+    multiprocessing.current_process().name = _output.process_name(os.getpid())
 
 
 class _Identity:

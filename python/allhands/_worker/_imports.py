@@ -19,6 +19,9 @@ after_imports: list[Callable[[], None]] = []
 _waiting: dict[str, list[Callable[[Any], None]]] = {}
 _held_locks = set[object]()
 
+#: The process whose imports the worker is told of. A template has none, nor has a task's child.
+executor = 0
+
 
 def is_importing() -> bool:
     return bool(_held_locks)
@@ -47,7 +50,6 @@ def watch() -> None:
     """Follow the lock that Python holds around each import. No frame is added to tracebacks."""
     bootstrap: Any = vars(importlib)["_bootstrap"]
     original: Any = getattr(bootstrap, "_ModuleLockManager", object)
-    executor = os.getpid()
 
     def report(callbacks: list[Callable[[], None]]) -> None:
         # A callback may import too. That is part of this import, as long as its lock is listed.

@@ -15,8 +15,8 @@ import re
 import subprocess
 import sys
 import traceback
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from multiprocessing import context
 from pathlib import Path
 from types import FunctionType
@@ -156,12 +156,25 @@ def _before(owner: object, name: str, hook: Callable[..., None]) -> None:
     original = getattr(owner, name)
 
     @functools.wraps(original)
-    def hooked(*args: Any, **kwargs: Any) -> Any:
+    def with_hook(*args: Any, **kwargs: Any) -> Any:
         hook(*args, **kwargs)
         return original(*args, **kwargs)
 
     is_plain = isinstance(vars(owner).get(name, original), FunctionType)
-    setattr(owner, name, hooked if is_plain else _Unbound(hooked))
+    setattr(owner, name, with_hook if is_plain else _Unbound(with_hook))
+
+
+@contextmanager
+def hooked(owner: object, name: str, hook: Callable[..., None]) -> Iterator[None]:
+    """Like `_before`, until the end of the block. A function that is replaced meanwhile stays."""
+    original = getattr(owner, name)
+    _before(owner, name, hook)
+    stand_in = getattr(owner, name)
+    try:
+        yield
+    finally:
+        if getattr(owner, name) is stand_in:
+            setattr(owner, name, original)
 
 
 def _caller(skipped: set[str] = _PASS_THROUGH_PACKAGES) -> tuple[str, str]:

@@ -168,8 +168,12 @@ class _ForwardingHandler(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
-        self._process = os.urandom(6).hex()
         self._numbers = itertools.count()
+        self._take_id()
+        os.register_at_fork(after_in_child=self._take_id)
+
+    def _take_id(self) -> None:
+        self._process = os.urandom(6).hex()
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
