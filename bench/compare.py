@@ -297,11 +297,29 @@ def compare_on_one_machine(rounds: int, chart_file: Path | None) -> None:
         chart_file.write_text(chart(python), encoding="utf-8")
 
 
+def busy_seconds() -> float:
+    """The processor time of the whole machine, which includes processes that nobody waits for."""
+    user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
+    return (user + nice + system) / os.sysconf("SC_CLK_TCK")
+
+
+def compare_starts(rounds: int) -> None:
+    script = Path(__file__).with_name("starts.py")
+    env = {name: value for name, value in os.environ.items() if name != "ALLHANDS_CLUSTER"}
+    times: Times = defaultdict(lambda: defaultdict(list))
+    for system in ["allhands", "joblib", "process pool"] * rounds:
+        begun, busy = time.perf_counter(), busy_seconds()
+        subprocess.run([*ISOLATED, sys.executable, script, system], env=env, check=True)
+        times["the whole program"][system].append(time.perf_counter() - begun)
+        times["its processor time"][system].append(busy_seconds() - busy)
+    print(table("32 processes", times))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(usage=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--chart", type=Path)
-    parser.add_argument("--only", choices=["cluster", "machine", "repeated"])
+    parser.add_argument("--only", choices=["cluster", "machine", "repeated", "starts"])
     parser.add_argument("--turn", choices=SYSTEMS, help=argparse.SUPPRESS)
     parser.add_argument("--cluster-turn", choices=graphs.SYSTEMS, help=argparse.SUPPRESS)
     parser.add_argument("--repeated-turn", choices=repeated.SYSTEMS, help=argparse.SUPPRESS)
@@ -320,6 +338,8 @@ def main() -> None:
         if options.only in (None, "repeated"):
             times = turns("--repeated-turn", list(repeated.SYSTEMS), options.rounds)
             print(table("small calls", times))
+        if options.only in (None, "starts"):
+            compare_starts(options.rounds)
 
 
 if __name__ == "__main__":
