@@ -281,7 +281,8 @@ def use(module, expression, program):
     return zip(*ast.literal_eval(printed), strict=True)
 
 
-@pytest.mark.nightly
+@pytest.mark.forks
+@pytest.mark.heavy
 @pytest.mark.parametrize("module", LIBRARIES)
 def test_libraries_work_in_each_process(module, program):
     expression, is_shared = LIBRARIES[module]
