@@ -63,6 +63,9 @@ def main() -> None:
     _settings.is_program = _reuse.may_report = False
     _identity.become_child()
     _imports.watch()
+    _shutdown.flush_at_exit()
+    _workspace.make_copies_writable()
+    _lookup_hooks.guard_searches()
     context_applier = ContextApplier(loguru)
     _session.thread.is_loading = True
     _template.serve(context_applier.apply_to_template)

@@ -141,6 +141,7 @@ def test_an_import_sees_the_surroundings_of_its_process(laptop):
         found = []
         for colour, threads in ("red", "1"), ("blue", "3"):
             os.environ.update(COLOUR=colour, OMP_NUM_THREADS=threads)
+            sys.argv.append(colour)
             os.mkdir(colour)
             os.chdir(colour)
             found += set(each(look))

@@ -80,8 +80,6 @@ def enter() -> None:
     files_root = os.environ.get("ALLHANDS_FILES_TREE_ROOT", "")
     directory = os.environ.get("ALLHANDS_WORKSPACE", "")
     relocation_reason = os.environ.get("ALLHANDS_RELOCATES", "it runs an earlier release")
-    if IS_COPY or files_root or directory:
-        _make_copies_writable()
     if directory and sys.pycache_prefix and "ALLHANDS_OUTPUT_PATHS" in os.environ:
         _separate_bytecode(sys.pycache_prefix)
 
@@ -199,11 +197,13 @@ def guard_search(start: object) -> None:
             raise FileNotFoundError(f"cannot search {path}: {relocation_hint()}")
 
 
-def _make_copies_writable() -> None:
+def make_copies_writable() -> None:
     """Patch `shutil` so that a task can write to its own copies of files that the program sent.
 
     The sent files are read-only because tasks share them, and `shutil` copies permissions.
     """
+    if not (IS_COPY or has_own_paths() or os.environ.get("ALLHANDS_WORKSPACE")):
+        return
 
     def wrap(copy_mode: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(copy_mode)

@@ -41,8 +41,6 @@ _ENVIRON_COPYING_PACKAGES = {"_collections_abc", "collections", "os", "pydantic_
 
 def watch() -> None:
     """Install the hooks, if this process runs tasks for a remote cluster."""
-    if _workspace.files_root:
-        _guard_searches()
     if _workspace.is_on_cluster() and os.environ.get("ALLHANDS_OBSERVE") != "0":
         _watch_variables()
         if _workspace.directory or "ALLHANDS_OUTPUT_PATHS" in os.environ:
@@ -128,7 +126,11 @@ def _watch_checks() -> None:
         functions.add(watched_stat)
 
 
-def _guard_searches() -> None:
+def guard_searches() -> None:
+    """Call this before any package is imported, since it may keep these functions."""
+    if not _workspace.has_own_paths():
+        return
+
     def guard_pattern(pathname: Any, **_: object) -> None:
         _workspace.guard_search(re.split(r"/[^/]*[*?[]", os.fsdecode(pathname))[0])
 

@@ -56,9 +56,13 @@ class ShutdownPipes:
             _wait(self._liveness_pipe)
 
 
-def prepare() -> None:
-    """Make this process flush its files at exit, and exit when the `Executor` it serves ends."""
+def flush_at_exit() -> None:
+    """Call this before any package is imported, so that it follows their `atexit` functions."""
     atexit.register(_flush_files)
+
+
+def prepare() -> None:
+    """Make this process exit when the `Executor` that it serves ends."""
     if pipes := os.environ.pop(PIPES_VARIABLE, "").split():
         # If the pipes cannot be opened, this process exits only when its job ends.
         with suppress(OSError):
