@@ -65,7 +65,7 @@ class Forwarder:
         self._replace_sink()
         self._before_import()
         if not _imports.is_importing():
-            self._configure(forwards=True)
+            self._configure(forwards=False)
         _imports.before_imports.append(self._before_import)
         _imports.after_imports.append(self._after_import)
 
