@@ -46,7 +46,10 @@ use serde::{Serialize, de::DeserializeOwned};
 pub const MAGIC: [u8; 4] = *b"AHND";
 
 /// The newest protocol that this build speaks.
-pub const PROTOCOL_VERSION: u16 = 20;
+pub const PROTOCOL_VERSION: u16 = 21;
+
+/// The first protocol version whose clients send [patches](crate::program::Piece::Patch).
+pub const PATCH_VERSION: u16 = 21;
 
 /// The first protocol version whose log has [drivers](crate::wire::driver).
 pub const DRIVER_VERSION: u16 = 20;

@@ -36,6 +36,7 @@ pub mod outputs;
 mod pipelines;
 pub mod plan;
 pub mod program;
+mod progress;
 pub mod remote;
 mod retained;
 mod shell;
@@ -435,6 +436,7 @@ impl Session {
     /// has the cause for each address.
     pub fn wait_attached(&self, timeout: Duration) -> Result<(), Vec<Option<NoLink>>> {
         let until = Instant::now() + timeout;
+        let _progress = progress::Progress::begin("waiting for the cluster to answer");
         let mut state = self.state();
         while !state.has_attached && state.end_reason.is_none() && !state.has_failed_permanently() {
             let left = until.saturating_duration_since(Instant::now());

@@ -15,11 +15,13 @@ use allhands_os::command_line;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_store::program::builds::Builds;
 use allhands_store::program::compression::compress;
-use allhands_store::program::{encode_manifest, id_of, manifest_of, read_chunk};
+use allhands_store::program::patch::Patcher;
+use allhands_store::program::{encode_manifest, id_of, manifest_of, map, read_chunk};
 use bytes::Bytes;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::libraries;
+use crate::progress::Progress;
 
 /// A launcher script that is sent instead of the executable when an interpreter, such as Python,
 /// has loaded this library.
@@ -59,21 +61,21 @@ impl Executable {
     /// # Errors
     /// The file cannot be read, or is not one that the cluster can run.
     pub fn for_remote() -> io::Result<Self> {
+        let _progress = Progress::begin("reading this program");
         let mut file = match SCRIPT.get() {
             Some(script) => memory_file(script.text.as_bytes())?,
             None => File::open(OWN_EXECUTABLE)?,
         };
         Program::check_size(file.metadata()?.len())
             .map_err(|reason| io::Error::new(io::ErrorKind::FileTooLarge, reason))?;
-        let mut bytes = Vec::new();
-        io::copy(&mut &file, &mut bytes)?;
+        let mut bytes = map(&file)?;
         let glibc = match SCRIPT.get() {
             Some(script) => Platform::PORTABLE.filter(|_| script.is_portable),
             None => allhands_os::elf::glibc_needed(&bytes).map_err(io::Error::other)?,
         };
         if let Some(appendix) = command_line::executable_trailer() {
-            bytes.extend(appendix);
-            file = memory_file(&bytes)?;
+            file = memory_file(&[&bytes, appendix].concat())?;
+            bytes = map(&file)?;
         }
         let manifest = Manifest::from_data(&bytes).map_err(io::Error::other)?;
         let program = describe_program(id_of(&manifest), manifest.bytes(), glibc);
@@ -99,8 +101,8 @@ impl Executable {
         for number in [data.mtime(), data.mtime_nsec(), data.ctime(), data.ctime_nsec()] {
             hasher.update(&number.to_le_bytes());
         }
-        let id = ProgramId(*hasher.finalize().as_bytes());
-        Ok(Self { file, manifest: None, program: describe_program(id, data.size(), None) })
+        let program = describe_program(ProgramId(*hasher.finalize().as_bytes()), data.size(), None);
+        Ok(Self { file, manifest: None, program })
     }
 
     /// The executable of a session that runs no tasks, and so uploads nothing.
@@ -109,20 +111,25 @@ impl Executable {
         Ok(Self { file: memory_file(&[])?, manifest: None, program })
     }
 
-    /// Reads a piece of the file, for a coordinator. Blocks.
-    pub(crate) fn read_piece(&self, piece: Piece, builds: &Builds) -> io::Result<Bytes> {
+    /// Reads a piece of the file, for a coordinator. A patch refers to `base`. Blocks.
+    pub(crate) fn read_piece(
+        &self,
+        piece: Piece,
+        base: Option<&File>,
+        patcher: &Patcher,
+    ) -> io::Result<Bytes> {
         let unsent = "an upload of the executable was requested, although the program runs on this \
              machine only; this is a bug in allhands";
         let manifest = self.manifest.as_ref().ok_or_else(|| io::Error::other(unsent))?;
         match piece {
             Piece::Manifest => encode_manifest(manifest),
             Piece::Chunk(chunk) => read_chunk(&self.file, chunk),
-            Piece::Compressed { chunk, base } => {
-                // If the base (an earlier build) is unavailable, compress without it. The
-                // coordinator can still decompress the chunk using the base.
-                let base = base.and_then(|base| builds.open(base).ok());
-                compress(&self.file, chunk, base.as_ref())
-                    .or_else(|_| compress(&self.file, chunk, None))
+            // A coordinator of 0.1.4 names a base, but the chunk need not refer to it.
+            Piece::Compressed { chunk, .. } => compress(&self.file, chunk),
+            Piece::Patch { chunk, .. } => {
+                // Nor need a patch, so a copy that is gone or unreadable does no harm.
+                let diff = |base| patcher.diff(&self.file, chunk, base);
+                diff(base).or_else(|_| diff(None))
             }
         }
     }
@@ -138,6 +145,7 @@ impl Executable {
 /// the program's shared libraries, if any. The files are read only once.
 pub fn own_build_id() -> Option<ProgramId> {
     static ID: LazyLock<Option<ProgramId>> = LazyLock::new(|| {
+        let _progress = Progress::begin("reading this program");
         let of_file = |path: &Path| Some(id_of(&manifest_of(&File::open(path).ok()?).ok()?));
         libraries::non_system().iter().try_fold(of_file(OWN_EXECUTABLE.as_ref())?, |id, library| {
             Some(ProgramId(blake3::keyed_hash(&id.0, &of_file(library)?.0).into()))
@@ -181,8 +189,7 @@ mod tests {
         let id = executable.program.id;
         let bytes = executable.program.bytes;
         let directory = tempfile::tempdir().unwrap();
-        let builds = Builds(directory.path().join("none"));
-        let read = |piece| executable.read_piece(piece, &builds);
+        let read = |piece| executable.read_piece(piece, None, &Patcher::default());
         let manifest = read(Piece::Manifest).unwrap();
         let assembly = Assembly::begin(directory.path(), id, &manifest, bytes).unwrap();
         for chunk in assembly.missing_chunks() {

@@ -37,7 +37,7 @@ use report::PlanReporter;
 use single_calls::{SingleCalls, shared_batch_spec};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Sleep;
-use upload::Upload;
+use upload::Uploader;
 
 use super::deliveries::DeliveryQueue;
 use super::fetching::FetchOrder;
@@ -72,7 +72,7 @@ pub struct LoopParameters {
 struct Shell {
     session: Arc<Session>,
     client: Client,
-    upload: Arc<Upload>,
+    upload: Uploader,
     blobs: SessionBlobs,
     started_at: tokio::time::Instant,
     coordinator_senders: HashMap<Peer, UnboundedSender<FromClient>>,
@@ -196,7 +196,7 @@ impl Shell {
         let shell = Self {
             output_writer: OutputWriter::new(config.session, config.job_kind),
             client: Client::new(config, Instant(0)),
-            upload: Upload::new(executable),
+            upload: Uploader::new(executable),
             blobs,
             started_at: tokio::time::Instant::now(),
             coordinator_senders: HashMap::default(),
@@ -405,10 +405,16 @@ impl Shell {
                     let us = (self.now().0 - self.attach_sent_at.0).min(ROUND_TRIP_US_MAX);
                     self.session.round_trip_us.store(us as u32, Ordering::Relaxed);
                 }
+                if let ToClient::HasProgram(_)
+                | ToClient::Refused { batch: None, request: None, .. } = message
+                {
+                    self.upload.end(peer);
+                }
                 self.events.push(Event::Received { peer, message });
             }
             LinkEvent::Down { peer, why } => {
                 self.coordinator_senders.remove(&peer);
+                self.upload.end(peer);
                 self.set_link_error(peer, Some(why));
                 self.events.push(Event::LinkDown { peer });
             }
@@ -551,7 +557,7 @@ impl Shell {
                 ),
                 Action::SendProgram { peer, piece, .. } => {
                     if let Some(link) = self.coordinator_senders.get(&peer) {
-                        self.upload.send_piece(piece, link.clone());
+                        self.upload.send_piece(peer, piece, link.clone());
                     }
                 }
             }

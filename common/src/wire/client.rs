@@ -224,8 +224,8 @@ pub enum FromClient {
     Exit(Exit),
     /// A message about a file tree, for the given worker, or for all workers if `None`.
     Tree(Option<WorkerId>, FromProgram),
-    /// Precedes a program's manifest: its chunks can be sent as [`Piece::Compressed`], against any
-    /// of the `earlier` builds. The most similar one comes first.
+    /// Precedes a program's manifest: its chunks can be sent as [`Piece::Compressed`], or as a
+    /// [`Piece::Patch`] against any of the `earlier` builds. The most similar one comes first.
     OfferCompression { program: ProgramId, earlier: Vec<ProgramId> },
     /// A request about resident values (results that stay in workers' memory). This message and
     /// `Dropped` may only be sent to a leader that has sent [`ToReader::Allow`].

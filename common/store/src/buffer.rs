@@ -20,7 +20,7 @@ use bytes::Bytes;
 const POOLED_MAX: usize = 16;
 
 /// The smallest memory page size of any supported machine.
-const PAGE_BYTES: usize = 4096;
+pub(crate) const PAGE_BYTES: usize = 4096;
 
 static POOL: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 

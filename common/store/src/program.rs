@@ -2,7 +2,7 @@
 //!
 //! A program's id is the blob id of its bytes, so each chunk can be verified separately. Chunks
 //! that an earlier program in the same directory also has are copied from there. A client sends the
-//! others [compressed](compression).
+//! others as [patches](patch), or [compressed](compression).
 //!
 //! ```text
 //! DIR/ID        a program, executable; it has this name once it is on the disk
@@ -11,9 +11,11 @@
 
 pub mod builds;
 pub mod compression;
+pub mod patch;
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,6 +28,7 @@ use bytes::Bytes;
 
 use crate::blobs::VerifiedChunk;
 use crate::buffer::Buffer;
+use crate::map::Map;
 
 /// How many of the newest stored programs are searched for chunks that a new program can reuse. The
 /// search reads and hashes each of them.
@@ -52,6 +55,15 @@ pub fn manifest_of(file: &File) -> io::Result<Manifest> {
         Ok(true)
     })?;
     Manifest::new(bytes, chunks).map_err(io::Error::other)
+}
+
+/// Maps a program that cannot change, such as the running one. Reading a debug build into fresh
+/// memory would take longer than hashing it.
+///
+/// # Errors
+/// It cannot be mapped.
+pub fn map(file: &File) -> io::Result<Map> {
+    crate::map::map(file.as_fd(), 0, file.metadata()?.len()).map_err(io::Error::other)
 }
 
 /// Encodes a manifest for transfer.
@@ -213,11 +225,31 @@ impl Assembly {
         compressed: &[u8],
         base: Option<ProgramId>,
     ) -> Result<(), AssemblyError> {
-        let base = base.map(|base| File::open(self.part_path.with_file_name(base.to_string())));
+        let base = base.map(|base| self.open_base(base));
         let bytes = base.transpose().and_then(|base| {
             compression::decompress(compressed, chunk, self.manifest.bytes(), base.as_ref())
         });
         self.add_chunk(chunk, bytes.map_err(|_| AssemblyError::Damaged { chunk })?)
+    }
+
+    /// As [`Self::add_compressed_chunk`], for a [patch].
+    ///
+    /// # Errors
+    /// As [`Self::add_compressed_chunk`].
+    pub fn add_patch(
+        &self,
+        chunk: u32,
+        patch: &[u8],
+        base: ProgramId,
+    ) -> Result<(), AssemblyError> {
+        let bytes = self
+            .open_base(base)
+            .and_then(|base| patch::apply(patch, chunk, self.manifest.bytes(), &base));
+        self.add_chunk(chunk, bytes.map_err(|_| AssemblyError::Damaged { chunk })?)
+    }
+
+    fn open_base(&self, base: ProgramId) -> io::Result<File> {
+        File::open(self.part_path.with_file_name(base.to_string()))
     }
 
     /// As [`Self::add_chunk`], for a chunk that was hashed already.

@@ -81,6 +81,7 @@ pub(crate) enum LinkEvent {
     /// A client has connected.
     ClientUp {
         link: LinkId,
+        version: u16,
         owner: String,
         scope: Option<Scope>,
         out: mpsc::UnboundedSender<ToClient>,

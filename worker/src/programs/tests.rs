@@ -25,7 +25,7 @@ fn piece_of(bytes: &[u8], piece: Piece) -> Bytes {
         Piece::Chunk(chunk) => {
             Bytes::copy_from_slice(bytes.chunks(CHUNK).nth(chunk as usize).unwrap())
         }
-        Piece::Compressed { .. } => {
+        Piece::Compressed { .. } | Piece::Patch { .. } => {
             unreachable!("a worker should not ask the leader for compressed pieces")
         }
     }

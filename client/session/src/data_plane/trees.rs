@@ -44,7 +44,7 @@ pub(crate) use folders::{
 };
 use pack_cache::PackCache;
 use parts::Parts;
-use progress::Progress;
+use progress::TreeProgress;
 use sources::TreeSource;
 pub use sources::environment;
 
@@ -85,7 +85,7 @@ struct PackingState {
     packed_blobs: HashMap<PackId, (BlobRef, Arc<OfferGuard>)>,
     failure: Option<String>,
     running_threads: usize,
-    progress: Progress,
+    progress: TreeProgress,
     /// The channel for probe responses. Each says whether one worker sees the files, and how many
     /// workers were probed.
     probe_responses: Option<Sender<(bool, u32)>>,
@@ -258,9 +258,7 @@ impl ServedTree {
     /// Packs all files, and persists the blobs on workers. Returns the blob of the listing.
     fn persist(&self, plane: &DataPlane) -> Result<BlobRef, String> {
         let scan = self.source.scan()?;
-        if self.source.is_folder() {
-            progress::announce_upload(scan.listing.disk_bytes());
-        }
+        let _progress = progress::begin_upload(&self.source, scan.listing.disk_bytes());
         let mut state = self.state();
         let new: Vec<_> =
             scan.packs.keys().filter(|id| !state.packed_blobs.contains_key(*id)).collect();

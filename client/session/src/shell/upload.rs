@@ -1,40 +1,79 @@
 //! Uploads the program's executable to coordinators that request it. The chunks are read and
 //! compressed on blocking threads, so that the session's loop is not held up.
 
-use std::sync::Arc;
+use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
+use allhands_common::blob::CHUNK_BYTES;
 use allhands_common::net::host_port::builds_directory;
 use allhands_common::net::spawn::spawn_blocking;
 use allhands_common::program::Piece;
 use allhands_common::wire::client::FromClient;
+use allhands_protocol::Peer;
 use allhands_store::program::builds::Builds;
+use allhands_store::program::patch::Patcher;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::notice::notice;
 use crate::program::Executable;
+use crate::progress::{LARGE_TRANSFER_BYTES, Progress};
 
-/// Once this many bytes are sent, the user is told that an upload delays the tasks.
-const NOTICE_THRESHOLD_BYTES: u64 = 32 << 20;
-
-/// The executable, and how much of it was sent.
+/// The executable, and its upload if one is under way.
 #[derive(Debug)]
-pub(super) struct Upload {
-    executable: Executable,
+pub(super) struct Uploader {
+    executable: Arc<Executable>,
+    current: Option<Arc<Upload>>,
+}
+
+#[derive(Debug)]
+struct Upload {
+    executable: Arc<Executable>,
+    /// The coordinator that has asked first.
+    receiver: Peer,
+    /// The earlier build stays open, because saving the copy of this one may remove it.
+    base: OnceLock<Option<File>>,
+    patcher: Patcher,
+    progress: Progress,
     sent_bytes: AtomicU64,
     has_saved_copy: AtomicBool,
 }
 
-impl Upload {
-    pub(super) fn new(executable: Executable) -> Arc<Self> {
-        Arc::new(Self { executable, sent_bytes: 0.into(), has_saved_copy: false.into() })
+impl Uploader {
+    pub(super) fn new(executable: Executable) -> Self {
+        Self { executable: Arc::new(executable), current: None }
     }
 
     /// Sends a piece of the executable from a blocking thread. The coordinator requests only a few
     /// pieces at a time, which limits the number of threads.
-    pub(super) fn send_piece(self: &Arc<Self>, piece: Piece, out: UnboundedSender<FromClient>) {
-        let upload = Arc::clone(self);
+    pub(super) fn send_piece(&mut self, to: Peer, piece: Piece, out: UnboundedSender<FromClient>) {
+        let begin = || Arc::new(Upload::begin(Arc::clone(&self.executable), to));
+        let upload = Arc::clone(self.current.get_or_insert_with(begin));
         spawn_blocking(move || upload.send_blocking(piece, &out));
+    }
+
+    /// Notes that `peer` has the executable, or will request no more of it.
+    pub(super) fn end(&mut self, peer: Peer) {
+        if let Some(upload) = self.current.take_if(|upload| upload.receiver == peer) {
+            // A thread may still be saving the copy.
+            upload.progress.end();
+        }
+    }
+}
+
+impl Upload {
+    fn begin(executable: Arc<Executable>, receiver: Peer) -> Self {
+        let bytes = executable.program.bytes;
+        let line =
+            format!("uploading this program to the cluster: {} MB", bytes.div_ceil(1_000_000));
+        Self {
+            executable,
+            receiver,
+            base: OnceLock::new(),
+            patcher: Patcher::default(),
+            progress: Progress::begin_transfer(line, "this program", bytes),
+            sent_bytes: 0.into(),
+            has_saved_copy: false.into(),
+        }
     }
 
     fn send_blocking(&self, piece: Piece, out: &UnboundedSender<FromClient>) {
@@ -46,14 +85,18 @@ impl Upload {
             let earlier = builds.closest_in_size(self.executable.program.bytes);
             send(FromClient::OfferCompression { program, earlier });
         }
-        match self.executable.read_piece(piece, &builds) {
+        let base = match piece {
+            Piece::Patch { base, .. } => self.base.get_or_init(|| builds.open(base).ok()).as_ref(),
+            Piece::Manifest | Piece::Chunk(_) | Piece::Compressed { .. } => None,
+        };
+        match self.executable.read_piece(piece, base, &self.patcher) {
             Ok(bytes) => {
-                self.record_sent(bytes.len() as u64);
+                self.record_sent(piece, bytes.len() as u64);
                 send(FromClient::ProgramPiece { program, piece, bytes: bytes.into() });
             }
             Err(error) => tracing::error!(%error, "cannot upload the program's executable"),
         }
-        if matches!(piece, Piece::Compressed { .. })
+        if matches!(piece, Piece::Compressed { .. } | Piece::Patch { .. })
             && !self.has_saved_copy.swap(true, Ordering::Relaxed)
             && let Err(error) = self.executable.save_copy(&builds)
         {
@@ -62,13 +105,16 @@ impl Upload {
         }
     }
 
-    fn record_sent(&self, bytes: u64) {
-        let before = self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if (before..before + bytes).contains(&NOTICE_THRESHOLD_BYTES) {
-            notice(format_args!(
-                "uploading this program to the cluster: {} MB",
-                self.executable.program.bytes / 1_000_000
-            ));
+    fn record_sent(&self, piece: Piece, bytes: u64) {
+        if self.sent_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > LARGE_TRANSFER_BYTES {
+            self.progress.show();
+        }
+        // Chunks are requested in order, and those that are skipped are there already.
+        if let Piece::Chunk(chunk) | Piece::Compressed { chunk, .. } | Piece::Patch { chunk, .. } =
+            piece
+        {
+            let done = u64::from(chunk) * u64::from(CHUNK_BYTES);
+            self.progress.set_missing_bytes(self.executable.program.bytes.saturating_sub(done));
         }
     }
 }

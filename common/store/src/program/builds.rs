@@ -1,17 +1,19 @@
 //! Copies of the programs that a user has uploaded most recently. A rebuild overwrites the
 //! executable, but the next upload needs the previous build as the base of its
-//! [compression](super::compression).
+//! [patches](super::patch).
 //!
 //! The copies need not be intact or survive a crash: a damaged copy only makes an upload take
 //! longer.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::PathBuf;
 
 use allhands_common::blob::CHUNK_BYTES;
 use allhands_common::program::ProgramId;
+use rustix::fs::{AtFlags, CWD, linkat};
 
 use super::{for_each_chunk, list_programs, path};
 
@@ -51,7 +53,8 @@ impl Builds {
     /// The directory cannot be written.
     pub fn save_copy(&self, id: ProgramId, program: &File) -> io::Result<()> {
         let place = path(&self.0, id);
-        let bytes = program.metadata()?.len();
+        let metadata = program.metadata()?;
+        let bytes = metadata.len();
         if bytes <= CHUNK_BYTES.into() || fs::metadata(&place).is_ok_and(|it| it.len() == bytes) {
             return Ok(());
         }
@@ -64,7 +67,17 @@ impl Builds {
                 _ = fs::remove_file(path(&self.0, other));
             }
         }
-        let mut copy = File::create(&place)?;
+        // What is there may be a link to somebody's executable, so it must not be written.
+        _ = fs::remove_file(&place);
+        // Cargo gives an executable two names, and removes them before it builds the next. A third
+        // is then as good as a copy. A file with one name may be overwritten, as `scp` does.
+        let open_file = format!("/proc/self/fd/{}", program.as_raw_fd());
+        if metadata.nlink() > 1
+            && linkat(CWD, open_file, CWD, &place, AtFlags::SYMLINK_FOLLOW).is_ok()
+        {
+            return Ok(());
+        }
+        let mut copy = File::create_new(&place)?;
         let copied = for_each_chunk(program, |chunk| copy.write_all(chunk).map(|()| true));
         copied.map(drop).inspect_err(|_| _ = fs::remove_file(&place))
     }
@@ -73,6 +86,21 @@ impl Builds {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn build_of_cargo_is_linked_and_any_other_is_copied() {
+        let directory = tempfile::tempdir().unwrap();
+        let builds = Builds(directory.path().join("builds"));
+        let executable = directory.path().join("app");
+        fs::write(&executable, vec![7; 2 << 20]).unwrap();
+        let names_of_copy = |id| {
+            builds.save_copy(id, &File::open(&executable).unwrap()).unwrap();
+            builds.open(id).unwrap().metadata().unwrap().nlink()
+        };
+        assert_eq!(names_of_copy(ProgramId([1; 32])), 1);
+        fs::hard_link(&executable, directory.path().join("app-1234")).unwrap();
+        assert_eq!(names_of_copy(ProgramId([2; 32])), 3);
+    }
 
     #[test]
     fn few_builds_are_kept_and_the_one_of_similar_length_comes_first() {

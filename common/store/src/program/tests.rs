@@ -2,7 +2,19 @@
 
 use super::*;
 
-const CHUNK: usize = CHUNK_BYTES as usize;
+pub(super) const CHUNK: usize = CHUNK_BYTES as usize;
+
+pub(super) fn noise(seed: u8, bytes: usize) -> Vec<u8> {
+    let mut noise = vec![0; bytes];
+    blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut noise);
+    noise
+}
+
+pub(super) fn file_of(bytes: &[u8]) -> File {
+    let file = tempfile::tempfile().unwrap();
+    file.write_all_at(bytes, 0).unwrap();
+    file
+}
 
 /// Returns a program of `chunks` distinct chunks, followed by a few more bytes.
 fn build(chunks: u8) -> Vec<u8> {

@@ -18,6 +18,8 @@ pub(crate) struct LinkId(pub(crate) u64);
 /// A client's link.
 #[derive(Debug)]
 pub(crate) struct ConnectedClient {
+    /// The protocol version of the link.
+    pub(crate) version: u16,
     /// The name in the client's certificate.
     pub(crate) owner: String,
     /// Set if that certificate is a driver's.

@@ -1,7 +1,7 @@
 //! Moves programs from clients to workers.
 //!
 //! If the leader lacks a program, it requests the manifest from the client, and then the chunks
-//! that no stored program contains. Chunks are compressed against an earlier build that both sides
+//! that no stored program contains. They come as patches against an earlier build that both sides
 //! have. The leader keeps the program in its [`store`], and [serves it](hand_out) to workers. The
 //! client of a detached job also offers the program to the other coordinators, which [fetch] it
 //! from the leader. A new leader that lacks the program asks the client or another coordinator.
@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::chain::chain;
+use allhands_common::frame::PATCH_VERSION;
 use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{CoordinatorId, WorkerId};
 use allhands_common::limit::PROGRAM_BYTES_MAX;
@@ -298,9 +299,10 @@ impl Shell {
                     WorkDone::ManifestCompared { id, result }
                 });
             }
-            (Some(assembly), Piece::Chunk(chunk) | Piece::Compressed { chunk, .. })
-                if upload.requested.get(&piece) == Some(&false) =>
-            {
+            (
+                Some(assembly),
+                Piece::Chunk(chunk) | Piece::Compressed { chunk, .. } | Piece::Patch { chunk, .. },
+            ) if upload.requested.get(&piece) == Some(&false) => {
                 upload.requested.insert(piece, true);
                 upload.sent_bytes += bytes.len();
                 let target = Arc::clone(assembly);
@@ -309,6 +311,7 @@ impl Shell {
                         Piece::Compressed { base, .. } => {
                             target.add_compressed_chunk(chunk, &bytes, base)
                         }
+                        Piece::Patch { base, .. } => target.add_patch(chunk, &bytes, base),
                         Piece::Manifest | Piece::Chunk(_) => target.add_chunk(chunk, bytes),
                     };
                     WorkDone::Written { id, assembly: target, piece, result }
@@ -336,7 +339,10 @@ impl Shell {
             (Ok(()), _) => self.continue_upload(id),
             // The compression base is damaged or missing, here or at the client. Request the chunk
             // again without a base.
-            (Err(AssemblyError::Damaged { chunk }), Piece::Compressed { base: Some(_), .. }) => {
+            (
+                Err(AssemblyError::Damaged { chunk }),
+                Piece::Compressed { base: Some(_), .. } | Piece::Patch { .. },
+            ) => {
                 upload.compression_base = None;
                 upload.unrequested.push_front(chunk);
                 self.continue_upload(id);
@@ -349,12 +355,14 @@ impl Shell {
     fn continue_upload(&mut self, id: ProgramId) {
         let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
         let from = upload.source_link;
+        let can_patch = self.links.clients.get(&from).is_some_and(|it| it.version >= PATCH_VERSION);
         while upload.requested.len() < CHUNKS_REQUESTED_MAX
             && let Some(chunk) = upload.unrequested.pop_front()
         {
-            let piece = match upload.is_compressed {
-                true => Piece::Compressed { chunk, base: upload.compression_base },
-                false => Piece::Chunk(chunk),
+            let piece = match upload.compression_base {
+                Some(base) if can_patch => Piece::Patch { chunk, base },
+                base if upload.is_compressed => Piece::Compressed { chunk, base },
+                _ => Piece::Chunk(chunk),
             };
             upload.requested.insert(piece, false);
             self.links.send_to_client(from, ToClient::WantProgram { program: id, piece });

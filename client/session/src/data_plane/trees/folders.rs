@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::fs::Metadata;
 use std::io;
 use std::path::{self, Component, Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,7 @@ use allhands_store::tree::{Kind, Selection, scan, stamp};
 use super::late_files::LateFileWarning;
 use crate::notice::notice;
 use crate::program::SCRIPT;
+use crate::progress::Progress;
 
 /// Calls fail if this many other sets of paths are named before workers have their files.
 const FOLDERS_MAX: usize = 256;
@@ -65,6 +67,7 @@ pub(super) struct Folder {
     tracker: Mutex<Tracker>,
     /// For each version, the start of the last scan that has found it.
     scan_times: Mutex<SortedMap<u32, Instant>>,
+    was_scanned: AtomicBool,
     pub(super) late_file_warning: LateFileWarning,
 }
 
@@ -105,6 +108,7 @@ impl Folder {
                     roots,
                     tracker,
                     scan_times: Mutex::default(),
+                    was_scanned: false.into(),
                     late_file_warning: LateFileWarning::default(),
                 })
             }
@@ -117,6 +121,12 @@ impl Folder {
             idle.tracker().stop_watching();
         }
         Ok(folder)
+    }
+
+    /// Later scans read only what has changed, and may be too frequent to be timed by a thread.
+    fn first_scan_progress(&self) -> Option<Progress> {
+        let is_first = !self.was_scanned.swap(true, Ordering::Relaxed);
+        is_first.then(|| Progress::begin("reading the files that the call names"))
     }
 }
 
@@ -166,6 +176,7 @@ impl NamedPaths {
         let outputs = resolved(&self.writable())?;
         let folder = self.roots(&outputs).and_then(Folder::for_roots).map_err(to_error)?;
         let mut tracker = folder.tracker();
+        let _progress = folder.first_scan_progress();
         let started_at = Instant::now();
         let version = tracker.update(check).map_err(to_error)?;
         folder.scan_times().insert(version, started_at);
@@ -247,6 +258,7 @@ impl NamedPaths {
     fn contents(&self, check: Check) -> io::Result<Arc<Contents>> {
         let folder = Folder::for_roots(Roots { outputs: Vec::new(), ..self.roots(&[])? })?;
         let mut tracker = folder.tracker();
+        let _progress = folder.first_scan_progress();
         tracker.update(check)?;
         tracker.contents()
     }

@@ -1,73 +1,67 @@
-//! Shows the progress of sending a program's files to workers: a bar on a terminal, and a single
-//! line otherwise.
-
-use std::io::IsTerminal;
+//! Follows the sending of a program's files to workers, and words its [`Progress`].
 
 use allhands_common::id::WorkerId;
-use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use indicatif::HumanBytes;
 
 use super::sources::TreeSource;
-use crate::notice::notice;
+use crate::progress::{LARGE_TRANSFER_BYTES, Progress};
 
-/// Transfers up to this size are too quick to be worth reporting.
-const PROGRESS_THRESHOLD_BYTES: u64 = 32 << 20;
-
-/// Tracks the first worker that lacks more than [`PROGRESS_THRESHOLD_BYTES`]. Workers share chunks
-/// with each other, so one worker's progress is representative.
+/// Follows the first worker that lacks anything, or else the first that lacks much. Workers share
+/// chunks with each other, so one worker's progress is representative.
 #[derive(Debug, Default)]
-pub(super) struct Progress(Option<(WorkerId, ProgressBar)>);
+pub(super) struct TreeProgress {
+    worker: Option<WorkerId>,
+    is_large: bool,
+    progress: Option<Progress>,
+}
 
-impl Progress {
+impl TreeProgress {
     pub(super) fn update(&mut self, tree: &TreeSource, worker: WorkerId, missing_bytes: u64) {
-        match &self.0 {
-            None if missing_bytes > PROGRESS_THRESHOLD_BYTES => {
-                self.0 = Some((worker, start_bar(tree, missing_bytes)));
+        let is_large = missing_bytes > LARGE_TRANSFER_BYTES;
+        if (self.worker.is_none() && missing_bytes > 0) || (is_large && !self.is_large) {
+            self.finish();
+            let progress = begin_sending(tree, missing_bytes);
+            if is_large {
+                progress.show();
             }
-            Some((followed, bar)) if *followed == worker && !bar.is_finished() => {
-                bar.set_position(bar.length().unwrap_or(0).saturating_sub(missing_bytes));
-                if missing_bytes == 0 {
-                    self.finish();
-                }
+            *self = Self { worker: Some(worker), is_large, progress: Some(progress) };
+        } else if let Some(progress) =
+            self.progress.as_ref().filter(|_| self.worker == Some(worker))
+        {
+            progress.set_missing_bytes(missing_bytes);
+            if missing_bytes == 0 {
+                self.finish();
             }
-            None | Some(_) => {}
         }
     }
 
-    pub(super) fn finish(&self) {
-        if let Some((_, bar)) = &self.0 {
-            bar.finish_and_clear();
-        }
+    pub(super) fn finish(&mut self) {
+        self.progress = None;
     }
 }
 
-/// Says that a detached job's files are about to be sent, if they are large.
-pub(super) fn announce_upload(bytes: u64) {
-    if bytes > PROGRESS_THRESHOLD_BYTES {
-        notice(format_args!(
-            "sending all named files to the cluster, because a detached job or a named run may \
-             outlive its program: {}. To send less, name only the folders that tasks need",
-            HumanBytes(bytes)
-        ));
+/// Begins to store all of a tree on the cluster.
+pub(super) fn begin_upload(tree: &TreeSource, bytes: u64) -> Progress {
+    let size = HumanBytes(bytes);
+    if !tree.is_folder() {
+        return Progress::begin(format!("sending {} to the cluster: {size}", tree.display_name()));
     }
+    let progress = Progress::begin(format!(
+        "sending all named files to the cluster, because a detached job or a named run may \
+         outlive its program: {size}. To send less, name only the folders that tasks need"
+    ));
+    if bytes > LARGE_TRANSFER_BYTES {
+        progress.show();
+    }
+    progress
 }
 
-fn start_bar(tree: &TreeSource, bytes: u64) -> ProgressBar {
+fn begin_sending(tree: &TreeSource, bytes: u64) -> Progress {
     let name = tree.display_name();
+    let mut line = format!("sending {name} to the workers (once for each): {}", HumanBytes(bytes));
     if tree.is_folder() {
-        notice(format_args!(
-            "sending the files to the workers (once for each): {}. A worker that can mount them \
-         fetches only what tasks read, and `allhands status` says why one cannot. Or name only \
-         the folders that tasks need",
-            HumanBytes(bytes)
-        ));
-    } else if !std::io::stderr().is_terminal() {
-        notice(format_args!(
-            "sending {name} to the workers (once for each): {}",
-            HumanBytes(bytes)
-        ));
+        line += ". A worker that can mount them fetches only what tasks read, and `allhands \
+                 status` says why one cannot. Or name only the folders that tasks need";
     }
-    let template = "allhands: sending {msg} {bar:20} {bytes}/{total_bytes}";
-    let style =
-        ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar::new(bytes).with_style(style).with_message(name.to_owned())
+    Progress::begin_transfer(line, name, bytes)
 }

@@ -13,6 +13,7 @@ use allhands_store::tree::scan::{Scan, scan, scan_libraries};
 use allhands_store::tree::{Selection, digest, stamp};
 
 use super::folders::Folder;
+use crate::progress::Progress;
 
 /// The maximum number of registered trees. Each change of the Python environment makes a new one.
 const REGISTERED_TREES_MAX: usize = 256;
@@ -56,9 +57,10 @@ impl TreeSource {
     /// Returns the scan of the tree's files. The first call blocks while it scans them.
     pub(super) fn scan(&self) -> Result<&Scan, String> {
         let scanned = match &self.origin {
-            Origin::Environment(selection) => {
-                self.scan.get_or_init(|| scan(selection).map_err(|error| error.to_string()))
-            }
+            Origin::Environment(selection) => self.scan.get_or_init(|| {
+                let _progress = Progress::begin(format!("reading {}", self.display_name()));
+                scan(selection).map_err(|error| error.to_string())
+            }),
             Origin::Libraries(scan) => return Ok(scan),
             Origin::Folder(folder, version) => {
                 self.scan.get_or_init(|| Ok(folder.tracker().to_tree(*version)))

@@ -57,7 +57,7 @@ impl Shell {
             }
             Piece::Chunk(chunk) => chunk,
             // Compressed pieces are requested only from clients.
-            Piece::Compressed { .. } => return,
+            Piece::Compressed { .. } | Piece::Patch { .. } => return,
         };
         // Use a weak sender, so that this task does not keep a link open after the loop has dropped
         // it.

@@ -134,7 +134,7 @@ pub fn read_piece(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
             manifest_of(&file).and_then(|manifest| program::encode_manifest(&manifest))
         }
         Piece::Chunk(chunk) => program::read_chunk(&file, chunk),
-        Piece::Compressed { .. } => return None,
+        Piece::Compressed { .. } | Piece::Patch { .. } => return None,
     };
     piece.ok()
 }

@@ -12,6 +12,7 @@ use allhands_common::time::ClusterTime;
 use allhands_common::wire::data::{Holder, Node};
 use allhands_scheduler::{Command, Entry};
 use allhands_store::program::compression::compress;
+use allhands_store::program::patch::Patcher;
 use allhands_store::program::{encode_manifest, id_of as name_of};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -43,9 +44,10 @@ fn piece_of(bytes: &[u8], piece: Piece) -> Bytes {
         Piece::Chunk(chunk) => {
             Bytes::copy_from_slice(bytes.chunks(CHUNK).nth(chunk as usize).unwrap())
         }
-        Piece::Compressed { chunk, base } => {
-            let base = base.map(|_| file_of(&noisy_chunks()));
-            compress(&file_of(bytes), chunk, base.as_ref()).unwrap()
+        Piece::Compressed { chunk, .. } => compress(&file_of(bytes), chunk).unwrap(),
+        Piece::Patch { chunk, .. } => {
+            let base = file_of(&noisy_chunks());
+            Patcher::default().diff(&file_of(bytes), chunk, Some(&base)).unwrap()
         }
     }
 }
@@ -96,6 +98,7 @@ fn rig_in(dir: TempDir) -> Rig {
         let attach_message = None;
         let attached_term = None;
         let link = ConnectedClient {
+            version: PATCH_VERSION,
             owner,
             scope: None,
             outgoing,
@@ -420,7 +423,7 @@ fn noisy_chunks() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn rebuilt_program_is_compressed_against_an_earlier_build_unless_that_is_damaged() {
+async fn rebuilt_program_is_patched_against_an_earlier_build_unless_that_is_damaged() {
     for is_damaged in [false, true] {
         let mut rig = rig();
         let mut bytes = noisy_chunks();
@@ -436,11 +439,21 @@ async fn rebuilt_program_is_compressed_against_an_earlier_build_unless_that_is_d
         rig.shell.request_program(FIRST, program(&bytes));
         rig.shell.enable_upload_compression(FIRST, id_of(&bytes), &[id_of(b"unknown here"), base]);
         let asked = rig.give(&bytes).await;
-        let bases = [Some(base), None].map(|base| Piece::Compressed { chunk: 9, base });
+        let bases = [Piece::Patch { chunk: 9, base }, Piece::Compressed { chunk: 9, base: None }];
         assert_eq!(asked[1..], bases[..=usize::from(is_damaged)]);
         rig.shell.serve_program(WORKER, id_of(&bytes), Piece::Chunk(9));
         assert!(rig.served().await.unwrap() == bytes[9 * CHUNK..]);
     }
+}
+
+#[tokio::test]
+async fn client_of_the_last_release_is_not_asked_for_patches() {
+    let (mut rig, base) = with_large_program().await;
+    rig.shell.links.clients.get_mut(&FIRST).unwrap().version = PATCH_VERSION - 1;
+    let bytes = noisy_chunks();
+    rig.shell.request_program(FIRST, program(&bytes));
+    rig.shell.enable_upload_compression(FIRST, id_of(&bytes), &[base]);
+    assert_eq!(rig.give(&bytes).await[1..], [Piece::Compressed { chunk: 9, base: Some(base) }]);
 }
 
 #[tokio::test]
