@@ -88,7 +88,10 @@ pub(crate) fn try_out(names: &[(NewName<'_>, PathBuf)]) -> io::Result<()> {
                 let mut earlier = names[..at].iter().map(|(other, _)| other.path);
                 let folded = lowercase(path.as_os_str());
                 let other = earlier.find(|other| lowercase(other.as_os_str()) == folded);
-                return Err(name_clash(path, other.unwrap_or("another of the task's".as_ref())));
+                return Err(name_clash(
+                    path,
+                    other.unwrap_or_else(|| "another of the task's".as_ref()),
+                ));
             }
             Err(error) => return Err(bad_name(path, &error)),
         }
