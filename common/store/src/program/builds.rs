@@ -7,12 +7,13 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::PathBuf;
 
 use allhands_common::blob::CHUNK_BYTES;
 use allhands_common::program::ProgramId;
+use allhands_os::proc::descriptor_path;
 use rustix::fs::{AtFlags, CWD, linkat};
 
 use super::{for_each_chunk, list_programs, path};
@@ -71,7 +72,7 @@ impl Builds {
         _ = fs::remove_file(&place);
         // Cargo gives an executable two names, and removes them before it builds the next. A third
         // is then as good as a copy. A file with one name may be overwritten, as `scp` does.
-        let open_file = format!("/proc/self/fd/{}", program.as_raw_fd());
+        let open_file = descriptor_path(program.as_fd());
         if metadata.nlink() > 1
             && linkat(CWD, open_file, CWD, &place, AtFlags::SYMLINK_FOLLOW).is_ok()
         {
