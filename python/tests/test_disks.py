@@ -128,7 +128,8 @@ def test_touched_files_keep_their_contents_and_need_no_originals(disk):
     assert disk.run_task("for name in 'a.txt', 'large.bin': os.utime(name, (1e9, 1e9))") == ""
     assert disk.files() == SEED
     assert {os.path.getmtime(disk.laptop.project / it) for it in ("a.txt", "large.bin")} == {1e9}
-    # An empty backup directory may stay on a FUSE mount.
+    # An empty backup directory stays on exFAT.
+    assert disk.name == "exfat" or not (disk.laptop.project / ".allhands-originals").exists()
     assert not list(disk.laptop.project.glob(".allhands-originals/*/[!.]*"))
     assert disk.originals() == []
 

@@ -137,6 +137,7 @@ def test_an_import_sees_the_surroundings_of_its_process(laptop):
         import lib, resource
         def look(_=None):
             assert lib.at_import == lib.look(), (lib.at_import, lib.look())
+            assert sys.argv[-1] == lib.at_import[0]
             return lib.at_import[0], lib.at_import[1], os.path.basename(lib.at_import[5])
         found = []
         for colour, threads in ("red", "1"), ("blue", "3"):
