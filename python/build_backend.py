@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from pathlib import Path
 from shutil import move
@@ -14,6 +15,12 @@ if sys.platform != "linux":
     sys.exit(
         "allhands runs only on 64-bit Linux: on macOS or Windows, work in its dev container "
         "(.devcontainer), or in WSL 2"
+    )
+
+if sysconfig.get_config_var("Py_GIL_DISABLED"):
+    sys.exit(
+        "allhands cannot be built for a free-threaded Python, since it relies on the GIL: "
+        "use an ordinary build, such as python3.14 in place of python3.14t"
     )
 
 os.environ["MATURIN_NO_MISSING_BUILD_BACKEND_WARNING"] = "1"

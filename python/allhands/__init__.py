@@ -6,6 +6,9 @@ futures, `Pool` in place of `multiprocessing`, or `Memory` for caching.
 `with allhands.joblib():` runs existing joblib code unchanged.
 """
 
+from allhands import _supported  # noqa: F401
+
+# isort: split
 from allhands import _native, _plugin, _released_names
 from allhands._errors import (
     ClusterError,

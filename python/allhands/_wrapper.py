@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-from allhands._serialize import _script
+from allhands._serialize import _deferred, _script
 
 
 class Wrapper:
@@ -53,7 +53,7 @@ def invoke(wrapper: Wrapper, /, *args: Any, **kwargs: Any) -> Any:
 
 def parameters(function: Callable[..., Any]) -> inspect.Signature:
     try:
-        return inspect.signature(function)
+        return _deferred.signature(function)
     except ValueError:
         # Some built-in functions have no signature.
         return inspect.signature(lambda *args, **kwargs: None)

@@ -30,7 +30,8 @@ mod snapshot;
 mod trees;
 mod wait;
 
-#[pyo3::pymodule]
+// `container.rs` reads items that only the GIL keeps alive.
+#[pyo3::pymodule(gil_used = true)]
 mod _native {
     #[pymodule_export]
     use crate::array::{Array, Copies, Map, address_of};

@@ -5,7 +5,7 @@ import xml.dom.minidom
 
 from cloudpickle.cloudpickle import _find_imported_submodules
 
-from allhands._serialize._submodules import submodules
+from allhands._serialize._cloudpickle import submodules
 
 
 def test_function_brings_the_submodules_that_it_names():

@@ -24,7 +24,7 @@ import joblib
 from joblib.hashing import Hasher, NumpyHasher
 
 from allhands._caching._code_digests import code_digests
-from allhands._serialize import _script, _tensors
+from allhands._serialize import _deferred, _script, _tensors
 from allhands._shipping._sources import is_installed
 from allhands._wrapper import Wrapper
 
@@ -246,7 +246,7 @@ class _HashScope:
         names = [name for name in _script.global_names(function.__code__) if name in found]
 
         def values() -> dict[str, object]:
-            own = {name: found[name] for name in names}
+            own = {name: _deferred.resolved(found[name]) for name in names}
             return own | _module_attributes(own, _script.attribute_names(function.__code__))
 
         def read() -> list[tuple[str, str]]:
@@ -297,7 +297,7 @@ def _module_attributes(values: dict[str, object], names: tuple[str, ...]) -> dic
         path = vars(module).get("__file__")
         is_own = path and not is_installed(path) and module.__name__ != "allhands"
         for name in [name for name in names if is_own and name in vars(module)]:
-            value = found[f"{module.__name__}.{name}"] = vars(module)[name]
+            value = found[f"{module.__name__}.{name}"] = _deferred.resolved(vars(module)[name])
             if isinstance(value, ModuleType) and value not in modules:
                 modules.append(value)
     return found

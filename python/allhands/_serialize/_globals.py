@@ -22,7 +22,7 @@ from functools import partial
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
-from allhands._serialize import _reuse, _rounds, _script, _submodules, _tensors
+from allhands._serialize import _deferred, _reuse, _rounds, _script, _tensors
 from allhands._serialize._arguments import InputPickler
 from allhands._serialize._arrays import INLINE_BYTES_MAX, RECENT_BYTES_MAX, Arrays
 from allhands._serialize._installer import Key, Version, as_arrived, install, outlasting, refill
@@ -479,8 +479,6 @@ class _Packer:
 
 
 class _CallPickler(InputPickler):
-    _dynamic_function_reduce = _submodules.reduce
-
     def __init__(self, packer: _Packer, keys: tuple[Key, ...]) -> None:
         super().__init__(packer.serializer.arrays)
         self._packer = packer
@@ -542,7 +540,7 @@ class _CallPickler(InputPickler):
             self.needs.append(key)
             return _script.find, (place,)
         reduced = super().reduce_special(value)
-        if reduced is NotImplemented:
+        if reduced is NotImplemented or _deferred.is_annotate_function(value):
             return reduced
         if kind is _script.LRU_CACHE_TYPE:
             self.has_lru_cache = True
@@ -557,7 +555,7 @@ class _CallPickler(InputPickler):
             make, (code, _, *more), state, *rest = reduced
             state[1]["__globals__"] = {}
             # With a copy, most functions have no object that arguments must be searched for.
-            state[1]["__annotations__"] = dict(value.__annotations__)
+            state[1]["__annotations__"] = dict(state[1]["__annotations__"])
             self.uses += [(script, name) for name in _script.global_names(code)]
             self.assigned.update((script, name) for name in _script.assigned_names(code))
             if "__subclasses__" in code.co_names:

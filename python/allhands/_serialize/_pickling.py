@@ -22,15 +22,12 @@ from contextvars import ContextVar
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, TypeAlias
 
-import cloudpickle
-from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_CLASS as ID_OF_CLASS
-from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_ID as CLASS_OF_ID
-
 from allhands._by_class import cached_by_class
 from allhands._errors import ClusterError
 from allhands._native import Array, Execution
-from allhands._serialize import _libraries, _script
+from allhands._serialize import _cloudpickle, _deferred, _libraries, _script
 from allhands._serialize._arrays import INLINE_BYTES_MAX, SCALAR_CONVERSIONS, Arrays, AttachedArrays
+from allhands._serialize._cloudpickle import CLASS_OF_ID, ID_OF_CLASS
 from allhands._serialize._tensors import TensorReducer
 from allhands._wrapper import Wrapper
 
@@ -42,6 +39,9 @@ SCALAR_TYPES = frozenset({type(None), bool, int, float})
 #: The types of functions and classes, which can be looked up by name in a module.
 DEFINITION_TYPES = (FunctionType, type, _script.LRU_CACHE_TYPE, Wrapper)
 
+#: The modules of the classes that `reduce_stdlib_object` knows.
+STDLIB_MODULES = "annotationlib", "functools", "typing"
+
 #: The size limit for a class or function definition that is sent with a result, in case the
 #: receiver does not have it.
 FALLBACK_BYTES_MAX = 1 << 20
@@ -52,7 +52,7 @@ GLOBAL_NOTE_PREFIX = "in the global"
 _unpacking: ContextVar[Parcel] = ContextVar("unpacking")
 
 
-class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+class Pickler(_cloudpickle.Pickler):
     """Extends cloudpickle with out-of-band arrays and better support for scripts."""
 
     def __init__(self, arrays: Arrays, file: io.BytesIO | None = None) -> None:
@@ -61,7 +61,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._named: tuple[list[Array], list[Execution]] = [], []
         self._buffers: list[Array] = []
         # cloudpickle chains these two, which makes looking up each object's class slow.
-        self.dispatch_table = copyreg.dispatch_table | self._dispatch_table
+        self.dispatch_table = copyreg.dispatch_table | _cloudpickle.REDUCERS
         # A bound method as callback would form a reference cycle, and delay freeing the pickled
         # values.
         super().__init__(self._file, 5, functools.partial(_is_inline, arrays, self._buffers))
@@ -126,7 +126,11 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return importlib.import_module, (value.__name__,)
         if type(kind).__name__ == "_DTypeMeta" and value.char in ("g", "G"):
             return _long_double, (os.uname().machine, pickle.dumps(value))
-        if kind.__module__ in ("functools", "typing"):
+        if _deferred.is_annotate_function(value):
+            return _deferred.reduce_annotate_function(value)
+        if kind is _deferred.LAZY_IMPORT_TYPE:
+            return _deferred.reduce_lazy_import(value)
+        if kind.__module__ in STDLIB_MODULES:
             return reduce_stdlib_object(value)
         if kind.__module__ == "dataclasses" and kind.__name__ in ("_MISSING_TYPE", "_KW_ONLY_TYPE"):
             return getattr, (sys.modules["dataclasses"], kind.__name__[1:].removesuffix("_TYPE"))
@@ -149,7 +153,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         """
         # Drop the cache that pickle adds to a class when it first pickles an instance.
         state[0].pop("__slotnames__", None)
-        if make.__name__ == "_make_skeleton_class":
+        if make is _cloudpickle.make_skeleton_class:
             args[3]["__qualname__"] = cls.__qualname__
             # A `NamedTuple` does not allow `__slots__` to be set.
             if "__slots__" in vars(cls) and not issubclass(cls, tuple):
@@ -170,9 +174,9 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 def _is_ordinary(kind: type) -> bool:
     """Whether none of our picklers treats the instances of `kind` in its own way."""
     return not (
-        kind in (Array, Execution, CodeType, memoryview, object)
+        kind in (Array, Execution, CodeType, memoryview, object, _deferred.LAZY_IMPORT_TYPE)
         or issubclass(kind, (*DEFINITION_TYPES, ModuleType))
-        or kind.__module__ in ("torch", "torch.storage", "functools", "typing", "dataclasses")
+        or kind.__module__ in ("torch", "torch.storage", "dataclasses", *STDLIB_MODULES)
         or kind.__name__
         in ("ndarray", "memmap", *SCALAR_CONVERSIONS, "LongDoubleDType", "CLongDoubleDType")
         or kind.__name__.startswith("dtype[")
@@ -279,6 +283,8 @@ def reduce_stdlib_object(value: Any) -> Any:
         return _memoized, (value.__wrapped__, value.cache_parameters()), state
     if kind is typing.NewType and not _is_importable(value):
         return kind, (value.__name__, value.__supertype__), {"__module__": "__main__"}
+    if (kind.__module__, kind.__name__) == ("annotationlib", "ForwardRef"):
+        return _deferred.reduce_forward_reference(value)
     if kind.__name__ == "TypeAliasType" and not _is_importable(value):
         return _type_alias, (value.__name__, value.__value__)
     return NotImplemented

@@ -11,10 +11,9 @@ from functools import partial
 from types import FunctionType, MethodType
 from typing import Any
 
-from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_CLASS as ID_OF_CLASS
-
 from allhands._native import REPEATED_PICKLE_BYTES_MAX
 from allhands._serialize import _reuse, _script
+from allhands._serialize._cloudpickle import ID_OF_CLASS
 from allhands._serialize._globals import CallSerializer, PickledCall
 from allhands._serialize._pickling import Parcel, Pickler, Reduced, unpack
 from allhands._serialize._snapshot import is_worth_a_snapshot

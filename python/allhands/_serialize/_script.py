@@ -14,8 +14,8 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, TypeAlias
 
 import cloudpickle
-from cloudpickle.cloudpickle import _PICKLE_BY_VALUE_MODULES as _BY_VALUE
-from cloudpickle.cloudpickle import _is_registered_pickle_by_value
+
+from allhands._serialize._cloudpickle import BY_VALUE_MODULES, is_registered_by_value
 
 #: Locates a function or class: (the script's module name, the parts of its qualified name).
 QualifiedName: TypeAlias = tuple[str, tuple[str, ...]]
@@ -35,7 +35,7 @@ def namespace(script: object) -> dict[str, Any] | None:
         return None
     if script in _received:
         return _received[script]
-    is_script = script in _BY_VALUE and script in sys.modules
+    is_script = script in BY_VALUE_MODULES and script in sys.modules
     return vars(sys.modules[script]) if is_script else None
 
 
@@ -101,7 +101,7 @@ def is_at_top_of_module(value: Any) -> bool:
         getattr(sys.modules.get(module), value.__qualname__, None) is value
         and module not in ("__main__", "__mp_main__")
         and module not in _received
-        and not (_BY_VALUE and _is_registered_pickle_by_value(sys.modules[module]))
+        and not (BY_VALUE_MODULES and is_registered_by_value(sys.modules[module]))
     )
 
 

@@ -22,21 +22,18 @@ from types import (
 )
 from typing import Any, TypeAlias
 
-from cloudpickle import cloudpickle
-
 from allhands._native import Array, Execution, Snapshot
-from allhands._serialize import _libraries, _script
+from allhands._serialize import _cloudpickle, _deferred, _libraries, _script
 from allhands._serialize._arrays import Arrays
 from allhands._serialize._pickling import (
     DEFINITION_TYPES,
+    STDLIB_MODULES,
     is_of_multiprocessing,
     reduce_stdlib_object,
 )
 from allhands._wrapper import Applied
 
 Reader: TypeAlias = Callable[[Any, Arrays], object]
-
-_CLOUDPICKLE_REDUCERS = cloudpickle.Pickler._dispatch_table
 
 #: What Python keeps in a class for its own use.
 _UNPICKLED_CLASS_ATTRIBUTES = frozenset({"__dict__", "__weakref__", "__slotnames__", "_abc_impl"})
@@ -46,7 +43,7 @@ _FIXED_LIBRARIES = frozenset({"allhands", "builtins", "cloudpickle", "copyreg", 
 
 #: Tables often have thousands of these, and comparing an address is far quicker than a reader.
 _IMMUTABLE_CLASSES = {("datetime", name) for name in ("date", "datetime", "time", "timedelta")}
-_IMMUTABLE_CLASSES |= {("builtins", "code"), ("decimal", "Decimal")}
+_IMMUTABLE_CLASSES |= {("builtins", "code"), ("builtins", "lazy_import"), ("decimal", "Decimal")}
 
 #: The instances of these types have no state that their pickles would not show.
 _CONSTANT_TYPES = {frozenset, complex, range, BuiltinFunctionType, ModuleType}
@@ -106,7 +103,7 @@ class Recorder:
             return _read_ndarray
         if reduce := _libraries.REDUCERS.get((kind.__module__, kind.__name__)):
             return _read_instance if reduce(value, self._arrays) is NotImplemented else reduce
-        if kind.__module__ in ("functools", "typing"):
+        if kind.__module__ in STDLIB_MODULES:
             return _read_stdlib_object
         is_of_torch = kind.__module__ in ("torch", "torch.storage")
         if kind is Execution or is_of_torch or is_of_multiprocessing(kind):
@@ -176,8 +173,8 @@ def _is_fixed_definition(value: Any) -> bool:
 def _is_pickled_by_name(value: Any) -> bool:
     return bool(
         _script.is_at_top_of_module(value)
-        or cloudpickle._should_pickle_by_reference(value)
-        or value in cloudpickle._BUILTIN_TYPE_NAMES
+        or _cloudpickle.is_pickled_by_reference(value)
+        or value in _cloudpickle.BUILTIN_TYPES
     )
 
 
@@ -186,7 +183,7 @@ def _read_name(value: Any, _: Arrays) -> object:
 
 
 def _read_module(module: ModuleType, _: Arrays) -> object:
-    if not cloudpickle._should_pickle_by_reference(module):
+    if not _cloudpickle.is_pickled_by_reference(module):
         raise _NeedsPickling
     return module.__name__
 
@@ -202,7 +199,7 @@ def _read_function(names: tuple[str, ...], is_call: bool, function: Any, _: Arra
         # A script's globals have pickles of their own. The function only names their submodules.
         used = [one.__name__ for one in map(found.get, names) if isinstance(one, ModuleType)]
     code = function.__code__
-    tables = function.__kwdefaults__, function.__annotations__, function.__dict__
+    tables = function.__kwdefaults__, _deferred.annotations(function), function.__dict__
     return (
         code,
         function.__name__,
@@ -231,7 +228,7 @@ def _read_class(cls: type, _: Arrays) -> object:
     }
     registered = abc._get_dump(cls)[0] if isinstance(cls, abc.ABCMeta) else ()  # type: ignore[attr-defined]
     return (
-        cloudpickle._get_or_create_tracker_id(cls),
+        _cloudpickle.ensure_class_id(cls),
         cls.__name__,
         cls.__qualname__,
         _script.qualified_name(cls) or _is_pickled_by_name(cls),
@@ -249,7 +246,7 @@ def _read_class(cls: type, _: Arrays) -> object:
 
 def _read_instance(value: Any, _: Arrays) -> object:
     kind = type(value)
-    reduce = _CLOUDPICKLE_REDUCERS.get(kind) or copyreg.dispatch_table.get(kind)
+    reduce = _cloudpickle.REDUCERS.get(kind) or copyreg.dispatch_table.get(kind)
     reduced = reduce(value) if reduce else value.__reduce_ex__(5)
     if type(reduced) is str:
         return getattr(value, "__module__", None), reduced

@@ -23,7 +23,7 @@ from importlib.machinery import ModuleSpec
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
-from allhands._serialize import _script
+from allhands._serialize import _deferred, _script
 from allhands._serialize._globals import has_identity
 from allhands._serialize._pickling import BoundedBuffer, dumps
 from allhands._serialize._state_digest import OPAQUE_PACKAGES, digest_of
@@ -244,7 +244,10 @@ def _module_values(module: str, is_portable: bool = False) -> Iterator[tuple[Pat
             path = (*outer, name)
             kind = type(value)
             # pytest's assertion rewriting adds globals whose names start with "@".
-            if str(name).startswith(("__", "@")) or kind is ModuleType:
+            if str(name).startswith(("__", "@")) or kind in (
+                ModuleType,
+                _deferred.LAZY_IMPORT_TYPE,
+            ):
                 continue
             if issubclass(kind, type):
                 is_defined_here = len(path) == 2 or tuple(value.__qualname__.split(".")) == path[1:]

@@ -25,11 +25,9 @@ from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 
-from cloudpickle.cloudpickle import _get_cell_contents
-
 from allhands import _native
 from allhands._formatting import arguments_text
-from allhands._serialize import _script
+from allhands._serialize import _cloudpickle, _script
 from allhands._serialize._arguments import DEFINITIONS_MAX, ArgumentPickler, MissingDefinition
 from allhands._serialize._arrays import UNHASHED_ARGUMENT_BYTES_MIN, UNHASHED_BYTES_MIN
 from allhands._serialize._pickling import Parcel
@@ -472,4 +470,4 @@ def _is_same_function(function: Any, part: _Part) -> bool:
 
 def _cells(function: Any) -> list[object]:
     closure = function.__closure__ if type(function) is FunctionType else None
-    return list(map(_get_cell_contents, closure or ()))
+    return list(map(_cloudpickle.cell_value, closure or ()))
