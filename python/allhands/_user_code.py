@@ -5,7 +5,7 @@ import threading
 import warnings
 from typing import Any, NamedTuple
 
-_SKIPPED_PACKAGES = "allhands", "joblib"
+_SKIPPED_PACKAGES = "allhands", "concurrent", "joblib", "multiprocessing"
 
 
 class Line(NamedTuple):
@@ -23,7 +23,7 @@ thread = _Thread()
 
 
 def calling_line() -> Line:
-    """The line that has called allhands or joblib."""
+    """The line that has called allhands, joblib or a standard pool."""
     frame = sys._getframe()
     while frame.f_back and _package(frame.f_globals) in _SKIPPED_PACKAGES:
         frame = frame.f_back
@@ -36,6 +36,18 @@ def warn(text: str, category: type[Warning] = RuntimeWarning) -> None:
     file, number, found = calling_line()
     registry = found.setdefault("__warningregistry__", {})
     warnings.warn_explicit(text, category, file, number, found.get("__name__", file), registry)
+
+
+def warn_without_raising(text: str) -> None:
+    """For where an exception would break a program that runs under `-W error`."""
+    try:
+        warn(text)
+    except RuntimeWarning:
+        print(f"allhands: {text}", file=sys.stderr)
+
+
+def calling_module() -> str:
+    return str(calling_line().globals.get("__name__"))
 
 
 def _package(found: dict[str, Any]) -> str:

@@ -85,7 +85,11 @@ impl<'a, 'py> Writer<'a, 'py> {
             let text = (value.len().ok()? <= BYTES_MAX).then(|| text.to_str().ok())??;
             self.write_string(STR, text.as_bytes())
         } else if let Ok(bytes) = value.cast_exact::<PyBytes>() {
-            self.write_string(BYTES, bytes.as_bytes())
+            let bytes = bytes.as_bytes();
+            if bytes.len() > BYTES_MAX || may_name_the_script(bytes) {
+                return None;
+            }
+            self.write_string(BYTES, bytes)
         } else if let Ok(tuple) = value.cast_exact::<PyTuple>() {
             self.write_header(TUPLE, tuple.len(), depth)?;
             tuple.iter_borrowed().try_for_each(|item| self.write_value(&item, depth + 1))
@@ -134,6 +138,12 @@ impl<'a, 'py> Writer<'a, 'py> {
         self.out.extend_from_slice(content);
         (self.out.len() <= BYTES_MAX).then_some(())
     }
+}
+
+/// Whether `bytes` may be a pickle that needs the script's globals, which
+/// `_serialize/_nested_pickles.py` has to see.
+fn may_name_the_script(bytes: &[u8]) -> bool {
+    bytes.ends_with(b".") && bytes.windows(8).any(|word| word == b"__main__")
 }
 
 /// Encodes the arguments of a single call. Also returns the ids of their lists and dicts.

@@ -7,8 +7,8 @@ sent with the function, and the arguments refer to them by number.
 from contextvars import ContextVar
 from typing import Any
 
-from allhands._serialize import _script
-from allhands._serialize._arrays import Arrays
+from allhands._serialize import _nested_pickles, _script
+from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays
 from allhands._serialize._pickling import (
     DEFINITION_TYPES,
     Parcel,
@@ -65,6 +65,12 @@ class ArgumentPickler(InputPickler):
     def has_any(self, ids: frozenset[int]) -> bool:
         """Whether the pickle contains one of the objects with these ids."""
         return bool(ids) and not ids.isdisjoint(self.memo.copy())
+
+    def needs_script(self, parcel: Parcel) -> bool:
+        """Whether `parcel`, the last one, has a library's own pickle that names a global."""
+        if self.length <= INLINE_BYTES_MAX and _nested_pickles.SCRIPT not in parcel[0]:
+            return False
+        return bool(_nested_pickles.global_names(one for _, one in self.memo.copy().values()))
 
 
 def definition(place: int) -> object:

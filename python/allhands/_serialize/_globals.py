@@ -22,9 +22,19 @@ from functools import partial
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
-from allhands._serialize import _deferred, _reuse, _rounds, _script, _tensors
+from allhands._serialize import (
+    _deferred,
+    _nested_pickles,
+    _other_threads,
+    _reuse,
+    _rounds,
+    _script,
+    _tensors,
+    _versions,
+)
 from allhands._serialize._arguments import InputPickler
 from allhands._serialize._arrays import INLINE_BYTES_MAX, RECENT_BYTES_MAX, Arrays
+from allhands._serialize._fork import THREAD_LOCK_REDUCERS, Fork
 from allhands._serialize._installer import Key, Version, as_arrived, install, outlasting, refill
 from allhands._serialize._pickling import (
     DEFINITION_TYPES,
@@ -59,12 +69,6 @@ class Lifetime(enum.Enum):
     CALL = enum.auto()
 
 
-#: Maps each group of globals to its state when the program last sent it (the pickle's digest and
-#: the values' ids) and its version number.
-_last_sent: dict[tuple[Key, ...], tuple[object, int]] = {}
-_version_numbers = itertools.count()
-
-
 @dataclass(slots=True)
 class PickledCall:
     """The pickles of a call, or of a function, and of the globals that it uses."""
@@ -75,8 +79,8 @@ class PickledCall:
     groups: dict[tuple[Key, ...], PickledGroup]
     #: For each script, the names that it lacks, such as those of built-in functions.
     absent: dict[str, list[str]]
-    #: The entries of `_last_sent` from which the groups have their versions.
-    versions: dict[tuple[Key, ...], tuple[object, int]]
+    #: The entries of `_versions.last_sent` from which the groups have their versions.
+    versions: dict[tuple[Key, ...], _versions.Sent]
     settings: object
     #: The arguments of `install`, but for the call. None if there is nothing to install.
     installation: tuple[Any, ...] | None
@@ -113,6 +117,8 @@ class CallSerializer:
         #: `replaced` has the program's value and version.
         self.initialized: tuple[Key, ...] = ()
         self.replaced: dict[Key, tuple[object, Version]] = {}
+        #: With this, each global is taken once, with the value that a fork would have inherited.
+        self.fork: Fork | None = None
         self._array_settings = arrays.settings()
         self._may_freeze = may_freeze and is_program
         self._frozen: dict[_reuse.Place, PickledGroup] = {}
@@ -159,7 +165,7 @@ class CallSerializer:
         for keys, group in pickled.groups.items():
             if not group.is_current(keys, arrays):
                 return False
-        is_latest = pickled.versions.items() <= _last_sent.items()
+        is_latest = pickled.versions.items() <= _versions.last_sent.items()
         return is_latest and pickled.settings == self.settings()
 
     def settings(self) -> object:
@@ -170,6 +176,8 @@ class CallSerializer:
 
     def frozen(self) -> dict[_reuse.Place, PickledGroup] | None:
         """The globals that these calls have taken for good, if they do that."""
+        if self.fork:
+            return self._frozen
         if not (_reuse.freezes and self._may_freeze):
             return None
         if self._freezes != _reuse.freezes:
@@ -221,7 +229,7 @@ class _Packer:
         self.parts: dict[tuple[Key, ...], PickledGroup] = {}
         self._in_progress: list[tuple[Key, ...]] = []
         self._absent: dict[Key, None] = {}
-        self._versions: dict[tuple[Key, ...], tuple[object, int]] = {}
+        self._versions: dict[tuple[Key, ...], _versions.Sent] = {}
         #: The groups that contain mutable objects, each under its first global.
         self._owners: dict[Key, PickledGroup] = {}
         #: The ids of the objects in the call's own pickle that may be mutable.
@@ -308,13 +316,24 @@ class _Packer:
         self._add_used_by(group)
 
     def _add_used_by(self, group: PickledGroup) -> None:
-        for key in group.uses:
+        for key in group.uses + group.nested_uses * self.serializer.is_pool:
             other = self._group(key)
             is_frozen = self._frozen and (other, self._settings) in self._frozen
-            if not is_frozen and key[1] not in (_script.namespace(key[0]) or ()):
+            if not is_frozen and not self._has(key):
                 self._absent[key] = None
             elif other not in self.parts and other not in self._in_progress:
                 self._add(other)
+
+    def _has(self, key: Key) -> bool:
+        if fork := self.serializer.fork:
+            fork.warn_if_changed(key)
+            if fork.values((key,)):
+                return True
+        return key[1] in (_script.namespace(key[0]) or ())
+
+    def _values(self, keys: tuple[Key, ...]) -> list[Any]:
+        earlier = self.serializer.fork.values(keys) if self.serializer.fork else {}
+        return [earlier[key] if key in earlier else _value(key) for key in keys if key != _CALL_KEY]
 
     def _find_or_pickle(self, keys: tuple[Key, ...]) -> PickledGroup:
         place = keys, self._settings
@@ -324,9 +343,12 @@ class _Packer:
         if self._frozen is not None:
             group = self._frozen.get(place)
             if group is None or not group.is_current(keys, arrays):
+                if fork := self.serializer.fork:
+                    for key in keys:
+                        fork.warn_if_changed(key)
                 group = self._pickle(keys)
                 group.parcel = _reuse.stored(group.parcel)
-                group.references += values_of(keys)
+                group.references += self._values(keys)
                 group.frozen_as = self._version(keys, group)
                 self._frozen[place] = group
             return group
@@ -346,11 +368,13 @@ class _Packer:
         begun = time.perf_counter()
         is_call = keys[0] == _CALL_KEY
         arrays = self.serializer.arrays
-        values = [_value(key) for key in keys if key != _CALL_KEY]
+        values = self._values(keys)
         watched = [*self._call, *values] if is_call and discard else values
         recorder = Recorder(keys, arrays, is_call=is_call)
+        times = _other_threads.processor_times() if discard else {}
         snapshot = recorder.record(watched) if discard else None
         pickler, parcel = self._dump(keys, values, inline_bytes_max)
+        memoized = pickler.objects()
         group = PickledGroup(
             parcel,
             digest_of(parcel),
@@ -363,10 +387,18 @@ class _Packer:
             classes=pickler.classes,
             nameless=pickler.nameless,
             has_lru_cache=pickler.has_lru_cache,
+            has_arrays=len(parcel[1]) > (pickler.length > inline_bytes_max),
+            nested_uses=[("__main__", name) for name in _nested_pickles.global_names(memoized)],
         )
-        objects = pickler.mutable_objects()
-        # Pickling may have changed the values, and so may another thread.
-        if discard and snapshot and self._may_keep(group) and snapshot.matches(watched, arrays):
+        objects = [one for one in memoized if type(one) not in _IMMUTABLE]
+        # Pickling may have changed the values. Another thread may even have changed them back.
+        if (
+            discard
+            and snapshot
+            and self._may_keep(group)
+            and snapshot.matches(watched, arrays)
+            and _other_threads.processor_times() == times
+        ):
             group.snapshot = snapshot
             alive = (reference() for reference in recorder.large_arrays)
             group.references = [_on_free(one, discard) for one in alive if one is not None]
@@ -455,10 +487,11 @@ class _Packer:
             digest = _digest(digest + repr([*map(self.version_of, part.held)]).encode())
         if not self.serializer.is_program:
             return digest, None
-        sent = _last_sent.get(keys)
-        if sent is None or sent[0] != (digest, part.ids):
-            sent = _last_sent[keys] = (digest, part.ids), next(_version_numbers)
-        self._versions[keys] = sent
+        sent = self._versions[keys] = _versions.current(keys, digest, part.ids)
+        # A round renews its globals anyway, and frozen ones are kept alive.
+        is_watched = not self.serializer.round and self._frozen is None
+        if is_watched and _versions.watch(keys, part.large_arrays()):
+            _reuse.start_sweeping()
         return digest, sent[1]
 
     def _dependencies(self, keys: tuple[Key, ...], part: PickledGroup) -> list[Key]:
@@ -481,6 +514,8 @@ class _Packer:
 class _CallPickler(InputPickler):
     def __init__(self, packer: _Packer, keys: tuple[Key, ...]) -> None:
         super().__init__(packer.serializer.arrays)
+        if packer.serializer.fork and keys[0] != _CALL_KEY:
+            self.dispatch_table.update(THREAD_LOCK_REDUCERS)
         self._packer = packer
         self._keys = keys
         self.uses: list[Key] = []
@@ -511,11 +546,10 @@ class _CallPickler(InputPickler):
         self.uses += held
         self.needs += held
 
-    def mutable_objects(self) -> list[Any]:
-        """The objects in the pickle, without those of the commonest immutable types."""
+    def objects(self) -> list[Any]:
+        """The objects in the pickle, without numbers."""
         first = len(self.held)
-        memo = self.memo.copy().values()
-        return [one for place, one in memo if type(one) not in _IMMUTABLE and place >= first]
+        return [one for place, one in self.memo.copy().values() if place >= first]
 
     def reduce_special(self, value: Any) -> Any:
         kind = type(value)

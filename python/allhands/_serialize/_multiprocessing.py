@@ -87,6 +87,7 @@ def reduce(value: Any, arrays: Arrays) -> Any:
 
 def _refusal(value: Any, text: str) -> pickle.PicklingError:
     error = pickle.PicklingError(text)
+    vars(error)["needs_same_machine"] = True
     vars(error)["advice"] = _QUEUE_ADVICE if hasattr(value, "put") else _ADVICE
     return error
 

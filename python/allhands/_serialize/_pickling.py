@@ -18,6 +18,7 @@ import sys
 import typing
 import weakref
 from collections.abc import Callable, Container, Iterable
+from contextlib import suppress
 from contextvars import ContextVar
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, TypeAlias
@@ -161,10 +162,7 @@ class Pickler(_cloudpickle.Pickler):
             if _init_subclass_hooks(cls.__mro__[1:]) or _is_script_class(type(cls)):
                 args = (Reduced(functools.partial, _unannounced, type(cls)), *args[1:])
         elif issubclass(cls, enum.Enum):
-            # Keep the attributes that the enum's `__init__` has set on its members.
-            own = {
-                one._name_: _without_reserved_names(vars(one)) for one in cls.__members__.values()
-            }
+            own = {one._name_: _attributes_of_member(one) for one in cls.__members__.values()}
             state = state[0], (state[1], own)
             rest = None, None, functools.partial(_fill_enum, rest[-1])
         return make, args, state, *rest
@@ -229,15 +227,23 @@ def _unannounced(metaclass: Any, name: str, bases: tuple[type, ...], members: An
             type.__setattr__(base, "__init_subclass__", hook)
 
 
-def _without_reserved_names(attributes: dict[str, Any]) -> dict[str, Any]:
-    return {name: one for name, one in attributes.items() if not name[0] == name[-1] == "_"}
+def _attributes_of_member(member: enum.Enum) -> dict[str, Any]:
+    """What the enum's `__init__` has set, and a value that the program may have changed."""
+    own = {name: one for name, one in vars(member).items() if not name[0] == name[-1] == "_"}
+    is_constant = type(member._value_) in (*SCALAR_TYPES, str, bytes)
+    return own if is_constant else own | {"_value_": member._value_}
 
 
 def _fill_enum(fill: Callable[[type, Any], object], cls: Any, state: Any) -> None:
     attributes, (slots, members) = state
     fill(cls, (attributes, slots))
     for name, own in members.items():
-        vars(cls[name]).update(own)
+        member = cls[name]
+        earlier = member._value_
+        vars(member).update(own)
+        # An enum finds a member by its value in this table, unless the value has no hash.
+        with suppress(TypeError, KeyError):
+            cls._value2member_map_[member._value_] = cls._value2member_map_.pop(earlier)
 
 
 _SINGLEDISPATCH_CODE = functools.singledispatch(int).__code__  # type: ignore[attr-defined]

@@ -12,7 +12,7 @@ from types import CodeType
 from typing import Any, TypeAlias
 
 from allhands._native import REPEATED_PICKLE_BYTES_MAX, Snapshot
-from allhands._serialize import _arrays, _script
+from allhands._serialize import _arrays, _script, _versions
 from allhands._serialize._arrays import Arrays
 from allhands._serialize._installer import Key, Version
 from allhands._serialize._pickling import Parcel, Pickler, Reduced, unpack
@@ -57,6 +57,10 @@ class PickledGroup:
     #: The code of each of its lambdas and closures, by the function's id.
     nameless: dict[int, CodeType]
     has_lru_cache: bool
+    #: Whether a value in it has a stored copy.
+    has_arrays: bool
+    #: The globals that are named by pickles which a library has made.
+    nested_uses: list[Key]
     #: The ids of the objects in the pickle that must keep their identity, and of its sentinels.
     objects: frozenset[int] = frozenset()
     sentinels: frozenset[int] = frozenset()
@@ -81,6 +85,13 @@ class PickledGroup:
     @property
     def is_large(self) -> bool:
         return self.nbytes > REPEATED_PICKLE_BYTES_MAX
+
+    def large_arrays(self) -> list[object] | None:
+        """The known ones of the arrays that have a stored copy. None if it has no such array."""
+        if not self.has_arrays:
+            return None
+        alive = [reference() for reference in self.references] if self.snapshot is not None else []
+        return [one for one in alive if one is not None]
 
     def is_idle(self) -> bool:
         return time.perf_counter() - self.used_at > max(SWEEP_SECONDS, IDLE_RATIO * self.seconds)
@@ -215,7 +226,7 @@ def _sweep() -> bool:
                 cache.pop(key, None)
             else:
                 total += own.nbytes
-    return total > 0
+    return _versions.release_replaced() or total > 0
 
 
 def _keep_sweeping() -> None:

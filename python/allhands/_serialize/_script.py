@@ -150,6 +150,14 @@ def cells(function: FunctionType) -> dict[str, object]:
     return found
 
 
+def attributes(value: object) -> dict[str, Any]:
+    """The `__dict__` of an object, without running any of its code."""
+    with suppress(Exception):
+        if type(found := object.__getattribute__(value, "__dict__")) is dict:
+            return found
+    return {}
+
+
 def subclass_names(script: str) -> list[str]:
     """Return the names of a script's classes that inherit from a class defined in a script."""
     classes = {

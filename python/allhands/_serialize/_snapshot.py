@@ -151,6 +151,8 @@ class _ExactRecorder(Recorder):
             return reader
         if kind is FunctionType and place:
             return reader
+        if kind is set:
+            reader = _read_set_exactly
         if kind in _TRANSPARENT_TYPES:
             return lambda value, arrays: (sys.getrefcount(value), reader(value, arrays))
         raise _NeedsPickling
@@ -280,6 +282,14 @@ def _read_ndarray(array: Any, arrays: Arrays) -> object:
             raise _NeedsPickling
     reduced = arrays.reduce_small(array) or arrays.reduce_ndarray(array)
     return array.__reduce_ex__(5) if reduced is NotImplemented else reduced
+
+
+def _read_set_exactly(items: set[Any], _: Arrays) -> object:
+    """A set remembers where `pop` has stopped, and how many items it has lost. Both affect it."""
+    import ctypes
+
+    start = object.__basicsize__
+    return list(items), ctypes.string_at(id(items) + start, set.__basicsize__ - start)
 
 
 def _read_buffer(buffer: pickle.PickleBuffer, arrays: Arrays) -> object:

@@ -2,9 +2,10 @@
 
 import copyreg
 import hashlib
+import marshal
 import pickle
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
@@ -14,6 +15,9 @@ from allhands._serialize import _tensors
 #: Objects from these packages are not inspected: pickling one could run a lazy database query, or
 #: would capture only a cache.
 OPAQUE_PACKAGES = frozenset({"allhands", "django", "_pytest", "weakref", "_weakrefset"})
+
+#: marshal is tried on longer containers. It is far quicker, and as portable, for plain data.
+MARSHALLED_ITEMS_MIN = 1000
 
 
 class _StatePickler(pickle.Pickler):
@@ -55,22 +59,37 @@ class _StatePickler(pickle.Pickler):
 class _PortablePickler(_StatePickler):
     """Omits what differs between processes: the order of sets, and the identity of strings."""
 
+    names: Mapping[int, str]
+
     def persistent_id(self, value: Any) -> Any:
+        if id(value) in self.names:
+            return self.names[id(value)].encode()
+        if type(value) in (dict, list, set, tuple) and len(value) > MARSHALLED_ITEMS_MIN:
+            with suppress(ValueError):
+                return marshal.dumps(value, 2)
         if type(value) is set or type(value) is frozenset:
             return sorted(digest_of(one, self._is_own) for one in value)
         return value.encode(errors="surrogatepass") if type(value) is str else None
 
 
-def digest_of(value: object, is_own: Callable[[Any], bool], is_portable: bool = False) -> bytes:
+def digest_of(
+    value: object,
+    is_own: Callable[[Any], bool],
+    is_portable: bool = False,
+    names: Mapping[int, str] = {},
+) -> bytes:
     """Return a digest of the pickle of `value`, or `b""` if it is nested too deeply to pickle.
 
     `is_own` says whether a function or class belongs to the user's program. Such a function is
     hashed with its defaults, attributes and closure. `is_portable` makes the digest comparable
-    between processes, which is slower.
+    between processes, which is slower. Objects with ids in `names` then count by name.
     """
     digest = hashlib.sha256()
     kind = _PortablePickler if is_portable else _StatePickler
+    pickler = kind(lambda data: digest.update(pickle.PickleBuffer(data).raw()), is_own)
+    if isinstance(pickler, _PortablePickler):
+        pickler.names = names
     with suppress(Exception):
-        kind(lambda data: digest.update(pickle.PickleBuffer(data).raw()), is_own).dump(value)
+        pickler.dump(value)
         return digest.digest()
     return b""
