@@ -32,7 +32,7 @@ from allhands._serialize._pickling import (
     pickling_error,
     unpack,
 )
-from allhands._shipping import _settings, _workspace
+from allhands._shipping import _library_globals, _settings, _stores, _workspace
 from allhands._submit import _coroutines, _session
 from allhands._submit._calls import name_of
 from allhands._submit._context import ContextApplier
@@ -136,6 +136,9 @@ class _Runner:
         self._is_initialized = self._has_settings = False
         #: The program's changes to its modules and its warning filters, until they are applied.
         self._settings: _settings.Modules | None = None
+        #: What the program has set in installed modules, until the first task compares it.
+        self._stores: list[_stores.Store] = []
+        self._library_count = 0
         self._is_exclusive = (
             os.environ.get(_nesting.ISOLATION_VARIABLE)
             == _nesting.EXCLUSIVE_ENV[_nesting.ISOLATION_VARIABLE]
@@ -242,7 +245,8 @@ class _Runner:
 
     def _apply_context(self, parcels: list[Parcel]) -> None:
         """Apply the program's directory, path and variables, and run the initializer if needed."""
-        settings = parcels.pop() if len(parcels) > 2 else None
+        settings = parcels[2] if len(parcels) > 2 else None
+        parcels, libraries = parcels[:2], parcels[3:]
         if settings and not parcels[1][0]:
             del parcels[1]
         _session.thread.inherited = parcels
@@ -252,16 +256,23 @@ class _Runner:
             while _template.unset_variables:
                 _native.note_variable(os.fsencode(_template.unset_variables.pop()))
         if settings and not self._has_settings:
-            self._settings, of_process = _load(unpack, settings)
+            self._settings, of_process, self._stores = _load(unpack, settings)
             if self._settings:
                 _load(_settings.import_modules, self._settings, _process_setup.write)
             _load(_process_setup.apply, of_process)
             self._has_settings = True
+        for library in libraries[self._library_count :]:
+            _load(_library_globals.apply, _load(unpack, library), not self._is_initialized)
+            self._library_count += 1
         if len(parcels) > 1 and not self._is_initialized:
             self._initialize(parcels[1])
 
     def _begin_task(self, ancestry: _nesting.Ancestry | None) -> None:
         self._apply_settings()
+        if self._stores:
+            check, self._stores = partial(_stores.warn_of_lost, self._stores), []
+            _imports.after_imports.append(check)
+            check()
         depth, computing, _nesting.thread.policy = ancestry or (0, (), None)
         _nesting.thread.depth = depth + 1
         if computing != _nesting.computing.get():

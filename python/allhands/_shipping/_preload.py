@@ -124,7 +124,7 @@ def _imported() -> _Imported:
 def _sort_modules(_count: int) -> _Imported:
     imported = _Imported({}, {})
     for position, (name, module) in enumerate(list(sys.modules.items())):
-        file = _attributes(module).get("__file__")
+        file = _script.attributes(module).get("__file__")
         if not isinstance(file, str) or _script.namespace(name) is not None:
             continue
         if name.partition(".")[0] not in _LOADED_ANYWAY:
@@ -132,19 +132,11 @@ def _sort_modules(_count: int) -> _Imported:
     return imported
 
 
-def _attributes(value: object) -> dict[str, Any]:
-    """The `__dict__` of an object, without running any of its code."""
-    with suppress(Exception):
-        if type(found := object.__getattribute__(value, "__dict__")) is dict:
-            return found
-    return {}
-
-
 def _module_name(value: Any) -> object:
     """The module that unpickling `value` imports."""
     kind = type(value)
     if issubclass(kind, ModuleType):
-        return _attributes(value).get("__name__")
+        return _script.attributes(value).get("__name__")
     if kind is FunctionType:
         return value.__module__
     return type.__dict__["__module__"].__get__(value if issubclass(kind, type) else kind)
@@ -188,7 +180,7 @@ def _parts(value: Any, *, is_of_script: bool) -> Iterable[Any]:
         return [*value.__bases__, *vars(value).values()] if is_of_script else ()
     if kind in (staticmethod, classmethod):
         return [value.__func__]
-    return () if issubclass(kind, ModuleType) else (kind, _attributes(value))
+    return () if issubclass(kind, ModuleType) else (kind, _script.attributes(value))
 
 
 def _names(code: CodeType) -> list[str]:
@@ -243,7 +235,7 @@ def _last_early_position(_count: int) -> int:
 
 def _statements(module: str) -> tuple[str | None, ...]:
     """The modules that the top of `module` imports. None stands for a statement that may act."""
-    found = _attributes(sys.modules.get(module))
+    found = _script.attributes(sys.modules.get(module))
     return _read_statements(
         str(found.get("__file__")), found.get("__package__"), id(found.get("__spec__"))
     )

@@ -64,6 +64,8 @@ _is_changed = False
 
 _ABSENT: Any = object()
 
+_SHARING_MODULES = "managers", "queues", "shared_memory", "sharedctypes", "synchronize"
+
 #: A placeholder digest for an object whose attributes are hashed one by one and are its whole
 #: state.
 _CONTAINER_DIGEST = b"attributes"
@@ -275,14 +277,54 @@ def _module_values(module: str, is_portable: bool = False) -> Iterator[tuple[Pat
             )
 
 
+def own_modules() -> list[str]:
+    """The program's own modules that are fully imported."""
+    return [name for name in list(_baselines) if _globals(name) and name not in _importing]
+
+
+def shared_globals() -> list[str]:
+    """The locks and shared values that the imports of the program's own modules have made."""
+    return [
+        ".".join(path)
+        for module in own_modules()
+        for path, (identity, _) in _baselines[module].items()
+        if id(value := _find_quietly(path)) == identity and is_shared(value)
+    ]
+
+
+def _find_quietly(path: Path) -> object:
+    with suppress(TypeError):
+        return _find(path)
+    return None
+
+
+def is_shared(value: object) -> bool:
+    """Whether forks would share this object, as they do a lock of `multiprocessing`."""
+    kind = type(value)
+    if kind is memoryview or kind.__name__ == "ndarray":
+        with suppress(ValueError):
+            return is_shared(getattr(value, "obj" if kind is memoryview else "base"))
+    if type(kind).__module__ == "_ctypes":
+        return hasattr(value, "_wrapper")
+    package, _, module = str(kind.__module__).partition(".")
+    return package == "multiprocessing" and module in _SHARING_MODULES
+
+
+def unshared_text(name: str) -> str:
+    return (
+        f"tasks do not share {name} with the program or with each other, since each process "
+        "imports that module and makes its own. Pass it in `initargs`, or keep the pool on this "
+        "machine with the option `local`"
+    )
+
+
 def snapshot_modules(is_like_fork: bool) -> Modules | None:
     """Return the program's own modules. For a fork, also their settings and the warning filters.
 
     Tasks only need to know which warnings to raise as exceptions. Filters after the last one with
     the action "error" cannot affect that, and are left out.
     """
-    loaded = [name for name in list(_baselines) if _globals(name) and name not in _importing]
-    modules = [name for name in loaded if _script.namespace(name) is None]
+    modules = [name for name in own_modules() if _script.namespace(name) is None]
     callers = {one.f_globals.get("__name__") for one, _ in traceback.walk_stack(sys._getframe())}
     imports = {
         name: _script_imports.get(name, {}) if is_like_fork else {}

@@ -133,6 +133,8 @@ class CallEncoder:
         self._bundle_sizer = _BundleSizer()
         #: Whether each call is pickled with its function and globals, leaving the preludes empty.
         self._is_self_contained = is_self_contained
+        #: Whether a function could not be pickled, whatever its arguments.
+        self.is_function_refused = False
         #: The number of calls that the current `feed` has passed to `_append`.
         self._calls_read = 0
         #: The remaining time budget for change checks, in seconds, and when it was last updated.
@@ -271,7 +273,11 @@ class CallEncoder:
 
     def _open_part(self, label: str, function: Any, definitions: list[object]) -> _Part:
         function = None if label == OVERFLOW_LABEL or self._is_self_contained else function
-        prepared = self._prepare(label, function, definitions)
+        try:
+            prepared = self._prepare(label, function, definitions)
+        except Exception:
+            self.is_function_refused = not definitions
+            raise
         if any(parcel[2] for parcel in prepared.parcels) and function is not None:
             # The function captures an `Execution`. The cluster keeps its result only for calls that
             # refer to it directly, so the function must be pickled with each call.
@@ -339,6 +345,8 @@ class CallEncoder:
         except Exception as error:
             raise call_pickling_error(name_of(call[0]), error)  # noqa: B904
         if pickler.has_any(part.prepared.pickled.held):
+            return False
+        if self._caller.is_pool and pickler.needs_script(parcel):
             return False
         if pickler.length > LARGE_PICKLE_BYTES:
             self._bundle_sizer.record(1, pickler.length)

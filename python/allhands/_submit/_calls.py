@@ -15,10 +15,11 @@ from allhands._formatting import arguments_text
 from allhands._serialize import _libraries, _run_report
 from allhands._serialize._arguments import DEFINITIONS_MAX, ArgumentPickler, MissingDefinition
 from allhands._serialize._arrays import INLINE_BYTES_MAX, ArrayDirectory, Arrays
+from allhands._serialize._fork import Fork
 from allhands._serialize._globals import CallSerializer, Lifetime
 from allhands._serialize._pickling import Parcel, pack, pickling_error, unpack
 from allhands._serialize._prepared import Prepared, Preparer
-from allhands._shipping import _preload, _process_settings, _settings
+from allhands._shipping import _library_globals, _preload, _process_settings, _settings, _stores
 from allhands._submit import _session, _slots, _warnings
 from allhands._submit._context import RELOAD_COUNT_VARIABLE, REPEATED_BYTES_MAX, CallEnvironment
 from allhands._worker import _exceptions, _nesting
@@ -129,6 +130,7 @@ class Caller:
         self.deadline: float | None = options.get("deadline")
         self.queue_timeout: float | None = options.get("queue_timeout")
         self.is_idempotent: bool = options.get("idempotent", True)
+        self.cpus: int = options.get("resources", [1])[0]
         self._given_options = options
         self._may_share = may_share
         self.retry_when = retry_when
@@ -148,19 +150,21 @@ class Caller:
         self.resets_globals = lifetime is Lifetime.CALL
         self._cap = None if lifetime is Lifetime.UNTIL_CHANGE else _native.Cap()
         #: A function that removes any extra slots that were added for these calls.
-        self.release = _slots.ensure_slots(
-            self, workers_option, workers, options.get("resources", [1])[0]
-        )
+        self.release = _slots.ensure_slots(self, workers_option, workers, self.cpus)
         self._serializer = CallSerializer(
             self.arrays, lifetime, is_program=not self._inherited, may_freeze=not is_keyed
         )
+        self.is_pool = self._serializer.is_pool
         self._preparer = Preparer(self._serializer, reads_all_results=reads_all_results)
         #: The program's pickled changes to its modules. `_reload_count` is the reload count when
         #: they were taken.
         self._settings: list[Parcel] = []
         self._reload_count = ""
+        #: The pickled globals of installed modules that calls bring, and those that they may need.
+        self._libraries: dict[str, Parcel] = {}
+        self._early_libraries: dict[str, Parcel] = {}
         self._process_settings: _process_settings.Taken | None = None
-        self._is_like_fork = is_like_fork
+        self.is_like_fork = is_like_fork
         self._has_modules = False
         #: The modules for the template, once the first call is known, and their variable.
         self._packages: list[str] | None = None
@@ -208,6 +212,28 @@ class Caller:
             self._packages = _preload.choose(call, initializer, self._has_own_processes)
         self._setup = self._preload = None
 
+    def fork(self, fork: Fork, maker: str) -> None:
+        """Take the state that a fork would inherit now. The module `maker` has made the pool."""
+        self._serializer.fork = fork
+        self.current_setup()
+        for name in _settings.shared_globals():
+            _warnings.tell_once(_settings.unshared_text(name))
+        if _library_globals.is_library(maker):
+            self._early_libraries[maker] = self._take_library(maker)
+
+    def send_globals_of(self, modules: list[str]) -> None:
+        for name in modules:
+            if name not in self._libraries:
+                taken = self._early_libraries.pop(name, None) or self._take_library(name)
+                self._libraries = self._libraries | {name: taken}
+                self._setup = None
+
+    def _take_library(self, name: str) -> Parcel:
+        try:
+            return pack(_library_globals.take(name, self._serializer), Arrays(), REPEATED_BYTES_MAX)
+        finally:
+            self.arrays.forget()
+
     def take_process_settings(self) -> None:
         """Take settings such as the decimal context now, unless that was done before."""
         self._process_settings = self._process_settings or _process_settings.take()
@@ -231,11 +257,13 @@ class Caller:
             options = self._options(env)
             if self._has_modules and self._reload_count != now.env[RELOAD_COUNT_VARIABLE]:
                 self.take_process_settings()
-                settings = _settings.snapshot_modules(self._is_like_fork), self._process_settings
+                modules = _settings.snapshot_modules(self.is_like_fork)
+                stores = _stores.find() if self.is_like_fork else []
+                settings = modules, self._process_settings, stores
                 self._settings = [pack(settings, Arrays(), SETTINGS_BYTES_MAX)]
                 self._reload_count = now.env[RELOAD_COUNT_VARIABLE]
             initializer = self._initializer or [NO_INITIALIZER] * len(self._settings)
-            parcels = [now.parcel, *initializer, *self._settings]
+            parcels = [now.parcel, *initializer, *self._settings, *self._libraries.values()]
             self._call_environment = now
             self._setup = Setup(options, env, parcels)
         return self._setup
@@ -295,6 +323,8 @@ class Caller:
         try:
             parcel = pickler.pack((args, kwargs))
         except MissingDefinition:
+            return None
+        if self.is_pool and pickler.needs_script(parcel):
             return None
         prepared = self._preparer.prepare([function, *settings, *definitions], INLINE_BYTES_MAX)
         if pickler.has_any(prepared.pickled.held_strictly):
@@ -373,7 +403,8 @@ class Setup(NamedTuple):
 
     options: _native.Options
     env: dict[str, str]
-    #: The pickled program context, optionally followed by the initializer and the module settings.
+    #: The pickled program context. Optionally, the initializer follows, then the module settings,
+    #: and then the globals of libraries.
     parcels: list[Parcel]
 
 

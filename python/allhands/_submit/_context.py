@@ -3,7 +3,9 @@
 The context includes the working directory, the import path and the environment variables.
 """
 
+import builtins
 import hashlib
+import importlib
 import logging
 import multiprocessing
 import os
@@ -69,6 +71,8 @@ class Context(NamedTuple):
     #: array.
     sources: bytes
     loguru: _loguru.Settings | None = None
+    #: Whether IPython has made `display` a built-in function of the program.
+    has_display: bool = False
 
 
 class CallEnvironment(NamedTuple):
@@ -146,6 +150,7 @@ class ContextObserver:
             len(sys.modules),
             "loguru" in sys.modules and _loguru.settings(),
             self._is_embedded or _native.assignments(),
+            _has_display(),
         )
         if (
             self._last is None
@@ -180,6 +185,7 @@ class ContextObserver:
             local,
             sources,
             _loguru.settings(),
+            _has_display(),
         )
         startup_env = _startup_variables(variables)
         if not self._is_embedded and (directories := self._module_directories(directory)):
@@ -229,6 +235,15 @@ class ContextObserver:
         # Also send variables that the program set to the value they already had in the shell.
         assigned = [] if self._is_embedded else map(os.fsencode, _native.assigned())
         return {name: posix.environ[name] for name in assigned if name in posix.environ} | changed
+
+
+def _has_display() -> bool:
+    return "IPython" in sys.modules and "display" in vars(builtins)
+
+
+def _display(*args: object, **kwargs: object) -> object:
+    """A task has no notebook, so IPython prints. It is slow to import, and rarely needed."""
+    return importlib.import_module("IPython.display").display(*args, **kwargs)
 
 
 def own_variables() -> list[tuple[bytes, bytes | None]]:
@@ -304,6 +319,8 @@ class ContextApplier:
         _output.run = context.run
         _log_levels.follow(last.levels, context.levels)
         self._loguru.follow(context.loguru)
+        if context.has_display:
+            vars(builtins).setdefault("display", _display)
         if context.argv != last.argv:
             sys.argv[:] = context.argv
         if context.directory != last.directory:

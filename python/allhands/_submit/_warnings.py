@@ -33,6 +33,12 @@ def warn_once(text: str, about: str = "", also_for_libraries: bool = True) -> No
         _user_code.warn(text)
 
 
+def tell_once(text: str) -> None:
+    """Like `warn_once`, but it raises nothing under `-W error`."""
+    if is_new(text):
+        _user_code.warn_without_raising(text)
+
+
 def warn_ignored(why: str, also_for_libraries: bool = True, /, **options: object) -> None:
     """Warn once for each of the `options` that is set, saying that it is ignored and `why`."""
     for name in filter(options.get, options):
