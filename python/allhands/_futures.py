@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
+from functools import partial
 from itertools import chain
 from typing import Any, ParamSpec, TypeVar, Unpack
 
@@ -101,6 +102,8 @@ class Executor(futures.ProcessPoolExecutor):
     #: What the user has written, for messages: this class, and its first argument.
     _NAME = "Executor"
     _SIZE_OPTION = "max_workers"
+    #: Whether the standard class would still fork if it had to replace its processes.
+    _FORKS_REPLACEMENTS = False
 
     def __init__(
         self,
@@ -135,6 +138,7 @@ class Executor(futures.ProcessPoolExecutor):
         if self._shutdown_pipes:
             env[PIPES_VARIABLE] = self._shutdown_pipes.pipes
         settings |= concurrency_limit(max_workers)
+        may_fork = max_tasks_per_child is None or self._FORKS_REPLACEMENTS
         caller = Caller(
             mmap_mode="c",
             initializer=initializer,
@@ -145,7 +149,7 @@ class Executor(futures.ProcessPoolExecutor):
             reads_all_results=True,
             workers=max_workers or 0,
             workers_option=self._SIZE_OPTION,
-            is_like_fork=max_tasks_per_child is None and _start_method(mp_context) == "fork",
+            is_like_fork=may_fork and _start_method(mp_context) == "fork",
             **settings,
         )
         # Keep the processes alive for pending futures, even if the executor is garbage-collected.
@@ -196,25 +200,42 @@ class Executor(futures.ProcessPoolExecutor):
         return self._submit((fn, args, kwargs))
 
     def _submit(
-        self, call: Call, done: Callable[[Any], object] | None = None
+        self, call: Call, done: Callable[[Any], object] | None = None, *, is_awaited: bool = False
     ) -> futures.Future[Any]:
         with self._lock:
             self._check_open()
+            self._before_calls(call[0])
             try:
                 if self._feeding_maps:
                     # An unfinished `map` may have stored copies of arrays that have since changed.
                     self._pool.caller.arrays.forget()
                 self._pool.caller.check_files(is_single_call=True)
-                return self._pool.submit(name_of(call[0]), call, done)
+                refuse = partial(self._refuse, is_awaited)
+                return self._pool.submit(name_of(call[0]), call, done, on_unsendable=refuse)
             finally:
                 self._pool.caller.arrays.forget()
 
     def _open_map(
-        self, chunksize: int, *, is_self_contained: bool = False, is_whole: bool = False
+        self,
+        chunksize: int,
+        *,
+        is_self_contained: bool = False,
+        is_whole: bool = False,
+        is_awaited: bool = False,
     ) -> ExecutorMap:
         with self._lock:
             self._check_open()
-            return self._pool.map(chunksize, is_self_contained, is_whole, self._lock)
+            mapping = self._pool.map(chunksize, is_self_contained, is_whole, self._lock)
+        mapping.on_unsendable = partial(self._refuse, is_awaited)
+        return mapping
+
+    def _before_calls(self, function: Callable[..., Any]) -> None:
+        """`_unchanged/_pools.py` prepares for a call or a map here."""
+
+    def _refuse(self, is_awaited: bool, error: Exception) -> None:
+        """Tell of a call that cannot be sent: the program may wait for its effect instead."""
+        if not is_awaited:
+            _warnings.tell_once(f"a call will not run. {error}")
 
     def _feed(self, mapping: ExecutorMap, calls: Iterator[Call], chunks: int | None) -> None:
         with self._lock:
@@ -294,6 +315,7 @@ class Executor(futures.ProcessPoolExecutor):
                 yield fn, row, kwargs
 
         self._check_open()
+        self._before_calls(fn)
         pool = self._pool
         source, calls_per_task = chunked(calls(), chunksize if self._may_chunk else 1)
         mapping = self._open_map(chunksize // calls_per_task, is_self_contained=calls_per_task > 1)

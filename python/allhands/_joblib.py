@@ -31,7 +31,8 @@ from allhands._serialize._globals import Lifetime
 from allhands._submit import _coroutines, _session, _warnings
 from allhands._submit._calls import Call, Caller, name_of, validate_call
 from allhands._submit._chunking import run_all
-from allhands._submit._pool import AHEAD_MIN, Future, FuturePool
+from allhands._submit._pool import Future, FuturePool
+from allhands._submit._window import AHEAD_MIN
 
 
 class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -144,7 +145,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         # Discount the time spent queueing behind the extra batches. joblib would count it as
         # computation, and choose too small a batch size.
         if pool and self._has_had_extra_batches:
-            duration = min(duration, AHEAD_MIN * pool.last_call_seconds + pool.round_trip)
+            duration = min(duration, AHEAD_MIN * pool.last_call_seconds + pool.window.round_trip)
         elif pool:
             duration /= pool.in_flight_factor()
         super().batch_completed(batch_size, duration)

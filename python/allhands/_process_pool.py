@@ -16,7 +16,7 @@ from allhands._futures import Executor
 from allhands._submit import _session, _warnings
 from allhands._submit._calls import Call
 from allhands._submit._executor_map import ExecutorMap
-from allhands._submit._pool import is_in_callback
+from allhands._submit._pool import expect_callback, is_in_callback
 from allhands._submit._pool_results import AsyncResult, Callback, MapResult, ResultIterator
 from allhands._wrapper import Applied, as_scheduled
 
@@ -42,9 +42,10 @@ def _terminate_at_exit() -> None:
         pool._cancel()
 
 
-class _PoolExecutor(Executor):
+class PoolExecutor(Executor):
     _NAME = "Pool"
     _SIZE_OPTION = "processes"
+    _FORKS_REPLACEMENTS = True
 
 
 class _Process:
@@ -93,6 +94,8 @@ class Pool(multiprocessing.pool.Pool):
     [1, 2]
     """
 
+    _EXECUTOR = PoolExecutor
+
     def __init__(
         self,
         processes: int | None = None,
@@ -108,7 +111,7 @@ class Pool(multiprocessing.pool.Pool):
             isinstance(maxtasksperchild, int) and maxtasksperchild > 0
         ):
             raise ValueError("maxtasksperchild must be a positive int or None")
-        self._executor = _PoolExecutor(
+        self._executor = self._EXECUTOR(
             processes,
             context,
             initializer,
@@ -122,7 +125,7 @@ class Pool(multiprocessing.pool.Pool):
         self._is_closed = self._was_terminated = False
         #: The threads that read the inputs of `imap`.
         self._feeders: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
-        self._executor._pool.is_cancellable = False
+        self._executor._pool.window.is_cancellable = False
         _pools.add(self)
 
     @property
@@ -150,7 +153,9 @@ class Pool(multiprocessing.pool.Pool):
         ...     pool.apply(pow, (2, 10))
         1024
         """
-        return self.apply_async(func, args, kwds).get()
+        call = func, tuple(args), dict(kwds)
+        result: AsyncResult[T] = self._apply(call, None, None, is_awaited=True)
+        return result.get()
 
     def apply_async(
         self,
@@ -169,13 +174,7 @@ class Pool(multiprocessing.pool.Pool):
         ...     pool.apply_async(pow, (2, 10), callback=print).wait()
         1024
         """
-        self._check_running()
-        if callback:
-            # The program may wait for the callback.
-            _native.end_burst()
-        result: AsyncResult[T] = AsyncResult(self._is_terminated, callback, error_callback)
-        self._executor._submit((func, tuple(args), dict(kwds)), result._on_done)
-        return result
+        return self._apply((func, tuple(args), dict(kwds)), callback, error_callback)
 
     def map(
         self, func: Callable[[Any], T], iterable: Iterable[Any], chunksize: int | None = None
@@ -187,7 +186,8 @@ class Pool(multiprocessing.pool.Pool):
         ...     pool.map(abs, [-1, -2])
         [1, 2]
         """
-        return self.map_async(func, iterable, chunksize).get()
+        each = _Each(func, is_star=False)
+        return self._map(each, iterable, chunksize, None, None, is_awaited=True).get()
 
     def starmap(
         self,
@@ -202,7 +202,8 @@ class Pool(multiprocessing.pool.Pool):
         ...     pool.starmap(pow, [(2, 3), (3, 2)])
         [8, 9]
         """
-        return self.starmap_async(func, iterable, chunksize).get()
+        each = _Each(func, is_star=True)
+        return self._map(each, iterable, chunksize, None, None, is_awaited=True).get()
 
     def map_async(  # type: ignore[override]
         self,
@@ -335,8 +336,23 @@ class Pool(multiprocessing.pool.Pool):
             raise ValueError(f"Chunksize must be 1+, not {wanted}")
         return wanted if self._executor._may_chunk else 1
 
+    def _apply(
+        self, call: Call, *callbacks: Callback, is_awaited: bool = False
+    ) -> AsyncResult[Any]:
+        self._check_running()
+        if callbacks != (None, None):
+            expect_callback()
+        result: AsyncResult[Any] = AsyncResult(self._is_terminated, *callbacks)
+        self._executor._submit(call, result._on_done, is_awaited=is_awaited)
+        return result
+
     def _map(
-        self, each: "_Each", iterable: Iterable[Any], size: int | None, *callbacks: Callback
+        self,
+        each: "_Each",
+        iterable: Iterable[Any],
+        size: int | None,
+        *callbacks: Callback,
+        is_awaited: bool = False,
     ) -> MapResult[Any]:
         self._check_running()
         items = iterable if _is_sliceable(iterable) else list(iterable)
@@ -347,13 +363,16 @@ class Pool(multiprocessing.pool.Pool):
         calls = list(each.calls(items, size))
         # The standard pool calls no callback for an empty input.
         callbacks = callbacks if calls else (None, None)
+        if callbacks != (None, None):
+            expect_callback()
         result: MapResult[Any] = MapResult(
             self._is_terminated, *callbacks, chunk_count=len(calls), is_chunked=size > 1
         )
         if not calls:
             result._on_end(None)
             return result
-        mapping = self._executor._open_map(1, is_whole=True)
+        self._executor._before_calls(each.function)
+        mapping = self._executor._open_map(1, is_whole=True, is_awaited=is_awaited)
         mapping.run.expect_own_writes(True)
         mapping.listener = result
         result._unread = mapping.unread
@@ -365,7 +384,9 @@ class Pool(multiprocessing.pool.Pool):
     ) -> ResultIterator[Any]:
         self._check_running()
         size = self._chunk_size(size)
+        self._executor._before_calls(each.function)
         mapping = self._executor._open_map(1)
+        mapping.skips_unsendable = True
         mapping.run.expect_own_writes(_is_sliceable(iterable))
         mapping.listener = results = ResultIterator[Any](
             self._is_terminated, mapping.unread, is_ordered=is_ordered, is_chunked=size > 1
@@ -416,15 +437,15 @@ class _Each:
     """Makes the calls that apply a function to each item, one for each chunk."""
 
     def __init__(self, function: Callable[..., Any], *, is_star: bool) -> None:
-        self._function = function
+        self.function = function
         self._is_star = is_star
 
     def calls(self, iterable: Iterable[Any], size: int) -> Iterator[Call]:
         items = iter(iterable)
-        each = Applied(_starmap_chunk if self._is_star else _map_chunk, self._function)
+        each = Applied(_starmap_chunk if self._is_star else _map_chunk, self.function)
         if size == 1:
             for item in items:
-                yield self._function, tuple(item) if self._is_star else (item,), {}
+                yield self.function, tuple(item) if self._is_star else (item,), {}
         elif _is_sliceable(iterable):
             start = 0
             while part := iterable[start : start + size]:

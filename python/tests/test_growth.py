@@ -11,7 +11,7 @@ from support import until
 
 import allhands
 from allhands import delayed
-from allhands._submit import _pool
+from allhands._submit import _window
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
@@ -109,11 +109,11 @@ def test_futures_of_spare_calls_can_be_cancelled(tmp_path):
 
 @pytest.mark.remote
 def test_spare_futures_are_limited_by_their_size(tmp_path, monkeypatch):
-    monkeypatch.setattr(_pool, "SPARE_BYTES_MAX", 250_000)
+    monkeypatch.setattr(_window, "SPARE_BYTES_MAX", 250_000)
     executor = allhands.Executor()
     for _ in range(CALLS):
         executor.submit(lambda _: blocked(tmp_path, 0), bytes(100_000))
-    until(lambda: executor._pool._spare_limit > allhands._native.next_spare_slots(0))
+    until(lambda: executor._pool.window.spare_limit > allhands._native.next_spare_slots(0))
     spare = len(executor._pool._spare)
     executor.kill_workers()
     assert spare == 3

@@ -71,10 +71,14 @@ class ExecutorMap:
         #: on.
         self._outcomes: dict[int, list[Any] | BaseException] = {}
         #: The index and error of each call that could not be sent. The next call gets its index.
-        self._unsendable: list[tuple[int, BaseException]] = []
+        self._unsendable: list[tuple[int, Exception]] = []
         self._reported_unsendable = 0
         #: Gets all outcomes as they arrive, in place of `results`.
         self.listener: Listener | None = None
+        #: Gets the first error of a call that cannot be sent, on the thread that has made the call.
+        self.on_unsendable: Callable[[Exception], None] | None = None
+        #: Whether the calls after such a call are still sent, as in an `imap`.
+        self.skips_unsendable = False
         #: The index of the first spare call, if those were cancelled.
         self._first_cancelled: int | None = None
         #: The error that ended this map early. It is raised for calls that have no outcome.
@@ -99,22 +103,32 @@ class ExecutorMap:
                 failures.append(error)
 
         source = guarded()
-        before = self._appended()
-        skipped = 0
-        while True:
-            try:
-                self._encoder.feed(source)
-                break
-            except Exception as error:
-                if self.listener or not self._unsendable:
-                    self._unsendable.append((self._appended(), error))
-                skipped += 1
+        before = self._appended() + len(self._unsendable)
+        known = len(self._unsendable)
+        self._encode(source)
         self._calls = self._appended()
-        if count is None or failures or self._calls - before + skipped < count:
+        has_given_up = self._unsendable and not self.skips_unsendable
+        read = self._calls + len(self._unsendable) - before
+        if count is None or failures or has_given_up or read < count:
             self.is_complete = self._is_exhausted = True
             self.run.complete(False)
         if failures:
             raise failures[0]
+        if self.on_unsendable and self._unsendable and not known:
+            self.on_unsendable(self._unsendable[0][1])
+
+    def _encode(self, source: Iterator[Call]) -> None:
+        while not self._encoder.is_function_refused:
+            try:
+                self._encoder.feed(source)
+                return
+            except Exception as error:
+                self._unsendable.append((self._appended(), error))
+            if not self.skips_unsendable:
+                return
+        # Pickling the function again for each item would only repeat its error.
+        for _ in source:
+            self._unsendable.append(self._unsendable[-1])
 
     def awaits_outcomes(self) -> bool:
         """Whether nothing is to be done for this map before its next outcome."""

@@ -3,9 +3,8 @@
 An `Executor.map` is one item of the same queue. A background thread completes the futures, except
 inside a task, where `FuturePool.wait` completes them on the task's own thread.
 
-An autoscaler sees only the calls that have reached the cluster. So while calls keep waiting here,
-more and more are sent as *spare* calls, by the rule of `client/src/parallel/growth.rs`. Their
-futures stay pending until their turn comes, so that they can still be cancelled.
+`_window.py` says how many are sent. The futures of its spare calls stay pending until their turn
+comes, so that they can still be cancelled.
 """
 
 import itertools
@@ -23,7 +22,7 @@ from typing import Any
 
 from allhands import _native, _user_code
 from allhands._errors import InitializerError
-from allhands._native import GROWTH_CHECK_SECONDS
+from allhands._serialize import _other_threads
 from allhands._submit import _session
 from allhands._submit._calls import (
     Call,
@@ -35,19 +34,8 @@ from allhands._submit._calls import (
 )
 from allhands._submit._executor_map import ExecutorMap
 from allhands._submit._unread import Unread
+from allhands._submit._window import STORED_WEIGHT_DIVISOR, Window
 
-#: How much work is queued per slot, in addition to one network round trip, to keep slots busy.
-AHEAD_SECONDS = 0.01
-#: Bounds on the calls sent ahead per slot. Such calls count as running, and cannot be cancelled.
-AHEAD_MIN = 2
-AHEAD_MAX = 128
-
-#: Above this round-trip time, extra calls are kept in flight to hide the latency.
-HIGH_LATENCY_SECONDS = 0.005
-
-#: The limit on the arguments of spare calls. Stored arrays count with a fraction of their size.
-SPARE_BYTES_MAX = 64 << 20
-STORED_WEIGHT_DIVISOR = 16
 #: How long finished calls may wait while spare calls are sent.
 SPARE_SEND_SECONDS = 0.1
 
@@ -69,6 +57,12 @@ os.register_at_fork(after_in_child=executor_pools.clear)
 def is_in_callback() -> bool:
     """Whether this is the thread that completes futures, which must not wait for one."""
     return threading.current_thread().name == _THREAD_NAME
+
+
+def expect_callback() -> None:
+    """The program may wait for its callback, as asyncio does. The callback may change globals."""
+    _native.end_burst()
+    _other_threads.passive_names.discard(_THREAD_NAME)
 
 
 def cancel_group(name: str) -> None:
@@ -114,8 +108,7 @@ class Future(futures.Future[Any]):
             self._work = None
 
     def add_done_callback(self, fn: Callable[[Any], object]) -> None:
-        # The program may wait for the callback, as asyncio does.
-        _native.end_burst()
+        expect_callback()
         super().add_done_callback(fn)
 
     def result(self, timeout: float | None = None) -> Any:
@@ -154,14 +147,10 @@ class FuturePool:
         self.line = _user_code.calling_line()
         #: Stands for this pool in the records of unread failures, which must not keep it alive.
         self.token = object()
-        self._running_max = running_max
         self._in_task = _session.in_task()
-        self.round_trip = 0.0 if self._in_task else _native.round_trip()
-        #: With a concurrency limit: how many calls may be in flight for each call that may run.
-        self._in_flight = 1.0
-        #: False if the program gets no futures, and so cannot cancel a call that waits.
-        self.is_cancellable = True
-        self._resize(_session.slots(), AHEAD_MIN)
+        round_trip = 0.0 if self._in_task else _native.round_trip()
+        self.window = Window(_session.slots(), running_max, round_trip)
+        self.window.postpone_growth(time.monotonic())
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._watch = _native.Watch()
@@ -170,14 +159,14 @@ class FuturePool:
         self._running: dict[int, Future] = {}
         #: The futures of spare calls. They come before those in `_queued`.
         self._spare: OrderedDict[int, Future] = OrderedDict()
-        self._spare_limit = 0
         self._may_grow = not _session.is_embedded()
-        self._growth_check_at = time.monotonic() + GROWTH_CHECK_SECONDS
         self._is_sending_spare = False
-        #: When the latest call ended, and how long the latest successful one ran.
-        self._last_ended_at = self.last_call_seconds = 0.0
+        #: How long the latest successful call ran.
+        self.last_call_seconds = 0.0
         #: A function that submits another call from the program's iterator, or returns False.
         self.submit_more: Callable[[], bool] = bool
+        #: On a cluster, this is called about once a second while there are unfinished calls.
+        self.on_waiting: Callable[[FuturePool], None] | None = None
         #: `_maps` has the maps that have left the queue, and `_busy` those with unfinished calls.
         self._maps: dict[int, ExecutorMap] = {}
         self._busy: set[ExecutorMap] = set()
@@ -196,6 +185,7 @@ class FuturePool:
         call: Call,
         done: Callable[[Any], object] | None = None,
         batch_calls: Sequence[Call] = (),
+        on_unsendable: Callable[[Exception], None] | None = None,
     ) -> Future:
         """Queue a call and return its future. An error in sending the call is set on the future.
 
@@ -211,6 +201,8 @@ class FuturePool:
             work = self.caller.pack(name, call, text=text)
         except Exception as error:
             work = error
+            if on_unsendable:
+                on_unsendable(error)
         with self._lock:
             if is_sent := self._is_next_in_turn():
                 # Send first, so that creating the future overlaps with the network latency.
@@ -312,13 +304,16 @@ class FuturePool:
     def _start_thread(self) -> None:
         if not self._has_thread and not self._in_task:
             self._has_thread = True
-            self._growth_check_at = time.monotonic() + GROWTH_CHECK_SECONDS
+            self.window.postpone_growth(time.monotonic())
             threading.Thread(target=self._collect, name=_THREAD_NAME, daemon=True).start()
 
     def _is_next_in_turn(self) -> bool:
         """Whether a new call or map need not queue."""
-        has_room = not (self._queued or self._spare) and len(self._running) < self._limit
-        return has_room and (not self._maps or self._may_send_next())
+        is_first = not (self._queued or self._spare)
+        return is_first and self._has_room() and (not self._maps or self._may_send_next())
+
+    def _has_room(self) -> bool:
+        return len(self._running) < self.window.limit
 
     def _may_send_next(self) -> bool:
         """Whether the next queued call may be sent: earlier `Executor.map` calls go first."""
@@ -326,7 +321,7 @@ class FuturePool:
             return True
         counts = [mapping.run.counts() for mapping in self._maps.values()]
         return not any(
-            queued or (unread and self._running_max == 1) for _, unread, queued in counts
+            queued or (unread and self.window.running_max == 1) for _, unread, queued in counts
         )
 
     def wait(self, should_stop: Callable[[], bool] = bool, timeout: float | None = None) -> bool:
@@ -387,22 +382,20 @@ class FuturePool:
             if isinstance(work := future._work, SubmittedCall) and work.execution.done():
                 self._start_spare(future._number)
 
+    def unfinished_calls(self) -> int:
+        """Those of maps count too. It takes no lock, so any pool's thread may ask."""
+        return self._unfinished + sum(sum(one.run.counts()[1:]) for one in list(self._busy))
+
     def has_surplus(self) -> bool:
         """Whether there are more unfinished calls than the present slots need."""
-        return self._unfinished > self._limit
+        return self._unfinished > self.window.limit
 
     def is_starved(self) -> bool:
         """Whether too few calls are in flight to hide the latency to the cluster."""
-        return self.round_trip > HIGH_LATENCY_SECONDS and self._unfinished < self._limit
+        return self.window.is_far and self._unfinished < self.window.limit
 
     def in_flight_factor(self) -> float:
-        """Return the factor by which unfinished calls exceed the number needed on a fast network.
-
-        On a slow network, extra calls are sent to keep workers busy: 2 means twice as many calls.
-        The factor is never below 1.
-        """
-        usual = AHEAD_MIN * max(min(self._running_max or self._slots, self._slots), 1)
-        return max(self._unfinished / usual, 1) if self.round_trip > HIGH_LATENCY_SECONDS else 1
+        return self.window.in_flight_factor(self._unfinished)
 
     def expect_more(self, is_open_ended: bool) -> None:
         """Set whether an unknown number of calls is still to be submitted."""
@@ -444,9 +437,9 @@ class FuturePool:
         return outcome
 
     def _send(self) -> None:
-        while self._spare and len(self._running) < self._limit:
+        while self._spare and self._has_room():
             self._start_spare(next(iter(self._spare)))
-        while self._queued and len(self._running) < self._limit and self._may_send_next():
+        while self._queued and self._has_room() and self._may_send_next():
             future = self._queued.popleft()
             if isinstance(future, ExecutorMap):
                 self._unfinished -= 1
@@ -492,27 +485,6 @@ class FuturePool:
         except Exception as error:
             return error
 
-    def _resize(self, slots: int, ahead: int) -> None:
-        useful = max(slots, 1) * ahead
-        self._slots = slots
-        self._ahead = ahead
-        # The cluster enforces `running_max`, so quick calls may wait there. Only the calls of a
-        # single process must start in their order.
-        is_quick = ahead > AHEAD_MIN and self._running_max != 1 and not self.is_cancellable
-        for_each = max(
-            self._in_flight, ahead if is_quick and self.round_trip <= HIGH_LATENCY_SECONDS else 1
-        )
-        self._limit = min(useful, int((self._running_max or useful) * for_each))
-
-    def _adapt(self, seconds: float) -> None:
-        """Adjust how many calls are sent ahead, given that one call takes `seconds`."""
-        trips = self.round_trip / seconds if self.round_trip > HIGH_LATENCY_SECONDS else 0
-        wanted = int(AHEAD_SECONDS / seconds) + (trips > 0.1) * (2 + int(1.5 * trips))
-        ahead = max(min(wanted, self._ahead + 1, AHEAD_MAX), AHEAD_MIN)
-        if self._running_max not in (None, 1):
-            self._in_flight = 1 + min(1.5 * trips, self._in_flight)
-        self._resize(self._slots, ahead)
-
     def _collect(self) -> None:
         while True:
             is_idle = not self._step_and_grow(IDLE_SECONDS)
@@ -526,41 +498,37 @@ class FuturePool:
     def _follow_slots(self) -> None:
         """Use the slots of workers that have joined. A task cannot see those."""
         if not self._in_task:
-            self._resize(_session.slots_now() or self._slots, self._ahead)
+            self.window.resize(_session.slots_now() or self.window.slots)
         self._send()
 
     def _step_and_grow(self, timeout: float | None) -> bool:
         """Like `_step`, but meanwhile send calls for workers that have joined, or may yet join."""
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         while self._may_grow and (self._queued or self._spare or self._busy or self._is_open_ended):
-            if time.monotonic() >= self._growth_check_at:
+            if time.monotonic() >= self.window.growth_check_at:
                 self._check_growth()
             self._is_sending_spare = self._is_sending_spare and not self._send_spare()
-            until = 0 if self._is_sending_spare else min(deadline, self._growth_check_at)
+            until = 0 if self._is_sending_spare else min(deadline, self.window.growth_check_at)
             if self._step(max(until - time.monotonic(), 0)):
                 return True
             if time.monotonic() >= deadline:
                 return False
-        self._spare_limit = 0
+        self.window.spare_limit = 0
         return self._step(max(deadline - time.monotonic(), 0))
 
     def _check_growth(self) -> None:
-        now = time.monotonic()
-        self._growth_check_at = now + GROWTH_CHECK_SECONDS
-        # With quick calls, this process is the bottleneck, so more workers would not help.
-        is_quick = self._ahead > AHEAD_MIN and now - self._last_ended_at < GROWTH_CHECK_SECONDS
         # The time limits count from when a call is sent, so sending it early could make it fail.
-        if is_quick or self.caller.deadline or self.caller.queue_timeout:
-            self._spare_limit = 0
-        else:
-            self._spare_limit = _native.next_spare_slots(self._spare_limit)
-        if not self._in_task:
-            self._spare_limit = min(self._spare_limit, _native.spare_slots_max(self._slots))
+        has_limit = self.caller.deadline or self.caller.queue_timeout
+        self.window.grow(
+            time.monotonic(), may_send_early=not has_limit, follows_slots=not self._in_task
+        )
         self._is_sending_spare = True
         with self._lock:
             self._follow_slots()
             for mapping in self._busy:
                 self._watch.give(mapping.number)
+        if self.on_waiting:
+            self.on_waiting(self)
 
     def _send_spare(self) -> bool:
         """Send calls up to the limits on spare calls. Returns False if time has run out first."""
@@ -571,11 +539,8 @@ class FuturePool:
         while time.monotonic() < until:
             with self._lock:
                 self._send()
-                if len(self._running) >= self._limit and (
-                    calls >= self._spare_limit
-                    or size >= SPARE_BYTES_MAX
-                    or len(self._running) + len(self._spare) >= (self._running_max or math.inf)
-                ):
+                sent = len(self._running) + len(self._spare)
+                if not (self._has_room() or self.window.has_room_for_spare(sent, calls, size)):
                     return True
                 if self._queued:
                     future = self._queued[0]
@@ -677,13 +642,13 @@ class FuturePool:
         """Take the numbers and run times of completed futures, and send calls in their place."""
         if not completed:
             return
-        self._last_ended_at = time.monotonic()
+        self.window.last_ended_at = time.monotonic()
         with self._lock:
-            is_limited = self._queued or self._spare or self.round_trip > HIGH_LATENCY_SECONDS
+            is_limited = self._queued or self._spare or self.window.is_far
             for number, seconds in completed:
                 del self._running[number]
                 if seconds and is_limited:
-                    self._adapt(seconds)
+                    self.window.adapt(seconds)
             self._unfinished -= len(completed)
             completed.clear()
             if self._queued or self._spare:
