@@ -3,7 +3,8 @@
 Calls run on the cluster that `ALLHANDS_CLUSTER` names, or on this machine if it is not set.
 Start with `Parallel` and `delayed` for many calls, `task` for single calls, `Executor` for
 futures, `Pool` in place of `multiprocessing`, or `Memory` for caching.
-`with allhands.joblib():` runs existing joblib code unchanged.
+`with allhands.joblib():` and `with allhands.pools():` run existing code unchanged, and
+`python -m allhands` a whole program.
 """
 
 from allhands import _supported  # noqa: F401
@@ -37,6 +38,7 @@ from allhands._serialize._reuse import freeze_globals
 from allhands._submit._session import init, put, shutdown, wait_all
 from allhands._task import Cache, Task, task
 from allhands._task_context import Context, cancel_group, context
+from allhands._unchanged._block import pools
 
 __version__ = _native.VERSION
 
@@ -71,6 +73,7 @@ __all__ = [
     "freeze_globals",
     "init",
     "job",
+    "pools",
     "put",
     "shutdown",
     "task",

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from allhands._errors import ClusterError
 from allhands._shipping import _environment, _launcher, _workspace
 from allhands._shipping._sources import SECRET_MODULE_PATTERN, is_installed
+from allhands._unchanged import _command
 
 #: The interpreter's options that take the next argument as their value.
 _OPTIONS_WITH_VALUE = "-W", "-X", "--check-hash-based-pycs"
@@ -59,7 +60,12 @@ def _find_script(arguments: list[str]) -> tuple[int | None, str]:
         if option.startswith("-c"):
             return None, "python"
         if option.startswith("-m"):
-            return None, option[2:] or next(remaining, (at, "python"))[1]
+            at, module = (at, option[2:]) if option[2:] else next(remaining, (at, "python"))
+            if module != "allhands":
+                return None, module
+            # Its options are followed by a program, which is named as for Python.
+            for _ in range(_command.count_options(arguments[at + 1 :])):
+                next(remaining, None)
         if option in _OPTIONS_WITH_VALUE:
             next(remaining, None)
     sys.exit("Python would read its program from the standard input: name a script, -m or -c")

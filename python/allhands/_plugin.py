@@ -6,7 +6,9 @@ and importing it here would load NumPy in every process that runs tasks.
 
 import importlib
 import sys
+from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -51,12 +53,20 @@ def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any
 #: The numbers of imports and of reloads since allhands was imported. A reload counts as both.
 imports = reloads = 0
 
+_waiting_for_joblib: list[Callable[[], object]] = []
+
 
 def install() -> None:
     sys.meta_path.insert(0, _ImportHook())
     _sources.note_imported()
+    when_joblib_is_imported(partial(importlib.import_module, "allhands._joblib"))
+
+
+def when_joblib_is_imported(callback: Callable[[], object]) -> None:
     if "joblib" in sys.modules:
-        importlib.import_module("allhands._joblib")
+        callback()
+    else:
+        _waiting_for_joblib.append(callback)
 
 
 class _ImportHook:
@@ -77,8 +87,8 @@ class _ImportHook:
 
             def exec_module(module: ModuleType) -> None:
                 execute(module)
-                if module.__name__ == name:
-                    importlib.import_module("allhands._joblib")
+                while module.__name__ == name and _waiting_for_joblib:
+                    _waiting_for_joblib.pop(0)()
 
             spec.loader.exec_module = exec_module  # type: ignore[method-assign]
         return spec

@@ -16,7 +16,7 @@ from allhands._caching._code_digests import code_digests
 from allhands._worker import _exceptions
 
 #: A subpackage may import only the subpackages that precede it in this list.
-SUBPACKAGES = "_serialize", "_shipping", "_worker", "_submit", "_caching"
+SUBPACKAGES = "_serialize", "_shipping", "_worker", "_submit", "_caching", "_unchanged"
 
 ROOT = Path(allhands.__file__).parent
 FILES = {

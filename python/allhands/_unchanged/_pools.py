@@ -1,0 +1,96 @@
+"""Our pools, for code that has asked for standard ones and may rely on more of a fork."""
+
+import pickle
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from allhands import _futures, _process_pool
+from allhands._serialize._fork import Fork
+from allhands._serialize._pickling import GLOBAL_NOTE_PREFIX
+from allhands._shipping import _library_globals
+from allhands._submit import _warnings
+from allhands._submit._pool import FuturePool, executor_pools
+from allhands._unchanged._options import Options
+
+
+class Origin(NamedTuple):
+    #: The name of the module that has made the pool.
+    maker: str
+    initializer: object
+
+
+class Executor(_futures.Executor):
+    def _begin(self, options: Options, origin: Origin, given: dict[str, Any]) -> None:
+        self.__init__(**_sized(given, "max_workers", options), **options.policy)  # type: ignore[misc]
+        self._adopt(origin)
+
+    def _adopt(self, origin: Origin) -> None:
+        self._origin = origin
+        self._has_forked = False
+        self._last_function: object = None
+        self._pool.on_waiting = _tell_of_idle_slots
+
+    def _fork(self) -> None:
+        """Take what a fork would inherit now."""
+        caller = self._pool.caller
+        if caller.is_like_fork and not self._has_forked:
+            self._has_forked = True
+            caller.fork(Fork(), self._origin.maker)
+            caller.send_globals_of(_library_globals.modules_of(self._origin.initializer))
+
+    def _before_calls(self, function: Callable[..., Any]) -> None:
+        if function is not self._last_function and self._pool.caller.is_like_fork:
+            with self._lock:
+                self._fork()
+                self._pool.caller.send_globals_of(_library_globals.modules_of(function))
+                # A bound method would keep its object alive, which often holds this pool.
+                self._last_function = function if hasattr(function, "__globals__") else None
+
+    def _refuse(self, is_awaited: bool, error: Exception) -> None:
+        """Raise at once if a standard pool might have run the call: nothing expects its failure."""
+        notes = getattr(error.__cause__, "__notes__", ())
+        is_in_global = any(note.startswith(GLOBAL_NOTE_PREFIX) for note in notes)
+        if not (is_in_global or getattr(error.__cause__, "needs_same_machine", False)):
+            super()._refuse(is_awaited, error)
+            return
+        maker = self._origin.maker
+        raise pickle.PicklingError(
+            f"{error}. To keep this pool on this machine, use `python -m allhands --local {maker}` "
+            f"or `allhands.pools(local={maker!r})`"
+        ) from error.__cause__
+
+
+class _PoolExecutor(Executor, _process_pool.PoolExecutor):
+    pass
+
+
+class Pool(_process_pool.Pool):
+    _EXECUTOR = _PoolExecutor
+    _executor: _PoolExecutor
+
+    def _begin(self, options: Options, origin: Origin, given: dict[str, Any]) -> None:
+        self.__init__(**_sized(given, "processes", options), **options.policy)  # type: ignore[misc]
+        self._executor._adopt(origin)
+        # Unlike an executor, the standard pool forks before its first call.
+        self._executor._fork()
+
+
+def _sized(given: dict[str, Any], name: str, options: Options) -> dict[str, Any]:
+    return given if given.get(name) is not None else given | {name: options.default_size()}
+
+
+def _tell_of_idle_slots(pool: FuturePool) -> None:
+    size, slots = pool.window.running_max, pool.window.slots
+    if size is None or pool.unfinished_calls() <= size:
+        return
+    busy = [one for one in list(executor_pools) if one.unfinished_calls()]
+    used = sum((one.window.running_max or slots) * one.caller.cpus for one in busy)
+    if 2 * used < slots and _warnings.is_new("idle slots"):
+        # A warning would make the program fail under `-W error`.
+        print(
+            f"allhands: calls are waiting, but a pool of size {size} uses only "
+            f"{size * pool.caller.cpus} of the cluster's {slots} slots. Give it more processes, or "
+            "leave out their number",
+            file=sys.stderr,
+        )
