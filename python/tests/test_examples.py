@@ -64,6 +64,11 @@ def test_downloads_example_sends_its_requests_concurrently(server):
     assert run("downloads.py", *[server.url] * 4).count(": 24 bytes") == 4
 
 
+def test_primes_example_prints_the_same_with_and_without_allhands():
+    command = [sys.executable, "-m", "allhands", EXAMPLES / "primes.py"]
+    assert subprocess.check_output(command, text=True) == run("primes.py") == "9592 primes\n"
+
+
 def test_cube_example_prints_the_expected_output():
     assert run("cube.py", "8") == "8 means, the first are [0. 1. 2.]\n"
 
