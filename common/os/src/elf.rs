@@ -5,6 +5,8 @@
 //! parser uses the program headers where it can, as the system loader does, because section headers
 //! may be stripped.
 
+pub mod sections;
+
 /// A glibc version, as `(2, 36)`.
 pub type Version = (u16, u16);
 

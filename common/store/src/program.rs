@@ -242,9 +242,7 @@ impl Assembly {
         patch: &[u8],
         base: ProgramId,
     ) -> Result<(), AssemblyError> {
-        let bytes = self
-            .open_base(base)
-            .and_then(|base| patch::apply(patch, chunk, self.manifest.bytes(), &base));
+        let bytes = self.open_base(base).and_then(|base| patch::apply(patch, &base));
         self.add_chunk(chunk, bytes.map_err(|_| AssemblyError::Damaged { chunk })?)
     }
 

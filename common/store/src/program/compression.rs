@@ -1,5 +1,5 @@
-//! Compresses the chunks of a program with zstd, and says which part of an earlier build, the
-//! *base*, a chunk may refer to.
+//! Compresses the chunks of a program with zstd, and reads the part of an earlier build, the
+//! *base*, to which a chunk refers.
 //!
 //! Each chunk is compressed or [patched](super::patch) alone, against the part of the base that it
 //! can have come from. So chunks travel in any order, and memory use does not grow with the program.
@@ -43,7 +43,8 @@ pub(super) fn decompress(
     base: Option<&File>,
 ) -> io::Result<Bytes> {
     let mut memory = Vec::new();
-    let searched = read_base_window(base, chunk, program_bytes, &mut memory)?;
+    let base_bytes = base.map(File::metadata).transpose()?.map_or(0, |base| base.len());
+    let searched = read_window(base, base_window(chunk, program_bytes, base_bytes), &mut memory)?;
     let mut context = DCtx::create();
     context.ref_prefix(searched).map_err(zstd_error)?;
     let mut plain = Vec::with_capacity(CHUNK_BYTES as usize);
@@ -51,15 +52,13 @@ pub(super) fn decompress(
     Ok(plain.into())
 }
 
-/// Reads the part of the base to which a chunk may refer into `memory`, which can be reused.
-pub(super) fn read_base_window<'a>(
+/// Reads what the base has of `range` into `memory`, which can be reused.
+pub(super) fn read_window<'a>(
     base: Option<&File>,
-    chunk: u32,
-    program_bytes: u64,
+    range: Range<u64>,
     memory: &'a mut Vec<u8>,
 ) -> io::Result<&'a [u8]> {
     let Some(base) = base else { return Ok(&[]) };
-    let range = base_window(chunk, program_bytes, base.metadata()?.len());
     let length = (range.end - range.start) as usize;
     if memory.len() < length + PAGE_BYTES {
         *memory = vec![0; length + PAGE_BYTES];
@@ -71,8 +70,8 @@ pub(super) fn read_base_window<'a>(
     Ok(&window[..length])
 }
 
-/// Where in the base a chunk can have come from. Both sides compute this, so it is part of the
-/// protocol.
+/// Where in the base a program of 0.1.4 lets zstd look. Both sides compute this, so it is part of
+/// the protocol.
 fn base_window(chunk: u32, program_bytes: u64, base_bytes: u64) -> Range<u64> {
     let grown = program_bytes.saturating_sub(base_bytes).min(SHIFT_BYTES_MAX);
     let shrunk = base_bytes.saturating_sub(program_bytes).min(SHIFT_BYTES_MAX);

@@ -4,8 +4,9 @@
 //! addresses that were close together change by the same amount. So a patch says only where the
 //! next changed word of 32 bits is, and both sides [predict](Predictor) the change.
 //!
-//! A patch is three zstd frames: *steps*, *operands* and *literals*. Each step is one byte. It
-//! adds to the chunk, and advances as far in the [window](read_base_window) of the base:
+//! A patch begins with the start and the length of its [window] in the base, each a little-endian
+//! `u64`. Three zstd frames follow: *steps*, *operands* and *literals*. Each step is one byte. It
+//! adds to the chunk, and advances as far in the window:
 //!
 //! | step | operands | meaning |
 //! |---|---|---|
@@ -15,19 +16,22 @@
 //! | [`NEW_CHANGE`] | signed | the next word changes by this much more than the last one |
 //! | [`JUMP`] | two lengths, signed | copy bytes, take literals, and move in the base |
 //!
-//! Numbers are LEB128, and signed ones zigzag. All this is part of the protocol.
+//! Operands are LEB128, and signed ones zigzag. All this is part of the protocol.
+
+mod window;
 
 use std::ffi::c_void;
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use allhands_common::blob::CHUNK_BYTES;
 use bytes::Bytes;
 use zstd::zstd_safe::find_frame_compressed_size;
 
-use super::compression::{COMPRESSION_LEVEL, read_base_window, zstd_error};
+use self::window::{WINDOW_BYTES_MAX, Windows};
+use super::compression::{COMPRESSION_LEVEL, read_window, zstd_error};
 use super::read_chunk;
 
 const COPY: u8 = 252;
@@ -53,9 +57,10 @@ const STREAM_LEVELS: [i32; 3] = [1, 1, COMPRESSION_LEVEL];
 const MISSES_MAX: u32 = 4;
 const RETRY_INTERVAL_CHUNKS: u32 = 16;
 
-/// Makes the patches of one program.
+/// Makes the patches of one program against one base.
 #[derive(Debug, Default)]
 pub struct Patcher {
+    windows: OnceLock<Option<Windows>>,
     misses: AtomicU32,
     /// Memory for windows, one for each concurrent call. Fresh pages cost more than a patch.
     spare_memory: Mutex<Vec<Vec<u8>>>,
@@ -73,7 +78,11 @@ impl Patcher {
         let base = base.filter(|_| is_promising || chunk.is_multiple_of(RETRY_INTERVAL_CHUNKS));
         let spare = || self.spare_memory.lock().unwrap_or_else(PoisonError::into_inner);
         let mut memory = spare().pop().unwrap_or_default();
-        let window = read_base_window(base, chunk, program.metadata()?.len(), &mut memory)?;
+        let read_windows = |base| self.windows.get_or_init(|| Windows::read(program, base).ok());
+        let windows = base.and_then(|base| read_windows(base).as_ref());
+        let place = windows.map_or(0..0, |windows| windows.of_chunk(chunk));
+        let window = read_window(base, place.clone(), &mut memory)?;
+        let mut patch = [place.start, window.len() as u64].map(u64::to_le_bytes).concat();
         let streams = encode(&plain, window);
         spare().push(memory);
         if streams[2].len() < plain.len() / 4 * 3 {
@@ -81,7 +90,6 @@ impl Patcher {
         } else if base.is_some() {
             self.misses.fetch_add(1, Ordering::Relaxed);
         }
-        let mut patch = Vec::new();
         for (stream, level) in streams.iter().zip(STREAM_LEVELS) {
             patch.extend_from_slice(&zstd::bulk::compress(stream, level)?);
         }
@@ -132,14 +140,13 @@ fn encode(chunk: &[u8], window: &[u8]) -> [Vec<u8>; 3] {
     buffers
 }
 
-/// Undoes [`Patcher::diff`] for a chunk of a program of `program_bytes`. The caller has to verify
-/// the result.
-pub(super) fn apply(
-    mut patch: &[u8],
-    chunk: u32,
-    program_bytes: u64,
-    base: &File,
-) -> io::Result<Bytes> {
+/// Undoes [`Patcher::diff`]. The caller has to verify the result.
+pub(super) fn apply(mut patch: &[u8], base: &File) -> io::Result<Bytes> {
+    let mut next_number = || Some(u64::from_le_bytes(patch.split_off(..8)?.try_into().ok()?));
+    let place = next_number()
+        .zip(next_number().filter(|bytes| *bytes <= WINDOW_BYTES_MAX))
+        .and_then(|(start, bytes)| Some(start..start.checked_add(bytes)?))
+        .ok_or(io::ErrorKind::InvalidData)?;
     let mut next_stream = || {
         let length = find_frame_compressed_size(patch).map_err(zstd_error)?;
         let frame = patch.split_off(..length).ok_or(io::ErrorKind::InvalidData)?;
@@ -147,7 +154,7 @@ pub(super) fn apply(
     };
     let streams = [next_stream()?, next_stream()?, next_stream()?];
     let mut memory = Vec::new();
-    let window = read_base_window(Some(base), chunk, program_bytes, &mut memory)?;
+    let window = read_window(Some(base), place, &mut memory)?;
     Ok(decode(&streams, window).ok_or(io::ErrorKind::InvalidData)?.into())
 }
 

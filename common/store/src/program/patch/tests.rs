@@ -11,7 +11,7 @@ fn sent(program: &[u8], base: &[u8]) -> Vec<usize> {
     let (file, base, patcher) = (file_of(program), file_of(base), Patcher::default());
     let sizes = (0..).zip(program.chunks(CHUNK)).map(|(chunk, plain)| {
         let patch = patcher.diff(&file, chunk, Some(&base)).unwrap();
-        assert!(apply(&patch, chunk, program.len() as u64, &base).unwrap() == plain);
+        assert!(apply(&patch, &base).unwrap() == plain);
         patch.len()
     });
     sizes.collect()
@@ -27,6 +27,29 @@ fn only_what_a_rebuild_has_added_is_sent_however_far_it_moves_the_rest() {
     let large = [&short[..1000], &noise(2, 3 * CHUNK), &short[1000..]].concat();
     assert!(total(&large, &short) < 3 * CHUNK + 10_000);
     assert!(total(&short, &large) < 10_000);
+}
+
+/// An ELF file with these sections, whose names have one letter.
+fn executable(sections: &[(u8, &[u8])]) -> Vec<u8> {
+    let names: Vec<u8> = sections.iter().flat_map(|(name, _)| [*name, 0]).chain([0]).collect();
+    let (mut file, mut table) = ([&b"\x7fELF\x02\x01"[..], &[0; 58]].concat(), Vec::new());
+    for (number, bytes) in sections.iter().map(|(_, bytes)| *bytes).chain([&names[..]]).enumerate()
+    {
+        let entry = [2 * number, 0, 0, file.len(), bytes.len(), 0, 0, 0];
+        table.extend(entry.map(usize::to_le_bytes).concat());
+        file.extend(bytes);
+    }
+    let table_start = file.len();
+    file[40..48].copy_from_slice(&table_start.to_le_bytes());
+    file[60..64].copy_from_slice(&[sections.len() as u8 + 1, 0, sections.len() as u8, 0]);
+    [file, table].concat()
+}
+
+#[test]
+fn sections_are_found_in_a_base_that_has_them_in_another_order() {
+    let [one, other] = [1, 2].map(|seed| noise(seed, 3 * CHUNK + 100_000));
+    let base = executable(&[(b'a', &one), (b'b', &other)]);
+    assert!(total(&executable(&[(b'b', &other[500..]), (b'a', &one)]), &base) < 10_000);
 }
 
 #[test]
@@ -52,7 +75,7 @@ fn any_base_or_none_will_do() {
         assert!(total(&program, base) < 10_000);
     }
     let patch = Patcher::default().diff(&file_of(b"abc"), 0, None).unwrap();
-    assert_eq!(apply(&patch, 0, 3, &file_of(b"other")).unwrap(), "abc");
+    assert_eq!(apply(&patch, &file_of(b"other")).unwrap(), "abc");
 }
 
 #[test]
@@ -90,7 +113,20 @@ fn golden_streams_decode() {
 fn more_than_a_chunk_is_not_decoded() {
     assert_eq!(decode(&[vec![COPY; CHUNK / 250], vec![], vec![]], &vec![0; 2 * CHUNK]), None);
     let bomb = zstd::bulk::compress(&vec![0; 2 * CHUNK], 1).unwrap();
-    apply(&bomb.repeat(3), 0, 1, &file_of(&[])).unwrap_err();
+    apply(&[vec![0; 16], bomb.repeat(3)].concat(), &file_of(&[])).unwrap_err();
+}
+
+#[test]
+fn patch_names_its_window_but_none_beyond_the_limit() {
+    let streams = [&[JUMP][..], &[3, 0, 0], &[]].map(|it| zstd::bulk::compress(it, 1).unwrap());
+    let base = file_of(b"abcdefg");
+    let apply_in = |window: [u64; 2]| {
+        apply(&[window.map(u64::to_le_bytes).concat(), streams.concat()].concat(), &base).ok()
+    };
+    assert_eq!(apply_in([2, WINDOW_BYTES_MAX]).unwrap(), "cde");
+    for window in [[2, WINDOW_BYTES_MAX + 1], [2, 2], [5, 3], [u64::MAX, 3], [u64::MAX - 3, 3]] {
+        assert_eq!(apply_in(window), None, "{window:?}");
+    }
 }
 
 proptest! {
