@@ -30,6 +30,7 @@ struct Upload {
     executable: Arc<Executable>,
     /// The coordinator that has asked first.
     receiver: Peer,
+    builds: Builds,
     /// The earlier build stays open, because saving the copy of this one may remove it.
     base: OnceLock<Option<File>>,
     patcher: Patcher,
@@ -46,7 +47,8 @@ impl Uploader {
     /// Sends a piece of the executable from a blocking thread. The coordinator requests only a few
     /// pieces at a time, which limits the number of threads.
     pub(super) fn send_piece(&mut self, to: Peer, piece: Piece, out: UnboundedSender<FromClient>) {
-        let begin = || Arc::new(Upload::begin(Arc::clone(&self.executable), to));
+        let builds = || Builds(builds_directory());
+        let begin = || Arc::new(Upload::begin(Arc::clone(&self.executable), to, builds()));
         let upload = Arc::clone(self.current.get_or_insert_with(begin));
         spawn_blocking(move || upload.send_blocking(piece, &out));
     }
@@ -61,13 +63,14 @@ impl Uploader {
 }
 
 impl Upload {
-    fn begin(executable: Arc<Executable>, receiver: Peer) -> Self {
+    fn begin(executable: Arc<Executable>, receiver: Peer, builds: Builds) -> Self {
         let bytes = executable.program.bytes;
         let line =
             format!("uploading this program to the cluster: {} MB", bytes.div_ceil(1_000_000));
         Self {
             executable,
             receiver,
+            builds,
             base: OnceLock::new(),
             patcher: Patcher::default(),
             progress: Progress::begin_transfer(line, "this program", bytes),
@@ -78,7 +81,7 @@ impl Upload {
 
     fn send_blocking(&self, piece: Piece, out: &UnboundedSender<FromClient>) {
         let program = self.executable.program.id;
-        let builds = Builds(builds_directory());
+        let builds = &self.builds;
         // A failed send is ignored, because the session's loop learns of a closed link separately.
         let send = |message| _ = out.send(message);
         if piece == Piece::Manifest {
@@ -98,7 +101,7 @@ impl Upload {
         }
         if matches!(piece, Piece::Compressed { .. } | Piece::Patch { .. })
             && !self.has_saved_copy.swap(true, Ordering::Relaxed)
-            && let Err(error) = self.executable.save_copy(&builds)
+            && let Err(error) = self.executable.save_copy(builds)
         {
             let folder = builds.0.display();
             tracing::info!(%error, %folder, "cannot keep a copy of the executable, so the next build is uploaded whole");
@@ -115,6 +118,40 @@ impl Upload {
         {
             let done = u64::from(chunk) * u64::from(CHUNK_BYTES);
             self.progress.set_missing_bytes(self.executable.program.bytes.saturating_sub(done));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use allhands_common::program::ProgramId;
+    use allhands_os::proc::OWN_EXECUTABLE;
+    use allhands_store::program::path;
+
+    use super::*;
+
+    #[test]
+    fn base_serves_the_whole_upload_although_saving_the_new_build_evicts_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let place = |number| path(directory.path(), ProgramId([number; 32]));
+        std::fs::copy(OWN_EXECUTABLE, place(0)).unwrap();
+        File::open(place(0)).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        for newer in 1..20 {
+            File::create(place(newer)).unwrap();
+        }
+        let executable = Arc::new(Executable::for_remote().unwrap());
+        let upload = Upload::begin(executable, Peer(0), Builds(directory.path().into()));
+        let (out, mut sent) = tokio::sync::mpsc::unbounded_channel();
+        for chunk in 0..2 {
+            upload.send_blocking(Piece::Patch { chunk, base: ProgramId([0; 32]) }, &out);
+            assert!(!place(0).exists(), "the first patch should have saved the new build");
+            let Ok(FromClient::ProgramPiece { bytes, .. }) = sent.try_recv() else {
+                panic!("chunk {chunk} should be sent")
+            };
+            let length = bytes.bytes.len();
+            assert!(length < 1000, "chunk {chunk} took {length} bytes");
         }
     }
 }
