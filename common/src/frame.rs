@@ -51,6 +51,9 @@ pub const PROTOCOL_VERSION: u16 = 21;
 /// The first protocol version whose clients send [patches](crate::program::Piece::Patch).
 pub const PATCH_VERSION: u16 = 21;
 
+/// The first protocol version whose clients are told of [hold-ups](crate::wire::holdup).
+pub const HOLDUP_VERSION: u16 = 21;
+
 /// The first protocol version whose log has [drivers](crate::wire::driver).
 pub const DRIVER_VERSION: u16 = 20;
 

@@ -13,6 +13,7 @@ pub mod driver;
 pub mod executor;
 pub mod folder;
 pub mod history;
+pub mod holdup;
 pub mod measurement;
 pub mod members;
 mod named_fields;

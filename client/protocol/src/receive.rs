@@ -32,7 +32,10 @@ impl Client {
             ToClient::Leader { term, leader } => self.follow_leader(term, leader, out),
             // The session's I/O loop handles these messages, because it owns the connections and
             // the files.
-            ToClient::Members(_) | ToClient::Tree(..) | ToClient::JobOutputs(_) => {}
+            ToClient::Members(_)
+            | ToClient::Tree(..)
+            | ToClient::JobOutputs(_)
+            | ToClient::Holdup(_) => {}
             ToClient::AllowDirect => self.direct_links.stubs_allowed = true,
             ToClient::Reader(message) => self.on_reader_message(message, out),
             ToClient::Recovery(message) => self.on_recovery_message(peer, message, out),

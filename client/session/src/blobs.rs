@@ -10,9 +10,11 @@ use allhands_common::blob::BlobId;
 use allhands_common::id::{ClusterId, TaskId};
 use allhands_store::blobs::{Blob, PutError, Store};
 use allhands_store::in_place::FileInPlace;
+use indicatif::HumanBytes;
 
 use crate::data_plane::DataPlane;
 use crate::holdings::LocalPutError;
+use crate::progress::{LARGE_TRANSFER_BYTES, Progress};
 
 /// The worker of an embedded cluster, which runs inside this process. The program shares the
 /// worker's store, so blobs are never transferred.
@@ -57,6 +59,10 @@ impl SessionBlobs {
 
     /// Stores `bytes` as a blob that tasks can memory-map.
     pub fn put_bytes(&self, bytes: &[u8]) -> Result<StoredBlob> {
+        let _progress = (bytes.len() as u64 > LARGE_TRANSFER_BYTES).then(|| {
+            let size = HumanBytes(bytes.len() as u64);
+            Progress::begin(format!("storing an array or a large argument for tasks: {size}"))
+        });
         self.put(|store| store.put_bytes(bytes))
     }
 

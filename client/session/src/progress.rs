@@ -1,6 +1,7 @@
 //! Tells the user what holds up their calls: in a line, and for a transfer also with a bar.
 
 use std::io::IsTerminal as _;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,6 +15,9 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 /// A transfer of more bytes is shown at once, and also in a log.
 pub(crate) const LARGE_TRANSFER_BYTES: u64 = 32 << 20;
+
+/// How many bars are on the screen.
+static SHOWN_BARS: AtomicUsize = AtomicUsize::new(0);
 
 /// A step that is under way, until this is dropped.
 #[derive(Debug)]
@@ -74,9 +78,11 @@ impl Progress {
 
     /// Removes the bar, and shows nothing from now on.
     pub(crate) fn end(&self) {
-        self.step.line().take();
-        if let Some(bar) = &self.step.bar {
+        let mut line = self.step.line();
+        let was_shown = line.take().is_none();
+        if let Some(bar) = self.step.bar.as_ref().filter(|bar| !bar.is_finished()) {
             bar.finish_and_clear();
+            SHOWN_BARS.fetch_sub(was_shown.into(), Ordering::Relaxed);
         }
     }
 }
@@ -98,10 +104,16 @@ impl Step {
         let Some(text) = line.take() else { return };
         notice(text);
         if let Some(bar) = &self.bar {
+            SHOWN_BARS.fetch_add(1, Ordering::Relaxed);
             bar.set_draw_target(ProgressDrawTarget::stderr());
             bar.tick();
         }
     }
+}
+
+/// Whether there is a terminal on which no bar of a transfer says what is going on already.
+pub(crate) fn has_room_for_line() -> bool {
+    patience().is_some() && SHOWN_BARS.load(Ordering::Relaxed) == 0
 }
 
 /// What a log contains should not depend on how busy the machine was.

@@ -2,6 +2,7 @@
 
 mod calls;
 mod direct;
+mod holdups;
 mod lineage;
 mod missed_output;
 mod outputs;
@@ -31,6 +32,7 @@ use allhands_common::wire::client::{FromClient, Offer, ToClient};
 use allhands_protocol::{Action, Client, Config, Event, Peer};
 use calls::{ParallelBatch, ResubmittedBatches};
 use direct::DirectLinks;
+use holdups::Holdups;
 use lineage::{Requester, Reruns};
 use outputs::OutputWriter;
 use report::PlanReporter;
@@ -73,6 +75,7 @@ struct Shell {
     session: Arc<Session>,
     client: Client,
     upload: Uploader,
+    holdups: Holdups,
     blobs: SessionBlobs,
     started_at: tokio::time::Instant,
     coordinator_senders: HashMap<Peer, UnboundedSender<FromClient>>,
@@ -197,6 +200,7 @@ impl Shell {
             output_writer: OutputWriter::new(config.session, config.job_kind),
             client: Client::new(config, Instant(0)),
             upload: Uploader::new(executable),
+            holdups: Holdups::default(),
             blobs,
             started_at: tokio::time::Instant::now(),
             coordinator_senders: HashMap::default(),
@@ -400,6 +404,9 @@ impl Shell {
                     self.allow_outputs(list);
                 }
             }
+            LinkEvent::Received { message: ToClient::Holdup(holdup), .. } => {
+                self.holdups.show(holdup, self.blobs.data_plane().is_none());
+            }
             LinkEvent::Received { peer, message } => {
                 if let ToClient::Attached { .. } = message {
                     let us = (self.now().0 - self.attach_sent_at.0).min(ROUND_TRIP_US_MAX);
@@ -445,10 +452,20 @@ impl Shell {
     fn run_actions(&mut self) {
         self.warn_of_missed_output();
         for action in std::mem::take(&mut self.actions) {
+            if let Action::Committed { tasks: 1.., .. }
+            | Action::Deliver { .. }
+            | Action::CacheHits { .. }
+            | Action::EndBatch { .. } = action
+            {
+                self.holdups.on_calls_answered();
+            }
             match action {
                 Action::Send { peer, message } => {
                     if let FromClient::Attach { .. } = message {
                         self.attach_sent_at = self.now();
+                    }
+                    if self.blobs.data_plane().is_some() {
+                        self.holdups.on_send(&message);
                     }
                     self.send(peer, message);
                 }

@@ -24,6 +24,7 @@ use crate::range::TaskRange;
 use crate::wire::admin::JobSummary;
 use crate::wire::data::Holder;
 use crate::wire::direct::{Arguments, WantArguments};
+use crate::wire::holdup::Holdup;
 use crate::wire::members::Members;
 use crate::wire::needs::SegmentNeeds;
 use crate::wire::note::Note;
@@ -496,6 +497,9 @@ pub enum ToClient {
     JobOutputs(Vec<String>),
     Reader(ToReader),
     Recovery(RecoveryToClient),
+    /// What holds up the first result of the client's job. Repeated every second while it lasts.
+    /// Sent only from [`HOLDUP_VERSION`](crate::frame::HOLDUP_VERSION) on.
+    Holdup(Holdup),
 }
 
 /// A batch of a job that a client has attached to.
@@ -557,6 +561,7 @@ impl HasBulk for ToClient {
             | Self::Dial(_)
             | Self::DialRelay { .. }
             | Self::JobOutputs(_)
+            | Self::Holdup(_)
             | Self::WantArguments(..)
             | Self::Tree(..)
             | Self::Recovery(_)

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::id::{AttemptId, JobId};
+use crate::wire::holdup::Preparation;
 use crate::wire::usage::{FunctionUsage, Load, TaskSample};
 
 /// One fact about a worker or its attempts. A new one is a variant at the end, and may be sent to
@@ -38,6 +39,9 @@ pub enum Measurement {
     Slots(u32),
     /// How this worker gives tasks the files that programs name. Sent once to each leader.
     Files(FileMode),
+    /// What the worker does for these attempts, none of whose tasks computes. Holds until the next
+    /// heartbeat.
+    Preparing(Vec<(AttemptId, Preparation)>),
 }
 
 /// How a worker gives tasks the files that a program names.

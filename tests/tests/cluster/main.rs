@@ -31,6 +31,7 @@ mod firewall;
 mod folders;
 mod full_disk;
 mod graphs;
+mod holdups;
 mod http;
 mod iter;
 mod joining;
@@ -98,6 +99,8 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         bad_workers::function_can_ask_for_speculation,
         bad_workers::operator_drains_workers_from_afar,
         slow_disk::worker_takes_no_tasks_while_its_disk_hangs,
+        holdups::program_behind_another_job_says_so,
+        holdups::detached_job_says_that_it_waits_for_its_arguments_to_be_stored,
         uploads::rebuilt_program_is_uploaded_as_its_difference_and_only_to_the_leader,
         tunnel::program_using_an_ssh_tunnel_survives_losing_the_leader_and_the_tunnel,
         tunnel::a_program_that_knows_only_a_follower_finds_the_leader,
@@ -312,6 +315,7 @@ fn main() {
         laptop::AS_PROGRAM => return laptop::be_program(&words[1]),
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
         saved_results::AS_SWEEP => return saved_results::be_sweep(&words[1]),
+        holdups::AS_HELD_UP => return holdups::be_held_up(&words[1]),
         uploads::AS_NAMED => return uploads::be_named(&words[1]),
         resident::AS_LATE_READER => return resident::be_late_reader(),
         full_disk::AS_EMBEDDED => return full_disk::be_embedded(),

@@ -73,6 +73,8 @@ pub(crate) struct Executor {
     pub(crate) work_changed_at: Instant,
     /// No tasks are stolen from the executor before this time, because the last steal found none.
     pub(crate) no_steal_until: Instant,
+    /// How many of its requests for data have been waiting for a while.
+    pub(crate) slow_fetches: u32,
     /// Whether it was told to stop.
     pub(crate) is_stopping: bool,
     /// The job that the executor was started for. That job's program sends the files that the
@@ -172,6 +174,7 @@ impl Executor {
             task_samples: SampledTasks::default(),
             work_changed_at: now,
             no_steal_until: now,
+            slow_fetches: 0,
             is_stopping: false,
             first_job,
             has_job_ended: false,
@@ -399,6 +402,16 @@ impl Agent {
             ExecutorEvent::Outdated => {
                 if let Some(executor) = self.executors.get_mut(&id) {
                     executor.is_outdated = true;
+                }
+            }
+            ExecutorEvent::FetchIsSlow => {
+                if let Some(executor) = self.executors.get_mut(&id) {
+                    executor.slow_fetches += 1;
+                }
+            }
+            ExecutorEvent::SlowFetchEnded => {
+                if let Some(executor) = self.executors.get_mut(&id) {
+                    executor.slow_fetches = executor.slow_fetches.saturating_sub(1);
                 }
             }
             ExecutorEvent::OutOfMemory => {

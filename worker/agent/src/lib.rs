@@ -28,6 +28,7 @@ mod heartbeat;
 mod holdings;
 mod memory;
 mod orders;
+mod preparations;
 mod programs;
 mod registration;
 mod reports;
@@ -205,6 +206,10 @@ pub enum ExecutorEvent {
     OutOfMemory,
     /// Precedes `Died` if the executor was killed only because its tasks need a new workspace.
     Outdated,
+    /// A task has waited for a while for data from another machine.
+    FetchIsSlow,
+    /// Follows each `FetchIsSlow`, however the fetch has ended.
+    SlowFetchEnded,
     /// The executor's process has ended.
     Died {
         /// Tasks that it was running.
@@ -544,7 +549,9 @@ impl Agent {
         let starting = (!starting.is_empty()).then_some(Measurement::Starting(starting));
         let leaving = self.draining.leaving().map(Measurement::Leaving);
         let disk = self.disk_fault.clone().map(Measurement::Disk);
-        let all: Vec<_> = [starting, leaving, disk]
+        let preparing = self.preparations(now);
+        let preparing = (!preparing.is_empty()).then_some(Measurement::Preparing(preparing));
+        let all: Vec<_> = [starting, preparing, leaving, disk]
             .into_iter()
             .chain(self.take_measurements(now))
             .flatten()

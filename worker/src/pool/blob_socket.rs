@@ -46,6 +46,9 @@ const STREAMS_MAX: usize = 2 * WRITERS_MAX;
 /// Shorter waits for data are not recorded in the history.
 const RECORDED_FETCH_TIME_MIN: Duration = Duration::from_millis(10);
 
+/// A longer wait for data is told to the agent. Shorter ones cost no event.
+const SLOW_FETCH_TIME: Duration = Duration::from_millis(250);
+
 type EventSender = mpsc::Sender<(ExecutorId, ExecutorEvent)>;
 
 /// The program's own files that an executor has mapped directly, without a copy in the store.
@@ -181,7 +184,7 @@ async fn lend(
 ) -> (BlobReply, Option<OwnedFd>) {
     let asked = Instant::now();
     // Fetched chunks are held until they are lent.
-    let held = match blobs.fetch(content, range.clone()).await {
+    let held = match report_if_slow(blobs.fetch(content, range.clone()), handle, events).await {
         Ok(held) => held,
         Err(cause) => return (BlobReply::Refused(cause), None),
     };
@@ -202,6 +205,23 @@ async fn lend(
         Ok((Err(cause), _)) => (BlobReply::Refused(cause), None),
         Err(error) => (BlobReply::Refused(Cause::Unlent { message: error.to_string() }), None),
     }
+}
+
+/// Awaits `fetch`, and lets the agent know for as long as it is slow.
+async fn report_if_slow<T>(
+    fetch: impl Future<Output = T>,
+    handle: &ExecutorHandle,
+    events: &EventSender,
+) -> T {
+    let mut fetch = std::pin::pin!(fetch);
+    if let Ok(fetched) = tokio::time::timeout(SLOW_FETCH_TIME, &mut fetch).await {
+        return fetched;
+    }
+    // Sending fails only if the worker's loop has ended.
+    _ = events.send((handle.executor, ExecutorEvent::FetchIsSlow)).await;
+    let fetched = fetch.await;
+    _ = events.send((handle.executor, ExecutorEvent::SlowFetchEnded)).await;
+    fetched
 }
 
 /// Checks that a request to store data comes from a running task and carries a file.

@@ -15,6 +15,7 @@ use allhands_common::wire::client::{PersistRequest, Placement};
 use allhands_protocol::{Event, JobKind};
 
 use super::{JobRequestError, Session};
+use crate::progress::Progress;
 
 /// The blobs that the job's calls refer to, and whether workers have stored each.
 #[derive(Debug, Default)]
@@ -22,6 +23,8 @@ pub(super) struct JobBlobs {
     blobs: SortedMap<BlobId, PersistedBlob>,
     /// How many of the blobs workers have stored.
     stored_count: usize,
+    /// Whether a wait has timed out. It has had its line, so those that go on with it have none.
+    has_waited_long: bool,
 }
 
 #[derive(Debug)]
@@ -46,6 +49,11 @@ pub enum PlacementError {
 }
 
 impl JobBlobs {
+    /// Whether workers have yet to store one of the blobs.
+    fn is_pending(&self) -> bool {
+        self.stored_count != self.blobs.len()
+    }
+
     /// The blobs that failed to reach workers. With `only_permanent`, only those for which waiting
     /// cannot help.
     fn stuck_blobs(&self, only_permanent: bool) -> Vec<(BlobId, Placement)> {
@@ -144,15 +152,18 @@ impl Session {
     /// # Errors
     /// Some blobs have not reached workers.
     pub fn wait_for_blobs_stored(&self, timeout: Duration) -> Result<(), PlacementError> {
+        let table = self.detached_job.table();
+        let is_news = table.persistence.is_pending() && !table.persistence.has_waited_long;
+        drop(table);
+        let _progress = is_news.then(|| {
+            Progress::begin("waiting for workers to store the job's arrays and large arguments")
+        });
         loop {
             let before = self.detached_job.table().persistence.stored_count;
             let waited = self.detached_job.wait_for(Some(timeout), |table| {
                 let stuck = table.persistence.stuck_blobs(true);
                 match stuck.is_empty() {
-                    true if table.persistence.stored_count == table.persistence.blobs.len() => {
-                        Some(Ok(()))
-                    }
-                    true => None,
+                    true => (!table.persistence.is_pending()).then_some(Ok(())),
                     false => Some(Err(PlacementError::Stuck(stuck))),
                 }
             });
@@ -161,7 +172,8 @@ impl Session {
                 Err(JobRequestError::TimedOut) => {}
                 Err(unknown) => return Err(PlacementError::Unknown(unknown)),
             }
-            let table = self.detached_job.table();
+            let mut table = self.detached_job.table();
+            table.persistence.has_waited_long = true;
             let kept = table.persistence.stored_count;
             let stuck = table.persistence.stuck_blobs(false);
             let coming = table.persistence.blobs_in_transit();

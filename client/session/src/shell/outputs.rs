@@ -190,7 +190,7 @@ impl Shell {
                     all_lookups.extend(lookups);
                 }
             } else {
-                return true;
+                return !self.holdups.is_repeated_by(note);
             }
             false
         });

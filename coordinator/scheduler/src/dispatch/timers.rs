@@ -178,7 +178,7 @@ impl Dispatcher {
                 Timer::ValueReplicas => self.values.timer_fired(),
                 Timer::Recovery => self.on_recovery_timer(now, state, out),
                 Timer::DelayedOrders(id) => self.workers.flush_delayed_orders(id),
-                Timer::UnstartedJobs => self.check_unstarted_jobs(now, state),
+                Timer::UnstartedJobs => self.check_unstarted_jobs(now, state, out),
                 Timer::Wake => {}
             }
         }

@@ -29,6 +29,7 @@ use allhands_common::resources::Resources;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 use allhands_common::wire::driver::SPOT_RESOURCE;
+use allhands_common::wire::holdup::Preparation;
 use allhands_common::wire::measurement::{FileMode, PathMode};
 use allhands_common::wire::worker::{Order, Registration};
 use smallvec::SmallVec;
@@ -118,6 +119,8 @@ pub(super) struct Worker {
     lent_slots: SortedMap<JobId, u32>,
     /// The attempts that wait for their program to start.
     starting_attempts: SortedSet<AttemptId>,
+    /// What it has said since its last heartbeat that it is doing for attempts that do not compute.
+    preparations: SortedMap<AttemptId, Preparation>,
     /// How many slot-occupying ranges are expected to run longer than a network round trip. A range
     /// counts once for each slot that it is spread over.
     long_running_ranges: u32,
@@ -423,6 +426,7 @@ impl Workers {
                 saved: Resources::cpus(0),
                 lent_slots: SortedMap::new(),
                 starting_attempts: SortedSet::new(),
+                preparations: SortedMap::new(),
                 long_running_ranges,
                 is_present: false,
                 is_declared_lost: false,

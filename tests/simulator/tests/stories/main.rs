@@ -25,6 +25,7 @@ mod graph_forwards;
 mod graph_many;
 mod graph_random;
 mod graph_unknown_tasks;
+mod holdups;
 mod limits;
 mod locality;
 mod logs;

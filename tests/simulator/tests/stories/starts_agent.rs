@@ -8,6 +8,7 @@ use allhands_common::id::{BootId, ExecutorId, JobId, Term, WorkerId};
 use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
+use allhands_common::wire::holdup::Preparation;
 use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, ToWorker, WorkerBatch};
 use bytes::Bytes;
@@ -228,6 +229,31 @@ fn report_of_slow_process_startup_is_sent_only_to_leaders_that_support_it() {
     machine.step(jobs());
     machine.ready(slow);
     assert_eq!(measured(&machine.wait(250)), []);
+}
+
+#[test]
+fn worker_says_what_it_does_for_a_task_while_that_does_not_compute() {
+    let mut machine = Machine::new(1);
+    machine.step(AgentEvent::Leader(ToWorker::Jobs(vec![JobId(0)])));
+    let after = |machine: &mut Machine, ms| {
+        measured(&machine.wait(ms)).into_iter().find_map(|measurement| match measurement {
+            Measurement::Preparing(all) => Some(all),
+            _ => None,
+        })
+    };
+    let first = |preparation| Some(vec![(attempt(0), preparation)]);
+    machine.step(AgentEvent::ProgramFailed(program().id, death()));
+    machine.run(0, 1, 1);
+    assert_eq!(after(&mut machine, 750), None);
+    assert_eq!(after(&mut machine, 250), first(Preparation::FetchingProgram));
+    let executor = machine.step(AgentEvent::ProgramReady(program().id)).spawned[0];
+    assert_eq!(after(&mut machine, 250), first(Preparation::StartingProcess));
+    machine.ready(executor);
+    assert_eq!(after(&mut machine, 250), None);
+    machine.step(AgentEvent::Executor(executor, ExecutorEvent::FetchIsSlow));
+    assert_eq!(after(&mut machine, 250), first(Preparation::FetchingData));
+    machine.step(AgentEvent::Executor(executor, ExecutorEvent::SlowFetchEnded));
+    assert_eq!(after(&mut machine, 250), None);
 }
 
 #[test]

@@ -1,20 +1,24 @@
-//! Jobs that have started no task yet. After ten seconds in the queue, such a job shows as queued,
-//! and its program is told once what it waits for.
+//! Jobs that have no result yet. While none of a job's tasks computes, its program is told every
+//! second what holds it up, for a terminal. After ten seconds in the queue, a job that has started
+//! no task shows as queued, and its program gets one notice, which also goes into logs.
 
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
+use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::resources::{MemorySize, Resources};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
+use allhands_common::wire::client::ToClient;
+use allhands_common::wire::holdup::{Holdup, Preparation};
 
-use crate::State;
 use crate::dispatch::{Dispatcher, Timer};
+use crate::{Action, State};
 
 const QUEUED_AFTER: Duration = Duration::from_secs(10);
+const HELD_UP_AFTER: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -23,17 +27,23 @@ pub(in crate::dispatch) struct UnstartedJobs {
     has_timer: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct UnstartedJob {
     /// Since when a task has been waiting for nothing but a worker.
     waiting_since: Option<Instant>,
     needs_notice: bool,
+    /// Whether a worker has begun with one of its tasks. It never counts as queued then.
+    has_started: bool,
+    /// What a worker was doing for it at the last check.
+    preparation: Option<Preparation>,
 }
 
-/// How far the tasks have got that workers have been given of a job.
+/// How far the tasks have got that workers have been given of a job. The furthest one counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Assignment {
-    Waiting(BatchId),
-    Started,
+    Waiting(BatchId, WorkerId),
+    Preparing(Preparation, WorkerId),
+    Computing,
 }
 
 impl Dispatcher {
@@ -43,7 +53,7 @@ impl Dispatcher {
         (waited >= QUEUED_AFTER).then_some(waited.as_millis() as u64)
     }
 
-    /// Watches a job until one of its tasks starts. An earlier leader may have sent its notice.
+    /// Watches a job until one of its tasks ends. An earlier leader may have sent its notice.
     pub(in crate::dispatch) fn watch_first_start(
         &mut self,
         now: Instant,
@@ -53,7 +63,7 @@ impl Dispatcher {
         self.unstarted_jobs
             .by_job
             .entry(job)
-            .or_insert(UnstartedJob { waiting_since: None, needs_notice });
+            .or_insert(UnstartedJob { needs_notice, ..UnstartedJob::default() });
         self.schedule_unstarted_check(now);
     }
 
@@ -69,17 +79,30 @@ impl Dispatcher {
         }
     }
 
-    pub(in crate::dispatch) fn check_unstarted_jobs(&mut self, now: Instant, state: &State) {
+    pub(in crate::dispatch) fn check_unstarted_jobs(
+        &mut self,
+        now: Instant,
+        state: &State,
+        out: &mut Vec<Action>,
+    ) {
         let jobs = core::mem::take(&mut self.unstarted_jobs).by_job;
         let assignments = self.assignments_of(&jobs);
-        for (id, mut job) in jobs.into_iter().filter(|(id, _)| state.jobs.contains_key(id)) {
-            let assigned = match assignments.get(&id) {
-                Some(Assignment::Started) => continue,
-                Some(Assignment::Waiting(batch)) => Some(*batch),
-                None => None,
+        for (id, mut job) in jobs {
+            let Some(session) = state.jobs.get(&id).map(|job| job.session) else { continue };
+            let assignment = assignments.get(&id).copied();
+            let batch = match assignment {
+                None => self.backlog.queues().first_of(id),
+                Some(Assignment::Waiting(batch, _)) => Some(batch),
+                Some(Assignment::Preparing(..) | Assignment::Computing) => {
+                    job.has_started = true;
+                    None
+                }
             };
-            let batch = assigned.or_else(|| self.backlog.queues().first_of(id));
+            let batch = batch.filter(|_| !job.has_started);
             job.waiting_since = batch.map(|_| job.waiting_since.unwrap_or(now));
+            if let Some(holdup) = self.find_holdup(now, state, &mut job, assignment, batch) {
+                self.clients.send(session, ToClient::Holdup(holdup), out);
+            }
             // A program sees by itself that the cluster has no worker.
             if let Some((batch, since)) = batch.zip(job.waiting_since)
                 && now.since(since) >= QUEUED_AFTER
@@ -111,12 +134,63 @@ impl Dispatcher {
         }
         for (id, attempt) in self.attempts.all().iter().filter(|(_, it)| jobs.contains_key(&it.job))
         {
-            let assignment = found.entry(attempt.job).or_insert(Assignment::Waiting(attempt.batch));
-            if attempt.is_running || self.workers.is_starting(*id, attempt) {
-                *assignment = Assignment::Started;
-            }
+            let assignment = match self.workers.preparation_of(*id, attempt) {
+                Some(preparation) => Assignment::Preparing(preparation, attempt.worker),
+                None if attempt.is_running => Assignment::Computing,
+                None => Assignment::Waiting(attempt.batch, attempt.worker),
+            };
+            let furthest = found.entry(attempt.job).or_insert(assignment);
+            *furthest = assignment.max(*furthest);
         }
         found
+    }
+
+    /// What has held up a job for a while, if that is certain. `queued` is its batch that waits
+    /// for a worker.
+    fn find_holdup(
+        &self,
+        now: Instant,
+        state: &State,
+        job: &mut UnstartedJob,
+        assignment: Option<Assignment>,
+        queued: Option<BatchId>,
+    ) -> Option<Holdup> {
+        let before = job.preparation.take();
+        let worker = match assignment {
+            Some(Assignment::Computing) => return None,
+            Some(Assignment::Preparing(preparation, worker)) => {
+                // A worker reports it after one second, so two checks in a row make two seconds.
+                job.preparation = Some(preparation);
+                return (before == job.preparation)
+                    .then(|| Holdup::Worker(state.worker_name(worker), preparation));
+            }
+            Some(Assignment::Waiting(_, worker)) => Some(worker),
+            None => None,
+        };
+        let id = queued.filter(|_| job.needs_notice && self.workers.slots() > 0)?;
+        if now.since(job.waiting_since?) < HELD_UP_AFTER {
+            return None;
+        }
+        let batch = state.batches.get(&id)?;
+        let need = &batch.spec.policy.resources;
+        let is_certain = match worker {
+            Some(worker) => self.slots_left_by_others(worker, batch.job)? < need.cpus,
+            None => {
+                !self.workers.any_can_run(need, &state.job_of(batch)?.program)
+                    || !self.top_slot_holders(state, batch.job).is_empty()
+            }
+        };
+        self.describe_wait(state, id).filter(|_| is_certain).map(Holdup::Queued)
+    }
+
+    /// The slots of a worker in which no task of another job than `own` runs.
+    fn slots_left_by_others(&self, id: WorkerId, own: JobId) -> Option<u32> {
+        let worker = self.workers.get(&id)?;
+        let running = worker.attempts.iter().filter_map(|id| {
+            let attempt = self.attempts.get(id).filter(|it| it.job != own && it.is_running)?;
+            (!self.workers.is_starting(*id, attempt)).then(|| attempt.held_resources().cpus)
+        });
+        Some(running.fold(worker.capacity.cpus, u32::saturating_sub))
     }
 
     fn describe_wait(&self, state: &State, id: BatchId) -> Option<String> {

@@ -6,8 +6,11 @@
 //! installation. Ranges that wait on a warm worker stay, because a task that is slow to start
 //! everywhere would otherwise visit every worker.
 
+use alloc::vec::Vec;
+
 use allhands_common::id::{AttemptId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
+use allhands_common::wire::holdup::Preparation;
 
 use super::classes::ClassId;
 use super::{FULL_LOAD, Worker, Workers};
@@ -39,10 +42,27 @@ impl Workers {
         self.slot_lenders.insert(id);
     }
 
+    pub(super) fn note_preparing(&mut self, id: WorkerId, all: Vec<(AttemptId, Preparation)>) {
+        if let Some(worker) = self.by_id.get_mut(&id) {
+            worker.preparations = all.into_iter().collect();
+        }
+    }
+
+    /// What an attempt's worker has said that it is doing, if none of its tasks computes.
+    pub(in crate::dispatch) fn preparation_of(
+        &self,
+        id: AttemptId,
+        attempt: &Attempt,
+    ) -> Option<Preparation> {
+        let exact = self.get(&attempt.worker)?.preparations.get(&id).copied();
+        exact.or_else(|| self.is_starting(id, attempt).then_some(Preparation::FetchingOrStarting))
+    }
+
     pub(super) fn forget_starting(&mut self, id: WorkerId) {
-        if self.slot_lenders.remove(&id)
-            && let Some(worker) = self.by_id.get_mut(&id)
-        {
+        let was_lender = self.slot_lenders.remove(&id);
+        let Some(worker) = self.by_id.get_mut(&id) else { return };
+        worker.preparations.clear();
+        if was_lender {
             worker.lent_slots.clear();
             worker.starting_attempts.clear();
         }

@@ -89,6 +89,7 @@ impl Dispatcher {
                         Measurement::Starting(all) => {
                             self.workers.note_starting(&self.attempts, id, &all);
                         }
+                        Measurement::Preparing(all) => self.workers.note_preparing(id, all),
                         Measurement::Leaving(wish) => self.note_leaving(id, wish),
                         Measurement::Disk(fault) => self.note_disk_fault(now, state, id, fault),
                         Measurement::Paths(paths) => {

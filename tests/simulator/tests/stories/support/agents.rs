@@ -10,6 +10,7 @@ use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{FromClient, ToClient};
+use allhands_common::wire::holdup::Holdup;
 use allhands_common::wire::note::TaskMessage;
 use allhands_common::wire::worker::{Order, Registration, ToWorker};
 use allhands_scheduler::{Action, Event};
@@ -51,6 +52,7 @@ pub(crate) struct Agents {
     pub(crate) loaded: Vec<TaskRange>,
     /// What the program was told to print.
     pub(crate) notices: Vec<String>,
+    pub(crate) holdups: Vec<Holdup>,
 }
 
 impl Agents {
@@ -67,6 +69,7 @@ impl Agents {
             assigned: Vec::new(),
             loaded: Vec::new(),
             notices: Vec::new(),
+            holdups: Vec::new(),
         }
     }
 
@@ -171,6 +174,10 @@ impl Agents {
                         TaskMessage::Line(line) => Some(line.text),
                         _ => None,
                     }));
+                    continue;
+                }
+                Action::SendToClient { message: ToClient::Holdup(holdup), .. } => {
+                    self.holdups.push(holdup);
                     continue;
                 }
                 _ => continue,
