@@ -104,6 +104,8 @@ class Executor(futures.ProcessPoolExecutor):
     _SIZE_OPTION = "max_workers"
     #: Whether the standard class would still fork if it had to replace its processes.
     _FORKS_REPLACEMENTS = False
+    #: Whether the program has asked for the standard class.
+    _IS_UNPORTED = False
 
     def __init__(
         self,
@@ -150,12 +152,14 @@ class Executor(futures.ProcessPoolExecutor):
             workers=max_workers or 0,
             workers_option=self._SIZE_OPTION,
             is_like_fork=may_fork and _start_method(mp_context) == "fork",
+            is_unported=self._IS_UNPORTED,
             **settings,
         )
         # Keep the processes alive for pending futures, even if the executor is garbage-collected.
         caller.arrays.in_use[id(self._shutdown_pipes)] = self._shutdown_pipes
         self._pool = FuturePool(caller, 1 if max_workers == 1 else settings.get("n_jobs"))
         self._limit = max_workers
+        self._replaces_processes = max_tasks_per_child is not None
         self._lock = threading.RLock()
         self._is_shut_down = False
         self._may_chunk = not _policy.has_per_call_options(settings)
@@ -356,6 +360,7 @@ class Executor(futures.ProcessPoolExecutor):
         """
         with self._lock:
             self._is_shut_down = True
+            self._pool.caller.release_fork()
         if cancel_futures:
             self._pool.cancel(running=False)
         try:

@@ -31,6 +31,10 @@ CLUSTER_PROCESSES_MIN = 256
 PORTION_CHUNKS_MAX = 1024
 PORTION_SECONDS = 0.1
 
+#: A pool whose initializer holds a queue waits this long for a first call, which would tell it
+#: the packages that its processes need.
+START_DELAY_SECONDS = 0.2
+
 _pools: "weakref.WeakSet[Pool]" = weakref.WeakSet()
 os.register_at_fork(after_in_child=_pools.clear)
 
@@ -127,6 +131,18 @@ class Pool(multiprocessing.pool.Pool):
         self._feeders: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
         self._executor._pool.window.is_cancellable = False
         _pools.add(self)
+        self._is_unused = True
+        if self._executor._pool.caller.has_shared_initializer:
+            timer = threading.Timer(START_DELAY_SECONDS, self._start_processes)
+            timer.daemon = True
+            timer.start()
+
+    def _start_processes(self) -> None:
+        """Run the initializer although there is no call: it may do all the work, from a queue."""
+        with self._executor._lock:
+            if self._is_unused and not self._is_closed:
+                for _ in range(self._processes):
+                    self._apply((int, (), {}), None, None)
 
     @property
     def _processes(self) -> int:
@@ -273,7 +289,11 @@ class Pool(multiprocessing.pool.Pool):
         ...     result.get()
         1
         """
+        if self._executor._pool.caller.has_shared_initializer:
+            self._start_processes()
         self._is_closed = True
+        if not any(feeder.is_alive() for feeder in list(self._feeders)):
+            self._executor._pool.caller.release_fork()
 
     def terminate(self) -> None:
         """Stop all calls. Leaving a `with` block does this too.
@@ -323,6 +343,10 @@ class Pool(multiprocessing.pool.Pool):
         if self._is_closed:
             raise ValueError("Pool not running")
 
+    def _begin_use(self) -> None:
+        self._check_running()
+        self._is_unused = False
+
     def _is_terminated(self) -> bool:
         return self._was_terminated
 
@@ -339,7 +363,7 @@ class Pool(multiprocessing.pool.Pool):
     def _apply(
         self, call: Call, *callbacks: Callback, is_awaited: bool = False
     ) -> AsyncResult[Any]:
-        self._check_running()
+        self._begin_use()
         if callbacks != (None, None):
             expect_callback()
         result: AsyncResult[Any] = AsyncResult(self._is_terminated, *callbacks)
@@ -354,7 +378,7 @@ class Pool(multiprocessing.pool.Pool):
         *callbacks: Callback,
         is_awaited: bool = False,
     ) -> MapResult[Any]:
-        self._check_running()
+        self._begin_use()
         items = iterable if _is_sliceable(iterable) else list(iterable)
         if size is None or not items:
             processes = max(self._processes, CLUSTER_PROCESSES_MIN * self._may_grow)
@@ -382,7 +406,7 @@ class Pool(multiprocessing.pool.Pool):
     def _imap(
         self, each: "_Each", iterable: Iterable[Any], size: int, *, is_ordered: bool
     ) -> ResultIterator[Any]:
-        self._check_running()
+        self._begin_use()
         size = self._chunk_size(size)
         self._executor._before_calls(each.function)
         mapping = self._executor._open_map(1)

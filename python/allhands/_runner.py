@@ -133,7 +133,7 @@ class _Runner:
     def __init__(self, context_applier: ContextApplier) -> None:
         self._context_applier = context_applier
         self._context = b""
-        self._is_initialized = self._has_settings = False
+        self._is_initialized = self._has_settings = self._has_run_tasks = False
         #: The program's changes to its modules and its warning filters, until they are applied.
         self._settings: _settings.Modules | None = None
         #: What the program has set in installed modules, until the first task compares it.
@@ -262,13 +262,19 @@ class _Runner:
             _load(_process_setup.apply, of_process)
             self._has_settings = True
         for library in libraries[self._library_count :]:
-            _load(_library_globals.apply, _load(unpack, library), not self._is_initialized)
+            apply = partial(
+                _library_globals.apply,
+                has_initialized=self._is_initialized,
+                has_run_tasks=self._has_run_tasks,
+            )
+            _load(apply, _load(unpack, library))
             self._library_count += 1
         if len(parcels) > 1 and not self._is_initialized:
             self._initialize(parcels[1])
 
     def _begin_task(self, ancestry: _nesting.Ancestry | None) -> None:
         self._apply_settings()
+        self._has_run_tasks = True
         if self._stores:
             check, self._stores = partial(_stores.warn_of_lost, self._stores), []
             _imports.after_imports.append(check)

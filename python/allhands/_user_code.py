@@ -5,7 +5,7 @@ import threading
 import warnings
 from typing import Any, NamedTuple
 
-_SKIPPED_PACKAGES = "allhands", "concurrent", "joblib", "multiprocessing"
+_SKIPPED_PACKAGES = "allhands", "cloudpickle", "concurrent", "joblib", "multiprocessing"
 
 
 class Line(NamedTuple):

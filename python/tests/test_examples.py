@@ -65,8 +65,9 @@ def test_downloads_example_sends_its_requests_concurrently(server):
 
 
 def test_primes_example_prints_the_same_with_and_without_allhands():
-    command = [sys.executable, "-m", "allhands", EXAMPLES / "primes.py"]
-    assert subprocess.check_output(command, text=True) == run("primes.py") == "9592 primes\n"
+    command = [sys.executable, "-m", "allhands", "primes.py"]
+    printed = subprocess.check_output(command, cwd=EXAMPLES, text=True)
+    assert printed == run("primes.py") == "9592 primes\n"
 
 
 def test_cube_example_prints_the_expected_output():

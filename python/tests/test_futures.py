@@ -118,6 +118,7 @@ def test_exceptions_keep_their_types(executor):
     assert executor.submit(sys.exit, 3).exception().code == 3
 
 
+@pytest.mark.filterwarnings("ignore:a call will not run")
 def test_unpicklable_values_fail_their_future(executor):
     class Unreadable:
         def __reduce__(self):

@@ -149,6 +149,22 @@ def test_function_that_a_library_has_pickled_finds_its_globals(program, project,
     """)
 
 
+def test_typed_dict_and_protocol_of_the_script_travel(program):
+    program("""
+        import allhands, typing
+
+        class Row(typing.TypedDict):
+            size: int
+
+        @typing.runtime_checkable
+        class Sized(typing.Protocol):
+            def __len__(self): ...
+
+        read = lambda: (Row(size=1), Row.__required_keys__, isinstance([], Sized))
+        assert allhands.task(read)() == read()
+    """)
+
+
 @pytest.mark.nightly
 def test_task_of_a_notebook_has_display(program):
     ended = program("""

@@ -39,7 +39,9 @@ if sys.version_info >= (3, 14):
         program(f"""
     import allhands, dataclasses, helper, typing
     {CALLS}{outer}
-    def total(values: Sequence[int], start: int = 0) -> np.ndarray:
+    type Rows = list[Undefined]
+
+    def total(values: Sequence[int], start: int = 0, rows: Rows = ()) -> np.ndarray:
         return sum(values)
 
     class Pair(typing.NamedTuple):

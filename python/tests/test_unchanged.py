@@ -47,7 +47,7 @@ def both(run):
         files = {
             f"{PACKAGES}/{name}" if "lib" in name else name: one for name, one in files.items()
         }
-        fork = "import multiprocessing; multiprocessing.set_start_method('fork')"
+        fork = "import multiprocessing; multiprocessing.set_start_method('fork', force=True)"
         forked = run("main.py", files=files | {"main.py": fork + textwrap.dedent(script)})
         ours = run("-m", "allhands", "main.py")
         told = [line for line in ours.stderr.splitlines() if "Warning: " in line]
@@ -229,9 +229,9 @@ def test_each_called_module_brings_its_globals_unless_an_initializer_may_have_se
                 print(*executor.map(functools.partial(lib.b.get), range(2), chunksize=2))
     """
     module = "value = 0\ndef put(new): global value; value = new\ndef get(*_): return value"
-    forked, ours, [told] = both(script, lib_a=module, lib_b=module)
+    forked, ours, told = both(script, lib_a=module, lib_b=module)
     assert ours == forked
-    assert "lib.b.value to tasks: the pool's initializer has already run" in told
+    assert "lib.b.value to tasks: the pool's initializer has already run" in told[-1]
 
 
 @pytest.mark.usefixtures("cluster")
@@ -240,7 +240,7 @@ def test_shared_object_at_the_top_of_a_module_gives_a_warning(both, module):
     text = """
         import multiprocessing, threading, numpy as np
         harmless = threading.Lock()
-        lock, count = multiprocessing.Lock(), multiprocessing.Value("i")
+        lock, count = multiprocessing.Lock(), {"all": multiprocessing.Value("i")}
         grid = np.frombuffer(multiprocessing.RawArray("d", 4))
         def work(): ...
     """
@@ -334,6 +334,143 @@ def test_lost_setting_of_an_installed_module_gives_a_warning(program, project):
         "reprlib.aRepr.maxlist",
     ]
     assert "program.py, line 6)" in forked
+
+
+@pytest.mark.usefixtures("cluster")
+def test_rarer_kinds_of_state_in_a_library_reach_tasks(both):
+    library = """
+        import multiprocessing, threading
+        from concurrent.futures import ProcessPoolExecutor
+        from lib import config
+
+        class Slotted:
+            __slots__ = ("size",)
+
+        class Engine:
+            def run(self): return "slow"
+
+        __hidden, SLOTTED, local, pool = 0, Slotted(), threading.local(), None
+
+        def fast(self): return "fast"
+
+        def read(slotted=SLOTTED):
+            own = __hidden, slotted.size, Engine().run(), read.note, local.name
+            return own, config.SCALE, late()
+
+        def compute(size):
+            global __hidden, pool, late
+            def late(): return size, __hidden
+            __hidden = SLOTTED.size = read.note = local.name = config.SCALE = size
+            Engine.run = fast
+            with multiprocessing.Pool(1) as pool:
+                config.SCALE = None
+                first = pool.apply(read)
+            with ProcessPoolExecutor(1) as pool:
+                return first, pool.submit(read).result()
+    """
+    script = "\nimport lib.engine\nprint(lib.engine.compute(3))"
+    forked, ours, told = both(script, lib_engine=library, lib_config="SCALE = 1")
+    assert (ours, told) == (forked, [])
+
+
+@pytest.mark.parametrize(
+    "memory", ["multiprocessing.RawArray('d', 2)", "mmap.mmap(-1, 16)", "block.buf"]
+)
+def test_writes_to_shared_memory_are_not_lost_in_silence(cluster, both, memory):
+    script = f"""
+        import mmap, numpy as np
+        from multiprocessing.shared_memory import SharedMemory
+
+        def keep(array): global kept; kept = array
+        def through_initargs(): kept[0] = 1
+        def through_global(): grid[1] = 1
+
+        block = SharedMemory(create=True, size=16)
+        grid = np.frombuffer({memory})
+        with multiprocessing.Pool(1, keep, [grid]) as pool:
+            pool.apply(through_initargs)
+        with multiprocessing.Pool(1) as pool:
+            pool.apply(through_global)
+        print(*grid)
+        block.unlink()
+    """
+    forked, ours, told = both(script)
+    if cluster == "embedded" and "RawArray" in memory:
+        assert (ours, told) == (forked, [])
+    else:
+        assert ours == "1.0 0.0\n"
+        assert "stays a standard one" in told[0]
+        assert "do not share the array in the global 'grid'" in told[1]
+
+
+@pytest.mark.parametrize("change", ["state[0] += 1", "state[1]['a'][0] = 1", "state[2][-1] = 1"])
+def test_change_in_place_after_the_fork_gives_a_warning(both, change):
+    script = f"""
+        import numpy as np
+        class Lazy(list):
+            __len__ = __iter__ = None
+        def count(): return len(state)
+
+        unrelated, state = Lazy(), [np.zeros(3), {{"a": [0]}}, [0] * 2000]
+        with multiprocessing.Pool(1) as pool:
+            {change}
+            pool.apply(count)
+    """
+    *_, [told] = both(script)
+    assert "has changed its global 'state'" in told
+
+
+def test_initializer_that_works_from_a_queue_needs_no_call(both):
+    script = """
+        def serve(requests, answers):
+            answers.put("ready")
+            answers.put(2 * requests.get())
+
+        requests, answers = multiprocessing.Queue(), multiprocessing.Queue()
+        pool = multiprocessing.Pool(2, serve, [requests, answers])
+        print(answers.get(), answers.get())
+        requests.put(1), requests.put(1)
+        print(answers.get(), answers.get())
+        pool.close(), pool.join()
+    """
+    forked, ours, _ = both(script)
+    assert ours == forked
+
+
+def test_spawning_pool_warns_only_of_what_the_top_of_the_script_sets(both):
+    script = """
+        import own, reprlib
+        own.mode = reprlib.aRepr.maxlist = 2
+        if __name__ == "__main__":
+            reprlib.aRepr.maxdict = 2
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                pool.apply(own.work)
+    """
+    *_, told = both(script, own="import reprlib\nmode = 1\ndef work(): ...")
+    named = [line.partition("setting of ")[2].split()[0] for line in told]
+    assert named == ["own.mode", "reprlib.aRepr.maxlist"]
+
+
+def test_pools_keep_no_earlier_globals_alive(program):
+    program("""
+        import allhands, gc, multiprocessing, weakref
+
+        class Data:
+            def size(self, _): return data is not None
+
+        with allhands.pools():
+            for end in ["pool.close()", "pool.terminate()", "results[0].get()"]:
+                earlier = []
+                for _ in range(7):
+                    data = Data()
+                    earlier.append(weakref.ref(data))
+                    pool = multiprocessing.get_context("fork").Pool(1)
+                    results = [pool.apply_async(data.size, [0])]
+                    results[0].wait()
+                    exec(end)
+                gc.collect()
+                assert not any(one() for one in earlier[: 1 if "get" in end else -1]), end
+    """)
 
 
 SHOW = """

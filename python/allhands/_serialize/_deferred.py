@@ -59,6 +59,14 @@ def signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function, **options)
 
 
+def value_of_alias(alias: Any) -> object:
+    """What a `type` statement names, or only its name if that cannot be evaluated."""
+    try:
+        return alias.__value__
+    except Exception:
+        return alias.__name__
+
+
 def reduce_forward_reference(reference: Any) -> Any:
     """A dataclass keeps these for the annotations that it could not evaluate."""
     return type(reference), (reference.__forward_arg__,)

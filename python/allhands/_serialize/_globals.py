@@ -22,6 +22,7 @@ from functools import partial
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
+from allhands import _user_code
 from allhands._serialize import (
     _deferred,
     _nested_pickles,
@@ -29,6 +30,7 @@ from allhands._serialize import (
     _reuse,
     _rounds,
     _script,
+    _sharing,
     _tensors,
     _versions,
 )
@@ -119,6 +121,8 @@ class CallSerializer:
         self.replaced: dict[Key, tuple[object, Version]] = {}
         #: With this, each global is taken once, with the value that a fork would have inherited.
         self.fork: Fork | None = None
+        #: Whether the program was written for a pool that forks, and has not been ported.
+        self.imitates_fork = False
         self._array_settings = arrays.settings()
         self._may_freeze = may_freeze and is_program
         self._frozen: dict[_reuse.Place, PickledGroup] = {}
@@ -167,6 +171,12 @@ class CallSerializer:
                 return False
         is_latest = pickled.versions.items() <= _versions.last_sent.items()
         return is_latest and pickled.settings == self.settings()
+
+    def release_fork(self) -> None:
+        """Let go of the globals, once no further call is made."""
+        if self.fork:
+            self.fork.release()
+            self._frozen.clear()
 
     def settings(self) -> object:
         """What a pickle depends on, besides its values."""
@@ -222,7 +232,7 @@ class _Packer:
         self.serializer = serializer
         self._call = call
         self._groups = groups
-        self._is_initializer = is_initializer
+        self.is_initializer = is_initializer
         self._settings = serializer.settings()
         self._frozen = None if is_initializer else serializer.frozen()
         #: The pickle of each group of globals, in the order in which they must be unpickled.
@@ -280,7 +290,7 @@ class _Packer:
         ]
         # An initializer's pickle omits the id of the run, so that the next `Parallel` sends the
         # same pickle and reuses the initialized processes.
-        round = b"" if self._is_initializer else self.serializer.round
+        round = b"" if self.is_initializer else self.serializer.round
         lazy = None
         if round and self.serializer.lifetime is Lifetime.CALL:
             lazy = [key for own, part in self.parts.items() if part.is_lazy for key in own]
@@ -338,7 +348,7 @@ class _Packer:
     def _find_or_pickle(self, keys: tuple[Key, ...]) -> PickledGroup:
         place = keys, self._settings
         arrays = self.serializer.arrays
-        if self._is_initializer:
+        if self.is_initializer:
             return self._pickle(keys)
         if self._frozen is not None:
             group = self._frozen.get(place)
@@ -448,7 +458,7 @@ class _Packer:
         """Whether an object that is in this global and in an argument must stay one object."""
         # In a process pool, arguments are copies. They must not replace an initialized global.
         return not (
-            self._is_initializer
+            self.is_initializer
             or self.serializer.is_pool
             or self._frozen is not None
             or holder in self.serializer.initialized
@@ -514,7 +524,7 @@ class _Packer:
 class _CallPickler(InputPickler):
     def __init__(self, packer: _Packer, keys: tuple[Key, ...]) -> None:
         super().__init__(packer.serializer.arrays)
-        if packer.serializer.fork and keys[0] != _CALL_KEY:
+        if packer.serializer.imitates_fork and (keys[0] != _CALL_KEY or packer.is_initializer):
             self.dispatch_table.update(THREAD_LOCK_REDUCERS)
         self._packer = packer
         self._keys = keys
@@ -558,14 +568,8 @@ class _CallPickler(InputPickler):
             # it.
             return outlasting, (next(self._preserved_numbers), Reduced(object))
         if not isinstance(value, DEFINITION_TYPES):
-            if kind.__name__ == "ndarray" and "multiprocessing.sharedctypes" in sys.modules:
-                from allhands._serialize import _multiprocessing
-
-                # A global array in shared memory stays shared, as it would in a forked process.
-                if self._keys[0] != _CALL_KEY and (
-                    view := _multiprocessing.reduce_view(value, self.arrays)
-                ):
-                    return view
+            if kind.__name__ == "ndarray" and (view := self._reduce_if_shared(value)):
+                return view
             return super().reduce_special(value)
         place = _script.qualified_name(value)
         if place and (key := (place[0], place[1][0])) not in self._keys:
@@ -597,6 +601,24 @@ class _CallPickler(InputPickler):
             namespace = Reduced(_script.receive, script, value.__globals__.get("__package__"))
             return make, (code, namespace, *more), state, *rest
         return reduced
+
+    def _reduce_if_shared(self, array: Any) -> Any:
+        """An array in shared memory stays shared, if a forked process would have inherited it."""
+        imitates_fork = self._packer.serializer.imitates_fork
+        is_for_initializer = imitates_fork and self._packer.is_initializer
+        if self._keys[0] == _CALL_KEY and not is_for_initializer:
+            return None
+        if "multiprocessing.sharedctypes" in sys.modules:
+            from allhands._serialize import _multiprocessing
+
+            if view := _multiprocessing.reduce_view(array, self.arrays):
+                return view
+        if imitates_fork and array.flags.writeable and _sharing.is_shared(array):
+            if is_for_initializer:
+                raise pickle.PicklingError("tasks cannot write to its array in shared memory")
+            name = f"the array in the global {self._keys[0][1]!r}"
+            _user_code.warn_without_raising(_sharing.unshared_text(name))
+        return None
 
     def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
         make, args, state, *_, fill = super().reduce_class(cls, make, args, state, *rest)

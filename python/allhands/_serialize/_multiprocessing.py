@@ -59,6 +59,8 @@ def reduce(value: Any, arrays: Arrays) -> Any:
             "cannot send a multiprocessing.Manager object to a cluster: "
             "other machines cannot reach the manager",
         )
+    if is_managed:
+        arrays.in_use[id(value)] = value
     is_memory = hasattr(value, "_wrapper") and type(type(value)).__module__ == "_ctypes"
     if not is_memory and not isinstance(value, (*_PROXIED_TYPES, sharedctypes.SynchronizedBase)):
         return NotImplemented

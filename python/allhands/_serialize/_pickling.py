@@ -131,7 +131,7 @@ class Pickler(_cloudpickle.Pickler):
             return _deferred.reduce_annotate_function(value)
         if kind is _deferred.LAZY_IMPORT_TYPE:
             return _deferred.reduce_lazy_import(value)
-        if kind.__module__ in STDLIB_MODULES:
+        if kind.__module__ in STDLIB_MODULES and not issubclass(kind, type):
             return reduce_stdlib_object(value)
         if kind.__module__ == "dataclasses" and kind.__name__ in ("_MISSING_TYPE", "_KW_ONLY_TYPE"):
             return getattr, (sys.modules["dataclasses"], kind.__name__[1:].removesuffix("_TYPE"))
@@ -292,7 +292,7 @@ def reduce_stdlib_object(value: Any) -> Any:
     if (kind.__module__, kind.__name__) == ("annotationlib", "ForwardRef"):
         return _deferred.reduce_forward_reference(value)
     if kind.__name__ == "TypeAliasType" and not _is_importable(value):
-        return _type_alias, (value.__name__, value.__value__)
+        return _type_alias, (value.__name__, _deferred.value_of_alias(value))
     return NotImplemented
 
 

@@ -72,6 +72,9 @@ class Preparer:
                 _reuse.start_sweeping()
         return prepared
 
+    def clear(self) -> None:
+        self._recent.clear()
+
     def prepare_once(self, values: list[Any], inline_bytes_max: int) -> Prepared:
         return self._finish(self._serializer.pickle(values, inline_bytes_max), inline_bytes_max)
 

@@ -7,23 +7,26 @@ sends them all, and each process takes those that differ from its own.
 import functools
 import pkgutil
 import sys
+import threading
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
+from concurrent.futures import Executor
 from contextlib import suppress
+from contextvars import ContextVar
 from importlib import import_module
+from multiprocessing.pool import Pool
 from pathlib import PurePath
-from types import FunctionType, MethodType, ModuleType
+from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
-from allhands._serialize import _deferred, _libraries, _script
+from allhands._serialize import _cloudpickle, _deferred, _libraries, _script, _sharing
 from allhands._serialize._arguments import ArgumentPickler, unpack_arguments
 from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays
 from allhands._serialize._fork import THREAD_LOCK_REDUCERS
 from allhands._serialize._globals import CallSerializer
 from allhands._serialize._pickling import Parcel, Reduced, unpack
 from allhands._serialize._state_digest import digest_of
-from allhands._shipping import _settings
 from allhands._shipping._sources import is_installed
 from allhands._wrapper import Applied
 
@@ -45,11 +48,12 @@ class Value(NamedTuple):
 
 class Library(NamedTuple):
     module: str
+    file: str
     values: list[Value]
 
 
 def modules_of(function: Any) -> list[str]:
-    """The installed modules, outside the standard library, whose code a call of `function` runs."""
+    """The installed modules, outside the standard library, that `function` is from or names."""
     names: list[object] = []
     functions = [function] * (not _libraries.only_sets_tqdm_lock(function))
     for one in functions:
@@ -63,9 +67,22 @@ def modules_of(function: Any) -> list[str]:
         else:
             is_function = type(one) is FunctionType
             names.append(one.__globals__.get("__name__") if is_function else _module_of(one))
+            names += _named_siblings(one) if is_function else []
             parts = [_script.attributes(one).get("__wrapped__")]
         functions += [part for part in parts if not any(part is seen for seen in functions)]
     return [name for name in names if isinstance(name, str) and is_library(name)]
+
+
+def _named_siblings(function: FunctionType) -> list[object]:
+    """The modules of its own package that a function names, as `config` in `config.SCALE`."""
+    found = function.__globals__
+    prefix = f"{str(found.get('__name__')).partition('.')[0]}."
+    if not is_library(str(found.get("__name__"))):
+        return []
+    used = [found.get(name) for name in _script.global_names(function.__code__)]
+    used += _cloudpickle.submodules(function.__code__, used)
+    modules = [one.__name__ for one in used if type(one) is ModuleType]
+    return [name for name in modules if f"{name}.".startswith(prefix)]
 
 
 def _module_of(value: object) -> object:
@@ -84,7 +101,8 @@ def is_library(module: str) -> bool:
 
 
 def take(module: str, serializer: CallSerializer) -> Library:
-    found = dict(_values(module))
+    earlier = serializer.fork.globals_of(module) if serializer.fork else None
+    found = dict(_values(module, earlier or vars(sys.modules[module])))
     names: dict[int, list[Name]] = {}
     for name, value in found.items():
         names.setdefault(id(value), []).append(name)
@@ -97,6 +115,8 @@ def take(module: str, serializer: CallSerializer) -> Library:
             own = list(dict.fromkeys(own + in_package.get(identity, [])))
         pickler = _ValuePickler(serializer.arrays, value, instances)
         try:
+            if hasattr(type(value), "__array_interface__") and _sharing.is_shared(value):
+                raise ValueError("it is in shared memory, of which tasks would get a copy")
             parcel = pickler.pack(_by_name(value) or value)
             definitions = pickler.definitions
             pickled: Any = (
@@ -106,13 +126,18 @@ def take(module: str, serializer: CallSerializer) -> Library:
         except Exception as error:
             pickled = repr(error)
         values.append(Value(own, _digest(module, value, instances), pickled, pickler.needs))
-    return Library(module, values)
+    return Library(module, str(sys.modules[module].__file__), values)
 
 
-def apply(library: Library, may_overwrite: bool) -> None:
-    """Give this process the program's values. Without `may_overwrite`, only warn of differences."""
-    import_module(library.module)
-    here = dict(_values(library.module))
+def apply(library: Library, *, has_initialized: bool, has_run_tasks: bool) -> None:
+    """Give this process the program's values.
+
+    If it has used the module before, a difference may be its own doing. What an initializer may
+    have set stays, and what a task may have set is replaced, both with a warning.
+    """
+    is_new = library.module not in sys.modules
+    module = import_module(library.module)
+    here = dict(_values(library.module, vars(module)))
     instances = _instances(here)
     replaced = set[Name]()
     pending = {name: value for value in library.values for name in value.names}
@@ -127,8 +152,11 @@ def apply(library: Library, may_overwrite: bool) -> None:
         own = {
             name: here.get(name, _ABSENT) for name in value.names if _is_in(library.module, name)
         }
-        if shared := [name for name, one in own.items() if _settings.is_shared(one)]:
-            _warn(_settings.unshared_text(_dotted(shared[0])))
+        if shared := [name for name, one in own.items() if _sharing.holds_shared(one)]:
+            _warn(_sharing.unshared_text(_dotted(shared[0])))
+            return
+        if module.__file__ != library.file and any(map(_is_installed_path, own.values())):
+            # This worker has the package elsewhere.
             return
         # A digest has only the names of the other globals, so it does not show their replacement.
         is_comparable = value.digest and replaced.isdisjoint(value.needs)
@@ -140,8 +168,16 @@ def apply(library: Library, may_overwrite: bool) -> None:
         if len(equal) == len(own):
             return
         try:
-            if not may_overwrite:
+            may_be_own = not is_new and any(
+                one is not None and one is not _ABSENT for one in own.values()
+            )
+            if may_be_own and has_initialized:
                 raise ValueError("the pool's initializer has already run, and may have set it")
+            if may_be_own and has_run_tasks:
+                _warn(
+                    f"the program's value of {_dotted(value.names[0])} replaces the one that "
+                    "earlier tasks have used, and may have set. Set it in an initializer"
+                )
             new = equal[0] if equal else _load(value, in_package)
             _assign(value, new)
             replaced.update(name for name, one in own.items() if one is not new)
@@ -173,6 +209,11 @@ def _load(value: Value, in_package: Callable[[], dict[int, list[Name]]]) -> obje
     elif not _is_instance(own) or type(own) is object:
         return new
     _script.attributes(own).update(_script.attributes(new))
+    for base in type(own).__mro__:
+        for slot in vars(base).values():
+            if type(slot) is MemberDescriptorType and "__slots__" in vars(base):
+                with suppress(AttributeError):
+                    slot.__set__(own, slot.__get__(new))
     return own
 
 
@@ -192,32 +233,75 @@ def _find(name: Name) -> Any:
     return found
 
 
-def _values(module: str) -> Iterator[tuple[Name, object]]:
-    """The module's globals and the attributes of its classes, without what the import defines."""
-    namespaces = [("", vars(sys.modules[module]))]
+def _values(module: str, its_globals: dict[str, Any]) -> Iterator[tuple[Name, object]]:
+    """The module's globals and the attributes of its definitions, without the definitions."""
+    functions = [one for one in list(its_globals.values()) if type(one) is FunctionType]
+    nested_code = {id(one) for function in functions for one in function.__code__.co_consts}
+    namespaces: list[tuple[str, Any]] = [("", its_globals)]
     for prefix, namespace in namespaces:
         for name, value in list(namespace.items()):
-            if name.startswith("__") or name == "_abc_impl" or _is_of_installation(value):
+            full_name = f"{module}:{prefix}{name}"
+            kind = type(value)
+            if name[:2] == name[-2:] == "__" or name == "_abc_impl" or _is_left_alone(value):
                 continue
-            if _home_of(value) == f"{module}:{prefix}{name}":
-                is_plain_class = isinstance(value, type) and not hasattr(value, "_member_map_")
-                namespaces += [(f"{prefix}{name}.", vars(value))] if is_plain_class else []
-            elif not (prefix and _is_descriptor(value, module)):
-                yield f"{module}:{prefix}{name}", value
+            if (
+                kind is FunctionType
+                and id(value.__code__) in nested_code
+                and value.__qualname__ == name
+            ):
+                yield full_name, _LateFunction(module, value)
+            elif _home_of(value) == full_name or issubclass(kind, threading.local):
+                has_attributes = issubclass(kind, FunctionType | threading.local) or (
+                    issubclass(kind, type) and not hasattr(value, "_member_map_")
+                )
+                namespaces += [(f"{prefix}{name}.", vars(value))] if has_attributes else []
+            elif not (prefix and _is_descriptor(value)):
+                yield full_name, value
 
 
-def _is_of_installation(value: object) -> bool:
-    """A worker may have the package at another path, and its imports at other stages."""
-    is_path = type(value) is str or issubclass(type(value), PurePath)
-    return is_installed(str(value)) if is_path else type(value) is _deferred.LAZY_IMPORT_TYPE
+def _is_left_alone(value: object) -> bool:
+    """Tasks cannot use the program's pools, and make their lazy imports themselves."""
+    kind = type(value)
+    return kind is _deferred.LAZY_IMPORT_TYPE or issubclass(kind, Pool | Executor)
 
 
-def _is_descriptor(value: Any, module: str) -> bool:
+def _is_installed_path(value: object) -> bool:
+    return (type(value) is str or issubclass(type(value), PurePath)) and is_installed(str(value))
+
+
+def _is_descriptor(value: Any) -> bool:
     """Whether an attribute of a class is a property or the like, and no function assigned later."""
     function = value.__func__ if type(value) in (staticmethod, classmethod) else value
-    if type(function) is FunctionType:
-        return str(function.__module__).partition(".")[0] == module.partition(".")[0]
-    return hasattr(type(value), "__get__")
+    if type(function) is not FunctionType:
+        return hasattr(type(value), "__get__")
+    is_of_script = _script.namespace(function.__module__) is not None
+    return not is_of_script and (function is not value or "<locals>" in function.__qualname__)
+
+
+class _LateFunction:
+    """A function that another has defined after `global`, so that pickle finds it by its name."""
+
+    def __init__(self, module: str, function: FunctionType) -> None:
+        cells = [*map(_cloudpickle.cell_value, function.__closure__ or ())]
+        self._parts = (
+            module,
+            function.__code__,
+            function.__defaults__,
+            function.__kwdefaults__,
+            cells,
+        )
+
+    def __reduce__(self) -> Any:
+        return _late_function, self._parts
+
+
+def _late_function(
+    module: str, code: Any, defaults: Any, keywords: Any, cells: list[object]
+) -> Any:
+    closure = tuple(map(CellType, cells))
+    function = FunctionType(code, vars(sys.modules[module]), None, defaults, closure)
+    function.__kwdefaults__ = keywords
+    return function
 
 
 def _home_of(value: Any) -> Name | None:
@@ -245,6 +329,9 @@ def _digest(module: str, value: object, instances: dict[int, Name]) -> bytes:
         return b"absent"
     if home := _home_of(value):
         return home.encode()
+    if type(value) is ContextVar:
+        # It cannot be sent, but a difference gives a warning.
+        value = value.get(None)
     package = module.partition(".")[0]
 
     def is_own(definition: Any) -> bool:
@@ -259,12 +346,11 @@ def _is_container(value: object) -> bool:
 
 
 def _is_instance(value: object) -> bool:
-    """Whether `value` is a sentinel, or an object whose state is all in its `__dict__`."""
+    """Whether `value` is a sentinel, or an object whose state is all in its attributes."""
     kind = type(value)
     if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
         return kind is object or kind.__name__.endswith("Namespace")
-    is_in_python = kind.__new__ is object.__new__ and not issubclass(kind, type)
-    return is_in_python and not any(vars(base).get("__slots__") for base in kind.__mro__)
+    return kind.__new__ is object.__new__ and kind is not _LateFunction
 
 
 def _names_in_package(module: str) -> dict[int, list[Name]]:

@@ -26,6 +26,7 @@ from typing import Any, NamedTuple, TypeAlias
 from allhands._serialize import _deferred, _script
 from allhands._serialize._globals import has_identity
 from allhands._serialize._pickling import BoundedBuffer, dumps
+from allhands._serialize._sharing import holds_shared
 from allhands._serialize._state_digest import OPAQUE_PACKAGES, digest_of
 from allhands._shipping import _process_settings
 
@@ -63,8 +64,6 @@ _expected_digests: dict[str, dict[Path, bytes]] = {}
 _is_changed = False
 
 _ABSENT: Any = object()
-
-_SHARING_MODULES = "managers", "queues", "shared_memory", "sharedctypes", "synchronize"
 
 #: A placeholder digest for an object whose attributes are hashed one by one and are its whole
 #: state.
@@ -283,39 +282,16 @@ def own_modules() -> list[str]:
 
 
 def shared_globals() -> list[str]:
-    """The locks and shared values that the imports of the program's own modules have made."""
-    return [
-        ".".join(path)
-        for module in own_modules()
-        for path, (identity, _) in _baselines[module].items()
-        if id(value := _find_quietly(path)) == identity and is_shared(value)
-    ]
-
-
-def _find_quietly(path: Path) -> object:
-    with suppress(TypeError):
-        return _find(path)
-    return None
-
-
-def is_shared(value: object) -> bool:
-    """Whether forks would share this object, as they do a lock of `multiprocessing`."""
-    kind = type(value)
-    if kind is memoryview or kind.__name__ == "ndarray":
-        with suppress(ValueError):
-            return is_shared(getattr(value, "obj" if kind is memoryview else "base"))
-    if type(kind).__module__ == "_ctypes":
-        return hasattr(value, "_wrapper")
-    package, _, module = str(kind.__module__).partition(".")
-    return package == "multiprocessing" and module in _SHARING_MODULES
-
-
-def unshared_text(name: str) -> str:
-    return (
-        f"tasks do not share {name} with the program or with each other, since each process "
-        "imports that module and makes its own. Pass it in `initargs`, or keep the pool on this "
-        "machine with the option `local`"
-    )
+    """The names in the program's own modules that hold a lock or shared memory."""
+    names = []
+    for module in own_modules():
+        for name, value in list(_globals(module).items()):
+            is_own_class = issubclass(type(value), type) and vars(value).get("__module__") == module
+            if not name.endswith("__") and holds_shared(
+                dict(vars(value)) if is_own_class else value
+            ):
+                names.append(f"{module}.{name}")
+    return names
 
 
 def snapshot_modules(is_like_fork: bool) -> Modules | None:

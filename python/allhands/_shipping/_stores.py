@@ -26,6 +26,8 @@ Steps: TypeAlias = tuple[str | list[object], ...]
 #: These describe a process or its pools. Tasks get their own, or the program's in another way.
 _IGNORED = "allhands.", "concurrent.", "multiprocessing.", "os.environ.", "os.environb.", "sys."
 
+_CELL = "a cell"
+
 
 class Store(NamedTuple):
     #: The target as it is written, and its file and line.
@@ -36,15 +38,23 @@ class Store(NamedTuple):
     digest: bytes
 
 
-def find() -> list[Store]:
-    """The stores in the script, the notebook and the user's modules, with the program's values."""
+def find(*, is_spawned: bool) -> list[Store]:
+    """The stores in the script, the notebook and the user's modules, with the program's values.
+
+    A spawned process would run the top of the script again. So with `is_spawned` only the stores
+    there count, but also those to the user's own modules.
+    """
     stores: dict[str, Store] = {}
+    sent_modules = [] if is_spawned else _settings.own_modules()
     for module, file, source in _own_sources():
+        if is_spawned and (module != "__main__" or file == _CELL):
+            continue
         # A notebook's cell may use the imports of other cells.
         found = _script.attributes(sys.modules.get(module)).copy().items()
         imported = tuple((name, one.__name__) for name, one in found if type(one) is ModuleType)
-        for text, line, steps in _targets(source, imported):
-            if store := _with_value(text, f"{file}, line {line}", steps):
+        for text, line, steps in _targets(source, imported, is_spawned):
+            store = _with_value(text, f"{file}, line {line}", steps)
+            if store and store.module not in sent_modules:
                 stores.setdefault(repr(steps), store)
     return list(stores.values())
 
@@ -56,7 +66,7 @@ def warn_of_lost(stores: list[Store]) -> None:
         if _digest(_follow(store.module, store.steps)) != store.digest:
             text = (
                 f"tasks do not get the program's setting of {store.text} ({store.place}), since "
-                "they import their packages anew. Make it in an initializer too"
+                "they import their modules anew. Make it in an initializer too"
             )
             warnings.warn(text, RuntimeWarning, stacklevel=1)
 
@@ -70,7 +80,7 @@ def _own_sources() -> Iterator[tuple[str, str, str | bytes]]:
     if "IPython" in sys.modules:
         for file, entry in list(linecache.cache.items()):
             if len(entry) == 4 and (file.startswith("<ipython-input-") or "/ipykernel_" in file):
-                yield "__main__", "a cell", "".join(entry[2])
+                yield "__main__", _CELL, "".join(entry[2])
     for module in _settings.own_modules():
         if source := _sources.loaded_text(module):
             yield module, str(sys.modules[module].__file__), source
@@ -87,7 +97,7 @@ def _with_value(text: str, place: str, steps: Steps) -> Store | None:
     # The last step is what the program has assigned, even if that is a module.
     prefixes = (".".join(names[:count]) for count in range(min(len(names), len(steps) - 1), 0, -1))
     module = next((one for one in prefixes if one in sys.modules), None)
-    if module is None or module in _settings.own_modules():
+    if module is None:
         return None
     rest = steps[module.count(".") + 1 :]
     value = _follow(module, rest)
@@ -120,7 +130,7 @@ def _digest(value: object) -> bytes:
 
 @functools.lru_cache(maxsize=4096)
 def _targets(
-    source: str | bytes, imported: tuple[tuple[str, str], ...]
+    source: str | bytes, imported: tuple[tuple[str, str], ...], only_top: bool
 ) -> list[tuple[str, int, Steps]]:
     try:
         # Python has already warned of whatever is odd in this source.
@@ -128,7 +138,14 @@ def _targets(
             body = ast.parse(source).body
     except (SyntaxError, ValueError):
         return []
+    if only_top:
+        body = [one for one in body if not _is_skipped_by_import(one)]
     return list(_targets_in_scope(body, dict(imported), []))
+
+
+def _is_skipped_by_import(statement: ast.stmt) -> bool:
+    is_guard = isinstance(statement, ast.If) and "__main__" in ast.unparse(statement.test)
+    return is_guard or isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
 
 
 def _targets_in_scope(

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeAlias, cast
 from allhands import _native
 from allhands._errors import ClusterError, LeaseExpiredError, ResultLostError, UnreadableResultError
 from allhands._formatting import arguments_text
-from allhands._serialize import _libraries, _run_report
+from allhands._serialize import _libraries, _run_report, _sharing
 from allhands._serialize._arguments import DEFINITIONS_MAX, ArgumentPickler, MissingDefinition
 from allhands._serialize._arrays import INLINE_BYTES_MAX, ArrayDirectory, Arrays
 from allhands._serialize._fork import Fork
@@ -80,6 +80,7 @@ class Caller:
     `retry_when`: takes an exception and returns whether to retry the call.
     `is_like_fork`: tasks see assignments such as `config.DEBUG = True` that the program made before
     its first call, as a forked process would.
+    `is_unported`: the program has asked for a standard pool, and may rely on more of one.
     `is_keyed`: the results are stored under keys that cover the program's current globals.
     `reads_all_results`: only this process reads the results.
     `workers`: what the program has given as its `workers_option`, if anything.
@@ -99,6 +100,7 @@ class Caller:
         may_share: bool = False,
         has_own_processes: bool = False,
         is_like_fork: bool = False,
+        is_unported: bool = False,
         is_single_call: bool = False,
         is_keyed: bool = False,
         reads_all_results: bool = False,
@@ -154,6 +156,8 @@ class Caller:
         self._serializer = CallSerializer(
             self.arrays, lifetime, is_program=not self._inherited, may_freeze=not is_keyed
         )
+        self._serializer.imitates_fork = is_like_fork and is_unported
+        self._is_unported = is_unported
         self.is_pool = self._serializer.is_pool
         self._preparer = Preparer(self._serializer, reads_all_results=reads_all_results)
         #: The program's pickled changes to its modules. `_reload_count` is the reload count when
@@ -175,6 +179,8 @@ class Caller:
         # Set after pickling the initializer, so that the modules' state is captured at the first
         # call.
         self._has_modules = has_own_processes
+        #: Whether the initializer holds a queue or the like, through which it reaches the program.
+        self.has_shared_initializer = bool(self.arrays.in_use)
 
     def _initialize(self, initializer: Callable[..., object], args: tuple[object, ...]) -> None:
         if not callable(initializer):
@@ -212,12 +218,15 @@ class Caller:
             self._packages = _preload.choose(call, initializer, self._has_own_processes)
         self._setup = self._preload = None
 
-    def fork(self, fork: Fork, maker: str) -> None:
-        """Take the state that a fork would inherit now. The module `maker` has made the pool."""
-        self._serializer.fork = fork
+    def fork(self, maker: str, *, forks_again: bool) -> None:
+        """Take the state that a fork would inherit now. The module `maker` has made the pool.
+
+        A pool that replaces its processes forks again, so its calls get the current globals.
+        """
+        self._serializer.fork = None if forks_again else Fork()
         self.current_setup()
         for name in _settings.shared_globals():
-            _warnings.tell_once(_settings.unshared_text(name))
+            _warnings.tell_once(_sharing.unshared_text(name))
         if _library_globals.is_library(maker):
             self._early_libraries[maker] = self._take_library(maker)
 
@@ -227,6 +236,11 @@ class Caller:
                 taken = self._early_libraries.pop(name, None) or self._take_library(name)
                 self._libraries = self._libraries | {name: taken}
                 self._setup = None
+
+    def release_fork(self) -> None:
+        self._serializer.release_fork()
+        self._early_libraries.clear()
+        self._preparer.clear()
 
     def _take_library(self, name: str) -> Parcel:
         try:
@@ -258,7 +272,8 @@ class Caller:
             if self._has_modules and self._reload_count != now.env[RELOAD_COUNT_VARIABLE]:
                 self.take_process_settings()
                 modules = _settings.snapshot_modules(self.is_like_fork)
-                stores = _stores.find() if self.is_like_fork else []
+                has_stores = self.is_like_fork or self._is_unported
+                stores = _stores.find(is_spawned=not self.is_like_fork) if has_stores else []
                 settings = modules, self._process_settings, stores
                 self._settings = [pack(settings, Arrays(), SETTINGS_BYTES_MAX)]
                 self._reload_count = now.env[RELOAD_COUNT_VARIABLE]

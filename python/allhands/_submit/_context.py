@@ -150,7 +150,7 @@ class ContextObserver:
             len(sys.modules),
             "loguru" in sys.modules and _loguru.settings(),
             self._is_embedded or _native.assignments(),
-            _has_display(),
+            "display" in builtins.__dict__,
         )
         if (
             self._last is None

@@ -3,10 +3,10 @@
 import pickle
 import sys
 from collections.abc import Callable
+from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
-from allhands import _futures, _process_pool
-from allhands._serialize._fork import Fork
+from allhands import _futures, _process_pool, _user_code
 from allhands._serialize._pickling import GLOBAL_NOTE_PREFIX
 from allhands._shipping import _library_globals
 from allhands._submit import _warnings
@@ -21,31 +21,39 @@ class Origin(NamedTuple):
 
 
 class Executor(_futures.Executor):
+    _IS_UNPORTED = True
+
+    #: A program that calls `type(pool)` makes one without `_begin`.
+    _origin = Origin("__main__", None)
+    _has_forked = False
+    #: The code of the last plain function that was called. A method would keep its object alive.
+    _last_code: CodeType | None = None
+
     def _begin(self, options: Options, origin: Origin, given: dict[str, Any]) -> None:
         self.__init__(**_sized(given, "max_workers", options), **options.policy)  # type: ignore[misc]
         self._adopt(origin)
 
     def _adopt(self, origin: Origin) -> None:
         self._origin = origin
-        self._has_forked = False
-        self._last_function: object = None
         self._pool.on_waiting = _tell_of_idle_slots
 
     def _fork(self) -> None:
         """Take what a fork would inherit now."""
         caller = self._pool.caller
-        if caller.is_like_fork and not self._has_forked:
-            self._has_forked = True
-            caller.fork(Fork(), self._origin.maker)
-            caller.send_globals_of(_library_globals.modules_of(self._origin.initializer))
+        with self._lock:
+            if caller.is_like_fork and not self._has_forked:
+                self._has_forked = True
+                caller.fork(self._origin.maker, forks_again=self._replaces_processes)
+                caller.send_globals_of(_library_globals.modules_of(self._origin.initializer))
 
     def _before_calls(self, function: Callable[..., Any]) -> None:
-        if function is not self._last_function and self._pool.caller.is_like_fork:
+        is_plain = type(function) is FunctionType and not vars(function)
+        code = function.__code__ if is_plain else None
+        if (code is None or code is not self._last_code) and self._pool.caller.is_like_fork:
             with self._lock:
                 self._fork()
                 self._pool.caller.send_globals_of(_library_globals.modules_of(function))
-                # A bound method would keep its object alive, which often holds this pool.
-                self._last_function = function if hasattr(function, "__globals__") else None
+                self._last_code = code
 
     def _refuse(self, is_awaited: bool, error: Exception) -> None:
         """Raise at once if a standard pool might have run the call: nothing expects its failure."""
@@ -55,10 +63,14 @@ class Executor(_futures.Executor):
             super()._refuse(is_awaited, error)
             return
         maker = self._origin.maker
-        raise pickle.PicklingError(
+        refusal = pickle.PicklingError(
             f"{error}. To keep this pool on this machine, use `python -m allhands --local {maker}` "
             f"or `allhands.pools(local={maker!r})`"
-        ) from error.__cause__
+        )
+        if _user_code.thread.serves:
+            # An `imap` is fed by a thread of ours, whose error only its results show.
+            super()._refuse(False, refusal)
+        raise refusal from error.__cause__
 
 
 class _PoolExecutor(Executor, _process_pool.PoolExecutor):
