@@ -45,6 +45,14 @@ def run(laptop, lib, script, **env):
     return ast.literal_eval(printed.splitlines()[-1])
 
 
+def test_later_pools_fork_from_a_template_even_without_packages(alone):
+    script = """
+        parents = [each(lambda _: os.getppid()) for _ in range(3)]
+        print([os.getpid() in one for one in parents])
+    """
+    assert run(alone, "", script) == [True, False, False]
+
+
 @pytest.mark.gate
 def test_every_way_of_calling_shares_one_import(laptop):
     script = """

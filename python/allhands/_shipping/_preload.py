@@ -42,6 +42,8 @@ _LIMITS = sorted({getattr(resource, name) for name in dir(resource) if name.star
 #: A function without these operations can only assign its own module's globals.
 _ACTING_OPERATIONS = ("CALL", "IMPORT", "STORE_ATTR", "STORE_SUBSCR", "DELETE", "BINARY_OP")
 
+_pool_numbers = itertools.count()
+
 
 class Surroundings(NamedTuple):
     """What a package may read at its import, and the program may have changed."""
@@ -82,14 +84,20 @@ def _limits() -> str:
     return str(hash((*limits, *cores, _native.umask(), os.nice(0), os.geteuid(), os.getegid())))
 
 
-def choose(call: object, initializer: tuple[Any, ...], imports_own_modules: bool) -> list[str]:
+def choose(call: object, initializer: tuple[Any, ...], is_pool: bool) -> list[str]:
     """Return the modules for the template, in the order in which the program has imported them.
 
     `initializer`: the function and its arguments, or nothing.
-    `imports_own_modules`: each process begins by importing the script's own modules.
+    `is_pool`: the calls get new processes, which begin by importing the script's own modules.
     """
     if os.environ.get(SWITCH_VARIABLE) == "0":
         return []
+    # Without a cluster, only packages make a template. Further pools gain even from an empty one.
+    is_repeated = is_pool and next(_pool_numbers) > 0
+    return _needed_packages(call, initializer, is_pool) or ["cloudpickle"] * is_repeated
+
+
+def _needed_packages(call: object, initializer: tuple[Any, ...], is_pool: bool) -> list[str]:
     imported = _imported()
     if not imported.positions:
         return []
@@ -97,7 +105,7 @@ def choose(call: object, initializer: tuple[Any, ...], imports_own_modules: bool
     if not initializer or _only_assigns(initializer[0]):
         needed.append(call)
     names = _modules_of(needed)
-    if imports_own_modules:
+    if is_pool:
         names |= imported.own.keys()
     last = len(sys.modules)
     if own := names & imported.own.keys():
