@@ -53,6 +53,13 @@ fn sections_are_found_in_a_base_that_has_them_in_another_order() {
 }
 
 #[test]
+fn data_after_the_last_section_is_found_too() {
+    let (code, appended) = (executable(&[(b'a', &noise(1, 100_000))]), noise(2, 2 * CHUNK));
+    let base = [&code[..], &appended].concat();
+    assert!(total(&[&code[..], &[0], &appended].concat(), &base) < 10_000);
+}
+
+#[test]
 fn changed_addresses_cost_a_small_part_of_a_byte_each() {
     // Each record points into one of 32 regions, and each region moves by its own distance.
     let base = |is_moved: bool| {

@@ -9,7 +9,7 @@ use std::io;
 use std::ops::Range;
 
 use allhands_common::blob::CHUNK_BYTES;
-use allhands_os::elf::sections;
+use allhands_os::elf::sections::{self, Section};
 
 use crate::program::offset_of;
 
@@ -26,8 +26,9 @@ pub(super) const WINDOW_BYTES_MAX: u64 = 16 << 20;
 /// Which parts of a program and its base correspond.
 #[derive(Debug)]
 pub(super) struct Windows {
+    /// The last one is what follows all sections, such as data that was appended.
     sections: Vec<Counterparts>,
-    /// For chunks outside those sections, and for files that have none.
+    /// For chunks that have no counterpart there.
     files: Counterparts,
 }
 
@@ -41,12 +42,17 @@ impl Windows {
     pub(super) fn read(program: &File, base: &File) -> io::Result<Self> {
         let files =
             Counterparts { program: 0..program.metadata()?.len(), base: 0..base.metadata()?.len() };
-        let of_base = sections::read(base).unwrap_or_default();
-        let paired = sections::read(program).unwrap_or_default().into_iter().filter_map(|new| {
+        let [of_program, of_base] =
+            [program, base].map(|it| sections::read(it).unwrap_or_default());
+        let paired = of_program.iter().filter_map(|new| {
             let old = of_base.iter().find(|old| old.name == new.name)?;
-            Some(Counterparts { program: new.place, base: old.place.clone() })
+            Some(Counterparts { program: new.place.clone(), base: old.place.clone() })
         });
-        Ok(Self { sections: paired.collect(), files })
+        let rest = Counterparts {
+            program: after_sections(&of_program, files.program.end),
+            base: after_sections(&of_base, files.base.end),
+        };
+        Ok(Self { sections: paired.chain([rest]).collect(), files })
     }
 
     pub(super) fn of_chunk(&self, chunk: u32) -> Range<u64> {
@@ -60,6 +66,10 @@ impl Windows {
         });
         joined.or_else(|| Some(self.files.seek(&chunk)?.1)).unwrap_or_default()
     }
+}
+
+fn after_sections(sections: &[Section], file_bytes: u64) -> Range<u64> {
+    sections.iter().map(|it| it.place.end).max().unwrap_or(0).min(file_bytes)..file_bytes
 }
 
 impl Counterparts {
