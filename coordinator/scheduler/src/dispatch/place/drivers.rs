@@ -1,6 +1,7 @@
 //! Places [drivers](allhands_common::wire::driver). They hold no slot, so any worker has room.
 
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 
 use allhands_common::id::{AttemptId, JobId, WorkerId};
 use allhands_common::time::Instant;
@@ -10,18 +11,30 @@ use super::CandidateBatch;
 use super::threads::Assignment;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::handlers::Placer;
+use crate::dispatch::workers::Worker;
 use crate::{Action, Command, RerunReason, State};
 
 impl Placer<'_> {
     /// If the batch is a driver's, chooses the worker that is the least likely to be taken back.
-    /// Among those it prefers one with the program's own paths, and then the least loaded.
+    /// Among those it prefers one with the program's own paths, then the one that would have
+    /// the most memory for each of its programs, and then the least loaded.
     pub(super) fn assign_driver(&self, candidate: CandidateBatch) -> Option<Assignment> {
         let CandidateBatch { class, batch, job, .. } = candidate;
         self.state.driver(job).filter(|driver| driver.batch == batch)?;
         let (worker, _) = self.eligible_workers(candidate).min_by_key(|(_, worker)| {
-            (worker.is_spot(), matches!(worker.path_mode, Some(PathMode::Relocated(_))))
+            let relocates = matches!(worker.path_mode, Some(PathMode::Relocated(_)));
+            // Machines of one kind differ by some megabytes, which must not outweigh their loads.
+            let memory_bytes = (worker.capacity.memory_bytes >> 30).max(1) << 30;
+            let share_bytes = memory_bytes / (self.driver_count(worker) + 1);
+            (worker.is_spot(), relocates, Reverse(share_bytes), worker.load())
         })?;
         self.assignment(class, batch, worker)
+    }
+
+    fn driver_count(&self, worker: &Worker) -> u64 {
+        let attempts = worker.attempts.iter().filter_map(|id| self.attempts.get(id));
+        let batches = attempts.filter_map(|attempt| self.state.batches.get(&attempt.batch));
+        batches.filter(|batch| batch.spec.options.is_driver).count() as u64
     }
 }
 
