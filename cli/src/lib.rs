@@ -22,6 +22,7 @@ mod locate;
 mod log;
 mod operator;
 mod originals;
+mod orphans;
 mod output;
 mod ports;
 mod query;

@@ -10,19 +10,24 @@
 //! | `submit` | makes the job |
 //! | `driver` | is the call's function, which the worker's own `allhands` runs |
 //! | `chunk`, `follow` | encode the program's output, and print it |
-//! | `files` | fetches the call's outputs |
+//! | `files`, `summary` | fetch the call's outputs, and say what has become of them |
+//! | `links` | finds the links in the folder that the program cannot write through |
 
 mod chunk;
 mod command;
 mod driver;
 mod files;
 mod follow;
+mod links;
 mod submit;
+mod summary;
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use allhands::Cluster;
+use allhands::interpreter::warnings;
+use allhands_common::chain::chain;
 use allhands_common::frame::DRIVER_VERSION;
 use allhands_common::id::JobId;
 use allhands_common::role::Role;
@@ -41,6 +46,7 @@ use follow::Follower;
 use submit::Submission;
 
 pub(crate) fn run(args: &RunArgs) -> anyhow::Result<()> {
+    warnings::advise_flags_of_run();
     let submission = Submission::new(args)?;
     let job = with_cluster(&args.connect, async |client, status| {
         let mut interrupted = pin!(shutdown_signal()?);
@@ -63,26 +69,47 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<()> {
                 next_steps(job)
             ));
         })?;
-        files::fetch(client, job, ended, files::Target::OwnPaths).await.map(Some)
+        files::fetch(client, job, ended, files::Target::OwnPaths, false).await.map(Some)
     })?;
     job.map_or(Ok(()), exit_with)
 }
 
-pub(crate) fn logs(LogsArgs { job, follow, connect }: &LogsArgs) -> anyhow::Result<()> {
+pub(crate) fn logs(LogsArgs { job, follow, tail, connect }: &LogsArgs) -> anyhow::Result<()> {
     with_cluster(connect, async |client, _| {
         let mut follower = Follower::connect(client, *job).await?;
+        if let Some(lines) = tail {
+            follower.print_tail(*lines).await?;
+        }
         match follow {
             true => follower.print_to_end().await?.status(*job).map(drop),
+            false if tail.is_some() => Ok(()),
             false => follower.print_kept().await,
         }
     })
 }
 
-pub(crate) fn collect(CollectArgs { job, into, connect }: &CollectArgs) -> anyhow::Result<()> {
+/// A job that fails does not stop the later ones. The first failure gives the exit status.
+pub(crate) fn collect(args: &CollectArgs) -> anyhow::Result<()> {
+    let CollectArgs { jobs, into, keep_both, connect } = args;
+    let target = into.as_deref().map_or(files::Target::CurrentFolder, files::Target::Folder);
+    warnings::advise_flags_of_run();
     exit_with(with_cluster(connect, async |client, _| {
-        let ended = Follower::connect(client, *job).await?.wait_for_end().await?;
-        let target = into.as_deref().map_or(files::Target::CurrentFolder, files::Target::Folder);
-        files::fetch(client, *job, ended, target).await
+        let mut first_failure = 0;
+        for &job in jobs {
+            let collect = async {
+                let ended = Follower::connect(client, job).await?.wait_for_end().await?;
+                files::fetch(client, job, ended, target, *keep_both).await
+            };
+            let status = match collect.await {
+                Err(error) if jobs.len() > 1 => {
+                    output::notice(format_args!("allhands: {}", chain(&*error)));
+                    1
+                }
+                collected => collected?,
+            };
+            first_failure = if first_failure == 0 { status } else { first_failure };
+        }
+        Ok(first_failure)
     })?)
 }
 

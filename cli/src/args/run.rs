@@ -49,14 +49,23 @@ pub(crate) struct LogsArgs {
     /// Go on until the program has ended
     #[arg(long, short)]
     pub(crate) follow: bool,
+    /// Begin this many lines before the end
+    #[arg(long, value_name = "LINES")]
+    pub(crate) tail: Option<usize>,
     #[command(flatten)]
     pub(crate) connect: ConnectArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CollectArgs {
-    /// The job's id, as `allhands run` and `allhands jobs` print it
-    pub(crate) job: JobId,
+    /// The jobs' ids, as `allhands run` and `allhands jobs` print them. They are collected in this
+    /// order
+    #[arg(value_name = "JOB", required = true)]
+    pub(crate) jobs: Vec<JobId>,
+    /// If a file has changed both here and in the job, put the job's version beside yours, as
+    /// NAME.job-ID.EXT. The job's other files are then written, but none is removed
+    #[arg(long)]
+    pub(crate) keep_both: bool,
     /// The folder below which files are written. If the program's folder is in it, they go to their
     /// own paths. Otherwise it takes that folder's place [default: the current folder]
     #[arg(long, value_name = "DIR")]

@@ -38,7 +38,6 @@ mod dismissal;
 mod idle;
 mod kept;
 mod logout;
-mod orphans;
 mod supervision;
 
 pub(crate) use kept::KeptResults;

@@ -188,8 +188,13 @@ fn find_executable(name: &OsStr) -> anyhow::Result<PathBuf> {
     let search = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&search).map(|it| it.join(name)).find(is_executable);
     found.with_context(|| match Path::new(name).extension() {
-        Some(extension) if extension == "py" => {
+        Some(extension) if extension == "py" && !name.as_bytes().contains(&b' ') => {
             format!("{shown} is no command: write `python {shown}`")
+        }
+        _ if name.as_bytes().contains(&b' ') => {
+            format!(
+                "cannot find the command '{shown}': leave out the quotes, or put `sh -c` before it"
+            )
         }
         _ => format!("cannot find the command {shown} on PATH"),
     })

@@ -25,6 +25,7 @@ use allhands_common::wire::driver::{CREDENTIAL_VARIABLE, Credential, Restart};
 use allhands_os::hex;
 use allhands_store::scratch::Directory;
 use anyhow::Context;
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
 
@@ -34,6 +35,9 @@ use reporter::Reporter;
 
 /// A shell's status for a command that it cannot start.
 const CANNOT_START: u8 = 127;
+
+/// How many notices an [`Ending`] repeats.
+const ENDING_NOTICES_MAX: usize = 20;
 
 /// What the start script has printed.
 static START_VARIABLES: OnceLock<Vec<u8>> = OnceLock::new();
@@ -54,6 +58,9 @@ pub(super) struct Launch {
 pub(super) struct Ending {
     /// Whether the program has used the user's folder itself, so that no files come back.
     pub(super) is_in_place: bool,
+    /// What the end of the program's output says of its death and of its files. 0.1.4 has none.
+    #[serde(default)]
+    pub(super) notices: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -112,13 +119,13 @@ pub(crate) fn drive(mut start_script: Command) -> String {
 /// Any failure of this task would be the end of the job. So the process exits instead, and the leader
 /// starts the task again.
 fn run_program(launch: Launch) -> Ending {
-    if let Err(error) = supervise(&launch) {
+    let notices = supervise(&launch).unwrap_or_else(|error| {
         _ = writeln!(io::stderr(), "{}", chain(&*error));
         exit(1)
-    }
+    });
     // Another attempt needs a process with another credential.
     interpreter::retire();
-    Ending { is_in_place: leftovers::workspace_root().is_none() }
+    Ending { is_in_place: leftovers::workspace_root().is_none(), notices }
 }
 
 #[expect(clippy::exit, clippy::disallowed_methods, reason = "an executor has no main to return to")]
@@ -126,7 +133,8 @@ fn exit(code: i32) -> ! {
     std::process::exit(code)
 }
 
-fn supervise(launch: &Launch) -> anyhow::Result<()> {
+/// Runs the program, and returns the notices about its end.
+fn supervise(launch: &Launch) -> anyhow::Result<Vec<String>> {
     let encoded = std::env::var(CREDENTIAL_VARIABLE).ok().and_then(|text| hex::decode(&text));
     let credential: Credential = codec::decode(&encoded.context("the worker gave no credential")?)?;
     let scratch = Directory::temporary()?;
@@ -155,17 +163,33 @@ fn supervise(launch: &Launch) -> anyhow::Result<()> {
     }
     reporter.flush()?;
     let leftovers = Leftovers::find();
+    let mut notices = Vec::new();
     let status = match Guard::spawn(&mut command) {
-        Ok((child, _guard)) => {
-            let status = reporter.forward_output(child)?;
+        Ok((child, guard)) => {
+            let status = reporter.forward_output(child, &guard)?;
+            notices.extend(status.signal().map(describe_death));
             status.code().or_else(|| Some(128 + status.signal()?)).map_or(1, |code| code as u8)
         }
         Err(error) => {
             let name = command.get_program().display();
-            reporter.notice(&format!("cannot start {name} on the worker: {error}"));
+            notices.push(format!("cannot start {name} on the worker: {error}"));
             CANNOT_START
         }
     };
-    leftovers.clear_new().iter().for_each(|notice| reporter.notice(notice));
-    reporter.exit(status)
+    notices.extend(leftovers.clear_new());
+    notices.iter().for_each(|notice| reporter.notice(notice));
+    reporter.exit(status)?;
+    if notices.len() > ENDING_NOTICES_MAX {
+        let more = notices.split_off(ENDING_NOTICES_MAX).len();
+        notices.push(format!("the end of the job's output has {more} more such lines"));
+    }
+    Ok(notices)
+}
+
+fn describe_death(signal: i32) -> String {
+    let hint = match signal == Signal::KILL.as_raw() {
+        true => ". Linux does that when memory runs out",
+        false => "",
+    };
+    format!("the program was killed by signal {signal}{hint}")
 }

@@ -1,20 +1,22 @@
 //! Fetches the files that a program has written, by reading the result of its driver.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use allhands::interpreter::{self, warnings};
 use allhands::{Cause, TaskError};
 use allhands_calls::outputs::collection::{Collection, Redirection, newest_change};
 use allhands_common::id::JobId;
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_os::hex;
 use anyhow::{Context, anyhow, bail};
 use tokio::task::spawn_blocking;
 
-use super::connect_as_program;
 use super::driver::{self, Ending};
 use super::follow::Ended;
-use crate::operator::AdminClient;
+use super::{connect_as_program, summary};
+use crate::operator::{AdminClient, AdminError};
 use crate::output;
 
 #[derive(Debug, Clone, Copy)]
@@ -33,13 +35,11 @@ pub(super) fn describe(replaceable: &[PathBuf]) -> String {
     format!("{} {}", time.as_nanos(), hex::encode_paths(replaceable))
 }
 
-fn collection(description: &str, redirection: Option<Redirection>) -> Option<Collection> {
+/// Reads what [`describe`] has written.
+fn parse_description(description: &str) -> Option<(SystemTime, Vec<PathBuf>)> {
     let (nanoseconds, paths) = description.split_once(' ')?;
     let newest_change = SystemTime::UNIX_EPOCH + Duration::from_nanos(nanoseconds.parse().ok()?);
-    // The program has seen nothing of another folder.
-    let is_elsewhere = redirection.as_ref().is_some_and(|it| it.from != it.to);
-    let replaceable = if is_elsewhere { Vec::new() } else { hex::decode_paths(paths) };
-    Some(Collection { redirection, newest_change, replaceable })
+    Some((newest_change, hex::decode_paths(paths)))
 }
 
 /// Writes the job's files, and returns the program's exit status.
@@ -48,6 +48,7 @@ pub(super) async fn fetch(
     job: JobId,
     ended: Ended,
     target: Target<'_>,
+    keeps_both: bool,
 ) -> anyhow::Result<u8> {
     let status = ended.status(job)?;
     let from = common_folder(&ended.outputs);
@@ -72,19 +73,42 @@ pub(super) async fn fetch(
             ))
         }
     };
-    let collection = collection(&ended.collection, redirection).context("the job is damaged")?;
-    let client = client.clone();
-    let read = spawn_blocking(move || read_result(&client, job, collection)).await?;
+    let (newest_change, mut replaceable) =
+        parse_description(&ended.collection).context("the job is damaged")?;
+    // The program has seen nothing of another folder.
+    if redirection.as_ref().is_some_and(|it| it.from != it.to) {
+        replaceable.clear();
+    }
+    let AdminResponse::Job(view) = client.request(&AdminRequest::Job(job)).await? else {
+        return Err(AdminError::Unexpected.into());
+    };
+    let name = summary::record_name(job, &view.summary.name);
+    let report = Arc::default();
+    let collection =
+        Collection { redirection, newest_change, replaceable, job, name, keeps_both, report };
+    let read = spawn_blocking({
+        let (client, collection) = (client.clone(), collection.clone());
+        move || read_result(&client, job, collection)
+    });
+    let read = read.await?;
     for warning in warnings::take_pending() {
         output::notice(format_args!("allhands: {warning}"));
     }
     let read = read.with_context(|| format!("cannot fetch the files of job {job}"))?;
-    let Ending { is_in_place } = read.map_err(|error| explain(&error, job, status))?;
-    if is_in_place && !matches!(target, Target::OwnPaths) {
-        output::notice(
-            "allhands: no files are fetched: the worker sees the program's folder, so the program \
-             has written there",
-        );
+    let Ending { is_in_place, notices } =
+        read.map_err(|error| explain(&error, &collection, status))?;
+    // `run` has printed those with the program's output.
+    if !matches!(target, Target::OwnPaths) {
+        for notice in notices {
+            output::notice(format_args!("allhands: {}", output::printable(&notice)));
+        }
+        match is_in_place {
+            true => output::notice(
+                "allhands: no files are fetched: the worker sees the program's folder, so the \
+                 program has written there",
+            ),
+            false => summary::print(&collection.name, status, &collection.report()),
+        }
     }
     Ok(status)
 }
@@ -99,11 +123,20 @@ fn read_result(
     Ok(job.results().next().context("it has no call")?.result())
 }
 
-fn explain(error: &TaskError, job: JobId, status: u8) -> anyhow::Error {
+fn explain(error: &TaskError, collection: &Collection, status: u8) -> anyhow::Error {
+    let Collection { job, newest_change, keeps_both, .. } = *collection;
+    let conflicts = &collection.report().conflicts;
     let why = match error.cause() {
-        Some(Cause::BadResult { message }) => format!(
-            "{message}. `allhands collect --into NEW_FOLDER {job}` gives you the program's files"
-        ),
+        Some(Cause::BadResult { message }) => {
+            let conflicts = match conflicts.is_empty() || keeps_both {
+                true => String::new(),
+                false => summary::explain_conflicts(job, conflicts, newest_change),
+            };
+            format!(
+                "{message}{conflicts}. `allhands collect --into NEW_FOLDER {job}` gives you all \
+                 the program's files"
+            )
+        }
         Some(Cause::ResultLost { .. }) => "the workers that kept them are lost".into(),
         _ => error.to_string(),
     };

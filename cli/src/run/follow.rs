@@ -4,11 +4,13 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use allhands_common::bulk::Bulk;
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::driver::{OUTPUT_BYTES_MAX, OutputPage, Phase};
 use allhands_os::hex;
 use anyhow::{Context, anyhow};
+use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::chunk::{Chunk, Stream};
@@ -26,6 +28,8 @@ const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 /// Asks for no chunk.
 const AFTER_ALL: u64 = u64::MAX;
+
+type Pieces = Vec<(Stream, Bytes)>;
 
 pub(super) struct Follower<'a> {
     leader: LeaderLink<'a>,
@@ -74,6 +78,36 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
+    /// Prints the last `lines` lines so far. Further output follows those.
+    pub(super) async fn print_tail(&mut self, lines: usize) -> anyhow::Result<()> {
+        self.next_chunk = self.read(AFTER_ALL).await?.end;
+        let mut pieces = Vec::new();
+        let (mut until, mut step) = (self.next_chunk, 1);
+        while until > 0 && !keep_last_lines(&mut pieces, lines) {
+            let from = until.saturating_sub(step);
+            let (first, earlier) = self.read_between(from, until).await?;
+            pieces.splice(..0, earlier);
+            // The cluster keeps no earlier chunks.
+            (until, step) = (if first > from { 0 } else { from }, 2 * step);
+        }
+        keep_last_lines(&mut pieces, lines);
+        print(pieces)
+    }
+
+    /// Reads the chunks from `from` to before `until`. Also returns the first number that is kept.
+    async fn read_between(&mut self, from: u64, until: u64) -> anyhow::Result<(u64, Pieces)> {
+        let (mut first, mut next, mut pieces) = (None, from, Vec::new());
+        while next < until {
+            let page = self.read(next).await?;
+            first.get_or_insert(page.first);
+            for chunk in page.chunks.iter().take(until.saturating_sub(page.first) as usize) {
+                pieces.extend(decode(chunk)?);
+            }
+            next = page.first + page.chunks.len() as u64;
+        }
+        Ok((first.unwrap_or(from), pieces))
+    }
+
     pub(super) async fn print_to_end(&mut self) -> anyhow::Result<Ended> {
         let mut notice_at = None;
         let mut was_waiting = false;
@@ -117,12 +151,7 @@ impl<'a> Follower<'a> {
         }
         self.next_chunk = page.first + page.chunks.len() as u64;
         for chunk in &page.chunks {
-            for (stream, bytes) in Chunk::decode(chunk).context("the job's output is damaged")? {
-                match stream {
-                    Stream::Out => output::print_raw(&bytes)?,
-                    Stream::Err => io::stderr().write_all(&bytes)?,
-                }
-            }
+            print(decode(chunk)?)?;
         }
         Ok(page)
     }
@@ -133,4 +162,38 @@ impl<'a> Follower<'a> {
             _ => Err(AdminError::Unexpected.into()),
         }
     }
+}
+
+fn decode(chunk: &Bulk) -> anyhow::Result<Pieces> {
+    Chunk::decode(chunk).context("the job's output is damaged")
+}
+
+fn print(pieces: Pieces) -> anyhow::Result<()> {
+    for (stream, bytes) in pieces {
+        match stream {
+            Stream::Out => output::print_raw(&bytes)?,
+            Stream::Err => io::stderr().write_all(&bytes)?,
+        }
+    }
+    Ok(())
+}
+
+/// Drops all but the last `lines` lines. Returns false if the first of those may begin earlier.
+fn keep_last_lines(pieces: &mut Pieces, lines: usize) -> bool {
+    let ends_with_newline = pieces.last().is_some_and(|(_, bytes)| bytes.ends_with(b"\n"));
+    let newlines = pieces.iter().enumerate().rev().flat_map(|(piece, (_, bytes))| {
+        let positions = (0..bytes.len()).rev().filter(|at| bytes[*at] == b'\n');
+        positions.map(move |at| (piece, at))
+    });
+    let Some(skipped) = lines.checked_sub(1) else {
+        pieces.clear();
+        return true;
+    };
+    let Some((piece, at)) = { newlines }.nth(skipped.saturating_add(ends_with_newline.into()))
+    else {
+        return false;
+    };
+    pieces.drain(..piece);
+    pieces[0].1 = pieces[0].1.slice(at + 1..);
+    true
 }

@@ -12,14 +12,14 @@ use allhands::interpreter::{self, CallOptions, EnvSettings, Script, Settings};
 use allhands_common::id::JobId;
 use allhands_common::net::random;
 use allhands_common::options::variables::{DRIVER, Variables};
-use allhands_common::wire::driver::COLLECTION_VARIABLE;
+use allhands_common::wire::driver::{COLLECTION_VARIABLE, ID_VARIABLE};
 use allhands_os::hex;
 use anyhow::{Context, ensure};
 use rustix::fs::{FileType, fstat};
 
 use super::command::Program;
 use super::driver::{self, Launch};
-use super::{connect_as_program, files};
+use super::{connect_as_program, files, links};
 use crate::args::RunArgs;
 use crate::operator::AdminClient;
 use crate::output;
@@ -35,8 +35,8 @@ const SETTINGS: [&str; 7] = [
     "RUST_LOG",
 ];
 
-/// Lets Python find a `Memory` again that an earlier start of the program has made.
-const ID_VARIABLE: &str = "ALLHANDS_DRIVER_ID";
+/// How many links the warning at the start names.
+const NAMED_LINKS_MAX: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct Submission {
@@ -62,11 +62,18 @@ impl Submission {
                 "allhands: the program sees only its code. `--share .` adds this folder",
             );
         }
-        let collection = files::describe(&resolved(&paths.writable())?);
+        let writable = resolved(&paths.writable())?;
+        warn_of_links(&resolved(&paths.shared)?, &writable);
+        let collection = files::describe(&writable);
         add_own_folder(&mut paths, code)?;
         let own = vec![(DRIVER.into(), "1".into()), (COLLECTION_VARIABLE.into(), collection)];
         let mut variables = [variables, env, own].concat();
         for name in &args.env {
+            ensure!(
+                !name.contains('='),
+                "`--env` takes only a name: write `{name} allhands run --env {} …`",
+                name.split('=').next().unwrap_or_default()
+            );
             let value = std::env::var(name).with_context(|| format!("cannot send ${name}"))?;
             variables.push((name.clone(), value));
         }
@@ -125,6 +132,18 @@ fn check_standard_input() -> anyhow::Result<()> {
         _ => {}
     }
     Ok(())
+}
+
+/// Otherwise this would show only when the program saves its results.
+fn warn_of_links(shared: &[PathBuf], writable: &[PathBuf]) {
+    for (link, target) in links::to_read_only_folders(shared, writable).iter().take(NAMED_LINKS_MAX)
+    {
+        let (link, target) = (output::quote_path(link), output::quote_path(target));
+        output::notice(format_args!(
+            "allhands: warning: the program can only read {link}, which leads out of the shared \
+             folder. If it writes there, add `--share {target}`"
+        ));
+    }
 }
 
 fn add_paths(paths: &mut NamedPaths, args: &RunArgs) -> anyhow::Result<()> {

@@ -27,6 +27,15 @@ const STICKY: u32 = 0o1000;
 /// The most single files that the advice names.
 const FILES_MAX: usize = 32;
 
+/// How the user says what to share.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Syntax {
+    Rust,
+    Python,
+    /// Only the flags of `allhands run` bring files to a program that runs on the cluster.
+    Run,
+}
+
 /// The paths that a program should share.
 #[derive(Debug, Clone)]
 pub(crate) struct Advice {
@@ -129,9 +138,8 @@ impl Advice {
         format!("share {all:?}")
     }
 
-    /// The advice in words. It includes the paths that are `shared` already. `is_native` selects
-    /// Rust's syntax instead of Python's.
-    pub(crate) fn text(&self, shared: &[PathBuf], is_native: bool) -> String {
+    /// The advice in words. It includes the paths that are `shared` already.
+    pub(crate) fn text(&self, shared: &[PathBuf], syntax: Syntax) -> String {
         let is_covered = |path: &&PathBuf| shared.iter().any(|it| path.starts_with(it));
         let new = self.outermost_directories().filter(|it| !is_covered(it));
         let names: SortedSet<_> =
@@ -144,9 +152,14 @@ impl Advice {
             let directory = directory.display();
             format!("{directory} is too wide to share, so better give such files a folder. ")
         });
-        let option = match is_native {
-            true => format!("`Parallel::new().share({names:?})`"),
-            false => format!("allhands.init(share={names:?})"),
+        let option = match syntax {
+            Syntax::Rust => format!("`Parallel::new().share({names:?})`"),
+            Syntax::Python => format!("allhands.init(share={names:?})"),
+            Syntax::Run => {
+                let flags = names.iter().map(|name| format!(" --share {}", quote_for_shell(name)));
+                let flags: String = flags.collect();
+                return format!("{}Use `allhands run{flags}`", refusal.unwrap_or_default());
+            }
         };
         // The variable cannot hold a name with one of its separators.
         let variable = (!names.iter().any(|name| name.contains([':', ','])))
@@ -193,7 +206,8 @@ mod tests {
         }
         let mut advice = Advice::new(home.join(here), home.clone());
         advice.cover(&home.join(missed));
-        let text = advice.text(&shared.iter().map(|it| home.join(it)).collect::<Vec<_>>(), true);
+        let text =
+            advice.text(&shared.iter().map(|it| home.join(it)).collect::<Vec<_>>(), Syntax::Rust);
         text.split_once("ALLHANDS_SHARE=").unwrap().1.replace(home.to_str().unwrap(), "~")
     }
 
@@ -214,6 +228,7 @@ mod tests {
         assert_eq!(advised("job", ".cache/models/a/1", &[]), ".:~/.cache/models");
         let mut advice = Advice::new("/".into(), "/home/ada".into());
         advice.cover("/".as_ref());
-        assert!(advice.text(&[], false).ends_with("=FOLDER"));
+        assert!(advice.text(&[], Syntax::Python).ends_with("=FOLDER"));
+        assert!(advice.text(&[], Syntax::Run).ends_with("`allhands run --share FOLDER`"));
     }
 }

@@ -24,7 +24,8 @@ impl Originals {
     /// Finishes what killed programs have left, before this one reads any file for its tasks. Call
     /// this on a user's thread, since it reads environment variables.
     pub(crate) fn open(collection: Option<Collection>) -> Result<Self, Error> {
-        let settings = Settings::from_env(program_name()).map_err(Error::files)?;
+        let name = collection.as_ref().map_or_else(program_name, |it| it.name.clone());
+        let settings = Settings::from_env(name).map_err(Error::files)?;
         finish_interrupted(&settings).iter().for_each(notice);
         Ok(Self { settings, collection, keeper: OnceLock::new() })
     }

@@ -1,12 +1,15 @@
 //! Warnings about files and environment variables that tasks lack.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::lookups::{Kind, Lookup, glob_matches};
 use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::wire::driver::ID_VARIABLE;
+use allhands_os::variables;
 
-use crate::advice::Advice;
+use crate::advice::{Advice, Syntax};
 use crate::data_plane::trees::{self, late_files};
 use crate::lookups::{Problem, env_variable_warning, has_other_file, problem_of};
 use crate::program::SCRIPT;
@@ -24,6 +27,8 @@ const EXAMPLES_MAX: usize = 8;
 
 /// What this process has advised so far. Later advice includes it, so the last is complete.
 static ADVICE: Mutex<Option<Advice>> = Mutex::new(None);
+
+static IS_RUN: AtomicBool = AtomicBool::new(false);
 
 /// What a session has warned about.
 #[derive(Debug, Default)]
@@ -124,7 +129,7 @@ fn extend_advice(change: impl FnOnce(&mut Advice)) -> Advice {
     current.take_if(|advice| advice.here != here);
     let advice = current.get_or_insert_with(|| {
         // Python may be setting a variable on another thread, so the live ones cannot be read.
-        let home = allhands_os::variables::at_start("HOME").map(PathBuf::from);
+        let home = variables::at_start("HOME").map(PathBuf::from);
         Advice::new(here, home.and_then(|it| it.canonicalize().ok()).unwrap_or_default())
     });
     change(advice);
@@ -132,7 +137,18 @@ fn extend_advice(change: impl FnOnce(&mut Advice)) -> Advice {
 }
 
 fn text_of(advice: &Advice) -> String {
-    advice.text(&Vec::from_iter(trees::shared_paths()), SCRIPT.get().is_none())
+    let is_run = IS_RUN.load(Ordering::Relaxed) || variables::at_start(ID_VARIABLE).is_some();
+    let syntax = match SCRIPT.get() {
+        _ if is_run => Syntax::Run,
+        Some(_) => Syntax::Python,
+        None => Syntax::Rust,
+    };
+    advice.text(&Vec::from_iter(trees::shared_paths()), syntax)
+}
+
+/// Makes the advice name the flags of `allhands run`, which is this process.
+pub fn advise_flags_of_run() {
+    IS_RUN.store(true, Ordering::Relaxed);
 }
 
 /// The advice for a task that has failed to read or write `path`, which this machine has. Returns

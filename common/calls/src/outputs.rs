@@ -18,6 +18,7 @@ pub mod archive;
 pub mod attributes;
 pub mod change;
 pub mod collection;
+mod conflicts;
 mod databases;
 mod delivery;
 pub mod directories;
@@ -386,7 +387,7 @@ impl OutputReceiver {
             Destination::Workspace(root) => workspace::apply(root, &mut archives).map(|()| None)?,
             Destination::Folder(keeper) | Destination::Collection(keeper, _) => {
                 let keeper = Arc::clone(keeper);
-                match self.plan(task, &archives)? {
+                match self.plan_around_conflicts(task, &mut archives)? {
                     Planned::Changes(plans) => {
                         Some(Delivery::stage(&keeper, &mut archives, plans)?)
                     }
@@ -405,6 +406,29 @@ impl OutputReceiver {
             writers.included.insert(writer);
         }
         Ok(Arrival { changes, writers, delivery })
+    }
+
+    /// Like [`Self::plan`]. For a whole program it also fills the report, and may keep both versions
+    /// of conflicting files.
+    fn plan_around_conflicts(
+        &mut self,
+        task: TaskId,
+        archives: &mut [OpenArchive<'_>],
+    ) -> io::Result<Planned> {
+        let mut planned = self.plan(task, archives);
+        let Some(collection) = self.destination.collection().cloned() else { return planned };
+        if planned.is_err() {
+            let conflicts = self.find_conflicts(&collection, archives);
+            collection.report().conflicts = conflicts.iter().cloned().collect();
+            if collection.keeps_both && !conflicts.is_empty() {
+                conflicts::keep_both(&collection, &conflicts, archives);
+                planned = self.plan(task, archives);
+            }
+        }
+        if let Ok(Planned::Changes(plans)) = &planned {
+            collection.count(archives, plans);
+        }
+        planned
     }
 
     /// Puts the files of `arrivals` in place, which must concern different paths. Returns the

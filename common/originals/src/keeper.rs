@@ -146,7 +146,13 @@ impl Keeper {
 
     /// What the user must be told.
     pub fn take_notices(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.notices)
+        let notices = std::mem::take(&mut self.notices);
+        if self.is_reachable() { notices } else { Vec::new() }
+    }
+
+    /// Whether the user can list and restore these originals.
+    pub const fn is_reachable(&self) -> bool {
+        !self.settings.is_copy
     }
 
     /// Tells the user, once in a process, that a file of theirs is gone.

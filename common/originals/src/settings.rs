@@ -7,6 +7,9 @@ use bytesize::ByteSize;
 
 pub(crate) const BYTES_VARIABLE: &str = "ALLHANDS_ORIGINALS_BYTES";
 
+/// Set for a program of `allhands run` that works in a worker's copy of the user's folder.
+pub const COPY_VARIABLE: &str = "ALLHANDS_DRIVER_IN_COPY";
+
 /// How much the originals in one hidden directory may take, unless the user sets another limit.
 const DEFAULT_BYTES_MAX: u64 = 10_000_000_000;
 
@@ -21,6 +24,8 @@ pub struct Settings {
     pub bytes_max: u64,
     /// The name under which the job is listed.
     pub program: String,
+    /// Whether the folder is a worker's copy, whose originals the user cannot reach.
+    pub is_copy: bool,
 }
 
 impl Default for Settings {
@@ -30,6 +35,7 @@ impl Default for Settings {
             former_central: None,
             bytes_max: DEFAULT_BYTES_MAX,
             program: "a task".into(),
+            is_copy: false,
         }
     }
 }
@@ -43,18 +49,20 @@ impl Settings {
             Some(text) => parse_size(&text.to_string_lossy())?,
             None => DEFAULT_BYTES_MAX,
         };
+        let is_copy = variable(COPY_VARIABLE).is_some();
         if let Some(cache) = variable(CACHE_VARIABLE) {
             return Ok(Self {
                 central: Some(cache.into()),
                 former_central: None,
                 bytes_max,
                 program,
+                is_copy,
             });
         }
         let state = variable("XDG_STATE_HOME").map(PathBuf::from).filter(|it| it.is_absolute());
         let state = state.or_else(|| Some(std::env::home_dir()?.join(".local/state")));
         let central = state.map(|state| state.join("allhands"));
-        Ok(Self { central, former_central: Some(cache_directory()), bytes_max, program })
+        Ok(Self { central, former_central: Some(cache_directory()), bytes_max, program, is_copy })
     }
 
     /// The directories in which this user's jobs are found, wherever they have run.

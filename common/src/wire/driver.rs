@@ -24,6 +24,10 @@ pub const CREDENTIAL_VARIABLE: &str = "ALLHANDS_DRIVER_CREDENTIAL";
 /// A variable of a driver's call, which the leader hands to whoever collects its files.
 pub const COLLECTION_VARIABLE: &str = "ALLHANDS_DRIVER_COLLECTION";
 
+/// Set for a program to an id that all its starts share. By it, Python finds a `Memory` again that an
+/// earlier start has made.
+pub const ID_VARIABLE: &str = "ALLHANDS_DRIVER_ID";
+
 /// The largest chunk of output, and about the most that one [`OutputPage`] has.
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 

@@ -492,3 +492,70 @@ pub(crate) fn program_avoids_spot_workers() {
         user.wait_for_state("done");
     }
 }
+
+pub(crate) fn several_jobs_use_all_workers_and_arrive_in_one_project() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "2"]) else { return };
+    let user = User::new(&dev);
+    fs::write(user.project.directory.join("sum.csv"), "head\n").unwrap();
+    let start = |number: u32| {
+        let script = format!("{WAIT} echo {number} | tee own{number} >>sum.csv; ln -s in.txt link");
+        (user.detach_script(&script), user.take_pid("worker"))
+    };
+    let (jobs, workers): (Vec<_>, Vec<_>) = (0..4).map(start).unzip();
+    assert_eq!(workers.iter().filter(|worker| **worker == workers[0]).count(), 2);
+    user.open_gate();
+
+    let (code, _, errors) = run(user.allhands(&["collect"]).args(&jobs));
+    let culprit = format!("sum.csv was written by job {} (sh)", jobs[0]);
+    assert!(code == Some(1) && errors.matches(&culprit).count() == 3, "{errors}");
+    assert!(errors.contains("1 new, 1 replaced, 0 removed"), "{errors}");
+    assert!(errors.contains("link does not come back"), "{errors}");
+    assert_eq!(files_in(&user.project.directory).len(), 3);
+
+    output(user.allhands(&["collect", "--keep-both"]).args(&jobs));
+    assert_eq!(user.read("sum.csv"), "head\n0\n");
+    for (number, job) in jobs.iter().enumerate().skip(1) {
+        assert_eq!(user.read(&format!("own{number}")), format!("{number}\n"));
+        assert_eq!(user.read(&format!("sum.job-{job}.csv")), format!("head\n{number}\n"));
+    }
+    let listed = output(&mut user.allhands(&["originals"]));
+    assert!(listed.contains(&format!("job {} (sh)", jobs[0])), "{listed}");
+}
+
+pub(crate) fn end_of_a_program_is_told_and_ends_its_daemons() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1"]) else { return };
+    let user = User::new(&dev);
+    let daemon = r#"(env -i setsid sh -c 'echo $$ >"$0/daemon"; exec sleep 1000' "$GATES" &)
+        until [ -s "$GATES/daemon" ]; do sleep 0.05; done"#;
+    let lines = "seq 3; sleep 0.2; seq 4 200000; sleep 0.2; printf end";
+    let job = user.detach_script(&format!("{daemon}; {lines}; kill -9 $$"));
+    let (code, _, errors) = run(&mut user.allhands(&["collect", &job]));
+    assert!(code == Some(137) && errors.contains("killed by signal 9. Linux"), "{errors}");
+    assert!(has_ended(user.take_pid("daemon")));
+    let tail = |lines: &str| run(&mut user.allhands(&["logs", "--tail", lines, &job])).1;
+    assert_eq!([tail("0"), tail("1"), tail("2")], ["", "end", "200000\nend"]);
+    assert!(tail("199999").starts_with("3\n4\n") && tail("999999").starts_with("1\n2\n"));
+
+    let job = user.detach_script(&format!("{daemon}; {WAIT}"));
+    user.take_pid("worker");
+    let daemon = user.take_pid("daemon");
+    output(&mut dev.ask(["cancel", &job]));
+    eventually("the daemon ends", || has_ended(daemon).then_some(()));
+}
+
+pub(crate) fn flags_mean_the_folder_of_the_command() {
+    with_both_kinds_of_workers(|dev, _| {
+        let (user, disk) = (User::new(dev), Project::new(dev));
+        std::os::unix::fs::symlink(&disk.directory, user.project.directory.join("results"))
+            .unwrap();
+        let script = r#"mkdir work; cd work; cat "$ALLHANDS_SHARE/in.txt""#;
+        let (_, out, errors) = run(&mut user.script(&["--share", "."], script));
+        let advice = format!("add `--share {}`", disk.directory.display());
+        assert!(out == "input" && errors.contains(&advice), "{out}{errors}");
+
+        let flags = ["--share", ".", "--share", disk.directory.to_str().unwrap()];
+        let (code, _, errors) = run(&mut user.script(&flags, "echo saved >results/model"));
+        assert!(code == Some(0) && !errors.contains("warning"), "{errors}");
+        assert_eq!(user.read("results/model"), "saved\n");
+    });
+}

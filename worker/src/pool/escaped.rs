@@ -2,13 +2,15 @@
 //! and daemons do.
 //!
 //! Such processes are recognised by the environment variable with the executor's socket path, which
-//! is unique to the executor and inherited by its descendants.
+//! is unique to the executor and inherited by its descendants. The executor of a whole program
+//! adopts its orphans, so those are found even if they have cleared their variables.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use allhands_common::sorted::SortedSet;
 use allhands_common::wire::executor::SOCKET_VARIABLE;
-use allhands_os::proc;
+use allhands_os::proc::{self, Stat};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 
 /// Kills all descendants of the executor that had `socket`.
@@ -28,6 +30,27 @@ pub(super) fn kill_descendants(socket: &Path) {
                 Ok(held) => pidfd_send_signal(held, Signal::KILL),
                 Err(_) => kill_process(process, Signal::KILL),
             };
+        }
+    }
+}
+
+/// Stops `executor`, which has adopted its orphans, and kills every process below it.
+pub(super) fn kill_adopted(executor: Pid) {
+    // Otherwise it would report that its program was killed.
+    _ = kill_process(executor, Signal::STOP);
+    let mut found = SortedSet::from([executor.as_raw_pid()]);
+    loop {
+        let count = found.len();
+        for process in proc::processes().into_iter().flatten() {
+            if Stat::read(process).is_some_and(|stat| found.contains(&stat.parent_pid))
+                && found.insert(process)
+                && let Some(process) = Pid::from_raw(process)
+            {
+                _ = kill_process(process, Signal::KILL);
+            }
+        }
+        if found.len() == count {
+            return;
         }
     }
 }

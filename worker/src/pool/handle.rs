@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::blob_socket::LentFiles;
+use super::escaped;
 use super::outbox::Outbox;
 
 /// The shared state of one executor.
@@ -51,6 +52,8 @@ pub(super) struct ExecutorHandle {
     pub(super) stack_file: Mutex<Option<File>>,
     /// Whether the cluster records a history of jobs.
     has_history: bool,
+    /// Whether it runs a [whole program](allhands_common::wire::driver).
+    is_driver: bool,
     last_sequence: Cell<u32>,
     /// The batches whose shared data was sent to the executor, each with whether only the program
     /// reads its results.
@@ -117,6 +120,7 @@ impl ExecutorHandle {
             lent_files: LentFiles::default(),
             stack_file: Mutex::default(),
             has_history,
+            is_driver: spawn.options.is_driver,
             last_sequence: Cell::default(),
             known_batches: RefCell::default(),
         })
@@ -284,6 +288,9 @@ impl ExecutorHandle {
     /// Kills the process group. Its id cannot be reused until the process has been reaped.
     pub(super) fn kill_group(&self) {
         if let Some(process) = self.pid.get() {
+            if self.is_driver {
+                escaped::kill_adopted(process);
+            }
             _ = kill_process_group(process, Signal::KILL);
             self.killed.cancel();
         }

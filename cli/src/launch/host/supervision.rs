@@ -21,10 +21,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::idle::StopReason;
-use super::{FAILURE_FILE, PLAN_FILE, Plan, STATE_DIR, dismissal, idle, kept, orphans, read_plan};
+use super::{FAILURE_FILE, PLAN_FILE, Plan, STATE_DIR, dismissal, idle, kept, read_plan};
 use crate::invocation::Invocation;
 use crate::launch::supervisor::{DaemonSpec, Supervisor};
 use crate::launch::watchdog::HEARTBEAT_INTERVAL;
+use crate::orphans;
 use crate::{directory, output};
 
 /// The signal that stops the supervisor but keeps the files for its successor.
@@ -106,7 +107,7 @@ async fn supervise(
             idle = &mut idle => return idle,
             ended = supervisor.next_exit() => ended,
             _ = children.recv() => {
-                orphans::reap(supervisor);
+                orphans::reap(|child| supervisor.contains(child));
                 continue;
             }
         };

@@ -18,6 +18,7 @@ use rustix::io::ioctl_fionread;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
+use super::guard::Guard;
 use crate::leader_link::LeaderLink;
 use crate::operator::{AdminClient, AdminError};
 use crate::run::chunk::{Chunk, Stream};
@@ -31,6 +32,9 @@ const DELAY_PER_CHUNK: Duration = Duration::from_micros(100);
 
 /// How often a silent program's credential is checked. Without one it must not run on.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Finding the orphans reads all processes of the machine.
+const REAP_INTERVAL: Duration = Duration::from_secs(1);
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -65,11 +69,20 @@ impl<'a> Reporter<'a> {
     }
 
     /// Returns when the program has ended, even if processes that it has left still print.
-    pub(super) fn forward_output(&mut self, mut child: Child) -> anyhow::Result<ExitStatus> {
+    pub(super) fn forward_output(
+        &mut self,
+        mut child: Child,
+        guard: &Guard,
+    ) -> anyhow::Result<ExitStatus> {
         let out = child.stdout.take().map(|it| (Stream::Out, File::from(OwnedFd::from(it))));
         let err = child.stderr.take().map(|it| (Stream::Err, File::from(OwnedFd::from(it))));
         let mut pipes: Vec<_> = out.into_iter().chain(err).collect();
+        let mut reaped_at = Instant::now();
         loop {
+            if reaped_at.elapsed() >= REAP_INTERVAL {
+                guard.reap_orphans(&child);
+                reaped_at = Instant::now();
+            }
             let status = child.try_wait()?;
             for (stream, pipe) in &mut pipes {
                 self.read_waiting(*stream, pipe)?;

@@ -13,6 +13,7 @@ use allhands_common::options::variables::{
     FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, tree_root_variable,
 };
 use allhands_common::wire::executor::SOCKET_VARIABLE;
+use allhands_originals::COPY_VARIABLE;
 use allhands_store::tree::under_root;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -78,6 +79,7 @@ pub(super) fn command(
     // Each start has a new copy of the folder, to which the records of an earlier one do not apply.
     if workspace_root().is_some() {
         command.env("ALLHANDS_CACHE", identity.with_file_name("cache"));
+        command.env(COPY_VARIABLE, "1");
     }
     raise_stack_limit();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -110,7 +112,18 @@ fn on_worker(path: &Path) -> PathBuf {
 
 fn list_on_worker(list: &OsStr) -> OsString {
     let items = list.as_bytes().split(|byte| b":,".contains(byte)).filter(|it| !it.is_empty());
-    let paths = items.map(|item| on_worker(OsStr::from_bytes(item).as_ref()).into_os_string());
+    // The program may change its directory before it reads the list. A list has no room for a
+    // folder with one of its separators.
+    let here = std::env::current_dir().ok();
+    let here = here.filter(|it| !it.as_os_str().as_bytes().iter().any(|byte| b":,".contains(byte)));
+    let resolve = |item: &[u8]| {
+        let path = on_worker(OsStr::from_bytes(item).as_ref());
+        match &here {
+            Some(here) if !item.starts_with(b"~") => here.join(path).components().collect(),
+            _ => path,
+        }
+    };
+    let paths = items.map(|item| resolve(item).into_os_string());
     paths.collect::<Vec<_>>().join(OsStr::new(":"))
 }
 

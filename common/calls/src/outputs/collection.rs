@@ -5,14 +5,18 @@ use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use allhands_common::id::JobId;
 use allhands_common::planted::planted;
 use allhands_originals::disk::disk;
 use allhands_store::tree::{Kind, scan};
 
+use super::archive::OpenArchive;
 use super::change::{Change, file_clock};
 use super::edits::Found;
+use super::plan::Plans;
 
 #[derive(Debug, Clone)]
 pub struct Collection {
@@ -21,6 +25,25 @@ pub struct Collection {
     pub newest_change: SystemTime,
     /// The paths at or below which files that are older than the job may be replaced or removed.
     pub replaceable: Vec<PathBuf>,
+    pub job: JobId,
+    /// The name under which its originals are listed.
+    pub name: String,
+    /// Whether a conflict leaves both versions of a file, instead of stopping all files.
+    pub keeps_both: bool,
+    pub report: Arc<Mutex<Report>>,
+}
+
+/// What has become of a program's files. Only the conflicts mean anything if they have not arrived.
+#[derive(Debug, Default)]
+pub struct Report {
+    pub added: u64,
+    pub replaced: u64,
+    pub removed: u64,
+    /// The user's files that the program must not change.
+    pub conflicts: Vec<PathBuf>,
+    /// The new names of the program's versions of those.
+    pub put_beside: Vec<PathBuf>,
+    pub not_removed: Vec<PathBuf>,
 }
 
 /// Limits a program to the files below `from`, and has it write them below `to` instead.
@@ -50,6 +73,25 @@ pub fn newest_change(paths: &[PathBuf]) -> SystemTime {
 }
 
 impl Collection {
+    pub fn report(&self) -> MutexGuard<'_, Report> {
+        self.report.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts the files that `plans` change.
+    pub(super) fn count(&self, archives: &[OpenArchive<'_>], plans: &Plans) {
+        let mut report = self.report();
+        let changes = archives.iter().flat_map(|archive| &archive.changes).zip(&plans.changes);
+        for (received, plan) in changes.filter(|(_, it)| !it.is_done && it.has_other_contents) {
+            let has_file = plan.found.as_ref().is_some_and(|found| !found.stat.is_dir());
+            match (received.change, has_file) {
+                (Change::File { .. }, false) => report.added += 1,
+                (Change::File { .. }, true) => report.replaced += 1,
+                (Change::Removal(_), true) => report.removed += 1,
+                (Change::Removal(_) | Change::Directory, _) => {}
+            }
+        }
+    }
+
     /// Refuses a change to a file that the user has edited, or that the program knows nothing of.
     pub(super) fn check(
         &self,

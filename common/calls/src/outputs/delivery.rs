@@ -59,7 +59,8 @@ impl Versions {
 
     /// The command that puts the user's file back at `path`, if there was one.
     pub(super) fn command_to_restore(&self, keeper: &Mutex<Keeper>, path: &Path) -> Option<String> {
-        self.kept.contains(&hash_path(path)).then(|| {
+        let is_kept = self.kept.contains(&hash_path(path)) && lock(keeper).is_reachable();
+        is_kept.then(|| {
             let quoted = path.display().to_string().replace('\'', r"'\''");
             format!("allhands originals {} --restore '{quoted}'", lock(keeper).job())
         })

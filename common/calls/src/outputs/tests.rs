@@ -1,5 +1,6 @@
 //! Tests what a program writes, and refuses to write, when the output files of tasks arrive.
 
+mod conflicts;
 mod databases;
 mod keeping;
 mod model;

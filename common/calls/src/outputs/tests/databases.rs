@@ -8,11 +8,11 @@ use super::simulated_disk::{Weaknesses, kill};
 use super::support::Project;
 
 /// A database of one page.
-fn database(version: &str) -> String {
+pub(super) fn database(version: &str) -> String {
     format!("{:512}", format!("SQLite format 3\0{version}"))
 }
 
-fn versions(project: &Project) -> Vec<String> {
+pub(super) fn versions(project: &Project) -> Vec<String> {
     project.files().iter().map(|file| file.replace("SQLite format 3\0", "").trim().into()).collect()
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use allhands_common::codec;
-use allhands_common::id::{BatchId, TaskId};
+use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::outputs::{OutputFileInfo, Outputs};
 use allhands_common::wire::folder::FileTime;
 use allhands_originals::{JobRecord, Keeper, Settings};
@@ -83,7 +83,7 @@ pub(super) struct Call {
     pub(super) seen: Tree,
     pub(super) changes: Changes,
     /// Set for a whole program, with the times of the files that it has seen.
-    collected: Option<(Collection, BTreeMap<PathBuf, SystemTime>)>,
+    pub(super) collected: Option<(Collection, BTreeMap<PathBuf, SystemTime>)>,
 }
 
 pub(super) struct Job {
@@ -112,7 +112,15 @@ impl Job {
             let time =
                 |path: &PathBuf| (path.clone(), path.metadata().unwrap().modified().unwrap());
             (
-                Collection { redirection: None, newest_change, replaceable },
+                Collection {
+                    redirection: None,
+                    newest_change,
+                    replaceable,
+                    job: JobId(7),
+                    name: String::new(),
+                    keeps_both: false,
+                    report: Arc::default(),
+                },
                 seen.keys().map(time).collect(),
             )
         });

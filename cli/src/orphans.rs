@@ -1,26 +1,24 @@
-//! Handles orphaned processes that tasks have left behind, such as daemons. The supervisor process
-//! becomes their parent, and kills them before it exits.
+//! Handles orphaned processes that tasks or a program have left behind, such as daemons. This
+//! process becomes their parent, and kills them before it exits.
 
 use allhands_os::proc::{self, Stat};
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid,
 };
 
-use crate::launch::supervisor::Supervisor;
-
-pub(super) fn become_subreaper() -> std::io::Result<()> {
+pub(crate) fn become_subreaper() -> std::io::Result<()> {
     Ok(set_child_subreaper(Some(getpid()))?)
 }
 
-/// Reaps the orphans that have exited. `supervisor` reaps the daemons itself.
-pub(super) fn reap(supervisor: &Supervisor) {
-    for orphan in children().filter(|child| !supervisor.contains(*child)) {
+/// Reaps the orphans that have exited. The caller reaps the children for which `is_known` holds.
+pub(crate) fn reap(is_known: impl Fn(Pid) -> bool) {
+    for orphan in children().filter(|child| !is_known(*child)) {
         _ = waitpid(Some(orphan), WaitOptions::NOHANG);
     }
 }
 
 /// Kills all children, and then their children. Killing a process that `sudo` has started may fail.
-pub(super) fn kill_all() {
+pub(crate) fn kill_all() {
     let kill = |child: &Pid| {
         kill_process(*child, Signal::KILL).is_ok()
             && waitpid(Some(*child), WaitOptions::empty()).is_ok()

@@ -1,0 +1,85 @@
+//! Tells the user what has become of a program's files.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use allhands_calls::outputs::collection::Report;
+use allhands_common::id::JobId;
+use allhands_originals::{JobRecord, Settings};
+
+use crate::output;
+
+/// How many files of a kind are named.
+const NAMED_FILES_MAX: usize = 5;
+
+/// Begins the name under which the originals of a collected job are listed.
+const RECORD_PREFIX: &str = "job ";
+
+pub(super) fn record_name(job: JobId, name: &str) -> String {
+    format!("{RECORD_PREFIX}{job} ({name})")
+}
+
+pub(super) fn print(name: &str, status: u8, report: &Report) {
+    let Report { added, replaced, removed, put_beside, not_removed, .. } = report;
+    let name = output::printable(name);
+    output::notice(format_args!(
+        "allhands: {name} has exited with status {status}. Files: {added} new, {replaced} \
+         replaced, {removed} removed"
+    ));
+    if !put_beside.is_empty() {
+        output::notice(format_args!("allhands: put beside yours: {}", list(put_beside)));
+    }
+    if !not_removed.is_empty() {
+        output::notice(format_args!(
+            "allhands: not removed, because of the conflict: {}",
+            list(not_removed)
+        ));
+    }
+}
+
+/// Says who has changed the `conflicts` after `began`, and how to get the job's files anyway.
+pub(super) fn explain_conflicts(job: JobId, conflicts: &[PathBuf], began: SystemTime) -> String {
+    let writers = collected_since(began);
+    let describe = |path: &PathBuf| {
+        let writer = writers.iter().rfind(|(_, paths)| paths.contains(path));
+        let who = writer.map_or("is yours".into(), |(name, _)| format!("was written by {name}"));
+        format!("\n  {} {}", shown(path), output::printable(&who))
+    };
+    let lines: String = conflicts.iter().take(NAMED_FILES_MAX).map(describe).collect();
+    let more = match conflicts.len().saturating_sub(NAMED_FILES_MAX) {
+        0 => String::new(),
+        more => format!("\n  and {more} more"),
+    };
+    format!(
+        "{lines}{more}\n`allhands collect --keep-both {job}` writes the other files, and puts the \
+         job's version of these beside yours"
+    )
+}
+
+/// The jobs that were collected after `time`, oldest first, each with the paths that it has changed.
+/// A record that cannot be read costs only a name in a message.
+fn collected_since(time: SystemTime) -> Vec<(String, Vec<PathBuf>)> {
+    let here = std::env::current_dir().unwrap_or_default();
+    let mut directories: Vec<_> = here.ancestors().map(Path::to_owned).collect();
+    if let Ok(settings) = Settings::from_env(String::new()) {
+        directories.extend(settings.central_directories());
+    }
+    let records = JobRecord::find_all(&directories).into_iter().filter(|it| it.started > time);
+    let all = records.filter_map(|record| record.changes().ok());
+    all.filter(|changes| changes.program.starts_with(RECORD_PREFIX))
+        .map(|changes| (changes.program, changes.files.into_iter().map(|it| it.path).collect()))
+        .collect()
+}
+
+fn list(paths: &[PathBuf]) -> String {
+    let names: Vec<_> = paths.iter().take(NAMED_FILES_MAX).map(|path| shown(path)).collect();
+    match paths.len() - names.len() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
+}
+
+fn shown(path: &Path) -> String {
+    let here = std::env::current_dir().unwrap_or_default();
+    output::printable(&path.strip_prefix(here).unwrap_or(path).to_string_lossy()).into_owned()
+}
