@@ -97,7 +97,9 @@ pub(crate) fn collect(args: &CollectArgs) -> anyhow::Result<()> {
         let mut first_failure = 0;
         for &job in jobs {
             let collect = async {
-                let ended = Follower::connect(client, job).await?.wait_for_end().await?;
+                let mut follower = Follower::connect(client, job).await?;
+                let ended = follower.wait_for_end().await?;
+                follower.print_last_notices().await?;
                 files::fetch(client, job, ended, target, *keep_both).await
             };
             let status = match collect.await {

@@ -36,9 +36,6 @@ use reporter::Reporter;
 /// A shell's status for a command that it cannot start.
 const CANNOT_START: u8 = 127;
 
-/// How many notices an [`Ending`] repeats.
-const ENDING_NOTICES_MAX: usize = 20;
-
 /// What the start script has printed.
 static START_VARIABLES: OnceLock<Vec<u8>> = OnceLock::new();
 
@@ -53,14 +50,11 @@ pub(super) struct Launch {
     pub(super) settings: Vec<(String, OsString)>,
 }
 
-/// The result of the call, and so a format on disk too.
+/// The result of the call, and so a format on disk too. Earlier releases refuse a further field.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Ending {
     /// Whether the program has used the user's folder itself, so that no files come back.
     pub(super) is_in_place: bool,
-    /// What the end of the program's output says of its death and of its files. 0.1.4 has none.
-    #[serde(default)]
-    pub(super) notices: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -119,13 +113,13 @@ pub(crate) fn drive(mut start_script: Command) -> String {
 /// Any failure of this task would be the end of the job. So the process exits instead, and the leader
 /// starts the task again.
 fn run_program(launch: Launch) -> Ending {
-    let notices = supervise(&launch).unwrap_or_else(|error| {
+    if let Err(error) = supervise(&launch) {
         _ = writeln!(io::stderr(), "{}", chain(&*error));
         exit(1)
-    });
+    }
     // Another attempt needs a process with another credential.
     interpreter::retire();
-    Ending { is_in_place: leftovers::workspace_root().is_none(), notices }
+    Ending { is_in_place: leftovers::workspace_root().is_none() }
 }
 
 #[expect(clippy::exit, clippy::disallowed_methods, reason = "an executor has no main to return to")]
@@ -133,8 +127,7 @@ fn exit(code: i32) -> ! {
     std::process::exit(code)
 }
 
-/// Runs the program, and returns the notices about its end.
-fn supervise(launch: &Launch) -> anyhow::Result<Vec<String>> {
+fn supervise(launch: &Launch) -> anyhow::Result<()> {
     let encoded = std::env::var(CREDENTIAL_VARIABLE).ok().and_then(|text| hex::decode(&text));
     let credential: Credential = codec::decode(&encoded.context("the worker gave no credential")?)?;
     let scratch = Directory::temporary()?;
@@ -177,13 +170,9 @@ fn supervise(launch: &Launch) -> anyhow::Result<Vec<String>> {
         }
     };
     notices.extend(leftovers.clear_new());
+    // These get the last chunk to themselves, where `collect` finds them.
     notices.iter().for_each(|notice| reporter.notice(notice));
-    reporter.exit(status)?;
-    if notices.len() > ENDING_NOTICES_MAX {
-        let more = notices.split_off(ENDING_NOTICES_MAX).len();
-        notices.push(format!("the end of the job's output has {more} more such lines"));
-    }
-    Ok(notices)
+    reporter.exit(status)
 }
 
 fn describe_death(signal: i32) -> String {

@@ -95,13 +95,8 @@ pub(super) async fn fetch(
         output::notice(format_args!("allhands: {warning}"));
     }
     let read = read.with_context(|| format!("cannot fetch the files of job {job}"))?;
-    let Ending { is_in_place, notices } =
-        read.map_err(|error| explain(&error, &collection, status))?;
-    // `run` has printed those with the program's output.
+    let Ending { is_in_place } = read.map_err(|error| explain(&error, &collection, status))?;
     if !matches!(target, Target::OwnPaths) {
-        for notice in notices {
-            output::notice(format_args!("allhands: {}", output::printable(&notice)));
-        }
         match is_in_place {
             true => output::notice(
                 "allhands: no files are fetched: the worker sees the program's folder, so the \

@@ -26,6 +26,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this long without a worker, the user is told.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
 
+/// How many of a driver's last notices `collect` repeats.
+const LAST_NOTICES_MAX: usize = 20;
+
 /// Asks for no chunk.
 const AFTER_ALL: u64 = u64::MAX;
 
@@ -92,6 +95,19 @@ impl<'a> Follower<'a> {
         }
         keep_last_lines(&mut pieces, lines);
         print(pieces)
+    }
+
+    /// Prints what the driver has said of the program's death, and of files that do not come back.
+    pub(super) async fn print_last_notices(&mut self) -> anyhow::Result<()> {
+        let end = self.read(AFTER_ALL).await?.end;
+        let (_, mut pieces) = self.read_between(end.saturating_sub(1), end).await?;
+        pieces.retain(|(stream, bytes)| *stream == Stream::Err && bytes.starts_with(b"allhands: "));
+        let more = pieces.split_off(pieces.len().min(LAST_NOTICES_MAX)).len();
+        print(pieces)?;
+        if more > 0 {
+            output::notice(format_args!("allhands: `allhands logs {}` has {more} more", self.job));
+        }
+        Ok(())
     }
 
     /// Reads the chunks from `from` to before `until`. Also returns the first number that is kept.

@@ -509,7 +509,7 @@ pub(crate) fn several_jobs_use_all_workers_and_arrive_in_one_project() {
     let culprit = format!("sum.csv was written by job {} (sh)", jobs[0]);
     assert!(code == Some(1) && errors.matches(&culprit).count() == 3, "{errors}");
     assert!(errors.contains("1 new, 1 replaced, 0 removed"), "{errors}");
-    assert!(errors.contains("link does not come back"), "{errors}");
+    assert_eq!(errors.matches("link does not come back").count(), 4, "{errors}");
     assert_eq!(files_in(&user.project.directory).len(), 3);
 
     output(user.allhands(&["collect", "--keep-both"]).args(&jobs));
