@@ -1,8 +1,11 @@
 """Tests what a program says while its first result is held up."""
 
 import os
+import re
 import subprocess
+import sys
 from contextlib import suppress
+from itertools import accumulate
 
 import pytest
 from support import Laptop, until
@@ -67,3 +70,20 @@ def test_slow_import_is_named_once_and_only_on_a_terminal(where, request, projec
     assert (b"allhands: worker worker-" in shown) == (where == "remote"), shown
     assert LINE not in logged.communicate()[1]
     assert logged.returncode == 0
+
+
+def test_hashing_of_a_large_file_is_named(dev, project):
+    with open(project / "huge", "wb") as file:
+        file.truncate(200 << 30)
+    code = "import allhands, numpy; allhands.task(len)(numpy.memmap('huge', mode='r'))"
+    env = os.environ | {"ALLHANDS_CLUSTER": str(dev.directory)}
+    terminal, its_end = os.openpty()
+    program = subprocess.Popen([sys.executable, "-c", code], cwd=project, env=env, stderr=its_end)
+    os.close(its_end)
+    shown = accumulate(read_from(terminal))
+    try:
+        assert any(re.search(rb"hashing .*huge: 200.00 GiB", text) for text in shown)
+    finally:
+        program.kill()
+        program.wait()
+        os.close(terminal)

@@ -26,10 +26,12 @@ use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Fetch, FetchError as Unfetched, Transfer};
 use allhands_transfer::obtain::{self, HolderLookup};
 use allhands_transfer::store::BlobGuard;
+use indicatif::HumanBytes;
 use tokio::task::AbortHandle;
 
 use super::Session;
 use super::holdings::{HoldError, Holdings, ReceivedBlob};
+use crate::progress::Progress;
 
 /// A message to the fetcher.
 #[derive(Debug)]
@@ -137,6 +139,7 @@ pub(super) struct ResultFetcher {
     range_fetches: SortedMap<(BlobId, u64), HolderInquiry>,
     range_fetch_tasks: JoinSet<(BlobId, u64)>,
     next_range_fetch_id: u64,
+    has_fetched: bool,
 }
 
 impl ResultFetcher {
@@ -155,6 +158,7 @@ impl ResultFetcher {
             range_fetches: SortedMap::new(),
             range_fetch_tasks: JoinSet::new(),
             next_range_fetch_id: 0,
+            has_fetched: false,
         }
     }
 
@@ -195,6 +199,13 @@ impl ResultFetcher {
         of_ranges.chain(self.whole_fetches.get(&blob).map(|(inquiry, _)| inquiry))
     }
 
+    /// Later results arrive while the program has earlier ones to work on.
+    fn watch_if_first(&mut self, bytes: u64) -> Option<Progress> {
+        let is_first = !std::mem::replace(&mut self.has_fetched, true);
+        let line = || format!("fetching a large result from the workers: {}", HumanBytes(bytes));
+        is_first.then(|| Progress::begin(line()))
+    }
+
     fn start_whole_fetch(&mut self, reference: BlobRef) {
         let blob = reference.id;
         let inquiry = HolderInquiry::default();
@@ -202,7 +213,9 @@ impl ResultFetcher {
         let received = self.holdings.receive(blob);
         let sources = self.sources.clone();
         let session = Arc::clone(&self.session);
+        let progress = self.watch_if_first(reference.bytes);
         let task = self.whole_fetch_tasks.spawn(async move {
+            let _progress = progress;
             (blob, fetch_whole(reference, received, sources, session, responses).await)
         });
         if let Some((_, before)) = self.whole_fetches.insert(blob, (inquiry, task)) {
@@ -224,8 +237,10 @@ impl ResultFetcher {
         let want = HolderQuery { blob: result, session, responses };
         self.range_fetches.insert(key, inquiry);
         let sources = self.sources.clone();
+        let progress = self.watch_if_first(range.end - range.start);
         self.range_fetch_tasks.spawn(async move {
             let loaded = fetch_into_store(result, Some(range), sources, want).await;
+            drop(progress);
             // The channel has room for this single response.
             _ = reply.try_send(loaded.map_err(LoadError::from));
             key

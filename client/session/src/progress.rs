@@ -6,7 +6,8 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use allhands_store::in_place::HASHING_WATCHER;
+use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::notice::notice;
 
@@ -109,6 +110,14 @@ impl Step {
             bar.tick();
         }
     }
+}
+
+/// Names the large files that this process hashes, to send them as arrays or for a key.
+pub(crate) fn watch_hashing() {
+    _ = HASHING_WATCHER.set(|path, bytes| {
+        let line = || format!("hashing {}: {}", path.display(), HumanBytes(bytes));
+        Box::new((bytes > LARGE_TRANSFER_BYTES).then(|| Progress::begin(line())))
+    });
 }
 
 /// Whether there is a terminal on which no bar of a transfer says what is going on already.

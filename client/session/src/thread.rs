@@ -28,6 +28,7 @@ use super::{EmbeddedConfig, LoopParameters, Session, link, run};
 use crate::blobs::SessionBlobs;
 use crate::notice::notice;
 use crate::originals::Originals;
+use crate::progress;
 
 /// How long a call waits for a leader before it fails. This is longer than any failover, but short
 /// enough for a waiting user.
@@ -150,6 +151,7 @@ fn running_sessions() -> Vec<Arc<RunningSession>> {
 /// The thread, socket, executable or embedded cluster is unavailable. Unreachable coordinators are
 /// not an error here: see [`Session::wait_attached`].
 pub fn start(source: ClusterLocation, timeouts: SessionTimeouts) -> Result<RunningSession, Error> {
+    progress::watch_hashing();
     let collection = match &source {
         ClusterLocation::Remote { job, .. } => job.collection.clone(),
         ClusterLocation::Embedded(_) => None,

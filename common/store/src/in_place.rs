@@ -11,6 +11,7 @@
 //! ([`crate::map::install_sigbus_handler`]). Two writes within one tick of the file system's clock
 //! (4 ms or less) cannot be told apart if they keep the length.
 
+use std::any::Any;
 use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Range;
@@ -43,6 +44,12 @@ const CACHED_MANIFESTS_MAX: usize = 1024;
 /// the slowest file system clock). Otherwise the file could change again and keep its timestamp.
 /// The distance counts in both directions, since the clock may have been set back.
 const SETTLE_TIME_NS: i128 = 20_000_000;
+
+/// Gets the path and size of a file before it is hashed. What it returns is dropped afterwards.
+pub type HashingWatcher = fn(&Path, u64) -> Box<dyn Any>;
+
+/// A program sets this, so that it can tell its user why it waits.
+pub static HASHING_WATCHER: OnceLock<HashingWatcher> = OnceLock::new();
 
 /// An open file that is mapped where it is, instead of being copied into the store.
 #[derive(Debug)]
@@ -156,7 +163,9 @@ impl FileInPlace {
             return Ok(manifest);
         }
         self.check_unchanged()?;
+        let watch = HASHING_WATCHER.get().map(|begin| begin(&self.path, self.identity.bytes));
         let manifest = Arc::new(self.compute_manifest()?);
+        drop(watch);
         self.check_unchanged()?;
         // Uses ctime, because anybody can set mtime.
         let since_ns = nanoseconds(now.tv_sec, now.tv_nsec) - self.identity.changed_ns;
