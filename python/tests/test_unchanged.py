@@ -118,6 +118,7 @@ def test_subclass_stays_local_with_a_warning_and_a_named_module_without(run):
 
         class Own(multiprocessing.pool.Pool): ...
 
+        multiprocessing.set_start_method("fork")
         for make in Own, Own, lib.pools.make, multiprocessing.Pool:
             with make(1) as pool:
                 print(pool.apply(os.getenv, ["ALLHANDS_PYTHON_EXECUTOR"]) is not None)
@@ -453,7 +454,7 @@ def test_spawning_pool_warns_only_of_what_the_top_of_the_script_sets(both):
 
 def test_pools_keep_no_earlier_globals_alive(program):
     program("""
-        import allhands, gc, multiprocessing, weakref
+        import allhands, gc, multiprocessing, time, weakref
 
         class Data:
             def size(self, _): return data is not None
@@ -468,8 +469,12 @@ def test_pools_keep_no_earlier_globals_alive(program):
                     results = [pool.apply_async(data.size, [0])]
                     results[0].wait()
                     exec(end)
-                gc.collect()
-                assert not any(one() for one in earlier[: 1 if "get" in end else -1]), end
+                # A pool that is not closed has a thread, which ends once it has been idle.
+                deadline = time.monotonic() + 30
+                while any(one() for one in earlier[: 1 if "get" in end else -1]):
+                    assert time.monotonic() < deadline, end
+                    gc.collect()
+                    time.sleep(0.05)
     """)
 
 
