@@ -42,8 +42,8 @@ pub(super) fn explain_conflicts(job: JobId, conflicts: &[PathBuf], began: System
     let writers = collected_since(began);
     let describe = |path: &PathBuf| {
         let writer = writers.iter().rfind(|(_, paths)| paths.contains(path));
-        let who = writer.map_or("is yours".into(), |(name, _)| format!("was written by {name}"));
-        format!("\n  {} {}", shown(path), output::printable(&who))
+        let who = writer.map(|(name, _)| format!("was written by {name}"));
+        format!("\n  {} {}", shown(path), output::printable(who.as_deref().unwrap_or("is yours")))
     };
     let lines: String = conflicts.iter().take(NAMED_FILES_MAX).map(describe).collect();
     let more = match conflicts.len().saturating_sub(NAMED_FILES_MAX) {
