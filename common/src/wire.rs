@@ -23,6 +23,7 @@ pub mod record;
 pub mod recovery;
 pub mod report;
 pub mod resident;
+pub mod saves;
 pub mod tree;
 pub mod usage;
 pub mod worker;

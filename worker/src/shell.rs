@@ -164,8 +164,8 @@ async fn run_until(
         Launch::Embedded(_) => (None, Vec::new()),
         Launch::Daemon(stored) => {
             let files = stored.mounter.clone().map_or_else(FileMode::Copied, |_| FileMode::Mounted);
-            let modes =
-                vec![Measurement::Paths(stored.path_mode.clone()), Measurement::Files(files)];
+            let paths = Measurement::Paths(stored.path_mode.clone());
+            let modes = vec![paths, Measurement::Files(files), Measurement::MakesSaves];
             (Some(stored.programs_dir.clone()), modes)
         }
     };

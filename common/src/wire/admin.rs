@@ -14,6 +14,7 @@ use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, Wo
 use crate::range::TaskRange;
 use crate::resources::Resources;
 use crate::role::Role;
+use crate::time::ClusterTime;
 use crate::trust::{IssuedIdentity, Token, TrustChange};
 use crate::wire::cache_transfer::{TransferRequest, TransferResponse};
 use crate::wire::driver::{DriverReport, OutputPage};
@@ -22,6 +23,7 @@ use crate::wire::members::Members;
 use crate::wire::note::Note;
 use crate::wire::record::{Moment, Page};
 use crate::wire::report::Report;
+use crate::wire::saves::{Orders, ProgramPage};
 use crate::wire::usage::{RunningTasks, Usage};
 
 pub use inspect::{InspectRequest, InspectResponse, WorkerDetails};
@@ -132,6 +134,11 @@ pub enum AdminRequest {
     ReadOutput { job: JobId, from: u64 },
     /// Only a driver sends this. The response comes when the report is committed.
     ReportDriver(DriverReport),
+    /// Like [`Self::ReadOutput`], for a command that can collect [saves](super::saves). The owner
+    /// may ask the driver for a save that is at least as new as `wanted_as_of`.
+    ReadProgram { job: JobId, from: u64, wanted_as_of: Option<ClusterTime> },
+    /// Like [`Self::CancelJob`], with the time that the job's program may take to end.
+    CancelProgram { job: JobId, grace_ms: u64 },
 }
 
 /// The first bytes of a batch's id, which users type as a short id.
@@ -219,6 +226,10 @@ pub enum AdminResponse {
     TransferCache(TransferResponse),
     /// The response to [`AdminRequest::ReadOutput`].
     Output(OutputPage),
+    /// The response to [`AdminRequest::ReadProgram`].
+    Program(Box<ProgramPage>),
+    /// The response to [`DriverReport::Saves`].
+    Orders(Box<Orders>),
 }
 
 /// How much waiting work could run on additional workers with given resources.
@@ -553,6 +564,7 @@ impl HasBulk for AdminResponse {
         match self {
             Self::TransferCache(TransferResponse::Page { page, .. }) => page.each_bulk(visit),
             Self::Output(page) => page.chunks.iter_mut().for_each(visit),
+            Self::Program(page) => page.output.chunks.iter_mut().for_each(visit),
             _ => {}
         }
     }

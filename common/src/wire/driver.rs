@@ -11,6 +11,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::saves::SaveReport;
 use crate::bulk::Bulk;
 use crate::id::JobId;
 use crate::trust::Serial;
@@ -95,6 +96,8 @@ pub enum DriverReport {
     Printed { sequence: u64, chunk: Bulk },
     /// The program has ended with this exit status.
     Exited(u8),
+    /// Sent only from [`SAVE_VERSION`](crate::frame::SAVE_VERSION) on.
+    Saves(SaveReport),
 }
 
 /// Some of a program's output, and how far its job is.

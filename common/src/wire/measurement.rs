@@ -42,6 +42,8 @@ pub enum Measurement {
     /// What the worker does for these attempts, none of whose tasks computes. Holds until the next
     /// heartbeat.
     Preparing(Vec<(AttemptId, Preparation)>),
+    /// The worker's drivers make [saves](super::saves). Sent once to each leader.
+    MakesSaves,
 }
 
 /// How a worker gives tasks the files that a program names.

@@ -246,6 +246,8 @@ pub enum Command {
     },
     /// Changes the driver of a job, if `scope` is that of its running attempt or starts one.
     Driver { scope: Scope, change: DriverChange },
+    /// Like [`Self::StopJob`], but the job's program first gets the time to end and to be saved.
+    StopProgram { job: JobId, remaining_failure: Failed, grace_ms: u64 },
 }
 
 /// A change of a [driver](allhands_common::wire::driver).
@@ -338,6 +340,7 @@ impl HasBulk for Command {
             | Self::Acknowledge(_)
             | Self::Stop { .. }
             | Self::StopJob { .. }
+            | Self::StopProgram { .. }
             | Self::Fail { .. }
             | Self::CountTry { .. }
             | Self::Start { .. }

@@ -56,6 +56,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::admin::AdminRequest;
 use allhands_common::wire::cache_transfer::BlobPresence;
+use allhands_common::wire::saves::GRACE_MS;
 
 use self::recovery::Recovery;
 use self::values::LargeValues;
@@ -311,8 +312,14 @@ impl Dispatcher {
             }
             Event::WorkerDisconnected { worker } => self.on_worker_disconnected(worker),
             Event::Operator { name, request } => {
-                propose_operator_cancel(state, &name, &request, out);
-                if let AdminRequest::CancelJob(job) = request
+                let request = match request {
+                    AdminRequest::CancelJob(job) => {
+                        AdminRequest::CancelProgram { job, grace_ms: GRACE_MS }
+                    }
+                    request => request,
+                };
+                propose_operator_cancel(self, state, &name, &request, out);
+                if let AdminRequest::CancelProgram { job, .. } = request
                     && let Some(job) = state.jobs.get(&job)
                 {
                     self.clients.note_cancelled(job.session, name);
@@ -376,6 +383,7 @@ impl Dispatcher {
 
 /// Turns an operator's cancel request into a proposal. Ignores all other requests.
 fn propose_operator_cancel(
+    dispatcher: &Dispatcher,
     state: &State,
     name: &str,
     request: &AdminRequest,
@@ -383,7 +391,12 @@ fn propose_operator_cancel(
 ) {
     let remaining_failure = cancellation_error(alloc::format!("by {name}"));
     match request {
-        AdminRequest::CancelJob(job) if state.jobs.contains_key(job) => {
+        &AdminRequest::CancelProgram { job, grace_ms }
+            if dispatcher.has_listening_driver(state, job) =>
+        {
+            out.push(Action::Propose(Command::StopProgram { job, remaining_failure, grace_ms }));
+        }
+        AdminRequest::CancelProgram { job, .. } if state.jobs.contains_key(job) => {
             out.push(Action::Propose(Command::StopJob { job: *job, remaining_failure }));
         }
         AdminRequest::CancelBatch(batch) if state.batches.contains_key(batch) => {
@@ -410,7 +423,9 @@ fn propose_operator_cancel(
         AdminRequest::CancelJob(_)
         | AdminRequest::CancelBatch(_)
         | AdminRequest::CancelTask(_)
+        | AdminRequest::CancelProgram { .. }
         | AdminRequest::ReadOutput { .. }
+        | AdminRequest::ReadProgram { .. }
         | AdminRequest::ReportDriver(_)
         | AdminRequest::CancelTasks(..)
         | AdminRequest::Batches(_)

@@ -27,6 +27,7 @@ mod retire;
 mod shared_segments;
 mod snapshot;
 mod summaries;
+mod supervision;
 mod trust;
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -65,6 +66,7 @@ pub use locate::OutcomeLocation;
 pub(crate) use locate::unknown_execution_message;
 pub use snapshot::SnapshotError;
 pub(crate) use summaries::describe_error;
+pub use supervision::Supervision;
 pub use trust::Trust;
 
 use self::drivers::Drivers;
@@ -126,9 +128,12 @@ pub struct State {
     /// The blobs that the coordinators store because all their workers have drained.
     #[serde(skip)]
     pub rescued_blobs: BTreeSet<BlobRef>,
-    /// A snapshot stores this field last, once the protocol [supports](Self::supports_drivers) it.
+    /// A snapshot stores this field next, once the protocol [supports](Self::supports_drivers) it.
     #[serde(skip)]
     drivers: Drivers,
+    /// A snapshot stores this field last, once the protocol [supports](Self::supports_saves) it.
+    #[serde(skip)]
+    supervisions: BTreeMap<JobId, Supervision>,
     /// Set in an embedded cluster, whose state need not agree with that of an earlier release.
     #[serde(skip)]
     pub is_unreplicated: bool,
@@ -437,6 +442,9 @@ impl State {
                 out.push(Effect::ImportResults { page, request_id });
             }
             Command::Driver { scope, change } => self.change_driver(scope, change, out),
+            Command::StopProgram { job, remaining_failure, grace_ms } => {
+                self.stop_program(job, remaining_failure, grace_ms, out);
+            }
             Command::Lease { session, ms } => {
                 if self.sessions.contains_key(&session) {
                     self.leases.insert(session, ms);

@@ -19,7 +19,7 @@ use allhands_common::wire::report::Exit;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Batch, State};
+use super::{Batch, State, Supervision};
 use crate::{DriverChange, Effect};
 
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
@@ -92,29 +92,9 @@ impl Driver {
         self.running.is_some()
     }
 
-    /// Whether the running attempt's `report` has been applied.
-    pub fn has_applied(&self, report: &DriverReport) -> bool {
-        match report {
-            DriverReport::Alive => true,
-            DriverReport::Printed { sequence, .. } => {
-                self.running.as_ref().is_some_and(|running| *sequence < running.printed_chunks)
-            }
-            DriverReport::Exited(status) => self.status == Some(*status),
-        }
-    }
-
     /// Whether the running attempt's program has opened `session`.
     pub fn has_session(&self, session: SessionId) -> bool {
         self.running.as_ref().is_some_and(|running| running.sessions.contains(&session))
-    }
-
-    /// How the program has ended, once its files are stored with the result of its `batch`.
-    pub(super) fn exit(&self, batch: &Batch) -> Option<Exit> {
-        let has_value = batch.ended_count() > 0 && batch.progress()?.failed_count == 0;
-        self.status.filter(|_| has_value).map(|status| match status {
-            0 => Exit::Succeeded,
-            _ => Exit::Failed(format!("the program exited with status {status}")),
-        })
     }
 }
 
@@ -138,6 +118,34 @@ impl State {
     pub fn driver_with(&self, scope: &Scope) -> Option<&Driver> {
         let is_valid = |running: &RunningDriver| running.serial == scope.serial;
         self.driver(scope.job).filter(|driver| driver.running.as_ref().is_some_and(is_valid))
+    }
+
+    /// Whether the `report` of the job's running attempt has been applied.
+    pub fn has_applied(&self, job: JobId, report: &DriverReport) -> bool {
+        let Some(driver) = self.driver(job) else { return false };
+        match report {
+            DriverReport::Alive => true,
+            DriverReport::Printed { sequence, .. } => {
+                driver.running.as_ref().is_some_and(|running| *sequence < running.printed_chunks)
+            }
+            DriverReport::Exited(status) => driver.status == Some(*status),
+            DriverReport::Saves(report) => {
+                self.supervision(job).is_some_and(|it| it.has_applied(report))
+            }
+        }
+    }
+
+    /// How the job's program has ended, once its files are stored and its task has a result.
+    pub(super) fn program_exit(&self, job: JobId) -> Option<Exit> {
+        let driver = self.driver(job)?;
+        let batch = self.batches.get(&driver.batch)?;
+        let has_value = batch.ended_count() > 0 && batch.progress()?.failed_count == 0;
+        let failure = self.supervision(job).and_then(|it| it.end.as_ref()?.failure.clone());
+        driver.status.filter(|_| has_value).map(|status| match (status, failure) {
+            (_, Some(failure)) => Exit::Failed(failure),
+            (0, None) => Exit::Succeeded,
+            (_, None) => Exit::Failed(format!("the program exited with status {status}")),
+        })
     }
 
     /// The batch of each driver that has a credential, with the attempt that it serves.
@@ -216,6 +224,10 @@ impl State {
             // The job of named runs is detached too, but keeps nothing.
             let is_listed = job.detached.as_ref().is_some_and(|it| it.retention_ms > 0);
             self.drivers.parts.insert(id, Part { driver, is_listed });
+            let cancellation = self.supervisions.get(&driver).and_then(Supervision::cancellation);
+            if let Some((job, failure)) = self.jobs.get_mut(&id).zip(cancellation) {
+                job.cancelled = Some(failure.clone());
+            }
         }
     }
 
@@ -238,10 +250,11 @@ impl State {
     fn start_driver(&mut self, scope: Scope, attempt: AttemptId, out: &mut Vec<Effect>) {
         let Scope { job, serial } = scope;
         let batch = self.driver(job).and_then(|driver| self.batches.get(&driver.batch));
-        if batch.is_none_or(Batch::is_over) {
+        if batch.is_none_or(Batch::is_over) || self.finish_stop(job, out) {
             return;
         }
         self.end_credential(job, out);
+        self.note_driver_start(job);
         if let Some(driver) = self.drivers.by_job.get_mut(&job) {
             let sessions = BTreeSet::new();
             driver.status = None;
@@ -274,7 +287,12 @@ impl State {
                 driver.status = Some(status);
                 driver.statuses.push((running.attempt, status));
             }
-            (DriverReport::Printed { .. } | DriverReport::Exited(_) | DriverReport::Alive, _) => {}
+            (DriverReport::Saves(report), Some(running)) => {
+                let attempt = running.attempt;
+                self.apply_save_report((job, attempt), report, out);
+            }
+            (DriverReport::Printed { .. } | DriverReport::Exited(_) | DriverReport::Alive, _)
+            | (DriverReport::Saves(_), None) => {}
         }
     }
 
@@ -299,6 +317,7 @@ impl State {
         let running = driver.and_then(|driver| driver.running.as_ref());
         if running.is_some_and(|running| attempt.is_none_or(|it| it == running.attempt)) {
             self.end_credential(job, out);
+            self.finish_stop(job, out);
             out.push(Effect::DriverChanged { job });
         }
     }
@@ -331,6 +350,7 @@ impl State {
             let segments = driver.output.chunks.into_iter();
             out.extend(segments.map(|(segment, _)| Effect::DeleteSegment { segment }));
             self.drivers.parts.retain(|_, part| part.driver != job);
+            self.supervisions.remove(&job);
         }
     }
 }

@@ -60,6 +60,11 @@ impl JobBlobs {
         self.blobs.get(blob)
     }
 
+    /// The blobs that the outcomes of `batch` refer to.
+    pub(super) fn of_batch(&self, batch: &BatchId) -> &[BlobId] {
+        self.outcome_blobs.get(batch).map_or(&[], Vec::as_slice)
+    }
+
     /// Finds or creates a blob's entry. Returns `None` if the job has too many blobs.
     fn get_or_insert(&mut self, blob: BlobRef) -> Option<&mut JobBlob> {
         let has_room = self.blobs.len() < JOB_BLOBS_MAX || self.blobs.contains_key(&blob.id);
@@ -169,6 +174,40 @@ impl State {
             }
         }
         emit_blobs_changed(job, blobs, out);
+    }
+
+    /// Makes `blobs` the only ones that a job keeps under `key`.
+    pub(super) fn replace_job_blobs(
+        &mut self,
+        job: JobId,
+        key: BatchId,
+        blobs: &[BlobRef],
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(detached) = self.jobs.get_mut(&job).and_then(|it| it.detached.as_mut()) else {
+            return;
+        };
+        let mut changed = detached.blobs.release_batch(&key);
+        let added = blobs.iter().filter(|blob| detached.blobs.add_reference(key, **blob));
+        changed.extend(added.map(|blob| blob.id));
+        emit_blobs_changed(job, changed, out);
+    }
+
+    /// Lets the blobs that a job keeps under `from` take the place of those under `to`.
+    pub(super) fn move_job_blobs(
+        &mut self,
+        job: JobId,
+        from: BatchId,
+        to: BatchId,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(detached) = self.jobs.get_mut(&job).and_then(|it| it.detached.as_mut()) else {
+            return;
+        };
+        let released = detached.blobs.release_batch(&to);
+        let moved = detached.blobs.outcome_blobs.remove(&from);
+        detached.blobs.outcome_blobs.extend(moved.map(|blobs| (to, blobs)));
+        emit_blobs_changed(job, released, out);
     }
 
     /// Releases the blobs of a forgotten batch's outcomes.

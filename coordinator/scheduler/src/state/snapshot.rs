@@ -7,7 +7,11 @@ use allhands_common::codec::{self, DecodeError};
 
 use super::State;
 
-const VERSION: u8 = 16;
+const VERSION: u8 = 17;
+
+/// The format version that lacks the saves of drivers. Snapshots use this version until the log's
+/// protocol supports them.
+const VERSION_WITHOUT_SAVES: u8 = 16;
 
 /// The format version that lacks drivers. Snapshots use this version until the log's protocol
 /// supports them.
@@ -65,8 +69,12 @@ impl State {
             codec::encode(&added, &mut bytes).expect("the state is plain data");
         }
         if self.supports_drivers() {
-            bytes[0] = VERSION;
+            bytes[0] = VERSION_WITHOUT_SAVES;
             codec::encode(&self.drivers, &mut bytes).expect("the state is plain data");
+        }
+        if self.supports_saves() {
+            bytes[0] = VERSION;
+            codec::encode(&self.supervisions, &mut bytes).expect("the state is plain data");
         }
         let digest = blake3::hash(&bytes[1 + DIGEST_BYTES..]);
         bytes[1..1 + DIGEST_BYTES].copy_from_slice(digest.as_bytes());
@@ -102,8 +110,13 @@ impl State {
             VERSION_WITHOUT_LINEAGE => codec::decode_snapshot(body)
                 .map(|(state, values)| Self { value_table: Some(values), ..state }),
             VERSION_WITHOUT_DRIVERS => codec::decode_snapshot(body).map(with_lineage),
-            _ => codec::decode_snapshot(body)
+            VERSION_WITHOUT_SAVES => codec::decode_snapshot(body)
                 .map(|(earlier, drivers)| Self { drivers, ..with_lineage(earlier) }),
+            _ => codec::decode_snapshot(body).map(|(earlier, drivers, supervisions)| Self {
+                drivers,
+                supervisions,
+                ..with_lineage(earlier)
+            }),
         };
         let mut state: Self = decoded.map_err(SnapshotError::Decode)?;
         state.intern_specs();

@@ -46,9 +46,7 @@ impl State {
         });
         let is_cancelled = job_state.cancelled.is_some();
         let ended_ms = (is_left || is_cancelled).then_some(*changed_ms);
-        let exit =
-            self.driver(job).and_then(|driver| driver.exit(self.batches.get(&driver.batch)?));
-        let report = Report { exit, ..Report::default() };
+        let report = Report { exit: self.program_exit(job), ..Report::default() };
         Some(Summary { ended_ms, is_cancelled, report, ..summary.clone() })
     }
 
@@ -218,7 +216,7 @@ impl State {
         Some((summary, place))
     }
 
-    fn now_ms(&self) -> Option<u64> {
+    pub(super) fn now_ms(&self) -> Option<u64> {
         Some(self.applied_at.0.saturating_add(self.summaries.clock_offset_ms?))
     }
 }

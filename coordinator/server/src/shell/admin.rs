@@ -7,6 +7,7 @@ use allhands_common::resources::Resources;
 use allhands_common::wire::admin::{
     AdminRequest, AdminResponse, BatchPrefix, Demand, InspectRequest, InspectResponse,
 };
+use allhands_common::wire::saves::GRACE_MS;
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Batch, Explanation, TaskEnd};
 use tokio::sync::oneshot;
@@ -84,7 +85,9 @@ impl Shell {
             }
             AdminRequest::Batches(prefix) => self.batches_with_prefix(*prefix, None),
             AdminRequest::Usage => AdminResponse::Usage(dispatcher.usage(self.now(), state)),
-            AdminRequest::Tasks { job, .. } | AdminRequest::ReadOutput { job, .. }
+            AdminRequest::Tasks { job, .. }
+            | AdminRequest::ReadOutput { job, .. }
+            | AdminRequest::ReadProgram { job, .. }
                 if !state.jobs.contains_key(job) =>
             {
                 self.unknown_job_response(*job)
@@ -97,6 +100,9 @@ impl Shell {
                 AdminResponse::Tasks(dispatcher.running_tasks(self.now(), state, *job))
             }
             AdminRequest::ReadOutput { job, from } => self.read_output(*job, *from),
+            AdminRequest::ReadProgram { job, from, wanted_as_of } => {
+                self.read_program(&name, (*job, *from), *wanted_as_of)
+            }
             AdminRequest::ReportDriver(_) => {
                 AdminResponse::Refused("only a driver may make this request".into())
             }
@@ -136,7 +142,7 @@ impl Shell {
             | AdminRequest::History { .. }
             | AdminRequest::ForwardDashboard { .. }
             | AdminRequest::Dashboard { .. } => AdminResponse::NotLeader { leader: None },
-            AdminRequest::CancelJob(id) => {
+            AdminRequest::CancelJob(id) | AdminRequest::CancelProgram { job: id, .. } => {
                 let Some(job) = state.jobs.get(id) else { return self.unknown_job_response(*id) };
                 if let Some(cancelled) = &job.cancelled {
                     return AdminResponse::Done(format!(
@@ -151,7 +157,14 @@ impl Shell {
                 {
                     return AdminResponse::Done(format!("job {id} has no tasks left to cancel"));
                 }
-                let text = format!("job {id} is being cancelled");
+                let grace_ms = match request {
+                    AdminRequest::CancelProgram { grace_ms, .. } => grace_ms,
+                    _ => GRACE_MS,
+                };
+                let text = match dispatcher.has_listening_driver(state, *id) {
+                    true => describe_stop(*id, grace_ms),
+                    false => format!("job {id} is being cancelled"),
+                };
                 self.queue_operator_request(name, request);
                 AdminResponse::Done(text)
             }
@@ -257,7 +270,9 @@ impl Shell {
             | AdminRequest::Tasks { job, .. }
             | AdminRequest::LiveJob(job)
             | AdminRequest::ReadOutput { job, .. }
+            | AdminRequest::ReadProgram { job, .. }
             | AdminRequest::CancelJob(job)
+            | AdminRequest::CancelProgram { job, .. }
             | AdminRequest::CancelGroup(job, _) => (state.jobs.get(job), format!("job {job}")),
             AdminRequest::Explain(TaskId { batch, .. })
             | AdminRequest::CancelTask(TaskId { batch, .. })
@@ -476,6 +491,16 @@ fn format_duration(ms: u64) -> String {
         seconds @ 120..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
         seconds => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
     }
+}
+
+fn describe_stop(job: JobId, grace_ms: u64) -> String {
+    let how = match grace_ms {
+        0 => "is killed".into(),
+        _ => format!("gets SIGTERM, and is killed after {}", format_duration(grace_ms)),
+    };
+    format!(
+        "job {job} is being cancelled: its program {how}. `allhands collect {job}` fetches its files"
+    )
 }
 
 fn unknown_batch_response(id: BatchId) -> AdminResponse {

@@ -9,12 +9,14 @@ use allhands_common::id::{JobId, SessionId, TaskId, WorkerId};
 use allhands_common::net::join::JoinRefusal;
 use allhands_common::net::validity::{IDENTITY_VALID_DAYS, Validity};
 use allhands_common::sorted::SortedMap;
+use allhands_common::time::ClusterTime;
 use allhands_common::wire::admin::AdminResponse;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::driver::{
     CHUNK_BYTES_MAX, COLLECTION_VARIABLE, Credential, DriverReport, Grant, OutputPage, Phase,
     Restart, Scope,
 };
+use allhands_common::wire::saves::ProgramPage;
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Command, Driver, DriverChange, Explanation, TaskEnd};
 use tokio::sync::oneshot;
@@ -35,6 +37,8 @@ pub(crate) struct DriverRequests {
     /// The latest credential of each job. A repeated request must not replace it.
     issued: SortedMap<JobId, Issued>,
     reports: Vec<(Scope, DriverReport, oneshot::Sender<AdminResponse>)>,
+    /// How new a save the owner of each job waits for.
+    wanted_saves: SortedMap<JobId, ClusterTime>,
 }
 
 #[derive(Debug)]
@@ -156,17 +160,25 @@ impl Shell {
 
     /// `None` while the report is not committed.
     fn response_to_driver(&self, scope: &Scope, report: &DriverReport) -> Option<AdminResponse> {
-        if self.dispatcher.is_none() {
-            return Some(self.not_leader_response());
-        }
+        let Some(dispatcher) = &self.dispatcher else { return Some(self.not_leader_response()) };
         if matches!(report, DriverReport::Printed { chunk, .. } if chunk.bytes.len() > CHUNK_BYTES_MAX)
         {
             return Some(AdminResponse::Refused("a chunk of output is too large".into()));
         }
-        match self.state.driver_with(scope) {
-            Some(driver) => driver.has_applied(report).then(|| AdminResponse::Done(String::new())),
-            None => Some(AdminResponse::Refused(ENDED.into())),
+        if self.state.driver_with(scope).is_none() {
+            return Some(AdminResponse::Refused(ENDED.into()));
         }
+        if !matches!(report, DriverReport::Saves(_)) {
+            let is_applied = self.state.has_applied(scope.job, report);
+            return is_applied.then(|| AdminResponse::Done(String::new()));
+        }
+        if !self.state.supports_saves() {
+            return Some(AdminResponse::Refused("the cluster's log cannot keep saves".into()));
+        }
+        let wanted = self.driver_requests.wanted_saves.get(&scope.job).copied();
+        let orders = dispatcher.orders(self.now(), &self.state, scope.job, wanted);
+        let orders = orders.filter(|_| self.state.has_applied(scope.job, report))?;
+        Some(AdminResponse::Orders(Box::new(orders)))
     }
 
     /// Makes `session` one of a driver's, unless it is another program's.
@@ -214,9 +226,57 @@ impl Shell {
     }
 
     /// The response to [`AdminRequest::ReadOutput`](allhands_common::wire::admin::AdminRequest).
+    /// Its sender knows no saves, and would collect none of the files in one.
     pub(super) fn read_output(&self, job: JobId, from: u64) -> AdminResponse {
+        let has_saved_all = self.state.supervision(job).is_some_and(|it| it.end.is_some());
+        match self.output_page(job, from) {
+            Ok(page @ OutputPage { phase: Phase::Exited(status), .. }) if has_saved_all => {
+                let why = format!(
+                    "its program has exited with status {status}, and only `allhands` 0.1.5 or \
+                     later can collect its files"
+                );
+                AdminResponse::Output(OutputPage { phase: Phase::Stopped(why), ..page })
+            }
+            page => page.map_or_else(AdminResponse::Refused, AdminResponse::Output),
+        }
+    }
+
+    /// The response to [`AdminRequest::ReadProgram`](allhands_common::wire::admin::AdminRequest).
+    pub(super) fn read_program(
+        &mut self,
+        requester: &str,
+        (job, from): (JobId, u64),
+        wanted_as_of: Option<ClusterTime>,
+    ) -> AdminResponse {
+        let Some(dispatcher) = &self.dispatcher else { return self.not_leader_response() };
+        let now = dispatcher.cluster_time(self.now());
+        let is_owner = self.state.jobs.get(&job).is_some_and(|job| job.owner == requester);
+        if let Some(time) = wanted_as_of {
+            if !is_owner {
+                return AdminResponse::Refused(format!(
+                    "job {job} does not belong to {requester}, and only its owner gets its files"
+                ));
+            }
+            let wanted_saves = &mut self.driver_requests.wanted_saves;
+            wanted_saves.retain(|job, _| self.state.driver(*job).is_some());
+            let wanted = wanted_saves.entry(job).or_insert(time.min(now));
+            *wanted = time.clamp(*wanted, now);
+        }
+        let supervision = self.state.supervision(job);
+        let with_saves = |output| ProgramPage {
+            output,
+            now,
+            is_saving: dispatcher.has_listening_driver(&self.state, job),
+            save: supervision.and_then(|it| it.save).filter(|_| is_owner),
+            end: supervision.and_then(|it| it.end.clone()),
+        };
+        let page = self.output_page(job, from).map(with_saves).map(Box::new);
+        page.map_or_else(AdminResponse::Refused, AdminResponse::Program)
+    }
+
+    fn output_page(&self, job: JobId, from: u64) -> Result<OutputPage, String> {
         let Some(driver) = self.state.driver(job) else {
-            return AdminResponse::Refused(format!(
+            return Err(format!(
                 "`allhands run` has not started job {job}: `allhands job {job} --logs` shows what \
                  its tasks have logged"
             ));
@@ -227,20 +287,17 @@ impl Shell {
         let mut bytes = 0;
         let wanted = output.chunks.range((first - output.first) as usize..);
         for (segment, length) in wanted.take(PAGE_CHUNKS_MAX) {
-            match self.segments.read(*segment) {
-                Ok(chunk) => chunks.push(chunk.into()),
-                Err(error) => {
-                    let cause = chain(&error);
-                    return AdminResponse::Refused(format!("cannot read the output: {cause}"));
-                }
-            }
+            let chunk = self.segments.read(*segment);
+            chunks.push(
+                chunk.map_err(|it| format!("cannot read the output: {}", chain(&it)))?.into(),
+            );
             bytes += length;
             if bytes >= CHUNK_BYTES_MAX as u64 {
                 break;
             }
         }
         let options = self.state.batches.get(&driver.batch).map(|batch| &batch.spec.options);
-        AdminResponse::Output(OutputPage {
+        Ok(OutputPage {
             first,
             chunks,
             end: output.end(),

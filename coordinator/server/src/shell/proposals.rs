@@ -246,6 +246,7 @@ fn size_without_payload(command: &Command) -> usize {
         | Command::DropValues { .. }
         | Command::ImportResults { .. }
         | Command::Driver { .. }
+        | Command::StopProgram { .. }
         | Command::JoinWorker { .. } => codec::encoded_bytes(command).unwrap_or(usize::MAX / 2),
     }
 }

@@ -185,6 +185,15 @@ impl Blobs {
         })
     }
 
+    /// How many present workers keep a blob, with the coordinators as one more. `None` while that
+    /// is about to change.
+    pub(in crate::dispatch) fn copies(&self, workers: &Workers, blob: &BlobId) -> Option<u8> {
+        let replicas = self.claimed.get(blob).into_iter().flat_map(|it| it.replicas.keys());
+        let copies = replicas.filter(|id| workers.is_present(**id)).count() as u8;
+        let is_settled = !workers.is_resuming() && !self.is_being_replicated(workers, blob);
+        is_settled.then_some(copies + u8::from(self.is_rescued(blob)))
+    }
+
     /// Whether a present worker is fetching the blob in order to keep it.
     pub(in crate::dispatch) fn is_being_replicated(
         &self,

@@ -4,8 +4,9 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 use allhands_common::id::{AttemptId, JobId, WorkerId};
-use allhands_common::time::Instant;
+use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::measurement::PathMode;
+use allhands_common::wire::saves::Orders;
 
 use super::CandidateBatch;
 use super::threads::Assignment;
@@ -15,8 +16,8 @@ use crate::dispatch::workers::Worker;
 use crate::{Action, Command, RerunReason, State};
 
 impl Placer<'_> {
-    /// If the batch is a driver's, chooses the worker that is the least likely to be taken back.
-    /// Among those it prefers one with the program's own paths, then the one that would have
+    /// If the batch is a driver's, chooses a worker that makes saves and is not likely to be taken
+    /// back. Among those it prefers one with the program's own paths, then the one that would have
     /// the most memory for each of its programs, and then the least loaded.
     pub(super) fn assign_driver(&self, candidate: CandidateBatch) -> Option<Assignment> {
         let CandidateBatch { class, batch, job, .. } = candidate;
@@ -26,7 +27,7 @@ impl Placer<'_> {
             // Machines of one kind differ by some megabytes, which must not outweigh their loads.
             let memory_bytes = (worker.capacity.memory_bytes >> 30).max(1) << 30;
             let share_bytes = memory_bytes / (self.driver_count(worker) + 1);
-            (worker.is_spot(), relocates, Reverse(share_bytes), worker.load())
+            (!worker.makes_saves, worker.is_spot(), relocates, Reverse(share_bytes), worker.load())
         })?;
         self.assignment(class, batch, worker)
     }
@@ -45,6 +46,34 @@ impl Dispatcher {
         let all = self.attempts.all().iter();
         let open = all.filter(|(_, attempt)| attempt.batch == batch && !attempt.open.is_empty());
         open.map(|(id, attempt)| (*id, attempt.worker)).max()
+    }
+
+    /// Whether a worker runs the job's driver, and that [listens](crate::Supervision::listener).
+    pub fn has_listening_driver(&self, state: &State, job: JobId) -> bool {
+        let listener = state.supervision(job).and_then(|it| it.listener);
+        self.driver_attempt(state, job).is_some_and(|(attempt, _)| Some(attempt) == listener)
+    }
+
+    /// The answer to a report of the job's driver.
+    pub fn orders(
+        &self,
+        now: Instant,
+        state: &State,
+        job: JobId,
+        wanted_as_of: Option<ClusterTime>,
+    ) -> Option<Orders> {
+        let supervision = state.supervision(job)?;
+        let worker = self.driver_attempt(state, job).map(|(_, worker)| worker);
+        let copies = state.offered_blobs(job).iter().map(|it| self.blobs.copies(&self.workers, it));
+        Some(Orders {
+            now: self.cluster_time(now),
+            grace_ms: supervision.stop.as_ref().map(|stop| stop.grace_ms),
+            wanted_as_of,
+            is_draining: worker.is_some_and(|worker| self.workers.is_draining(worker)),
+            copies: copies.min().flatten(),
+            save: supervision.save,
+            end: supervision.end.clone(),
+        })
     }
 
     /// Counts the drivers as lost whose workers have died together with the previous leader. Their
