@@ -571,6 +571,12 @@ pub(crate) struct CancelArgs {
     /// Cancel only the job's tasks in this group, which `allhands job` shows
     #[arg(long, value_name = "NAME")]
     pub(crate) group: Option<String>,
+    /// How long the program of `allhands run` has between SIGTERM and SIGKILL [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, conflicts_with = "group")]
+    pub(crate) grace: Option<Duration>,
+    /// Kill that program at once. Its files are still saved, unless you give this for the second time
+    #[arg(long, conflicts_with_all = ["group", "grace"])]
+    pub(crate) kill: bool,
     #[command(flatten)]
     pub(crate) query: QueryArgs,
 }

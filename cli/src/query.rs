@@ -342,13 +342,22 @@ impl ClearCacheArgs {
     }
 }
 
-pub(crate) fn cancel(CancelArgs { target, group, query }: &CancelArgs) -> anyhow::Result<()> {
-    if let (CancelTarget::Tasks(_), Some(_)) = (target, group) {
-        anyhow::bail!("--group needs a job: give a job number from `allhands jobs`");
+pub(crate) fn cancel(args: &CancelArgs) -> anyhow::Result<()> {
+    let CancelArgs { target, group, grace, kill, query } = args;
+    let grace_ms = if *kill { Some(0) } else { grace.map(|it| it.as_millis() as u64) };
+    if let CancelTarget::Tasks(_) = target {
+        let advice = "a job: give a job number from `allhands jobs`";
+        anyhow::ensure!(group.is_none(), "--group needs {advice}");
+        anyhow::ensure!(grace_ms.is_none(), "--grace and --kill need {advice}");
     }
     with_job_source(query, async |source| {
         let request = match (*target, group) {
-            (CancelTarget::Job(job), None) => AdminRequest::CancelJob(job),
+            (CancelTarget::Job(job), None) => match grace_ms {
+                Some(grace_ms) if source.stops_programs().await? => {
+                    AdminRequest::CancelProgram { job, grace_ms }
+                }
+                _ => AdminRequest::CancelJob(job),
+            },
             (CancelTarget::Job(job), Some(group)) => AdminRequest::CancelGroup(job, group.clone()),
             (CancelTarget::Tasks(TaskSelector { batch, range }), _) => {
                 match (resolve_batch(source, batch).await?, range) {

@@ -2,7 +2,7 @@
 //!
 //! The program is a detached job of one call, its [driver](allhands_common::wire::driver). The
 //! command's executable or Python environment travels as a tree, its folder as named files, and
-//! what it writes comes back as the call's outputs.
+//! what it writes is kept in [saves](allhands_common::wire::saves).
 //!
 //! | file | what it does |
 //! |---|---|
@@ -10,7 +10,8 @@
 //! | `submit` | makes the job |
 //! | `driver` | is the call's function, which the worker's own `allhands` runs |
 //! | `chunk`, `follow` | encode the program's output, and print it |
-//! | `files`, `summary` | fetch the call's outputs, and say what has become of them |
+//! | `files`, `summary` | decide where the program's files go, and say what has become of them |
+//! | `saved`, `look` | fetch them from a save, also into the folder of `collect --now` |
 //! | `links` | finds the links in the folder that the program cannot write through |
 
 mod chunk;
@@ -19,6 +20,8 @@ mod driver;
 mod files;
 mod follow;
 mod links;
+mod look;
+mod saved;
 mod submit;
 mod summary;
 
@@ -47,8 +50,9 @@ use submit::Submission;
 
 pub(crate) fn run(args: &RunArgs) -> anyhow::Result<()> {
     warnings::advise_flags_of_run();
-    let submission = Submission::new(args)?;
+    let mut submission = Submission::new(args)?;
     let job = with_cluster(&args.connect, async |client, status| {
+        submission.ask_for_saves(status.protocol)?;
         let mut interrupted = pin!(shutdown_signal()?);
         let job = hand_over(client, submission, &mut interrupted).await?;
         if args.detach {
@@ -58,7 +62,7 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<()> {
         output::notice(format_args!(
             "allhands: job {job} needs this machine no more. Ctrl-C only detaches from it"
         ));
-        let follow = async { Follower::connect(client, job).await?.print_to_end().await };
+        let follow = async { Follower::connect(client, &status, job).await?.print_to_end().await };
         let ended = tokio::select! {
             ended = follow => ended,
             () = interrupted => Err(exit::Status(exit::INTERRUPTED).into()),
@@ -75,8 +79,8 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<()> {
 }
 
 pub(crate) fn logs(LogsArgs { job, follow, tail, connect }: &LogsArgs) -> anyhow::Result<()> {
-    with_cluster(connect, async |client, _| {
-        let mut follower = Follower::connect(client, *job).await?;
+    with_cluster(connect, async |client, status| {
+        let mut follower = Follower::connect(client, &status, *job).await?;
         if let Some(lines) = tail {
             follower.print_tail(*lines).await?;
         }
@@ -90,14 +94,22 @@ pub(crate) fn logs(LogsArgs { job, follow, tail, connect }: &LogsArgs) -> anyhow
 
 /// A job that fails does not stop the later ones. The first failure gives the exit status.
 pub(crate) fn collect(args: &CollectArgs) -> anyhow::Result<()> {
-    let CollectArgs { jobs, into, keep_both, connect } = args;
-    let target = into.as_deref().map_or(files::Target::CurrentFolder, files::Target::Folder);
+    let CollectArgs { jobs, into, keep_both, now, connect } = args;
+    ensure!(!now || jobs.len() == 1, "`--now` takes one job, since each needs a folder of its own");
+    let target = match into.as_deref() {
+        Some(folder) if *now => files::Target::Look(folder),
+        Some(folder) => files::Target::Folder(folder),
+        None => files::Target::CurrentFolder,
+    };
     warnings::advise_flags_of_run();
-    exit_with(with_cluster(connect, async |client, _| {
+    exit_with(with_cluster(connect, async |client, status| {
         let mut first_failure = 0;
         for &job in jobs {
             let collect = async {
-                let mut follower = Follower::connect(client, job).await?;
+                let mut follower = Follower::connect(client, &status, job).await?;
+                if *now {
+                    return files::fetch(client, job, follower.look().await?, target, false).await;
+                }
                 let ended = follower.wait_for_end().await?;
                 follower.print_last_notices().await?;
                 files::fetch(client, job, ended, target, *keep_both).await
@@ -192,7 +204,7 @@ fn announce_detached(job: JobId, status: &Status) -> anyhow::Result<()> {
 fn next_steps(job: JobId) -> String {
     format!(
         "  allhands logs --follow {job}    shows its output\n  \
-         allhands collect {job}          fetches its files\n  \
+         allhands collect {job}          fetches its files, or with `--now --into DIR` those so far\n  \
          allhands cancel {job}           ends it"
     )
 }

@@ -13,13 +13,15 @@ use allhands_calls::arrays::{handles, mapping};
 use allhands_calls::context;
 use allhands_calls::outputs::collection::Collection;
 use allhands_calls::promise::referenced;
+use allhands_common::blob::BlobRef;
 use allhands_common::codec;
+use allhands_common::failure::Cause;
 use allhands_common::function::FunctionName;
 use allhands_common::id::{BatchId, JobId};
 use allhands_common::options::BatchOptions;
 use allhands_executor::program::{Callable, Program};
 use allhands_session::program::{JOB_NAME, SCRIPT};
-use allhands_session::thread;
+use allhands_session::{kept_blob, thread};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -41,7 +43,7 @@ pub use allhands_common::policy::Backoff;
 pub use allhands_common::wire::report::Exit;
 pub use allhands_executor::last_error::{note_failed_call, record_verbatim as note_error};
 pub use allhands_executor::program::{CallFn, CallStatus, Codec};
-pub use allhands_executor::tasks::{retire, set_importing};
+pub use allhands_executor::tasks::{owning_task, retire, set_importing};
 pub use allhands_executor::{become_template, is_executor, store_pieces, workspace};
 pub use allhands_os::observe::observe_new_libraries;
 pub use allhands_os::proc::umask;
@@ -77,6 +79,15 @@ use crate::source::Digest;
 /// As for [`Cluster::job`].
 pub fn collect(cluster: &Cluster, job: JobId, collection: Collection) -> Result<Job> {
     cluster.attach(job, Some(collection))
+}
+
+/// Returns a handle on a blob that a job of `cluster` keeps.
+///
+/// # Errors
+/// The cluster is embedded, or this process cannot hold the blob.
+pub fn open_kept_blob(cluster: &Cluster, blob: BlobRef) -> Result<Arc<mapping::Mapping>, Cause> {
+    let embedded = || Cause::Unlent { message: "an embedded cluster keeps no jobs".into() };
+    kept_blob::open(cluster.blobs().data_plane().ok_or_else(embedded)?, blob)
 }
 
 /// A Rust function of the extension that returns `R`, possibly under another name.

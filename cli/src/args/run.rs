@@ -23,7 +23,18 @@ pub(crate) struct RunArgs {
     /// A folder or file that they only write, in addition to those of ALLHANDS_OUTPUTS
     #[arg(long, value_name = "PATH")]
     pub(crate) outputs: Vec<PathBuf>,
-    /// A variable of this shell that they get, in addition to those of ALLHANDS_ENV
+    /// A folder or file that the program finds as it was last saved, if it has to start again. Its
+    /// tasks do not see it
+    #[arg(long, value_name = "PATH")]
+    pub(crate) checkpoints: Vec<PathBuf>,
+    /// How long the checkpoints must stay unchanged before they are saved
+    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = units::parse_nonzero_duration)]
+    pub(crate) checkpoints_quiet: Duration,
+    /// How often the program's files are saved off its worker, as long as that takes at most a
+    /// twentieth of its time
+    #[arg(long, value_name = "DURATION", default_value = "3m", value_parser = units::parse_nonzero_duration)]
+    pub(crate) save_every: Duration,
+    /// A variable of this shell that the program and its tasks get, in addition to those of ALLHANDS_ENV
     #[arg(long, value_name = "NAME")]
     pub(crate) env: Vec<String>,
     /// Print the job's id and exit, as soon as the cluster no longer needs this machine
@@ -70,6 +81,9 @@ pub(crate) struct CollectArgs {
     /// own paths. Otherwise it takes that folder's place [default: the current folder]
     #[arg(long, value_name = "DIR")]
     pub(crate) into: Option<PathBuf>,
+    /// Fetch the files as they are now, into a folder of their own, and leave the job running
+    #[arg(long, requires = "into", conflicts_with = "keep_both")]
+    pub(crate) now: bool,
     #[command(flatten)]
     pub(crate) connect: ConnectArgs,
 }

@@ -3,15 +3,33 @@
 //! The worker's own `allhands` is that executor, so nothing of ours travels. The job's executable is
 //! only a *start script*. It refuses a worker that cannot run the program, and otherwise prints the
 //! program's variables, each followed by a zero byte.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `attempt` | runs the program once, and reports its end |
+//! | `surroundings`, `guard`, `stop` | build its command, and end its processes |
+//! | `uplink`, `reporter` | talk to the leader, and send it the output |
+//! | `saver`, `quiet` | decide when files are saved, and when checkpoints are whole |
+//! | `copies`, `packs`, `worker_store` | copy the files that have changed into blobs |
+//! | `restore` | gives a new start its checkpoints |
+//! | `leftovers` | finds what cannot come back |
 
+mod attempt;
+mod copies;
 mod guard;
 mod leftovers;
+mod packs;
+mod quiet;
 mod reporter;
+mod restore;
+mod saver;
+mod stop;
 mod surroundings;
+mod uplink;
+mod worker_store;
 
 use std::ffi::OsString;
 use std::io::{self, Write};
-use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
@@ -21,20 +39,22 @@ use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::net::identity::IdentityFiles;
 use allhands_common::net::random;
-use allhands_common::wire::driver::{CREDENTIAL_VARIABLE, Credential, Restart};
+use allhands_common::wire::driver::{CREDENTIAL_VARIABLE, Credential, Restart, WARNINGS_VARIABLE};
+use allhands_common::wire::saves::SAVES_VARIABLE;
 use allhands_os::hex;
+use allhands_os::observe::unobserved;
 use allhands_store::scratch::Directory;
 use anyhow::Context;
-use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
 
-use guard::Guard;
-use leftovers::Leftovers;
+pub(super) use copies::is_checkpoint;
 use reporter::Reporter;
+pub(super) use saver::SaveSettings;
+use uplink::Uplink;
 
-/// A shell's status for a command that it cannot start.
-const CANNOT_START: u8 = 127;
+/// Tells the start script that this worker restores checkpoints.
+pub(super) const HAS_SAVES_VARIABLE: &str = "ALLHANDS_DRIVER_HAS_SAVES";
 
 /// What the start script has printed.
 static START_VARIABLES: OnceLock<Vec<u8>> = OnceLock::new();
@@ -98,7 +118,7 @@ pub(super) fn register_reader() {
 
 /// Turns a worker's helper into the executor of a driver. Returns only if that fails.
 pub(crate) fn drive(mut start_script: Command) -> String {
-    match start_script.stdin(Stdio::null()).output() {
+    match start_script.env(HAS_SAVES_VARIABLE, "1").stdin(Stdio::null()).output() {
         Ok(ended) if ended.status.success() => START_VARIABLES.get_or_init(|| ended.stdout),
         Ok(ended) => return String::from_utf8_lossy(&ended.stderr).trim().into(),
         Err(error) => return format!("cannot execute the program's start script: {error}"),
@@ -113,13 +133,15 @@ pub(crate) fn drive(mut start_script: Command) -> String {
 /// Any failure of this task would be the end of the job. So the process exits instead, and the leader
 /// starts the task again.
 fn run_program(launch: Launch) -> Ending {
-    if let Err(error) = supervise(&launch) {
-        _ = writeln!(io::stderr(), "{}", chain(&*error));
-        exit(1)
-    }
+    _ = unobserved(|| supervise(&launch)).inspect_err(fail);
     // Another attempt needs a process with another credential.
     interpreter::retire();
     Ending { is_in_place: leftovers::workspace_root().is_none() }
+}
+
+fn fail(error: &anyhow::Error) {
+    _ = writeln!(io::stderr(), "{}", chain(&**error));
+    exit(1)
 }
 
 #[expect(clippy::exit, clippy::disallowed_methods, reason = "an executor has no main to return to")]
@@ -145,40 +167,25 @@ fn supervise(launch: &Launch) -> anyhow::Result<()> {
 
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let _entered = runtime.enter();
-    let client = reporter::client(&identity.directory, &credential.coordinators)?;
-    let mut reporter = Reporter::new(&runtime, &client);
-    if let Some(restart) = credential.restart {
+    let client = uplink::client(&identity.directory, &credential.coordinators)?;
+    let mut reporter = Reporter::new(Uplink::new(&runtime, &client));
+    let restart = credential.restart.map(|restart| {
         let why = match restart {
             Restart::Interrupted => "its worker or its process was lost",
             Restart::FilesLost => "its worker was lost, or had no room for its files",
         };
-        reporter.notice(&format!("the program starts again, because {why}"));
+        format!("the program starts again, because {why}")
+    });
+    if let Ok(settings) = std::env::var(SAVES_VARIABLE) {
+        let settings = codec::decode(&hex::decode(&settings).context("the job is damaged")?)?;
+        let warnings_file = scratch.path().join("warnings");
+        command.env(WARNINGS_VARIABLE, &warnings_file);
+        let saves = (settings, Uplink::new(&runtime, &client));
+        attempt::run_with_saves(&mut command, &mut reporter, saves, (restart, warnings_file))?;
+    } else {
+        restart.inspect(|notice| reporter.notice(notice));
+        attempt::run_without_saves(&mut command, &mut reporter)?;
     }
-    reporter.flush()?;
-    let leftovers = Leftovers::find();
-    let mut notices = Vec::new();
-    let status = match Guard::spawn(&mut command) {
-        Ok((child, guard)) => {
-            let status = reporter.forward_output(child, &guard)?;
-            notices.extend(status.signal().map(describe_death));
-            status.code().or_else(|| Some(128 + status.signal()?)).map_or(1, |code| code as u8)
-        }
-        Err(error) => {
-            let name = command.get_program().display();
-            notices.push(format!("cannot start {name} on the worker: {error}"));
-            CANNOT_START
-        }
-    };
-    notices.extend(leftovers.clear_new());
-    // These get the last chunk to themselves, where `collect` finds them.
-    notices.iter().for_each(|notice| reporter.notice(notice));
-    reporter.exit(status)
-}
-
-fn describe_death(signal: i32) -> String {
-    let hint = match signal == Signal::KILL.as_raw() {
-        true => ". Linux does that when memory runs out",
-        false => "",
-    };
-    format!("the program was killed by signal {signal}{hint}")
+    runtime.block_on(client.close());
+    Ok(())
 }

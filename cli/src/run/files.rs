@@ -1,21 +1,23 @@
-//! Fetches the files that a program has written, by reading the result of its driver.
+//! Fetches the files that a program has written: from its last save, or as the outputs of its
+//! driver's call if 0.1.4 has started or run it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use allhands::interpreter::{self, warnings};
-use allhands::{Cause, TaskError};
 use allhands_calls::outputs::collection::{Collection, Redirection, newest_change};
+use allhands_common::failure::Cause;
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_os::hex;
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use tokio::task::spawn_blocking;
 
 use super::driver::{self, Ending};
-use super::follow::Ended;
-use super::{connect_as_program, summary};
+use super::follow::Files;
+use super::saved::{self, Fetched};
+use super::{connect_as_program, look, summary};
 use crate::operator::{AdminClient, AdminError};
 use crate::output;
 
@@ -25,6 +27,8 @@ pub(super) enum Target<'a> {
     OwnPaths,
     CurrentFolder,
     Folder(&'a Path),
+    /// The folder of `collect --now`.
+    Look(&'a Path),
 }
 
 /// What a job that begins now tells whoever collects it: the paths in which the program may replace
@@ -42,21 +46,80 @@ fn parse_description(description: &str) -> Option<(SystemTime, Vec<PathBuf>)> {
     Some((newest_change, hex::decode_paths(paths)))
 }
 
-/// Writes the job's files, and returns the program's exit status.
+/// Writes the job's files, and returns the program's exit status. A job without one is an error,
+/// even if it has left files.
 pub(super) async fn fetch(
     client: &AdminClient,
     job: JobId,
-    ended: Ended,
+    files: Files,
     target: Target<'_>,
     keeps_both: bool,
 ) -> anyhow::Result<u8> {
-    let status = ended.status(job)?;
-    let from = common_folder(&ended.outputs);
+    if files.save.is_none() {
+        ensure!(
+            !files.is_saved || files.status(job).is_err(),
+            "only its owner can collect job {job}"
+        );
+        files.status(job)?;
+    }
+    let collection = prepare(client, job, &files, target, keeps_both).await?;
+    let is_look = matches!(target, Target::Look(_));
+    let folder = collection.redirection.as_ref().map(|it| it.to.clone());
+    let is_empty = |folder: &PathBuf| folder.read_dir().is_ok_and(|mut all| all.next().is_none());
+    let look_folder =
+        folder.clone().filter(|it| is_look && (is_empty(it) || look::last_time(it, job).is_some()));
+    let stray_folder = folder.filter(|_| matches!(target, Target::Folder(_) | Target::Look(_)));
+    let stray_folder = stray_folder.map(|folder| folder.join(format!("outside-job-{job}")));
+    let request = files.save.map(|save| saved::Request {
+        save,
+        outputs: files.outputs.clone(),
+        collection: collection.clone(),
+        stray_folder: stray_folder.clone(),
+        is_look,
+    });
+    let read = spawn_blocking({
+        let (client, collection) = (client.clone(), collection.clone());
+        move || read(&client, request, collection)
+    });
+    let read = read.await?;
+    for warning in warnings::take_pending() {
+        output::notice(format_args!("allhands: {warning}"));
+    }
+    let state = describe_state(&files);
+    let read = read.with_context(|| format!("cannot fetch the files of job {job}"))?;
+    let fetched = read.map_err(|cause| explain(&cause, &collection, &state))?;
+    look_folder.map_or(Ok(()), |folder| look::record(&folder, job))?;
+    // Whoever has followed the output has seen the warnings, and needs no summary of a success.
+    if !matches!(target, Target::OwnPaths) || files.status(job).is_err() {
+        for warning in &fetched.warnings {
+            output::notice(format_args!("allhands: warning: {warning}"));
+        }
+        match fetched.is_in_place {
+            true => output::notice(
+                "allhands: no files are fetched: the worker sees the program's folder, so the \
+                 program has written there",
+            ),
+            false => summary::print(&collection.name, &state, &collection.report()),
+        }
+    }
+    summary::print_strays(job, &fetched.strays, stray_folder.as_deref());
+    if is_look { Ok(0) } else { files.status(job) }
+}
+
+/// Decides where the files go, and which of the user's they may replace.
+async fn prepare(
+    client: &AdminClient,
+    job: JobId,
+    files: &Files,
+    target: Target<'_>,
+    keeps_both: bool,
+) -> anyhow::Result<Collection> {
+    let from = common_folder(&files.outputs);
     let redirection = match target {
         Target::OwnPaths => None,
         Target::CurrentFolder => {
             let here = std::env::current_dir().context("cannot find the current folder")?;
-            if here != from && here.starts_with(&from) && !ended.outputs.is_empty() {
+            if here != from && here.starts_with(&from) && !files.outputs.is_empty() {
                 bail!(
                     "job {job} writes outside the current folder: allow that with `--into {}`, or \
                      name another folder",
@@ -65,7 +128,7 @@ pub(super) async fn fetch(
             }
             Some(redirection(from, here))
         }
-        Target::Folder(folder) => {
+        Target::Folder(folder) | Target::Look(folder) => {
             let made = std::fs::create_dir_all(folder).and_then(|()| folder.canonicalize());
             Some(redirection(
                 from,
@@ -73,56 +136,70 @@ pub(super) async fn fetch(
             ))
         }
     };
-    let (newest_change, mut replaceable) =
-        parse_description(&ended.collection).context("the job is damaged")?;
+    let (mut newest_change, mut replaceable) =
+        parse_description(&files.collection).context("the job is damaged")?;
     // The program has seen nothing of another folder.
     if redirection.as_ref().is_some_and(|it| it.from != it.to) {
         replaceable.clear();
+    }
+    if let (Target::Look(_), Some(Redirection { from, to })) = (target, &redirection) {
+        ensure!(
+            from != to,
+            "`--now` would put unfinished files among your own: name a new folder in `--into`"
+        );
+        if let Some(time) = look::last_time(to, job) {
+            (newest_change, replaceable) = (time, vec![to.clone()]);
+        }
     }
     let AdminResponse::Job(view) = client.request(&AdminRequest::Job(job)).await? else {
         return Err(AdminError::Unexpected.into());
     };
     let name = summary::record_name(job, &view.summary.name);
     let report = Arc::default();
-    let collection =
-        Collection { redirection, newest_change, replaceable, job, name, keeps_both, report };
-    let read = spawn_blocking({
-        let (client, collection) = (client.clone(), collection.clone());
-        move || read_result(&client, job, collection)
-    });
-    let read = read.await?;
-    for warning in warnings::take_pending() {
-        output::notice(format_args!("allhands: {warning}"));
-    }
-    let read = read.with_context(|| format!("cannot fetch the files of job {job}"))?;
-    let Ending { is_in_place } = read.map_err(|error| explain(&error, &collection, status))?;
-    if !matches!(target, Target::OwnPaths) {
-        match is_in_place {
-            true => output::notice(
-                "allhands: no files are fetched: the worker sees the program's folder, so the \
-                 program has written there",
-            ),
-            false => summary::print(&collection.name, status, &collection.report()),
+    Ok(Collection { redirection, newest_change, replaceable, job, name, keeps_both, report })
+}
+
+/// What has become of the job, and how old its files are.
+fn describe_state(Files { outcome, save, now, .. }: &Files) -> String {
+    let state = match outcome {
+        Some(Ok(status)) => format!("has exited with status {status}"),
+        Some(Err(_)) => "has ended early".into(),
+        None => "goes on".into(),
+    };
+    match save.filter(|save| !save.is_final) {
+        Some(save) => {
+            format!("{state}, and its last save is {} old", summary::age(save.as_of, *now))
         }
+        None => state,
     }
-    Ok(status)
 }
 
-fn read_result(
+/// Without a `request`, the files are the outputs of the driver's call.
+fn read(
     client: &AdminClient,
-    job: JobId,
+    request: Option<saved::Request>,
     collection: Collection,
-) -> anyhow::Result<Result<Ending, TaskError>> {
+) -> anyhow::Result<Result<Fetched, Cause>> {
     driver::register_reader();
-    let mut job = interpreter::collect(&connect_as_program(client)?, job, collection)?;
-    Ok(job.results().next().context("it has no call")?.result())
+    let cluster = connect_as_program(client)?;
+    if let Some(request) = request {
+        return Ok(saved::fetch(&cluster, request));
+    }
+    let mut job = interpreter::collect(&cluster, collection.job, collection)?;
+    Ok(match job.results().next().context("it has no call")?.result() {
+        Ok(Ending { is_in_place }) => Ok(Fetched { is_in_place, ..Fetched::default() }),
+        Err(error) => Err(error
+            .cause()
+            .cloned()
+            .unwrap_or_else(|| Cause::Unlent { message: error.to_string() })),
+    })
 }
 
-fn explain(error: &TaskError, collection: &Collection, status: u8) -> anyhow::Error {
+fn explain(cause: &Cause, collection: &Collection, state: &str) -> anyhow::Error {
     let Collection { job, newest_change, keeps_both, .. } = *collection;
     let conflicts = &collection.report().conflicts;
-    let why = match error.cause() {
-        Some(Cause::BadResult { message }) => {
+    let why = match cause {
+        Cause::BadResult { message } => {
             let conflicts = match conflicts.is_empty() || keeps_both {
                 true => String::new(),
                 false => summary::explain_conflicts(job, conflicts, newest_change),
@@ -132,10 +209,13 @@ fn explain(error: &TaskError, collection: &Collection, status: u8) -> anyhow::Er
                  the program's files"
             )
         }
-        Some(Cause::ResultLost { .. }) => "the workers that kept them are lost".into(),
-        _ => error.to_string(),
+        Cause::ResultLost { .. } | Cause::BlobLost { .. } => {
+            "the workers that kept them are lost".into()
+        }
+        Cause::Unlent { message } => message.clone(),
+        _ => cause.to_string(),
     };
-    anyhow!("job {job} has exited with status {status}, but none of its files was written: {why}")
+    anyhow!("job {job} {state}, but none of its files was written: {why}")
 }
 
 /// Files below `from` stay at their paths if those are below `to`.
@@ -144,7 +224,7 @@ fn redirection(from: PathBuf, to: PathBuf) -> Redirection {
 }
 
 /// The innermost path that contains all `outputs`. The program's own folder is one, or is in one.
-fn common_folder(outputs: &[PathBuf]) -> PathBuf {
+pub(super) fn common_folder(outputs: &[PathBuf]) -> PathBuf {
     let mut folders = outputs.iter().take(1).flat_map(|first| first.ancestors());
     let common = folders.find(|folder| outputs.iter().all(|it| it.starts_with(folder)));
     common.unwrap_or_else(|| "/".as_ref()).into()

@@ -5,11 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use allhands_common::bulk::Bulk;
+use allhands_common::frame::SAVE_VERSION;
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{AdminRequest, AdminResponse};
+use allhands_common::time::ClusterTime;
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, Status};
 use allhands_common::wire::driver::{OUTPUT_BYTES_MAX, OutputPage, Phase};
+use allhands_common::wire::saves::{ProgramPage, Save};
 use allhands_os::hex;
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
@@ -38,43 +41,67 @@ pub(super) struct Follower<'a> {
     leader: LeaderLink<'a>,
     job: JobId,
     next_chunk: u64,
+    /// Whether the cluster knows saves.
+    has_saves: bool,
 }
 
-/// How a job has ended.
-pub(super) struct Ended {
-    /// The program's exit status, or why it has none.
-    status: Result<u8, String>,
+/// What there is to collect of a job.
+pub(super) struct Files {
+    /// The program's exit status, or why the job has failed. `None` while the job goes on.
+    pub(super) outcome: Option<Result<u8, String>>,
     pub(super) outputs: Vec<PathBuf>,
     /// See [`super::files::describe`].
     pub(super) collection: String,
+    /// `None` if the files are the outputs of the driver's call, or there are none.
+    pub(super) save: Option<Save>,
+    /// Whether the driver has saved the files at the program's end, also if `save` is withheld.
+    pub(super) is_saved: bool,
+    pub(super) now: ClusterTime,
 }
 
-impl Ended {
-    fn of(page: &OutputPage) -> Option<Self> {
-        let status = match &page.phase {
-            Phase::Waiting | Phase::Running => return None,
-            Phase::Exited(status) => Ok(*status),
-            Phase::Stopped(reason) => Err(reason.clone()),
+impl Files {
+    fn of(ProgramPage { output, now, save, end, .. }: ProgramPage) -> Self {
+        let failure = end.as_ref().and_then(|end| end.failure.clone());
+        let outcome = match (output.phase, failure) {
+            (Phase::Waiting | Phase::Running, _) => None,
+            (Phase::Exited(status), None) => Some(Ok(status)),
+            (Phase::Exited(status), Some(failure)) => {
+                Some(Err(format!("its program has exited with status {status}, but {failure}")))
+            }
+            (Phase::Stopped(reason), None) => Some(Err(reason)),
+            (Phase::Stopped(reason), Some(failure)) => {
+                Some(Err(format!("{reason}, and {failure}")))
+            }
         };
-        let outputs = hex::decode_paths(page.output_paths_hex.as_deref().unwrap_or_default());
-        Some(Self { status, outputs, collection: page.collection.clone().unwrap_or_default() })
+        let is_saved = end.is_some();
+        // After a start that has saved, a worker of 0.1.4 may have run the program to its end.
+        let save = save.filter(|_| is_saved || !matches!(outcome, Some(Ok(_))));
+        let outputs = hex::decode_paths(output.output_paths_hex.as_deref().unwrap_or_default());
+        let collection = output.collection.unwrap_or_default();
+        Self { outcome, outputs, collection, save, is_saved, now }
     }
 
+    /// The program's exit status, or 0 while the job goes on.
     pub(super) fn status(&self, job: JobId) -> anyhow::Result<u8> {
-        self.status.clone().map_err(|why| anyhow!("job {job} has ended without a result: {why}"))
+        let outcome = self.outcome.clone().unwrap_or(Ok(0));
+        outcome.map_err(|why| anyhow!("job {job} has ended without a result: {why}"))
     }
 }
 
 impl<'a> Follower<'a> {
-    pub(super) async fn connect(client: &'a AdminClient, job: JobId) -> anyhow::Result<Self> {
+    pub(super) async fn connect(
+        client: &'a AdminClient,
+        status: &Status,
+        job: JobId,
+    ) -> anyhow::Result<Self> {
         let probe = AdminRequest::ReadOutput { job, from: AFTER_ALL };
         let leader = LeaderLink::connect(client, probe, RESPONSE_TIMEOUT).await?;
-        Ok(Self { leader, job, next_chunk: 0 })
+        Ok(Self { leader, job, next_chunk: 0, has_saves: status.protocol >= SAVE_VERSION })
     }
 
     /// Prints the output so far.
     pub(super) async fn print_kept(&mut self) -> anyhow::Result<()> {
-        let end = self.print_page().await?.end;
+        let end = self.print_page().await?.output.end;
         while self.next_chunk < end {
             self.print_page().await?;
         }
@@ -124,18 +151,18 @@ impl<'a> Follower<'a> {
         Ok((first.unwrap_or(from), pieces))
     }
 
-    pub(super) async fn print_to_end(&mut self) -> anyhow::Result<Ended> {
+    pub(super) async fn print_to_end(&mut self) -> anyhow::Result<Files> {
         let mut notice_at = None;
         let mut was_waiting = false;
         loop {
             let page = self.print_page().await?;
-            if self.next_chunk < page.end {
+            if self.next_chunk < page.output.end {
                 continue;
             }
-            if let Some(ended) = Ended::of(&page) {
-                return Ok(ended);
+            let is_waiting = page.output.phase == Phase::Waiting;
+            if let files @ Files { outcome: Some(_), .. } = Files::of(page) {
+                return Ok(files);
             }
-            let is_waiting = page.phase == Phase::Waiting;
             if std::mem::replace(&mut was_waiting, is_waiting) != is_waiting {
                 notice_at = is_waiting.then(|| Instant::now() + WAIT_NOTICE_DELAY);
             }
@@ -146,35 +173,93 @@ impl<'a> Follower<'a> {
         }
     }
 
-    pub(super) async fn wait_for_end(&mut self) -> anyhow::Result<Ended> {
+    pub(super) async fn wait_for_end(&mut self) -> anyhow::Result<Files> {
         let mut notice = Some(format!("allhands: waiting for job {} to end", self.job));
         loop {
-            if let Some(ended) = Ended::of(&self.read(AFTER_ALL).await?) {
-                return Ok(ended);
+            let page = self.read_program(AFTER_ALL, None).await?;
+            if let files @ Files { outcome: Some(_), .. } = Files::of(page) {
+                return Ok(files);
             }
             notice.take().inspect(|notice| output::notice(notice));
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn print_page(&mut self) -> anyhow::Result<OutputPage> {
-        let page = self.read(self.next_chunk).await?;
-        if page.first > self.next_chunk {
+    /// Has the driver save the files now, and waits for that. Without a driver that saves, the last
+    /// save must do.
+    pub(super) async fn look(&mut self) -> anyhow::Result<Files> {
+        let job = self.job;
+        ensure!(self.has_saves, "`--now` needs release 0.1.5 or later on all coordinators");
+        let asked = self.read_program(AFTER_ALL, None).await?.now;
+        let mut notice_at = Some(Instant::now() + WAIT_NOTICE_DELAY);
+        loop {
+            let page = self.read_program(AFTER_ALL, Some(asked)).await?;
+            let is_new = page.save.is_some_and(|save| save.as_of >= asked);
+            if let Some((_, why)) = page.failure.as_ref().filter(|it| it.0 >= asked && !is_new) {
+                bail!("job {job} cannot save its files: {why}");
+            }
+            // A driver promises to save before it sends its first chunk.
+            let is_starting = page.output.phase == Phase::Running && page.output.end == 0;
+            let is_waiting = page.output.phase == Phase::Waiting;
+            let will_save = page.is_saving || is_starting;
+            let files = Files::of(page);
+            if is_new || files.outcome.is_some() || !will_save && files.save.is_some() {
+                return Ok(files);
+            }
+            ensure!(!is_waiting, "job {job} has no files yet: it waits for a worker");
+            ensure!(
+                will_save,
+                "job {job} has files only at its end, because 0.1.4 has started it or runs it"
+            );
+            if notice_at.take_if(|at| *at <= Instant::now()).is_some() {
+                output::notice(format_args!("allhands: waiting for job {job} to save its files"));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn print_page(&mut self) -> anyhow::Result<ProgramPage> {
+        let page = self.read_program(self.next_chunk, None).await?;
+        let OutputPage { first, chunks, .. } = &page.output;
+        if *first > self.next_chunk {
             output::notice(format_args!(
                 "allhands: output is missing here, since the cluster keeps only the last {} MiB",
                 OUTPUT_BYTES_MAX >> 20
             ));
         }
-        self.next_chunk = page.first + page.chunks.len() as u64;
-        for chunk in &page.chunks {
+        self.next_chunk = first + chunks.len() as u64;
+        for chunk in chunks {
             print(decode(chunk)?)?;
         }
         Ok(page)
     }
 
     async fn read(&mut self, from: u64) -> anyhow::Result<OutputPage> {
-        match self.leader.request(AdminRequest::ReadOutput { job: self.job, from }).await? {
-            AdminResponse::Output(page) => Ok(page),
+        Ok(self.read_program(from, None).await?.output)
+    }
+
+    async fn read_program(
+        &mut self,
+        from: u64,
+        wanted_as_of: Option<ClusterTime>,
+    ) -> anyhow::Result<ProgramPage> {
+        let request = match self.has_saves {
+            true => AdminRequest::ReadProgram { job: self.job, from, wanted_as_of },
+            false => AdminRequest::ReadOutput { job: self.job, from },
+        };
+        match self.leader.request(request).await? {
+            AdminResponse::Program(page) => Ok(*page),
+            AdminResponse::Output(output) => {
+                let now = ClusterTime(0);
+                Ok(ProgramPage {
+                    output,
+                    now,
+                    is_saving: false,
+                    save: None,
+                    failure: None,
+                    end: None,
+                })
+            }
             _ => Err(AdminError::Unexpected.into()),
         }
     }

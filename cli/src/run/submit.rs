@@ -9,16 +9,19 @@ use std::time::Duration;
 
 use allhands::interpreter::trees::{Check, NamedPaths, expand_home, resolved};
 use allhands::interpreter::{self, CallOptions, EnvSettings, Script, Settings};
+use allhands_common::codec;
+use allhands_common::frame::SAVE_VERSION;
 use allhands_common::id::JobId;
 use allhands_common::net::random;
 use allhands_common::options::variables::{DRIVER, Variables};
-use allhands_common::wire::driver::{COLLECTION_VARIABLE, ID_VARIABLE};
+use allhands_common::wire::driver::{CHECKPOINTS_VARIABLE, COLLECTION_VARIABLE, ID_VARIABLE};
+use allhands_common::wire::saves::SAVES_VARIABLE;
 use allhands_os::hex;
 use anyhow::{Context, ensure};
 use rustix::fs::{FileType, fstat};
 
 use super::command::Program;
-use super::driver::{self, Launch};
+use super::driver::{self, HAS_SAVES_VARIABLE, Launch, SaveSettings};
 use super::{connect_as_program, files, links};
 use crate::args::RunArgs;
 use crate::operator::AdminClient;
@@ -46,6 +49,7 @@ pub(super) struct Submission {
     launch: Launch,
     paths: NamedPaths,
     variables: Variables,
+    saves: SaveSettings,
 }
 
 impl Submission {
@@ -62,6 +66,7 @@ impl Submission {
                 "allhands: the program sees only its code. `--share .` adds this folder",
             );
         }
+        let checkpoints = add_checkpoints(&mut paths, &args.checkpoints)?;
         let writable = resolved(&paths.writable())?;
         warn_of_links(&resolved(&paths.shared)?, &writable);
         let collection = files::describe(&writable);
@@ -81,7 +86,9 @@ impl Submission {
         let mut settings = program_settings(args)?;
         settings.push((ID_VARIABLE.into(), id.clone().into()));
         // With the id, a worker's refusal of this script concerns no other job.
-        let text = format!("#!/bin/sh\n# {id}\n{start_script}");
+        let check = if checkpoints.is_empty() { String::new() } else { check_for_saves() };
+        let text = format!("#!/bin/sh\n# {id}\n{check}{start_script}");
+        let (interval, quiet_time) = (args.save_every, args.checkpoints_quiet);
         Ok(Self {
             name: args.name.clone().unwrap_or_else(|| name.clone()),
             keep: args.keep,
@@ -89,7 +96,24 @@ impl Submission {
             launch: Launch { executable, arguments, settings },
             paths,
             variables,
+            saves: SaveSettings { interval, quiet_time, checkpoints },
         })
+    }
+
+    /// Has the driver save the program's files, if a cluster of this `protocol` can keep them.
+    pub(super) fn ask_for_saves(&mut self, protocol: u16) -> anyhow::Result<()> {
+        if protocol < SAVE_VERSION {
+            ensure!(
+                self.saves.checkpoints.is_empty(),
+                "the cluster cannot keep checkpoints, because some coordinator is down or has a \
+                 release before 0.1.5: upgrade and start all coordinators"
+            );
+            return Ok(());
+        }
+        let mut encoded = Vec::new();
+        codec::encode(&self.saves, &mut encoded)?;
+        self.variables.push((SAVES_VARIABLE.into(), hex::encode(&encoded)));
+        Ok(())
     }
 
     /// Blocks until the job needs this process no more. Sets `opened` as soon as there is a job.
@@ -98,7 +122,7 @@ impl Submission {
         client: &AdminClient,
         opened: &OnceLock<JobId>,
     ) -> anyhow::Result<JobId> {
-        let Self { name, keep, script, launch, paths, mut variables } = self;
+        let Self { name, keep, script, launch, paths, mut variables, .. } = self;
         let function = driver::register(script);
         variables.extend(interpreter::name_files(&paths, Check::Walk)?);
         let settings = Settings::new(CallOptions::UNSET, variables, None)?;
@@ -160,6 +184,24 @@ fn add_paths(paths: &mut NamedPaths, args: &RunArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Shares the checkpoints with the program, so that a new job goes on from those that were
+/// collected. Returns their resolved paths.
+fn add_checkpoints(paths: &mut NamedPaths, given: &[PathBuf]) -> anyhow::Result<Vec<OsString>> {
+    let writable = resolved(&paths.writable())?;
+    let checkpoints = resolved(&Vec::from_iter(given.iter().cloned().map(expand_home)))?;
+    for path in checkpoints.iter().filter(|it| !writable.iter().any(|above| it.starts_with(above)))
+    {
+        if path.exists() { &mut paths.shared } else { &mut paths.outputs }.push(path.clone());
+    }
+    Ok(checkpoints.into_iter().map(Into::into).collect())
+}
+
+/// The line with which a start script refuses a worker that would not restore checkpoints.
+fn check_for_saves() -> String {
+    let why = "--checkpoints needs a worker of release 0.1.5 or later: upgrade this one";
+    format!("[ -n \"${{{HAS_SAVES_VARIABLE}:-}}\" ] || {{ echo '{why}' >&2; exit 78; }}\n")
+}
+
 /// Adds the program's code unless it is sent anyway, and lets the files that the program adds to its
 /// folder come back.
 fn add_own_folder(paths: &mut NamedPaths, code: Vec<PathBuf>) -> anyhow::Result<()> {
@@ -182,6 +224,7 @@ fn program_settings(args: &RunArgs) -> anyhow::Result<Vec<(String, OsString)>> {
         ("ALLHANDS_SHARE", &args.share),
         ("ALLHANDS_FILES", &args.files),
         ("ALLHANDS_OUTPUTS", &args.outputs),
+        (CHECKPOINTS_VARIABLE, &args.checkpoints),
         ("ALLHANDS_ENV", &names),
     ] {
         let mut list = std::env::var_os(name).unwrap_or_default();

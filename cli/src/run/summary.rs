@@ -1,10 +1,12 @@
 //! Tells the user what has become of a program's files.
 
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use allhands_calls::outputs::collection::Report;
 use allhands_common::id::JobId;
+use allhands_common::time::ClusterTime;
 use allhands_originals::{JobRecord, Settings};
 
 use crate::output;
@@ -19,12 +21,12 @@ pub(super) fn record_name(job: JobId, name: &str) -> String {
     format!("{RECORD_PREFIX}{job} ({name})")
 }
 
-pub(super) fn print(name: &str, status: u8, report: &Report) {
+/// `state` is what has become of the job, such as "has exited with status 0".
+pub(super) fn print(name: &str, state: &str, report: &Report) {
     let Report { added, replaced, removed, put_beside, not_removed, .. } = report;
     let name = output::printable(name);
     output::notice(format_args!(
-        "allhands: {name} has exited with status {status}. Files: {added} new, {replaced} \
-         replaced, {removed} removed"
+        "allhands: {name} {state}. Files: {added} new, {replaced} replaced, {removed} removed"
     ));
     if !put_beside.is_empty() {
         output::notice(format_args!("allhands: put beside yours: {}", list(put_beside)));
@@ -35,6 +37,21 @@ pub(super) fn print(name: &str, status: u8, report: &Report) {
             list(not_removed)
         ));
     }
+}
+
+/// Tells of the files that the program has written outside its outputs, which are now in `folder`.
+pub(super) fn print_strays(job: JobId, strays: &[PathBuf], folder: Option<&Path>) {
+    let Some(above) = strays.first().and_then(|first| first.parent()) else { return };
+    let place = match folder {
+        Some(folder) => format!("That is now in {}", shown(folder)),
+        None => format!("`allhands collect --into NEW_FOLDER {job}` fetches that"),
+    };
+    output::notice(format_args!(
+        "allhands: warning: the program has written {} outside its folders. {place}. Next time, \
+         add `--outputs {}` to `allhands run`",
+        list(strays),
+        output::quote_path(above)
+    ));
 }
 
 /// Says who has changed the `conflicts` after `began`, and how to get the job's files anyway.
@@ -71,9 +88,19 @@ fn collected_since(time: SystemTime) -> Vec<(String, Vec<PathBuf>)> {
         .collect()
 }
 
-fn list(paths: &[PathBuf]) -> String {
-    let names: Vec<_> = paths.iter().take(NAMED_FILES_MAX).map(|path| shown(path)).collect();
-    match paths.len() - names.len() {
+/// The time from `then` to `now`, in whole seconds.
+pub(super) fn age(then: ClusterTime, now: ClusterTime) -> impl Display {
+    humantime::format_duration(Duration::from_secs(now.0.saturating_sub(then.0) / 1000))
+}
+
+pub(super) fn list(paths: &[PathBuf]) -> String {
+    list_with(paths, |path| shown(path))
+}
+
+/// Names the first few `files`, and counts the others.
+pub(super) fn list_with<T>(files: &[T], name: impl Fn(&T) -> String) -> String {
+    let names: Vec<_> = files.iter().take(NAMED_FILES_MAX).map(name).collect();
+    match files.len() - names.len() {
         0 => names.join(", "),
         more => format!("{} and {more} more", names.join(", ")),
     }

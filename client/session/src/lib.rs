@@ -25,6 +25,7 @@ mod direct;
 mod embedded;
 pub mod fetching;
 pub mod holdings;
+pub mod kept_blob;
 pub mod libraries;
 pub mod lineage;
 pub mod link;

@@ -26,6 +26,7 @@ pub mod edits;
 mod group;
 pub mod placement;
 mod plan;
+pub mod save;
 pub mod sources;
 pub mod task_set;
 #[cfg(test)]

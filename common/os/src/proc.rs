@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -125,25 +125,35 @@ pub(crate) fn environment_range() -> Option<Range<usize>> {
 
 /// The devices and inodes of the files that this process has open for writing.
 pub fn files_open_for_writing() -> Vec<(u64, u64)> {
-    writable_files(|_| true)
+    writable_files("self", |_| true)
 }
 
 /// The same for this process's logs: its standard streams, and the files that it appends to.
 pub fn log_files() -> Vec<(u64, u64)> {
-    let flags = |descriptor: &OsStr| {
-        let info = fs::read_to_string(Path::new("/proc/self/fdinfo").join(descriptor)).ok()?;
+    writable_files("self", |it| it == "1" || it == "2" || appends("self", it))
+}
+
+/// The same for the files that `process` can overwrite: through a descriptor that does not append,
+/// or through a memory map.
+pub fn files_open_for_overwriting(process: i32) -> Vec<(u64, u64)> {
+    let process = process.to_string();
+    let mut files = writable_files(&process, |descriptor| !appends(&process, descriptor));
+    let mapped = writable_maps(&process).into_iter().filter_map(|path| path.metadata().ok());
+    files.extend(mapped.map(|stat| (stat.dev(), stat.ino())));
+    files
+}
+
+fn appends(process: &str, descriptor: &OsStr) -> bool {
+    let flags = || {
+        let info = read_text(&format!("{process}/fdinfo/{}", descriptor.display()))?;
         let octal = info.lines().find_map(|line| line.strip_prefix("flags:"))?;
         u32::from_str_radix(octal.trim(), 8).ok().map(OFlags::from_bits_retain)
     };
-    writable_files(|descriptor| {
-        descriptor == "1"
-            || descriptor == "2"
-            || flags(descriptor).is_some_and(|it| it.contains(OFlags::APPEND))
-    })
+    flags().is_some_and(|it| it.contains(OFlags::APPEND))
 }
 
-fn writable_files(is_wanted: impl Fn(&OsStr) -> bool) -> Vec<(u64, u64)> {
-    let links = writable_descriptors("self").filter(|link| is_wanted(&link.file_name()));
+fn writable_files(process: &str, is_wanted: impl Fn(&OsStr) -> bool) -> Vec<(u64, u64)> {
+    let links = writable_descriptors(process).filter(|link| is_wanted(&link.file_name()));
     let files = links.filter_map(|link| fs::metadata(link.path()).ok());
     files.map(|stat| (stat.dev(), stat.ino())).collect()
 }

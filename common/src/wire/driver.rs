@@ -29,6 +29,12 @@ pub const COLLECTION_VARIABLE: &str = "ALLHANDS_DRIVER_COLLECTION";
 /// earlier start has made.
 pub const ID_VARIABLE: &str = "ALLHANDS_DRIVER_ID";
 
+/// Set for a program to the list of its checkpoints.
+pub const CHECKPOINTS_VARIABLE: &str = "ALLHANDS_DRIVER_CHECKPOINTS";
+
+/// Set for a program to the file of its warnings.
+pub const WARNINGS_VARIABLE: &str = "ALLHANDS_DRIVER_WARNINGS";
+
 /// The largest chunk of output, and about the most that one [`OutputPage`] has.
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 

@@ -312,6 +312,11 @@ pub enum BlobRequest {
     /// Like [`BlobRequest::Deposit`], for a large result. Unlike an array, a result has no handle
     /// by which others could request it.
     Result { task: StartedTaskRef, bytes: u64 },
+    /// Lets go of an array that `task` has stored. Only a driver, which has its worker's release,
+    /// sends this request and the next.
+    Release { task: StartedTaskRef, blob: BlobRef },
+    /// Asks how much the store can take without evicting a cached result.
+    Room,
 }
 
 /// The response to a [`BlobRequest`].
@@ -332,6 +337,8 @@ pub enum BlobReply {
     Stored(BlobRef),
     /// The request failed.
     Refused(Cause),
+    /// The store has room for this many bytes. This also answers [`BlobRequest::Release`].
+    Room(u64),
 }
 
 impl HasBulk for ToExecutor {

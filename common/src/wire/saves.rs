@@ -56,6 +56,8 @@ pub enum SaveReport {
     /// The program has got the signal that [`Orders::grace_ms`] asks for.
     Signalled,
     Ended(ProgramEnd),
+    /// The save that began at this time has failed, for this reason.
+    Failed(ClusterTime, String),
 }
 
 /// What the leader wants of a driver, and knows of its job.
@@ -72,8 +74,6 @@ pub struct Orders {
     pub copies: Option<u8>,
     /// The last confirmed save, which may be that of an earlier attempt.
     pub save: Option<Save>,
-    /// Set if an attempt has seen the program end, and has saved its files.
-    pub end: Option<ProgramEnd>,
 }
 
 /// Some of a program's output, and what there is to collect.
@@ -85,5 +85,7 @@ pub struct ProgramPage {
     pub is_saving: bool,
     /// The last confirmed save. Only the job's owner gets it.
     pub save: Option<Save>,
+    /// The last [failed save](SaveReport::Failed).
+    pub failure: Option<(ClusterTime, String)>,
     pub end: Option<ProgramEnd>,
 }

@@ -32,7 +32,7 @@ pub(crate) const PROGRAMS: &[Program] =
 const GATES: &str = "GATES";
 
 /// A script's lines that tell the test of its credential and its worker, and wait for the gate.
-const WAIT: &str = r#"
+pub(crate) const WAIT: &str = r#"
     rm -rf "$GATES/identity"; cp -r "$ALLHANDS_IDENTITY" "$GATES/identity"
     echo $$ >"$GATES/program"
     echo waiting; cut -d' ' -f4 /proc/$PPID/stat >"$GATES/new"; mv "$GATES/new" "$GATES/worker"
@@ -78,61 +78,61 @@ fn endless_call() {
 }
 
 /// A project, and the gates of its programs.
-struct User<'a> {
+pub(crate) struct User<'a> {
     dev: &'a Dev,
-    project: Project<'a>,
-    gates: tempfile::TempDir,
+    pub(crate) project: Project<'a>,
+    pub(crate) gates: tempfile::TempDir,
 }
 
 impl<'a> User<'a> {
-    fn new(dev: &'a Dev) -> Self {
+    pub(crate) fn new(dev: &'a Dev) -> Self {
         let project = Project::new(dev);
         fs::write(project.directory.join("in.txt"), "input").unwrap();
         Self { dev, project, gates: tempfile::tempdir().unwrap() }
     }
 
-    fn allhands(&self, words: &[&str]) -> Command {
+    pub(crate) fn allhands(&self, words: &[&str]) -> Command {
         let mut command = self.project.enter(allhands(words));
         command.env(GATES, self.gates.path()).env("ALLHANDS_ENV", GATES);
         command
     }
 
-    fn script(&self, flags: &[&str], script: &str) -> Command {
+    pub(crate) fn script(&self, flags: &[&str], script: &str) -> Command {
         self.allhands(&[&["run"], flags, &["sh", "-c", script]].concat())
     }
 
-    fn detach_script(&self, script: &str) -> String {
+    pub(crate) fn detach_script(&self, script: &str) -> String {
         output(&mut self.script(&["--detach", "--share", "."], script)).trim().into()
     }
 
-    fn detach_program(&self, name: &str) -> String {
+    pub(crate) fn detach_program(&self, name: &str) -> String {
         let mut command = self.allhands(&["run", "--detach", "--share", "."]);
         output(command.arg(std::env::current_exe().unwrap()).args([AS_PROGRAM, name])).trim().into()
     }
 
     /// Waits for a file among the gates that has a process id, and removes it.
-    fn take_pid(&self, name: &str) -> Pid {
+    pub(crate) fn take_pid(&self, name: &str) -> Pid {
         let path = self.gates.path().join(name);
         let pid = eventually(name, || fs::read_to_string(&path).ok()?.trim().parse().ok());
         fs::remove_file(path).unwrap();
         Pid::from_raw(pid).unwrap()
     }
 
-    fn open_gate(&self) {
+    pub(crate) fn open_gate(&self) {
         fs::write(self.gates.path().join("open"), "").unwrap();
     }
 
-    fn read(&self, name: &str) -> String {
+    pub(crate) fn read(&self, name: &str) -> String {
         fs::read_to_string(self.project.directory.join(name)).unwrap()
     }
 
-    fn jobs(&self) -> Vec<Value> {
+    pub(crate) fn jobs(&self) -> Vec<Value> {
         let all: Value =
             serde_json::from_str(&output(&mut self.dev.ask(["jobs", "--json"]))).unwrap();
         ["jobs", "over"].iter().flat_map(|list| all[list].as_array().unwrap().clone()).collect()
     }
 
-    fn wait_for_state(&self, state: &str) {
+    pub(crate) fn wait_for_state(&self, state: &str) {
         eventually(state, || output(&mut self.dev.ask(["jobs"])).contains(state).then_some(()));
     }
 
@@ -146,7 +146,7 @@ impl<'a> User<'a> {
     }
 }
 
-fn files_in(directory: &Path) -> Vec<(PathBuf, String)> {
+pub(crate) fn files_in(directory: &Path) -> Vec<(PathBuf, String)> {
     let files = fs::read_dir(directory).unwrap().map(Result::unwrap);
     let files = files.map(|it| (it.file_name().into(), fs::read_to_string(it.path()).unwrap()));
     let mut files: Vec<_> = files.collect();
@@ -155,11 +155,11 @@ fn files_in(directory: &Path) -> Vec<(PathBuf, String)> {
 }
 
 /// A process whose parent was killed may never be reaped.
-fn has_ended(process: Pid) -> bool {
+pub(crate) fn has_ended(process: Pid) -> bool {
     fs::read_link(format!("/proc/{}/exe", process.as_raw_pid())).is_err()
 }
 
-fn assert_refused(command: &mut Command, sentence: &str) {
+pub(crate) fn assert_refused(command: &mut Command, sentence: &str) {
     let (code, out, errors) = run(command);
     assert!(
         code != Some(0) && out.is_empty() && errors.contains(sentence),
@@ -327,9 +327,12 @@ pub(crate) fn program_that_has_ended_runs_again_only_before_its_files_are_stored
     assert_refused(&mut user.allhands(&["collect", &job]), "the workers that kept them are lost");
     assert_eq!(fs::read_to_string(user.gates.path().join("runs")).unwrap(), "run\n");
 
-    let (code, _, errors) = run(&mut user.script(&[], script));
+    let (code, _, errors) = run(&mut user.script(&[], &format!("{script}; echo kept >small")));
     let last_line = errors.lines().last().unwrap();
-    assert!(code == Some(1) && last_line.contains("--store-bytes"), "{errors}");
+    assert!(code == Some(1) && last_line.contains("large (8.6 MiB)"), "{errors}");
+    assert!(last_line.contains("--store-bytes") && user.read("small") == "kept\n", "{errors}");
+    assert_eq!(fs::read_to_string(user.gates.path().join("runs")).unwrap(), "run\nrun\n");
+    user.wait_for_state("failed");
 }
 
 pub(crate) fn credential_serves_only_its_job_and_attempt() {

@@ -60,6 +60,7 @@ mod results;
 mod reuse;
 mod running;
 mod saved_results;
+mod saves;
 mod scale;
 mod slow_disk;
 mod tunnel;
@@ -133,6 +134,13 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         drivers::several_jobs_use_all_workers_and_arrive_in_one_project,
         drivers::end_of_a_program_is_told_and_ends_its_daemons,
         drivers::flags_mean_the_folder_of_the_command,
+        saves::look_fetches_the_files_so_far_and_leaves_the_job_running,
+        saves::cancelled_program_gets_a_signal_and_leaves_its_files,
+        saves::program_goes_on_from_its_checkpoints,
+        saves::notice_saves_at_once_and_a_lost_job_leaves_its_last_save,
+        saves::files_beside_the_folder_are_kept_apart,
+        saves::evening_of_five_jobs_arrives_in_one_project,
+        saves::program_never_starts_from_a_torn_file_or_from_two_epochs,
         upgrade::consecutive_releases_run_together,
         upgrade::a_running_task_ends_before_its_worker_is_replaced,
         full_disk::coordinator_exits_when_its_segment_disk_is_full,

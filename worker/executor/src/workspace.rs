@@ -6,6 +6,7 @@
 //!   attaches it to the task's outcome. `baseline` finds those changes, and undoes them. `sqlite`
 //!   drops those of a mere query, `bytecode` follows changed modules, and `updates` notes locks and
 //!   appends.
+//! * `driver` lists those changes for a whole program, while it runs.
 //! * `repairs` makes calls succeed that fail only in a workspace.
 //! * `inheritance` passes files from task to task. `ledger` records who has written each, and
 //!   `packing` stores the archives.
@@ -19,6 +20,7 @@
 mod baseline;
 mod budget;
 mod bytecode;
+pub mod driver;
 mod folder;
 mod inheritance;
 mod ledger;

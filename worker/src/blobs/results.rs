@@ -221,6 +221,12 @@ impl Blobs {
         drop(gone);
     }
 
+    /// Releases a blob whose task still runs.
+    pub(crate) fn release_early(&self, Producer { attempt, task }: Producer, id: &BlobId) {
+        let gone = self.results().take((attempt, task.index), |(blob, _)| blob.id() != *id);
+        drop(gone);
+    }
+
     /// Whether space will be freed as soon as the leader has decided on the reported outcomes.
     pub(super) fn will_free_space(&self) -> bool {
         let results = self.results();

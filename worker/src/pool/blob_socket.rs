@@ -18,7 +18,7 @@ use allhands_agent::ExecutorEvent;
 use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
-use allhands_common::id::ExecutorId;
+use allhands_common::id::{AttemptId, BlobId, ExecutorId, TaskId};
 use allhands_common::net::spawn::{JoinSet, spawn_blocking};
 use allhands_common::sorted::SortedSet;
 use allhands_common::wire::executor::{
@@ -125,7 +125,9 @@ pub(super) async fn serve(
             }
             BlobRequest::Borrow { .. }
             | BlobRequest::Deposit { .. }
-            | BlobRequest::Result { .. } => {
+            | BlobRequest::Result { .. }
+            | BlobRequest::Release { .. }
+            | BlobRequest::Room => {
                 if requests.len() >= REQUESTS_MAX {
                     requests.join_next().await;
                 }
@@ -165,6 +167,11 @@ pub(super) async fn serve(
                         None,
                     )
                 }
+                BlobRequest::Release { task, blob } => {
+                    let released = handle.find_task(task).map(|it| (it.attempt, it.task, blob.id));
+                    (release_and_measure(blobs, released).await, None)
+                }
+                BlobRequest::Room => (release_and_measure(blobs, None).await, None),
             };
             if let BlobReply::Lent { in_place: Some(file), .. } = &response {
                 handle.lent_files.0.borrow_mut().insert(*file);
@@ -205,6 +212,20 @@ async fn lend(
         Ok((Err(cause), _)) => (BlobReply::Refused(cause), None),
         Err(error) => (BlobReply::Refused(Cause::Unlent { message: error.to_string() }), None),
     }
+}
+
+async fn release_and_measure(
+    blobs: Blobs,
+    released: Option<(AttemptId, TaskId, BlobId)>,
+) -> BlobReply {
+    let room = spawn_blocking(move || {
+        if let Some((attempt, task, blob)) = released {
+            blobs.release_early(Producer { attempt, task }, &blob);
+        }
+        let usage = blobs.store().ok()?.usage();
+        Some(usage.quota_bytes.saturating_sub(usage.pinned_bytes))
+    });
+    BlobReply::Room(room.await.ok().flatten().unwrap_or(0))
 }
 
 /// Awaits `fetch`, and lets the agent know for as long as it is slow.

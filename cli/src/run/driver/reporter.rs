@@ -1,26 +1,19 @@
-//! Sends the leader what a program prints, and how it ends. Nothing is dropped: a program that
+//! Sends the leader what a program prints. Nothing is dropped: a program that
 //! prints faster than the log commits has to wait.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::process::{Child, ExitStatus};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use allhands_common::net::host_port;
-use allhands_common::net::identity::Identity;
-use allhands_common::wire::admin::AdminRequest;
 use allhands_common::wire::driver::{CHUNK_BYTES_MAX, DriverReport};
 use anyhow::Context;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::ioctl_fionread;
-use tokio::runtime::Runtime;
-use tokio::time::{Instant, sleep};
 
 use super::guard::Guard;
-use crate::leader_link::LeaderLink;
-use crate::operator::{AdminClient, AdminError};
+use super::uplink::Uplink;
 use crate::run::chunk::{Chunk, Stream};
 
 /// The most bytes of one read. A chunk is sent before two more might not fit.
@@ -36,30 +29,20 @@ const ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Finding the orphans reads all processes of the machine.
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 const POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 
 pub(super) struct Reporter<'a> {
-    runtime: &'a Runtime,
-    client: &'a AdminClient,
-    leader: Option<LeaderLink<'a>>,
+    pub(super) uplink: Uplink<'a>,
     chunk: Chunk,
     sequence: u64,
     delay: Duration,
     sent_at: Instant,
 }
 
-/// Must be called inside a tokio runtime.
-pub(super) fn client(identity: &Path, coordinators: &str) -> anyhow::Result<AdminClient> {
-    let identity = Identity::load(identity)?;
-    Ok(AdminClient::new(identity, host_port::resolve(coordinators)?, RESPONSE_TIMEOUT)?)
-}
-
 impl<'a> Reporter<'a> {
-    pub(super) fn new(runtime: &'a Runtime, client: &'a AdminClient) -> Self {
+    pub(super) fn new(uplink: Uplink<'a>) -> Self {
         let (chunk, sent_at) = (Chunk::default(), Instant::now());
-        Self { runtime, client, leader: None, chunk, sequence: 0, delay: FIRST_DELAY, sent_at }
+        Self { uplink, chunk, sequence: 0, delay: FIRST_DELAY, sent_at }
     }
 
     pub(super) fn notice(&mut self, text: &str) {
@@ -68,11 +51,13 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    /// Returns when the program has ended, even if processes that it has left still print.
+    /// Returns when the program has ended, even if processes that it has left still print. `attend`
+    /// is called many times a second, and may ask to wait for those.
     pub(super) fn forward_output(
         &mut self,
         mut child: Child,
         guard: &Guard,
+        mut attend: impl FnMut(&mut Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<ExitStatus> {
         let out = child.stdout.take().map(|it| (Stream::Out, File::from(OwnedFd::from(it))));
         let err = child.stderr.take().map(|it| (Stream::Err, File::from(OwnedFd::from(it))));
@@ -84,10 +69,11 @@ impl<'a> Reporter<'a> {
                 reaped_at = Instant::now();
             }
             let status = child.try_wait()?;
+            let must_wait = attend(self)?;
             for (stream, pipe) in &mut pipes {
                 self.read_waiting(*stream, pipe)?;
             }
-            if let Some(status) = status {
+            if let Some(status) = status.filter(|_| !must_wait) {
                 return self.flush().map(|()| status);
             }
             let waited = self.sent_at.elapsed();
@@ -127,39 +113,16 @@ impl<'a> Reporter<'a> {
         Ok(())
     }
 
-    pub(super) fn exit(mut self, status: u8) -> anyhow::Result<()> {
-        if self.chunk.bytes() > 0 {
-            self.flush()?;
-        }
-        self.send(DriverReport::Exited(status))?;
-        self.runtime.block_on(self.client.close());
-        Ok(())
+    /// Sends the last chunk, in which `collect` finds `notices`.
+    pub(super) fn finish(&mut self, notices: &[String]) -> anyhow::Result<()> {
+        notices.iter().for_each(|notice| self.notice(notice));
+        self.flush()
     }
 
-    /// Waits until the report is committed. It fails only if the leader refuses it.
     fn send(&mut self, report: DriverReport) -> anyhow::Result<()> {
-        let request = AdminRequest::ReportDriver(report);
-        self.runtime.block_on(async {
-            while let Err(error) = self.try_send(request.clone()).await {
-                if let Some(AdminError::Refused { .. }) = error.downcast_ref() {
-                    return Err(error);
-                }
-                sleep(RETRY_DELAY).await;
-            }
-            self.sent_at = Instant::now();
-            Ok(())
-        })
-    }
-
-    async fn try_send(&mut self, request: AdminRequest) -> anyhow::Result<()> {
-        let leader = match &mut self.leader {
-            Some(leader) => leader,
-            none => {
-                let probe = AdminRequest::ReportDriver(DriverReport::Alive);
-                none.insert(LeaderLink::connect(self.client, probe, RESPONSE_TIMEOUT).await?)
-            }
-        };
-        leader.request(request).await.map(drop)
+        self.uplink.send(report)?;
+        self.sent_at = Instant::now();
+        Ok(())
     }
 }
 

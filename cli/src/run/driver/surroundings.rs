@@ -12,6 +12,7 @@ use allhands_common::net::host_port::{CLUSTER_VARIABLE, IDENTITY_VARIABLE};
 use allhands_common::options::variables::{
     FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, tree_root_variable,
 };
+use allhands_common::wire::driver::CHECKPOINTS_VARIABLE;
 use allhands_common::wire::executor::SOCKET_VARIABLE;
 use allhands_originals::COPY_VARIABLE;
 use allhands_store::tree::under_root;
@@ -28,8 +29,8 @@ const KEPT: [&str; 3] =
     ["ALLHANDS_DRIVER_ENVIRONMENT", "ALLHANDS_ENVIRONMENTS", "ALLHANDS_START_SECONDS"];
 
 /// The settings that list paths.
-const PATH_LISTS: [&str; 4] =
-    ["ALLHANDS_SHARE", "ALLHANDS_FILES", "ALLHANDS_OUTPUTS", "PYTHONPATH"];
+const PATH_LISTS: [&str; 5] =
+    ["ALLHANDS_SHARE", "ALLHANDS_FILES", "ALLHANDS_OUTPUTS", CHECKPOINTS_VARIABLE, "PYTHONPATH"];
 
 /// `start_variables` is what the start script has printed.
 pub(super) fn command(

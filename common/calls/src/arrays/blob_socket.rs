@@ -100,7 +100,7 @@ pub fn borrow_range(content: Content, range: Range<u64>) -> Result<LentRange, Ca
             &"the worker provided the wrong part of the array: this is a bug in allhands",
         )),
         Ok((BlobReply::Refused(cause), _)) => Err(cause),
-        Ok((BlobReply::Lent { .. } | BlobReply::Stored(_), _)) => Err(unlent(
+        Ok((BlobReply::Lent { .. } | BlobReply::Stored(_) | BlobReply::Room(_), _)) => Err(unlent(
             &"the worker's reply lacks the array's file descriptor: are too many files open?",
         )),
         Err(error) => Err(unlent(&error)),
@@ -139,6 +139,20 @@ pub fn store_result(task: StartedTaskRef, pieces: &[&[u8]]) -> Result<BlobRef, C
     send_to_store(task, pieces, true)
 }
 
+/// Lets go of an array that `task` has stored, which would otherwise stay until the task ends.
+pub fn release(task: StartedTaskRef, blob: BlobRef) {
+    // Without its worker, this process is about to end.
+    _ = SOCKET.get().map(|socket| round_trip(socket, &BlobRequest::Release { task, blob }, None));
+}
+
+/// How many more bytes the worker's store takes without evicting a cached result.
+pub fn room_in_store() -> u64 {
+    match SOCKET.get().map(|socket| round_trip(socket, &BlobRequest::Room, None)) {
+        Some(Ok((BlobReply::Room(bytes), _))) => bytes,
+        _ => 0,
+    }
+}
+
 fn send_to_store(
     task: StartedTaskRef,
     pieces: &[&[u8]],
@@ -162,7 +176,7 @@ fn blob_ref_from_reply(reply: BlobReply) -> Result<BlobRef, Cause> {
     match reply {
         BlobReply::Stored(reference) => Ok(reference),
         BlobReply::Refused(cause) => Err(cause),
-        BlobReply::Lent { .. } => Err(Cause::BadResult {
+        BlobReply::Lent { .. } | BlobReply::Room(_) => Err(Cause::BadResult {
             message: "unexpected reply from the worker: this is a bug in allhands".into(),
         }),
     }

@@ -14,6 +14,7 @@ use allhands_store::tree::under_root;
 
 use super::attributes::OutputAttributes;
 use super::change::Change;
+use super::save::ExtentReader;
 use crate::arrays::mapping::Mapping;
 
 /// How many bytes of a large archive are fetched at a time.
@@ -76,6 +77,7 @@ pub(super) struct OpenArchive<'a> {
 pub(super) enum ArchiveReader<'a> {
     Inline(&'a [u8]),
     Stored(BlobReader),
+    Saved(ExtentReader),
 }
 
 impl ArchiveReader<'_> {
@@ -84,6 +86,7 @@ impl ArchiveReader<'_> {
         match self {
             Self::Inline(rest) => *rest = &rest[bytes.min(rest.len() as u64) as usize..],
             Self::Stored(blob) => blob.position = blob.position.saturating_add(bytes),
+            Self::Saved(extents) => extents.skip(bytes),
         }
     }
 }
@@ -93,6 +96,7 @@ impl Read for ArchiveReader<'_> {
         match self {
             Self::Inline(rest) => rest.read(into),
             Self::Stored(blob) => blob.read(into),
+            Self::Saved(extents) => extents.read(into),
         }
     }
 }
@@ -132,7 +136,11 @@ pub(super) struct BlobReader {
 
 impl BlobReader {
     pub(super) const fn new(mapping: Arc<Mapping>) -> Self {
-        Self { mapping, position: 0, fetched_part: None }
+        Self::at(mapping, 0)
+    }
+
+    pub(super) const fn at(mapping: Arc<Mapping>, position: u64) -> Self {
+        Self { mapping, position, fetched_part: None }
     }
 }
 

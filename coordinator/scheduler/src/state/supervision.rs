@@ -4,11 +4,13 @@
 //! The program's calls are cancelled only after it has got its signal. Otherwise their errors could
 //! end it before its handler runs.
 
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::failure::Failed;
 use allhands_common::frame::SAVE_VERSION;
 use allhands_common::id::{AttemptId, BatchId, BlobId, JobId};
+use allhands_common::time::ClusterTime;
 use allhands_common::wire::saves::{ProgramEnd, Save, SaveReport};
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +32,8 @@ pub struct Supervision {
     offer: Option<Save>,
     /// The last confirmed save.
     pub save: Option<Save>,
+    /// When the last save that has failed began, and why it failed.
+    pub failure: Option<(ClusterTime, String)>,
     pub stop: Option<Stop>,
     pub end: Option<ProgramEnd>,
 }
@@ -52,6 +56,9 @@ impl Supervision {
                 SaveReport::Confirm(save) => self.offer != Some(*save),
                 SaveReport::Signalled => self.stop.as_ref().is_none_or(|stop| stop.is_signalled),
                 SaveReport::Ended(_) => self.end.is_some(),
+                SaveReport::Failed(time, _) => {
+                    self.failure.as_ref().is_some_and(|it| it.0 >= *time)
+                }
             }
     }
 
@@ -82,7 +89,8 @@ impl State {
         if self.supports_saves() {
             let started_ms = self.now_ms();
             let supervision = self.supervisions.entry(job).or_default();
-            (supervision.started_ms, supervision.listener) = (started_ms, None);
+            supervision.started_ms = started_ms;
+            (supervision.listener, supervision.end) = (None, None);
         }
     }
 
@@ -109,6 +117,7 @@ impl State {
                 self.move_job_blobs(job, OFFERED, CONFIRMED, out);
             }
             SaveReport::Confirm(_) => {}
+            SaveReport::Failed(time, why) => supervision.failure = Some((time, why)),
             SaveReport::Signalled => self.cancel_calls_of_program(job, out),
             SaveReport::Ended(end) => {
                 supervision.end = Some(end);

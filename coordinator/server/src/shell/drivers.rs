@@ -268,6 +268,7 @@ impl Shell {
             now,
             is_saving: dispatcher.has_listening_driver(&self.state, job),
             save: supervision.and_then(|it| it.save).filter(|_| is_owner),
+            failure: supervision.and_then(|it| it.failure.clone()),
             end: supervision.and_then(|it| it.end.clone()),
         };
         let page = self.output_page(job, from).map(with_saves).map(Box::new);

@@ -370,18 +370,27 @@ fn list_outputs(layout: &Layout, root: &Path) -> io::Result<SortedMap<PathBuf, M
     while let Some(path) = unseen.pop() {
         let place = under_root(root, &path);
         let stat = match place.symlink_metadata() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) if is_gone(&error) => continue,
             stat => stat?,
         };
         let mode = attributes::of(&stat).mode;
         if stat.is_dir() && mode & 0o500 != 0o500 {
             attributes::apply(&place, Attributes { mode: mode | 0o500, modified: None })?;
         }
-        for entry in stat.is_dir().then(|| fs::read_dir(place)).transpose()?.into_iter().flatten() {
+        let entries = match stat.is_dir().then(|| fs::read_dir(place)) {
+            Some(Err(error)) if is_gone(&error) => continue,
+            entries => entries.transpose()?,
+        };
+        for entry in entries.into_iter().flatten() {
             let name = entry?.file_name();
             unseen.extend((name != "__pycache__").then(|| path.join(name)));
         }
         all.insert(path, stat);
     }
     Ok(all)
+}
+
+/// A whole program changes its files while they are listed.
+fn is_gone(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }

@@ -76,6 +76,17 @@ impl OutputTracker {
         inheritance.hand_over(layout, changed, task, calls, is_native)
     }
 
+    /// What the running task has changed.
+    pub(super) fn changed_so_far(
+        &mut self,
+        layout: &Layout,
+        updates: &Updates,
+    ) -> io::Result<ChangedPaths> {
+        let changes = self.baseline.changes(layout)?;
+        let changed = |inheritance| self.changed_paths(layout, updates, inheritance, &changes);
+        Ok(self.inheritance.as_ref().map(changed).unwrap_or_default())
+    }
+
     /// The changes that others get.
     fn changed_paths(
         &self,

@@ -37,14 +37,14 @@ const UNCHANGED_MTIME: Duration = Duration::from_secs(315_705_600);
 pub(super) struct StrayScanner {
     /// The workspace's directories outside the outputs, each with its entries at the last scan.
     directories: SortedMap<PathBuf, Entries>,
-    /// Whether tasks can modify the files that the program has shipped. Those files are then
-    /// private copies.
-    has_writable_copies: bool,
+    /// Set if tasks can modify the files that the program has shipped, which changes no directory.
+    lists_all_directories: bool,
     /// How many shared libraries were checked.
     libraries_checked: usize,
     /// The subjects of the warnings so far.
     warned_subjects: HashSet<String>,
     reported_directories: SortedSet<PathBuf>,
+    strays_of_program: SortedSet<PathBuf>,
     /// When the last scan ended, and how long it took.
     last_scan: Option<(Instant, Duration)>,
 }
@@ -89,10 +89,11 @@ impl StrayScanner {
 
         Self {
             directories: directories.map(|(entries, directory)| (directory, entries)).collect(),
-            has_writable_copies: layout.has_shipped_files && rustix::process::geteuid().is_root(),
+            lists_all_directories: layout.has_shipped_files && rustix::process::geteuid().is_root(),
             libraries_checked: 0,
             warned_subjects: HashSet::default(),
             reported_directories: SortedSet::new(),
+            strays_of_program: SortedSet::new(),
             last_scan: None,
         }
     }
@@ -147,18 +148,7 @@ impl StrayScanner {
     /// Reports the files that tasks have left since the last scan.
     fn report_strays(&mut self, layout: &Layout, lookups: &mut Vec<Lookup>) {
         let Some(root) = &layout.root else { return };
-        let strays: Vec<_> = match layout.mount() {
-            Some(mount) => {
-                let changed =
-                    mount.take_changes(|path| !layout.is_output(path)).unwrap_or_default();
-                let is_stray = |path: &PathBuf| {
-                    self.is_of_program(layout, path)
-                        && under_root(root, path).symlink_metadata().is_ok_and(|it| !it.is_dir())
-                };
-                changed.into_keys().filter(is_stray).collect()
-            }
-            None => self.find_stray_files(layout, root),
-        };
+        let strays = self.take_new_strays(layout, root);
         let strays = strays.into_iter().filter(|path| {
             self.reported_directories.len() < REPORTED_DIRECTORIES_MAX
                 && self.reported_directories.insert(path.with_file_name(""))
@@ -171,6 +161,30 @@ impl StrayScanner {
         }));
     }
 
+    /// The files that a whole program has left outside its outputs. Some may be gone again.
+    pub(super) fn all_strays(&mut self, layout: &Layout, root: &Path) -> SortedSet<PathBuf> {
+        // The program runs meanwhile, so a directory may change just before it is marked.
+        self.lists_all_directories = true;
+        let new = self.take_new_strays(layout, root);
+        self.strays_of_program.extend(new);
+        self.strays_of_program.clone()
+    }
+
+    fn take_new_strays(&mut self, layout: &Layout, root: &Path) -> Vec<PathBuf> {
+        match layout.mount() {
+            Some(mount) => {
+                let changed =
+                    mount.take_changes(|path| !layout.is_output(path)).unwrap_or_default();
+                let is_stray = |path: &PathBuf| {
+                    self.is_of_program(layout, path)
+                        && under_root(root, path).symlink_metadata().is_ok_and(|it| !it.is_dir())
+                };
+                changed.into_keys().filter(is_stray).collect()
+            }
+            None => self.find_stray_files(layout, root),
+        }
+    }
+
     /// Whether `path` is in a directory that stands for one of the program's, and in no cache
     /// there.
     fn is_of_program(&self, layout: &Layout, path: &Path) -> bool {
@@ -181,7 +195,7 @@ impl StrayScanner {
     fn find_stray_files(&mut self, layout: &Layout, root: &Path) -> Vec<PathBuf> {
         let mut strays = Vec::new();
         let is_changed = |directory: &&PathBuf| {
-            self.has_writable_copies
+            self.lists_all_directories
                 || modification_time(&under_root(root, directory))
                     != Some(SystemTime::UNIX_EPOCH + UNCHANGED_MTIME)
         };

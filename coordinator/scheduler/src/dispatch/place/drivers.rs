@@ -72,7 +72,6 @@ impl Dispatcher {
             is_draining: worker.is_some_and(|worker| self.workers.is_draining(worker)),
             copies: copies.min().flatten(),
             save: supervision.save,
-            end: supervision.end.clone(),
         })
     }
 

@@ -1,0 +1,78 @@
+//! A driver's link to the leader.
+
+use std::path::Path;
+use std::time::Duration;
+
+use allhands_common::net::host_port;
+use allhands_common::net::identity::Identity;
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
+use allhands_common::wire::driver::DriverReport;
+use allhands_common::wire::saves::{Orders, SaveReport};
+use tokio::runtime::Runtime;
+use tokio::time::sleep;
+
+use crate::leader_link::LeaderLink;
+use crate::operator::{AdminClient, AdminError};
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+pub(super) struct Uplink<'a> {
+    runtime: &'a Runtime,
+    client: &'a AdminClient,
+    leader: Option<LeaderLink<'a>>,
+}
+
+/// Must be called inside a tokio runtime.
+pub(super) fn client(identity: &Path, coordinators: &str) -> anyhow::Result<AdminClient> {
+    let identity = Identity::load(identity)?;
+    Ok(AdminClient::new(identity, host_port::resolve(coordinators)?, RESPONSE_TIMEOUT)?)
+}
+
+impl<'a> Uplink<'a> {
+    pub(super) const fn new(runtime: &'a Runtime, client: &'a AdminClient) -> Self {
+        Self { runtime, client, leader: None }
+    }
+
+    /// Waits until the report is committed. It fails only if the leader refuses it.
+    pub(super) fn send(&mut self, report: DriverReport) -> anyhow::Result<AdminResponse> {
+        let request = AdminRequest::ReportDriver(report);
+        self.runtime.block_on(async {
+            loop {
+                match self.try_send(request.clone()).await {
+                    Err(error)
+                        if !matches!(error.downcast_ref(), Some(AdminError::Refused { .. })) =>
+                    {
+                        sleep(RETRY_DELAY).await;
+                    }
+                    answered => return answered,
+                }
+            }
+        })
+    }
+
+    /// Like [`Self::send`].
+    pub(super) fn report(&mut self, report: SaveReport) -> anyhow::Result<Orders> {
+        match self.send(DriverReport::Saves(report))? {
+            AdminResponse::Orders(orders) => Ok(*orders),
+            _ => Err(AdminError::Unexpected.into()),
+        }
+    }
+
+    /// Asks for orders after `delay`, since the leader cannot say when they change.
+    pub(super) fn poll_after(&mut self, delay: Duration) -> anyhow::Result<Orders> {
+        self.runtime.block_on(async { sleep(delay).await });
+        self.report(SaveReport::Listening)
+    }
+
+    async fn try_send(&mut self, request: AdminRequest) -> anyhow::Result<AdminResponse> {
+        let leader = match &mut self.leader {
+            Some(leader) => leader,
+            none => {
+                let probe = AdminRequest::ReportDriver(DriverReport::Alive);
+                none.insert(LeaderLink::connect(self.client, probe, RESPONSE_TIMEOUT).await?)
+            }
+        };
+        leader.request(request).await
+    }
+}

@@ -1,0 +1,254 @@
+//! The files of a whole program exist from its start: looks, cancels, checkpoints and lost workers.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::process::Pid;
+
+use crate::drivers::{User, WAIT, assert_refused, files_in, has_ended};
+use crate::laptop::with_both_kinds_of_workers;
+use crate::support::{Dev, allhands, eventually, kill_9, output, run};
+
+/// Saves come often, and need little quiet.
+const CHECKPOINTS: [&str; 4] =
+    ["--checkpoints=ckpt", "--checkpoints-quiet=1s", "--save-every=1s", "--share=."];
+
+fn detach(user: &User<'_>, flags: &[&str], script: &str) -> String {
+    output(&mut user.script(&[&["--detach"], flags].concat(), script)).trim().into()
+}
+
+fn look(user: &User<'_>, job: &str, folder: &str) {
+    output(&mut user.allhands(&["collect", "--now", "--into", folder, job]));
+}
+
+fn name_of(worker: Pid) -> String {
+    let line = fs::read_to_string(format!("/proc/{worker}/cmdline")).unwrap();
+    (1..=3).map(|n| format!("worker-{n}")).find(|name| line.contains(name)).unwrap()
+}
+
+/// Kills a worker, and removes its disk. Returns its name.
+fn lose(dev: &Dev, worker: Pid) -> String {
+    let name = name_of(worker);
+    kill_9(worker);
+    // Its processes may still be writing there.
+    eventually("the disk is gone", || fs::remove_dir_all(dev.dir().join("data").join(&name)).ok());
+    name
+}
+
+/// Returns when the job has saved its checkpoints as they are now, which a look does if they are
+/// quiet.
+#[expect(clippy::disallowed_methods, reason = "the checkpoints must be quiet for this long")]
+fn save_checkpoints(user: &User<'_>, job: &str) {
+    look(user, job, "../saved");
+    std::thread::sleep(Duration::from_millis(1100));
+    look(user, job, "../saved");
+    fs::remove_dir_all(user.project.directory.join("../saved")).unwrap();
+}
+
+pub(crate) fn look_fetches_the_files_so_far_and_leaves_the_job_running() {
+    with_both_kinds_of_workers(|dev, _| {
+        let user = User::new(dev);
+        let script = format!(
+            r#"exec 3>log; echo one >&3; echo theirs >in.txt; mkdir -p a/b; {WAIT}
+            echo two >&3; rm "$GATES/open"; {WAIT} echo three >&3"#
+        );
+        let job = user.detach_script(&script);
+        user.take_pid("worker");
+        look(&user, &job, "peek");
+        assert_eq!([user.read("peek/log"), user.read("peek/in.txt")], ["one\n", "theirs\n"]);
+        assert!(user.project.directory.join("peek/a/b").is_dir() && user.read("in.txt") == "input");
+        user.open_gate();
+        user.take_pid("worker");
+        look(&user, &job, "peek");
+        assert_eq!(user.read("peek/log"), "one\ntwo\n");
+
+        fs::write(user.project.directory.join("peek/log"), "my notes").unwrap();
+        let now = |folder| user.allhands(&["collect", "--now", "--into", folder, &job]);
+        assert_refused(&mut now("peek"), "none of its files was written");
+        assert_refused(&mut now("."), "name a new folder");
+        assert_refused(&mut user.allhands(&["collect", "--now", &job]), "--into");
+        output(allhands(["init"]).arg(dev.dir()).args(["--add", "client:bob"]));
+        for other in ["bob", "admin"] {
+            let identity = dev.dir().join(other);
+            assert_refused(now(other).env("ALLHANDS_IDENTITY", identity), "does not belong to");
+        }
+        user.open_gate();
+        output(&mut user.allhands(&["collect", &job]));
+        assert_eq!([user.read("log"), user.read("peek/log")], ["one\ntwo\nthree\n", "my notes"]);
+        assert_eq!(user.jobs().len(), 1, "{:?}", user.jobs());
+    });
+}
+
+pub(crate) fn cancelled_program_gets_a_signal_and_leaves_its_files() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1"]) else { return };
+    let cancel = |handler: &str, flags: &[&str]| {
+        let user = User::new(&dev);
+        // The outer shell dies of the signal at once.
+        let script = format!("echo early >early; (trap '{handler}' TERM; {WAIT}); echo no >late");
+        let job = user.detach_script(&script);
+        user.take_pid("worker");
+        output(user.allhands(&["cancel", &job]).args(flags));
+        assert_refused(&mut user.allhands(&["collect", &job]), "cancelled");
+        let state = output(&mut dev.ask(["job", &job]));
+        assert!(state.contains("cancelled") && has_ended(user.take_pid("program")), "{state}");
+        Vec::from_iter(files_in(&user.project.directory).into_iter().map(|(name, _)| name))
+    };
+    let handler = "sleep 0.5; echo >handled; exit";
+    assert_eq!(cancel(handler, &[]), ["early", "handled", "in.txt"].map(Path::new));
+    assert_eq!(cancel(handler, &["--kill"]), ["early", "in.txt"].map(Path::new));
+    assert_eq!(cancel("", &["--grace", "1s"]), ["early", "in.txt"].map(Path::new));
+}
+
+pub(crate) fn program_goes_on_from_its_checkpoints() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "3"]) else { return };
+    let user = User::new(&dev);
+    fs::create_dir(user.project.directory.join("ckpt")).unwrap();
+    fs::write(user.project.directory.join("ckpt/0"), "0").unwrap();
+    std::os::unix::fs::symlink("0", user.project.directory.join("ckpt/last")).unwrap();
+    let script = format!(
+        r#"old=$(cat ckpt/last); new=$((old + 1)); echo $new >ckpt/$new; ln -sf $new ckpt/last
+        rm ckpt/$old; echo $new >>other; ls ckpt | xargs >>ckpt/log
+        (while :; do echo >>ckpt/ticks; sleep 0.05; done) & {WAIT}"#
+    );
+    let job = detach(&user, &CHECKPOINTS, &script);
+    for _ in 0..2 {
+        let worker = user.take_pid("worker");
+        // The first growth of a log counts as a change.
+        save_checkpoints(&user, &job);
+        save_checkpoints(&user, &job);
+        lose(&dev, worker);
+    }
+    user.open_gate();
+    output(&mut user.allhands(&["collect", &job]));
+    assert_eq!(user.read("ckpt/log").lines().last(), Some("3 last log ticks"));
+    assert_eq!((user.read("ckpt/log").lines().count(), user.read("other")), (3, "3\n".into()));
+    assert!(!user.project.directory.join("ckpt/0").exists());
+    let (_, _, said) = run(&mut user.allhands(&["logs", &job]));
+    assert!(said.contains("finds its checkpoints") && said.contains("other is dropped"), "{said}");
+}
+
+pub(crate) fn notice_saves_at_once_and_a_lost_job_leaves_its_last_save() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "2"]) else { return };
+    let user = User::new(&dev);
+    let job = user.detach_script(&format!("echo $PPID >>result; {WAIT}"));
+    let name = name_of(user.take_pid("worker"));
+    let blobs = || output(&mut dev.ask(["blobs", "--json"])).matches("\"bytes\"").count();
+    let before = blobs();
+    output(&mut dev.ask(["drain", &name]));
+    eventually("the save is made", || (blobs() >= before + 3).then_some(()));
+    look(&user, &job, "peek");
+    lose(&dev, dev.pid(&name));
+    // A driver that dies counts like a lost worker.
+    eventually("the job fails", || {
+        if fs::remove_file(user.gates.path().join("worker")).is_ok() {
+            let stat =
+                fs::read_to_string(format!("/proc/{}/stat", user.take_pid("program"))).ok()?;
+            kill_9(Pid::from_raw(stat.split(' ').nth(3)?.parse().ok()?)?);
+        }
+        output(&mut dev.ask(["jobs"])).contains("failed").then_some(())
+    });
+    assert_refused(&mut user.allhands(&["collect", &job]), "its last save is");
+    assert_eq!(user.read("result"), user.read("peek/result"));
+}
+
+pub(crate) fn files_beside_the_folder_are_kept_apart() {
+    with_both_kinds_of_workers(|dev, _| {
+        let user = User::new(dev);
+        let scripts = user.project.directory.join("scripts");
+        fs::create_dir(&scripts).unwrap();
+        let script = "mkdir -p ../results; echo model >../results/model; echo own >own";
+        let job = output(user.script(&["--detach", "--share", "."], script).current_dir(&scripts));
+        let collect = |flags: &[&str]| {
+            run(user.allhands(&["collect", job.trim()]).args(flags).current_dir(&scripts))
+        };
+        let (code, _, errors) = collect(&[]);
+        assert!(code == Some(0) && errors.contains("add `--outputs"), "{errors}");
+        assert!(user.read("scripts/own") == "own\n" && !scripts.join("../results").exists());
+        assert_eq!(collect(&["--into", "../all"]).0, Some(0));
+        assert_eq!(user.read(&format!("all/outside-job-{}/results/model", job.trim())), "model\n");
+        assert_eq!(user.read("all/own"), "own\n");
+    });
+}
+
+pub(crate) fn evening_of_five_jobs_arrives_in_one_project() {
+    let Some(dev) = Dev::start_hidden(&["--workers", "3"]) else { return };
+    let user = User::new(&dev);
+    fs::write(user.project.directory.join("summary.csv"), "head\n").unwrap();
+    let start = |n: usize| {
+        let script = format!(
+            r#"mkdir -p run{n}; echo start >>run{n}/starts; trap 'echo >run{n}/stopped; exit' TERM
+            {WAIT} echo {n} | tee result{n} >>summary.csv"#
+        );
+        let own = format!("--checkpoints=run{n}");
+        (detach(&user, &[&CHECKPOINTS[1..], &[&own]].concat(), &script), user.take_pid("worker"))
+    };
+    let (jobs, workers): (Vec<_>, Vec<_>) = (0..5).map(start).unzip();
+    look(&user, &jobs[4], "peek");
+    assert_eq!(user.read("peek/run4/starts"), "start\n");
+    output(&mut user.allhands(&["cancel", &jobs[4]]));
+    run(&mut user.allhands(&["logs", "--follow", &jobs[4]]));
+    let restarts = |n: &usize| workers[*n] == workers[0];
+    (0..4).filter(restarts).for_each(|n| save_checkpoints(&user, &jobs[n]));
+    lose(&dev, workers[0]);
+    kill_9(dev.pid(&format!("coordinator-{}", dev.leader().unwrap())));
+    user.open_gate();
+
+    let (code, _, errors) = run(user.allhands(&["collect", "--keep-both"]).args(&jobs));
+    assert!(code == Some(1) && errors.matches("status 0").count() == 4, "{errors}");
+    for (n, job) in jobs.iter().enumerate().take(4) {
+        let starts = user.read(&format!("run{n}/starts")).lines().count();
+        assert_eq!(
+            (starts, user.read(&format!("result{n}"))),
+            (1 + usize::from(restarts(&n)), format!("{n}\n"))
+        );
+        let summary = if n == 0 { "summary.csv".into() } else { format!("summary.job-{job}.csv") };
+        assert_eq!(user.read(&summary), format!("head\n{n}\n"));
+    }
+    assert_eq!(user.read("run4/stopped"), "\n");
+}
+
+#[expect(clippy::disallowed_methods, reason = "the worker dies at a random time")]
+pub(crate) fn program_never_starts_from_a_torn_file_or_from_two_epochs() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "3"]) else { return };
+    let user = User::new(&dev);
+    // Each file is written in two halves, with a pause longer than the quiet time. The gaps between
+    // the files are far shorter than that time.
+    let script = r#"
+        mkdir -p ckpt; cat ckpt/in-place ckpt/renamed ckpt/epoch-* 2>/dev/null | xargs >>"$GATES/found"
+        epoch=$(head -n 1 ckpt/in-place 2>/dev/null || echo 0)
+        cut -d' ' -f4 /proc/$PPID/stat >"$GATES/new"; mv "$GATES/new" "$GATES/worker"
+        (while :; do echo >>ckpt/log; sleep 0.1; done) &
+        write() { echo $epoch; sleep $1; echo $epoch; }
+        while :; do
+            epoch=$((epoch + 1))
+            write $((epoch % 2 * 2)) >ckpt/in-place
+            write 0.2 >ckpt/new; mv ckpt/new ckpt/renamed
+            write 0.2 >ckpt/epoch-$epoch; rm -f ckpt/epoch-$((epoch - 1))
+            sleep 2.5
+        done"#;
+    let flags = ["--checkpoints=ckpt", "--checkpoints-quiet=1s", "--save-every=1s"];
+    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse::<u64>().unwrap());
+    let mut delays = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
+    let mut replacements = Vec::new();
+    for _ in 0..2 {
+        let job = detach(&user, &flags, script);
+        for _ in 0..3 {
+            let worker = user.take_pid("worker");
+            let mut delay = [0];
+            delays.fill(&mut delay);
+            std::thread::sleep(Duration::from_millis(2000 + 30 * u64::from(delay[0])));
+            let name = lose(&dev, worker);
+            replacements.push(dev.start_again(&name));
+        }
+        user.take_pid("worker");
+        output(&mut user.allhands(&["cancel", "--kill", &job]));
+        run(&mut user.allhands(&["logs", "--follow", &job]));
+    }
+    let found = fs::read_to_string(user.gates.path().join("found")).unwrap();
+    for start in found.lines().filter(|line| !line.is_empty()) {
+        let epochs: Vec<_> = start.split(' ').collect();
+        assert_eq!(epochs, [epochs[0]; 6], "seed {seed}:\n{found}");
+    }
+    assert!(!found.trim().is_empty(), "seed {seed}: no start has found a checkpoint");
+}
