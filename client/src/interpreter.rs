@@ -244,9 +244,11 @@ impl Settings {
         &self,
         name: Option<String>,
         keep: Option<Duration>,
+        files: Option<Arc<trees::Inventory>>,
         ahead: ReadAhead,
     ) -> Result<UntypedRun> {
         let mut options = self.options.clone();
+        options.run_files = files;
         options.resume_name = name.clone();
         options.name = name;
         options.max_nbytes = None;

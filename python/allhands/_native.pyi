@@ -163,6 +163,7 @@ class Run:
         options: Options,
         name: str | None,
         keep: float | None,
+        files: RunFiles | None,
         ahead: tuple[int, int, bool, bool],
     ) -> None:
         """Prepare to send calls. `name` and `keep` are the `Parallel` options for resuming.

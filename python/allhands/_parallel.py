@@ -567,7 +567,7 @@ class Parallel:
         name = self._name if digests or not self._is_resumable() else None
         # A resumable run is sent ahead like a list, since only sent calls outlive the program.
         ahead = self._in_flight_limit(is_sequence or bool(digests), size)
-        run = _native.Run(caller.run_options(), name, self._keep, ahead)
+        run = _native.Run(caller.run_options(), name, self._keep, files, ahead)
         is_complete = False
         try:
             if is_sequence:

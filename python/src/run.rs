@@ -20,6 +20,7 @@ use crate::function::row_function;
 use crate::options::Options;
 use crate::outcome::{self, DecodedOutcome};
 use crate::plain;
+use crate::trees::RunFiles;
 use crate::wait::{duration_from_seconds, wait_interruptibly};
 
 /// How long results may wait while quick calls are read for workers that may yet join.
@@ -138,16 +139,19 @@ impl Run {
 #[pymethods]
 impl Run {
     #[new]
+    #[pyo3(signature = (options, name, keep, files, ahead))]
     fn new(
         py: Python<'_>,
         options: &Options,
         name: Option<String>,
         keep: Option<f64>,
+        files: Option<PyRef<'_, RunFiles>>,
         ahead: (usize, usize, bool, bool),
     ) -> PyResult<Self> {
         let (per_slot, calls, grows, fills_spare_slots) = ahead;
         let ahead = ReadAhead { per_slot, calls, grows, fills_spare_slots };
-        let open = || options.settings.open(name, keep.map(duration_from_seconds), ahead);
+        let files = files.map(|files| Arc::clone(&files.inventory));
+        let open = || options.settings.open(name, keep.map(duration_from_seconds), files, ahead);
         let mut run = py.detach(open).map_err(from_cluster_error)?;
         run.update_window();
         let run = Some(run);

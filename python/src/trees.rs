@@ -3,8 +3,9 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::sync::Arc;
 
-use allhands::interpreter::trees::{Check, NamedPaths, RunLog};
+use allhands::interpreter::trees::{Check, Inventory, NamedPaths, RunLog};
 use allhands::interpreter::{self, RootKind, Selection, trees};
 use pyo3::prelude::*;
 
@@ -58,6 +59,7 @@ pub(crate) fn allow_stored_outputs(outputs: Vec<PathBuf>) {
 pub(crate) struct RunFiles {
     #[pyo3(get)]
     digest: [u8; 16],
+    pub(crate) inventory: Arc<Inventory>,
     log: Option<RunLog>,
 }
 
@@ -72,8 +74,8 @@ impl RunFiles {
         is_remote: bool,
     ) -> PyResult<Self> {
         let begun = py.detach(|| named(paths).begin_run(name, Some(&script), is_remote));
-        let (digest, log) = begun.map_err(|error| from_cluster_error(error.into()))?;
-        Ok(Self { digest, log })
+        let (inventory, log) = begun.map_err(|error| from_cluster_error(error.into()))?;
+        Ok(Self { digest: inventory.digest, inventory: inventory.into(), log })
     }
 
     fn end(&mut self, is_complete: bool) {

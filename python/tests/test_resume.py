@@ -233,3 +233,18 @@ def test_run_that_can_use_no_earlier_result_says_so_once(program):
     """
     notice = "no call matches its earlier results (3)"
     assert [program(text, word).stderr.count(notice) for word in "aab"] == [0, 0, 1]
+
+
+def test_run_that_begins_afresh_names_the_file_and_ignores_checkpoints(program, project):
+    text = """
+        import allhands
+        allhands.init(share=["."])
+        allhands.Parallel(2, name="changed files")([allhands.delayed(abs)(-1)])
+    """
+    variables = {"ALLHANDS_DRIVER_CHECKPOINTS": str(project / "train.log")}
+    notices = []
+    for name in ["input", "train.log", "input"]:
+        (project / name).write_text(str(len(notices)))
+        notices.append(program(text, **variables).stderr)
+    assert "reusing 1 of 1" in notices[1]
+    assert "an earlier start's (changed: input)\n" in notices[2]

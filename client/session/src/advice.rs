@@ -182,7 +182,7 @@ impl Advice {
     }
 }
 
-fn quote_for_shell(text: &str) -> String {
+pub(crate) fn quote_for_shell(text: &str) -> String {
     match text.chars().all(|it| it.is_alphanumeric() || "/.:_-+".contains(it)) {
         true => text.into(),
         false => format!("'{}'", text.replace('\'', r"'\''")),

@@ -17,10 +17,12 @@ pub mod blobs;
 mod cache_requests;
 pub mod caller;
 mod certificates;
+pub mod checkpoints;
 pub mod data_plane;
 mod deliveries;
 pub mod detached;
 mod direct;
+pub mod driver;
 #[cfg(feature = "embedded")]
 mod embedded;
 pub mod fetching;

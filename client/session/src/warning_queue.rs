@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use crate::driver;
 use crate::notice::notice;
 use crate::program::SCRIPT;
 
@@ -17,7 +18,9 @@ fn pending() -> MutexGuard<'static, Vec<Check>> {
     PENDING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Gives a warning about files.
 pub(crate) fn warn(text: String) {
+    driver::pass_on(&text);
     check_and_warn(|| Some(text));
 }
 

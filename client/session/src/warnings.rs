@@ -6,7 +6,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::lookups::{Kind, Lookup, glob_matches};
 use allhands_common::sorted::{SortedMap, SortedSet};
-use allhands_common::wire::driver::ID_VARIABLE;
 use allhands_os::variables;
 
 use crate::advice::{Advice, Syntax};
@@ -15,6 +14,7 @@ use crate::lookups::{Problem, env_variable_warning, has_other_file, problem_of};
 use crate::program::SCRIPT;
 pub use crate::warning_queue::take_pending;
 use crate::warning_queue::{check_and_warn, warn};
+use crate::{checkpoints, driver};
 
 /// The maximum number of warnings about files in one session.
 const WARNINGS_MAX: usize = 16;
@@ -61,7 +61,9 @@ impl Warnings {
     /// Warns about files that tasks have missed or lost. `is_output` tells whether a path is a
     /// declared output. Blocks on the file system.
     pub(crate) fn warn_about_files(&self, lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
-        self.advise(&lookups.iter().filter_map(problem_of).collect());
+        let mut problems: SortedSet<_> = lookups.iter().filter_map(problem_of).collect();
+        problems.retain(|(problem, path)| !warn_if_checkpoint(*problem, path));
+        self.advise(&problems);
         for lookup in lookups {
             let (path, why) = (lookup.path.display(), &lookup.detail);
             match lookup.kind {
@@ -121,10 +123,27 @@ impl Warnings {
     }
 }
 
+/// Sharing a checkpoint would not help, so it gets a warning of its own. Returns whether it is one.
+fn warn_if_checkpoint(problem: Problem, path: &Path) -> bool {
+    let is_write = matches!(problem, Problem::Unwritable | Problem::Lost | Problem::OnWorker);
+    let Some(checkpoint) = hidden_checkpoint(path, is_write) else { return false };
+    checkpoints::warn(checkpoint, is_write, || problem.describe(&driver::spell(path)));
+    true
+}
+
+/// The checkpoint that has kept a task from using `path`. One in `files` can only be read.
+fn hidden_checkpoint(path: &Path, is_write: bool) -> Option<&'static Path> {
+    let checkpoint = checkpoints::containing(path)?;
+    if is_write {
+        return Some(checkpoint);
+    }
+    checkpoints::hiding(path, trees::listed_user_files().into_iter())
+}
+
 /// Applies `change` to the advice so far, and returns the result. A program that has changed its
 /// directory starts anew.
 fn extend_advice(change: impl FnOnce(&mut Advice)) -> Advice {
-    let here = std::env::current_dir().unwrap_or_else(|_| "/".into());
+    let here = driver::advised_folder();
     let mut current = lock(&ADVICE);
     current.take_if(|advice| advice.here != here);
     let advice = current.get_or_insert_with(|| {
@@ -137,7 +156,7 @@ fn extend_advice(change: impl FnOnce(&mut Advice)) -> Advice {
 }
 
 fn text_of(advice: &Advice) -> String {
-    let is_run = IS_RUN.load(Ordering::Relaxed) || variables::at_start(ID_VARIABLE).is_some();
+    let is_run = IS_RUN.load(Ordering::Relaxed) || driver::is_present();
     let syntax = match SCRIPT.get() {
         _ if is_run => Syntax::Run,
         Some(_) => Syntax::Python,
@@ -154,6 +173,9 @@ pub fn advise_flags_of_run() {
 /// The advice for a task that has failed to read or write `path`, which this machine has. Returns
 /// `None` if the path is listed for that already.
 pub fn advice_for(path: &Path, is_write: bool) -> Option<String> {
+    if let Some(checkpoint) = hidden_checkpoint(path, is_write) {
+        return Some(checkpoints::advice(checkpoint, is_write));
+    }
     let covers = |listed: &PathBuf| path.starts_with(listed);
     let mut advice = extend_advice(|_| {});
     if trees::is_left_out(path) {

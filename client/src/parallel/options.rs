@@ -13,7 +13,7 @@ use allhands_common::options::BatchOptions;
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
 use allhands_executor as executor;
-use allhands_session::data_plane::trees::{Check, NamedPaths, expand_home};
+use allhands_session::data_plane::trees::{Check, Inventory, NamedPaths, expand_home};
 
 use super::initializer::Initializer;
 use super::{Collect, FailAfter, OnError, Parallel};
@@ -68,6 +68,8 @@ pub(crate) struct Options {
     /// Whether a resumed run may use results from other builds of the program. `None` if the
     /// program has not chosen.
     pub(crate) resume_any_build: Option<bool>,
+    /// The files of an interpreter's named run, which are not in `paths`.
+    pub(crate) run_files: Option<Arc<Inventory>>,
     pub(crate) retention_ms: u64,
     pub(crate) pre_dispatch: Option<usize>,
     pub(crate) max_nbytes: Option<usize>,
@@ -153,6 +155,7 @@ impl Options {
             name: None,
             resume_name: None,
             resume_any_build: None,
+            run_files: None,
             retention_ms: DEFAULT_RETENTION_MS,
             pre_dispatch: None,
             max_nbytes: Some(DEFAULT_MAX_NBYTES),

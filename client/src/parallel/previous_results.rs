@@ -20,7 +20,7 @@ use allhands_session::thread::LEADER_TIMEOUT;
 
 use super::lookup::LOOKUP_CALLS_MAX;
 use super::resume::occurrence_key;
-use super::{Options, Parallel};
+use super::{Options, Parallel, file_lists};
 use crate::cluster::Cluster;
 use crate::error::RunFailure;
 use crate::function::call::{Call, find_cached_results};
@@ -73,6 +73,8 @@ pub(super) struct PreviousResults {
     /// sent.
     uncounted_keys: Option<(Vec<CacheKey>, Instant)>,
     has_reported: bool,
+    /// A sentence that names the files which differ from an earlier start's.
+    pub(super) changed_files: Option<String>,
 }
 
 /// A function for which another build of the program has cached results.
@@ -139,6 +141,7 @@ impl PreviousResults {
             miss_count: 0,
             uncounted_keys: None,
             has_reported: false,
+            changed_files: None,
         }
     }
 
@@ -166,6 +169,7 @@ impl PreviousResults {
         self.owner = functions.first().map(|it| it.owner.clone()).filter(|it| it != EMBEDDED_OWNER);
         let namespace = format!("{RUN_PREFIX}{}", self.run_name);
         functions.retain(|it| it.namespace == namespace && it.results > 0);
+        functions.retain(|it| it.function != file_lists::FUNCTION);
         let own_build_id = program::own_build_id().map(|id| id.to_string());
         let is_other = |it: &&CachedFunction| {
             build_id(it).is_some() && build_id(it) != own_build_id.as_deref()
@@ -378,10 +382,13 @@ impl PreviousResults {
             && self.other_builds.iter().all(|it| it.reused_count == 0)
         {
             notice(format_args!(
-                "run `{}`: no call matches its earlier results ({}), so all calls run. Those have \
-                 expired, or the code, an argument, a global, the directory, `env` or a file differs",
+                "run `{}`: no call matches its earlier results ({}), so all calls run. {}",
                 self.run_name,
-                std::mem::take(left)
+                std::mem::take(left),
+                self.changed_files.as_deref().unwrap_or(
+                    "Those have expired, or the code, an argument, a global, the directory, `env` \
+                     or a file differs"
+                )
             ));
         }
     }
@@ -423,10 +430,13 @@ impl PreviousResults {
             } else if origins.is_empty() && self.other_builds.iter().any(|other| !other.is_expired)
             {
                 notice(format_args!(
-                    "run `{}`: no call matches the {}. The function's path, the arguments, the \
-                     context, the directory, `env` and `files` must be the same",
+                    "run `{}`: no call matches the {}. {}",
                     self.run_name,
-                    self.describe_other_builds(|other| !other.is_expired)
+                    self.describe_other_builds(|other| !other.is_expired),
+                    self.changed_files.as_deref().unwrap_or(
+                        "The function's path, the arguments, the context, the directory, `env` and \
+                         `files` must be the same"
+                    )
                 ));
             }
         }

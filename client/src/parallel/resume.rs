@@ -17,11 +17,11 @@ use allhands_common::caching::CacheKey;
 use allhands_common::net::host_port::CLUSTER_VARIABLE;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::variables;
-use allhands_session::data_plane::trees::RunLog;
+use allhands_session::data_plane::trees::{Inventory, RunLog};
 use allhands_session::program;
 
-use super::Options;
 use super::previous_results::{PreviousResults, strip_location};
+use super::{Options, changed_files};
 use crate::cluster::Cluster;
 use crate::error::RunFailure;
 use crate::function::call::Call;
@@ -77,6 +77,8 @@ pub(super) struct NamedRunKeys {
     occurrences: Vec<Occurrence>,
     /// Records what the run writes among its own inputs.
     log: Option<RunLog>,
+    /// The files that the run reads, until they are recorded.
+    files: Option<Arc<Inventory>>,
     pub(super) previous_results: PreviousResults,
 }
 
@@ -94,13 +96,15 @@ impl NamedRunKeys {
             shared.update(digest);
         }
         let mut log = None;
+        let mut files = options.run_files.clone();
         if options.paths.has_inputs() {
             let is_remote = match &options.cluster {
                 Some(cluster) => cluster.blobs().data_plane().is_some(),
                 None => std::env::var_os(CLUSTER_VARIABLE).is_some(),
             };
-            let (digest, its_log) = options.paths.begin_run(&name, None, is_remote)?;
-            shared.update(&digest);
+            let (inventory, its_log) = options.paths.begin_run(&name, None, is_remote)?;
+            shared.update(&inventory.digest);
+            files = Some(inventory.into());
             log = its_log;
         }
         let outputs = options.paths.writable();
@@ -125,8 +129,17 @@ impl NamedRunKeys {
             last_settings: None,
             occurrences: Vec::new(),
             log,
+            files,
             previous_results,
         }))
+    }
+
+    /// Records the run's files before any result is computed from them.
+    pub(super) fn record_files(&mut self, cluster: &Cluster) {
+        if let Some(files) = self.files.take() {
+            self.previous_results.changed_files =
+                changed_files::record(&self.name, &files, self.retention_ms, cluster);
+        }
     }
 
     /// How many equal calls preceded the call that most recently got a key.

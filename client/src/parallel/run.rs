@@ -173,7 +173,7 @@ impl Run {
         let mut call_options = options.call_options.clone();
         let unreadable =
             |error| RunError::new(RunFailure::Cluster(error), PartialOutcomes::default());
-        let resume_keys = NamedRunKeys::new(options, &map_context.canonical_context)
+        let mut resume_keys = NamedRunKeys::new(options, &map_context.canonical_context)
             .map_err(unreadable)?
             .map(Box::new);
         // For a named run, only the program enforces the failure limit. The cluster must keep
@@ -189,6 +189,9 @@ impl Run {
             _ = inbox.caller_span.set(Arc::downgrade(span));
         }
         let backend = Backend::open(options, &inbox)?;
+        if let Some((keys, cluster)) = resume_keys.as_mut().zip(backend.cluster()) {
+            keys.record_files(cluster);
+        }
         let (groups, max_nbytes) = match backend.is_inside_task() {
             false => (CallGroups::DISABLED, options.max_nbytes),
             true => (CallGroups::new(options, holds_all_outcomes), None),

@@ -29,6 +29,13 @@ pub const COLLECTION_VARIABLE: &str = "ALLHANDS_DRIVER_COLLECTION";
 /// earlier start has made.
 pub const ID_VARIABLE: &str = "ALLHANDS_DRIVER_ID";
 
+/// Set for a program to the absolute paths of its checkpoints, with `:` between them. Its tasks do
+/// not find them in a shared folder.
+pub const CHECKPOINTS_VARIABLE: &str = "ALLHANDS_DRIVER_CHECKPOINTS";
+
+/// Set for a program to a file, to which it appends each warning about files and a zero byte.
+pub const WARNINGS_VARIABLE: &str = "ALLHANDS_DRIVER_WARNINGS";
+
 /// The largest chunk of output, and about the most that one [`OutputPage`] has.
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 

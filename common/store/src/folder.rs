@@ -4,9 +4,11 @@
 //! The program's [`Tracker`] adds a version to the folder's [`History`] whenever a call finds
 //! changes. A worker fetches the history, which has only names and sizes, and then the [`pack`]s of
 //! the files that its tasks read. Each version is also a [tree](crate::tree), which a worker can
-//! copy as a whole. [`runs`] tells the outputs of a named run from changes to its inputs.
+//! copy as a whole. [`runs`] tells the outputs of a named run from changes to its inputs,
+//! and [`inventory`] names those changes.
 
 mod history;
+pub mod inventory;
 pub mod pack;
 pub mod runs;
 #[cfg(test)]

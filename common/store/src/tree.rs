@@ -6,6 +6,7 @@
 //! a cache, the [`shelf`], and links the files into a directory in which each has its original
 //! path. A [`stamp`] lets the worker skip all this if it already sees the program's files.
 
+pub mod checkpoints;
 pub(crate) mod kept;
 pub mod libraries;
 pub mod pack;

@@ -54,7 +54,7 @@ class ExecutorMap:
     ) -> None:
         self.unread = unread
         self.run = _native.Run(
-            caller.run_options(), None, None, NO_LIMIT if is_whole else IN_FLIGHT_LIMIT
+            caller.run_options(), None, None, None, NO_LIMIT if is_whole else IN_FLIGHT_LIMIT
         )
         self._encoder = CallEncoder(
             caller,

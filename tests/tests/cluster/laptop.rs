@@ -5,7 +5,9 @@ use std::process::Command;
 
 use crate::reuse::Reused;
 use crate::support::{Dev, eventually, run};
-use crate::{drivers, file_pipelines, files, folders, libraries, lookups, loss, printing};
+use crate::{
+    drivers, file_pipelines, files, folders, libraries, lookups, loss, own_files, printing,
+};
 
 /// The argument that makes this executable run one of [`PROGRAMS`].
 pub(crate) const AS_PROGRAM: &str = "program";
@@ -13,7 +15,7 @@ pub(crate) const AS_PROGRAM: &str = "program";
 /// A test program's name and its main function.
 pub(crate) type Program = (&'static str, fn());
 
-const PROGRAMS: [&[Program]; 8] = [
+const PROGRAMS: [&[Program]; 9] = [
     drivers::PROGRAMS,
     file_pipelines::PROGRAMS,
     files::PROGRAMS,
@@ -21,6 +23,7 @@ const PROGRAMS: [&[Program]; 8] = [
     libraries::PROGRAMS,
     lookups::PROGRAMS,
     loss::PROGRAMS,
+    own_files::PROGRAMS,
     printing::PROGRAMS,
 ];
 

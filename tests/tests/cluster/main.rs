@@ -47,6 +47,7 @@ mod lost_directory;
 mod members;
 mod memory;
 mod operator;
+mod own_files;
 mod owners;
 mod policy;
 mod printing;
@@ -170,6 +171,12 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         folders::program_that_is_stopped_while_files_arrive_leaves_the_task_whole,
         folders::killed_worker_leaves_no_mount_and_no_waiting_process,
         libraries::tasks_use_the_libraries_that_the_program_has_loaded,
+        own_files::tasks_see_only_the_checkpoints_that_files_or_outputs_name,
+        own_files::task_that_writes_to_checkpoints_loses_no_file,
+        own_files::warning_reaches_the_driver_with_a_flag_for_the_first_folder,
+        own_files::named_run_ignores_checkpoints_and_names_other_files,
+        own_files::named_run_does_not_blame_its_own_outputs,
+        own_files::driver_compares_a_list_of_several_pieces,
         lookups::program_is_told_of_each_file_that_tasks_miss_and_of_no_other,
         lookups::program_is_told_of_the_files_of_a_task_that_ends_during_an_election,
         lookups::program_that_collects_a_detached_job_is_told_what_its_tasks_have_missed,

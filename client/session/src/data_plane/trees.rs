@@ -31,6 +31,7 @@ use allhands_common::options;
 use allhands_common::wire::tree::{FromProgram, LISTING_PACK_ID, ToProgram};
 use allhands_os::machine;
 pub use allhands_store::folder::Check;
+pub use allhands_store::folder::inventory::Inventory;
 pub use allhands_store::folder::runs::RunLog;
 use allhands_store::folder::{Part, runs, split_tree_id};
 use allhands_store::tree::scan::ScannedFile;

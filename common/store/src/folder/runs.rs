@@ -53,6 +53,9 @@ static USED_ORIGINS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 type PathKey = [u8; 16];
 
+/// For the digest of each origin, the files whose difference from it does not count.
+pub(super) type Excuses = BTreeMap<[u8; 16], BTreeSet<PathKey>>;
+
 #[derive(Serialize, Deserialize)]
 struct Origin {
     digest: [u8; 16],
@@ -90,6 +93,8 @@ struct Comparison {
     presumed_outputs: Vec<PathBuf>,
     /// The origin's files that have changed or are gone.
     replaced: Vec<PathKey>,
+    /// The files whose difference is explained.
+    excused: Vec<PathKey>,
 }
 
 /// A named run that is going.
@@ -99,6 +104,7 @@ pub struct RunLog {
     pub digest: [u8; 16],
     /// The new files that are taken for outputs, although the run's tasks have not sent them.
     pub presumed_outputs: Vec<PathBuf>,
+    pub(super) excuses: Excuses,
     origin: PathBuf,
     file: Arc<File>,
     heartbeat: Option<(Sender<()>, JoinHandle<()>)>,
@@ -125,8 +131,10 @@ impl RunLog {
         let mut earlier_outputs = BTreeSet::new();
         let mut unused = list_origins(directory, &run).into_iter().filter(|it| !used.contains(it));
         let mut new_digest = contents.digest;
+        let mut excuses = Excuses::new();
         let resumed = unused.find_map(|path| {
             let found = compare(&path, roots, contents, script, &mut earlier_outputs)?;
+            excuses.entry(found.digest).or_default().extend(&found.excused);
             // The user has restored the folder, but some of its results come from a later state.
             if !found.is_explained && found.digest == contents.digest {
                 new_digest = digest(&(contents.digest, &number));
@@ -155,7 +163,7 @@ impl RunLog {
         let heartbeat = Some(start_heartbeat(Arc::clone(&file), lease)?);
         used.push(origin.clone());
         lock(&LOGS).push((Arc::clone(&file), false));
-        Ok(Self { digest, presumed_outputs, origin, file, heartbeat })
+        Ok(Self { digest, presumed_outputs, excuses, origin, file, heartbeat })
     }
 
     /// Lets this process resume the run.
@@ -215,7 +223,7 @@ pub(super) fn note_output(path: &Path, digest: Option<[u8; 16]>) {
     }
 }
 
-fn path_key(path: &Path) -> PathKey {
+pub(super) fn path_key(path: &Path) -> PathKey {
     digest(&path.as_os_str())
 }
 
@@ -232,12 +240,17 @@ fn list(directory: &Path, prefix: &str) -> SortedSet<PathBuf> {
 
 /// The origins of `run`, oldest first. Removes the expired ones of all runs.
 fn list_origins(directory: &Path, run: &str) -> SortedSet<PathBuf> {
+    remove_expired(directory);
+    list(directory, run)
+}
+
+/// Removes the subdirectories that no run has added to for a long time.
+pub fn remove_expired(directory: &Path) {
     for origin in list(directory, "") {
         if modified(&origin).is_some_and(|time| time + ORIGIN_AGE_MAX < wall_clock()) {
             _ = fs::remove_dir_all(origin);
         }
     }
-    list(directory, run)
 }
 
 fn write_origin(
@@ -269,6 +282,7 @@ fn compare(
     let mut is_explained = origin.links_digest == contents.links_digest;
     let mut presumed_outputs = Vec::new();
     let mut replaced = Vec::new();
+    let mut excused = Vec::from_iter(script.map(path_key));
     for (file, hash) in &contents.files {
         let key = path_key(file.path());
         let before = origin.files.remove(&key);
@@ -281,6 +295,7 @@ fn compare(
         }
         replaced.extend(before.map(|_| key));
         if own.has_sent(key, file) {
+            excused.push(key);
             continue;
         }
         let is_new = before.is_none() || origin.earlier_outputs.contains(&key);
@@ -289,14 +304,17 @@ fn compare(
             && (own.was_going_at(file) || later.was_going_at(file) || later.has_sent(key, file));
         is_explained &= is_output;
         if is_output {
+            excused.push(key);
             outputs.insert(key);
             presumed_outputs.push(file.path().into());
         }
     }
-    let was_removed = |key| own.sent.get(key).is_some_and(|digests| digests.contains(&None));
+    let was_removed =
+        |key: &PathKey| own.sent.get(key).is_some_and(|digests| digests.contains(&None));
     is_explained &= origin.files.keys().all(was_removed);
+    excused.extend(origin.files.keys().filter(|key| was_removed(key)));
     replaced.extend(origin.files.keys());
-    Some(Comparison { digest: origin.digest, is_explained, presumed_outputs, replaced })
+    Some(Comparison { digest: origin.digest, is_explained, presumed_outputs, replaced, excused })
 }
 
 impl Writes {

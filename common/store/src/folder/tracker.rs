@@ -75,6 +75,7 @@ pub struct Contents {
     /// A digest of the paths, contents and links, which does not depend on any file's times.
     pub digest: [u8; 16],
     pub(super) files: Vec<(ScannedFile, BlobId)>,
+    pub(super) links: Vec<(OsString, OsString)>,
     pub(super) links_digest: [u8; 16],
 }
 
@@ -414,7 +415,7 @@ impl Tracker {
                     self.hashes.insert(*number, hash);
                     files.push((self.files[*number as usize].clone(), hash));
                 }
-                Entry::Link(target) => links.push((OsString::from(path), target)),
+                Entry::Link(target) => links.push((OsString::from(path), target.clone())),
                 Entry::Directory { .. } => {}
             }
         }
@@ -422,8 +423,8 @@ impl Tracker {
         let mut hashes: Vec<_> = files.iter().map(|(it, hash)| (&it.file.path, hash)).collect();
         hashes.sort_unstable();
         links.sort_unstable();
-        let contents =
-            Contents { digest: digest(&(hashes, &links)), links_digest: digest(&links), files };
+        let links_digest = digest(&links);
+        let contents = Contents { digest: digest(&(hashes, &links)), files, links, links_digest };
         Ok(Arc::clone(self.contents.insert(contents.into())))
     }
 }

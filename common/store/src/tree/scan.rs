@@ -18,7 +18,9 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::libraries::{self, LibraryLocation, LoaderSearchPath};
-use super::{Kind, ListedPack, Listing, Selection, digest, error_context, secrets, stamp};
+use super::{
+    Kind, ListedPack, Listing, Selection, checkpoints, digest, error_context, secrets, stamp,
+};
 use crate::blobs::round_to_blocks;
 use crate::{attributes, scratch};
 
@@ -350,7 +352,8 @@ impl<'a> TreeWalker<'a> {
             let is_secret =
                 target.iter().any(|name| secrets::is_secret_name(&name.to_string_lossy()))
                     || target.metadata().is_ok_and(|stat| is_withheld(&target, &stat, Kind::Own));
-            if !self.is_under_root(&target) && !is_secret {
+            let is_checkpoint = checkpoints::containing(&target).is_some();
+            if !self.is_under_root(&target) && !is_secret && !is_checkpoint {
                 self.add_root(target, if kind.is_own() { kind } else { Kind::Installed });
             }
         }
@@ -531,7 +534,8 @@ impl<'a> TreeWalker<'a> {
 
 fn is_withheld(path: &Path, stat: &Metadata, kind: Kind) -> bool {
     let is_marked = || UNSHARED_DIRECTORY_MARKS.iter().any(|mark| path.join(mark).exists());
-    kind.is_own() && stat.is_file() && secrets::is_secret_file(path, stat.len())
+    kind.is_own() && checkpoints::is_one(path)
+        || kind.is_own() && stat.is_file() && secrets::is_secret_file(path, stat.len())
         || kind == Kind::Shared && stat.is_dir() && is_marked()
 }
 

@@ -24,16 +24,18 @@ use allhands_common::policy::BatchSpec;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_originals::finish_interrupted_in;
 use allhands_os::{hex, proc};
+use allhands_store::folder::inventory::Inventory;
 use allhands_store::folder::runs::{self, RunLog};
 use allhands_store::folder::{
     Check, Contents, Entry, FolderId, Roots, Tracker, split_tree_id, tree_id,
 };
-use allhands_store::tree::{Kind, Selection, scan, stamp};
+use allhands_store::tree::{self, Kind, Selection, scan, stamp};
 
 use super::late_files::LateFileWarning;
 use crate::notice::notice;
 use crate::program::SCRIPT;
 use crate::progress::Progress;
+use crate::{checkpoints, driver};
 
 /// Calls fail if this many other sets of paths are named before workers have their files.
 const FOLDERS_MAX: usize = 256;
@@ -213,9 +215,9 @@ impl NamedPaths {
         Ok(self.contents(check).map_err(to_error)?.digest)
     }
 
-    /// Like [`Self::digest`], but without what earlier starts of the run `name` have written, and
-    /// without changes to an interpreter's shared `script`. The log must be kept until the run
-    /// ends.
+    /// Lists the files of the run `name`. Their digest is like [`Self::digest`], but without what its
+    /// earlier starts have written, and without changes to an interpreter's shared `script`. The
+    /// log must be kept until the run ends.
     ///
     /// # Errors
     /// A file or directory cannot be read.
@@ -224,10 +226,10 @@ impl NamedPaths {
         name: &str,
         script: Option<&Path>,
         is_remote: bool,
-    ) -> Result<([u8; 16], Option<RunLog>), Error> {
+    ) -> Result<(Inventory, Option<RunLog>), Error> {
         let contents = self.contents(Check::Walk).map_err(to_error)?;
         if self.writable().is_empty() {
-            return Ok((contents.digest, None));
+            return Ok((Inventory::new(contents, None), None));
         }
         self.allow_stored_outputs();
         let roots = self.roots(&resolved(&self.writable())?).map_err(to_error)?;
@@ -252,7 +254,8 @@ impl NamedPaths {
                 first.display()
             ));
         }
-        Ok(log.map_or((contents.digest, None), |log| (log.digest, Some(log))))
+        let mut log = log.ok();
+        Ok((Inventory::new(contents, log.as_mut()), log))
     }
 
     fn contents(&self, check: Check) -> io::Result<Arc<Contents>> {
@@ -268,13 +271,18 @@ impl NamedPaths {
         let files = self.files.iter().map(|path| (path, Kind::Own));
         let shared = self.shared.iter().map(|path| (path, Kind::Shared));
         let inputs = files.chain(shared).chain(here.iter().map(|here| (here, Kind::Empty)));
-        Ok(Roots {
+        let mut roots = Roots {
             inputs: inputs
                 .map(|(path, kind)| Ok((path::absolute(path)?.into(), kind)))
                 .collect::<io::Result<_>>()?,
             outputs: self.writable().iter().map(path::absolute).collect::<io::Result<_>>()?,
             resolved_outputs: resolved_outputs.iter().cloned().collect(),
-        })
+        };
+        if tree::checkpoints::exist() {
+            let outputs = &roots.outputs[..self.outputs.len()];
+            checkpoints::adjust_inputs(&mut roots.inputs, outputs, resolved_or_same);
+        }
+        Ok(roots)
     }
 
     /// The value of [`HOME_PATHS`]. It leaves out a project in the home, whose files tasks reach
@@ -328,6 +336,17 @@ impl SharedVersion {
         let may_be_stale = caching.is_some_and(|it| !it.namespace.starts_with(RUN_PREFIX));
         Some(Self { folder, version, shared, may_be_stale })
     }
+
+    /// Warns if `path`, which a task has changed, is a checkpoint that the task has not seen.
+    fn check_written(&self, path: &Path) {
+        let inputs = self.folder.roots.inputs.iter().filter(|(_, kind)| *kind != Kind::Empty);
+        let roots = inputs.map(|(root, _)| resolved_or_same(root.as_ref()));
+        if let Some(checkpoint) = checkpoints::hiding(path, roots) {
+            checkpoints::warn(checkpoint, true, || {
+                format!("a task has written {} without seeing what is there", driver::spell(path))
+            });
+        }
+    }
 }
 
 impl SharedFolder for SharedVersion {
@@ -337,6 +356,7 @@ impl SharedFolder for SharedVersion {
     }
 
     fn has_file(&self, path: &Path, stat: &Metadata) -> bool {
+        self.check_written(path);
         self.folder.tracker().has_file(self.version, path, stat)
     }
 
@@ -345,6 +365,7 @@ impl SharedFolder for SharedVersion {
     }
 
     fn has_path(&self, path: &Path) -> bool {
+        self.check_written(path);
         let tracker = self.folder.tracker();
         matches!(tracker.history().get(self.version, path), Some(Entry::File(_) | Entry::Link(_)))
     }
@@ -380,6 +401,10 @@ pub fn resolved(outputs: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
     outputs.iter().map(|output| resolve(output).ok_or_else(|| refuse(output))).collect()
 }
 
+fn resolved_or_same(path: &Path) -> PathBuf {
+    resolved(&[path.into()]).ok().and_then(|mut one| one.pop()).unwrap_or_else(|| path.into())
+}
+
 /// The inputs of all folders, without `..` in their paths.
 fn inputs() -> impl Iterator<Item = (PathBuf, Kind)> {
     let all: Vec<_> = folders().iter().flat_map(|folder| folder.roots.inputs.clone()).collect();
@@ -396,7 +421,9 @@ pub(crate) fn listed_user_files() -> SortedSet<PathBuf> {
 }
 
 pub(crate) fn shared_paths() -> SortedSet<PathBuf> {
-    inputs().filter(|(_, kind)| *kind == Kind::Shared).map(|(path, _)| path).collect()
+    let shared = inputs().filter(|(_, kind)| *kind == Kind::Shared).map(|(path, _)| path);
+    // A checkpoint is among them only because it is an output.
+    shared.filter(|path| checkpoints::containing(path).is_none()).collect()
 }
 
 /// Whether `path` is in a listed directory, but is left out on purpose.

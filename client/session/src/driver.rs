@@ -1,0 +1,40 @@
+//! What differs in the warnings of a program that `allhands run` has started.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use allhands_common::wire::driver::{ID_VARIABLE, WARNINGS_VARIABLE};
+use allhands_os::variables;
+
+use crate::advice::{Advice, quote_for_shell};
+
+/// Whether `allhands run` has started this program.
+pub fn is_present() -> bool {
+    static IS_PRESENT: LazyLock<bool> =
+        LazyLock::new(|| variables::at_start(ID_VARIABLE).is_some());
+    *IS_PRESENT
+}
+
+/// The folder that relative paths in advice refer to. The flags of `allhands run` mean the one in
+/// which the program has started, wherever it is now.
+pub(crate) fn advised_folder() -> PathBuf {
+    let first = is_present().then(|| Path::new(&variables::at_start("PWD")?).canonicalize().ok());
+    first.flatten().or_else(|| std::env::current_dir().ok()).unwrap_or_else(|| "/".into())
+}
+
+/// Writes `path` as the user would in a command.
+pub fn spell(path: &Path) -> String {
+    let home = variables::at_start("HOME").unwrap_or_default().into();
+    quote_for_shell(&Advice::new(advised_folder(), home).spell(path))
+}
+
+/// Hands a warning about files to the driver, so that `allhands collect` can repeat it.
+pub(crate) fn pass_on(warning: &str) {
+    let Some(path) = variables::at_start(WARNINGS_VARIABLE) else { return };
+    // With a single write, the warnings of several processes do not mix.
+    let record = warning.replace('\0', "?") + "\0";
+    let file = File::options().append(true).create(true).open(path);
+    _ = file.and_then(|mut file| file.write_all(record.as_bytes()));
+}

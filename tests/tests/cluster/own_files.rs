@@ -1,0 +1,192 @@
+//! The files that a program keeps for itself: tasks do not see its checkpoints, and a named run
+//! names the other files that make it begin afresh.
+
+use std::fs;
+use std::path::Path;
+
+use allhands::prelude::*;
+use allhands_common::wire::driver::{CHECKPOINTS_VARIABLE, ID_VARIABLE, WARNINGS_VARIABLE};
+
+use crate::laptop::{AS_PROGRAM, Program, Project, with_both_kinds_of_workers};
+use crate::reuse::Reused;
+use crate::support::{allhands, run};
+
+pub(crate) const PROGRAMS: &[Program] =
+    &[("sweeper", sweeper), ("peeker", peeker), ("scribbler", scribbler), ("stroller", stroller)];
+
+fn write(project: &Project<'_>, names: &[&str], text: &str) {
+    for path in names.iter().map(|name| project.directory.join(name)) {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+}
+
+/// Runs `program` with the variables that `allhands run --share .` sets, and nothing on its disk
+/// from an earlier start. Returns its output, its errors and the warnings for its driver.
+fn run_as_driver(
+    project: &Project<'_>,
+    program: &str,
+    variables: &[(&str, &str)],
+) -> (String, String, Vec<String>) {
+    let own = tempfile::tempdir().unwrap();
+    let warnings = own.path().join("warnings");
+    let checkpoints = ["ckpt", "train.log"].map(|name| project.directory.join(name));
+    let mut command = project.command(program);
+    command.env(CHECKPOINTS_VARIABLE, std::env::join_paths(checkpoints).unwrap());
+    command.env(ID_VARIABLE, "1").env(WARNINGS_VARIABLE, &warnings).env("PWD", &project.directory);
+    command.env("ALLHANDS_CACHE", own.path()).env("ALLHANDS_SHARE", &project.directory);
+    let (code, out, errors) = run(command.envs(variables.iter().copied()));
+    assert_eq!(code, Some(0), "{out}{errors}");
+    let warnings = fs::read_to_string(warnings).unwrap_or_default();
+    assert!(warnings.is_empty() || warnings.ends_with('\0'), "{warnings}");
+    (out, errors, warnings.split_terminator('\0').map(Into::into).collect())
+}
+
+fn sweeper() {
+    let here = std::env::current_dir().unwrap();
+    let name = here.file_name().unwrap().to_str().unwrap();
+    let save = |n: u8| fs::write(format!("result{n}"), [n]).unwrap();
+    Parallel::new().resume(name).map(0..2, save).unwrap();
+}
+
+fn peeker() {
+    let read = |()| ["input", "train.log", "ckpt/a", "ckpt/sub/b"].map(|it| fs::read(it).is_ok());
+    println!("{:?}", Parallel::new().map([()], read).unwrap()[0]);
+}
+
+/// Its task writes the file that the variable `TARGET` names.
+fn scribbler() {
+    let save = |path: String| {
+        fs::create_dir_all(Path::new(&path).parent().unwrap()).unwrap();
+        fs::write(path, "task").unwrap();
+    };
+    println!("{}", Parallel::new().map([std::env::var("TARGET").unwrap()], save).is_ok());
+}
+
+fn stroller() {
+    std::env::set_current_dir("data").unwrap();
+    Parallel::new().map([()], |()| assert!(fs::read("a").is_err())).unwrap();
+}
+
+pub(crate) fn tasks_see_only_the_checkpoints_that_files_or_outputs_name() {
+    with_both_kinds_of_workers(|dev, _| {
+        let project = Project::new(dev);
+        write(&project, &["input", "train.log", "ckpt/a", "ckpt/sub/b"], "program");
+        let (out, errors, warnings) = run_as_driver(&project, "peeker", &[]);
+        assert_eq!(out, "[true, false, false, false]\n");
+        assert_eq!(warnings.len(), 2, "{errors}");
+        for flag in ["`--files ckpt`", "`--files train.log`"] {
+            let warning = warnings.iter().find(|it| it.contains(flag));
+            assert!(warning.is_some_and(|it| errors.contains(&format!(": {it}\n"))), "{errors}");
+        }
+        for (variable, value, seen) in [
+            ("ALLHANDS_FILES", "ckpt", "[true, false, true, true]\n"),
+            ("ALLHANDS_OUTPUTS", "ckpt:train.log", "[true, true, true, true]\n"),
+            ("ALLHANDS_OUTPUTS", "ckpt/sub", "[true, false, false, true]\n"),
+            ("ALLHANDS_SHARE", ".:ckpt", "[true, false, false, false]\n"),
+        ] {
+            let (out, errors, _) = run_as_driver(&project, "peeker", &[(variable, value)]);
+            assert!(out == seen && !errors.contains("--share"), "{variable}={value} {out}{errors}");
+        }
+    });
+}
+
+pub(crate) fn task_that_writes_to_checkpoints_loses_no_file() {
+    with_both_kinds_of_workers(|dev, _| {
+        let project = Project::new(dev);
+        write(&project, &["ckpt/a"], "program");
+        for (target, outputs, succeeds, text) in [
+            ("ckpt/a", "", false, "program"),
+            ("ckpt/new", "", true, "task"),
+            ("ckpt/a", "ckpt", true, "task"),
+            ("ckpt/b", "ckpt/b", true, "task"),
+        ] {
+            let variables = [("TARGET", target), ("ALLHANDS_OUTPUTS", outputs)];
+            let (out, errors, warnings) = run_as_driver(&project, "scribbler", &variables);
+            assert_eq!(out, format!("{succeeds}\n"), "{target}: {errors}");
+            assert_eq!(fs::read_to_string(project.directory.join(target)).unwrap(), text);
+            let is_advised = warnings.iter().any(|it| it.contains("add `--outputs ckpt`"));
+            assert_eq!(is_advised, outputs.is_empty(), "{target}: {errors}");
+        }
+    });
+}
+
+pub(crate) fn warning_reaches_the_driver_with_a_flag_for_the_first_folder() {
+    let Some(dev) = Reused::hidden(2, "") else { return };
+    let project = Project::new(&dev);
+    write(&project, &["data/a", "Cargo.toml"], "");
+    let (_, errors, warnings) = run_as_driver(&project, "stroller", &[("ALLHANDS_SHARE", "")]);
+    let [warning] = &warnings[..] else { panic!("{errors}") };
+    assert!(warning.starts_with("a task has looked for data/a,"), "{warning}");
+    assert!(warning.ends_with("`allhands run --share .`"), "{warning}");
+}
+
+pub(crate) fn named_run_ignores_checkpoints_and_names_other_files() {
+    let Some(dev) = Reused::hidden(2, "") else { return };
+    let project = Project::new(&dev);
+    let start = |variables: &[(&str, &str)]| {
+        let (_, errors, _) = run_as_driver(&project, "sweeper", variables);
+        // A program that starts again finds its folder as it was sent.
+        for name in ["result0", "result1"] {
+            fs::remove_file(project.directory.join(name)).unwrap();
+        }
+        errors
+    };
+    write(&project, &["input", "old"], "1");
+    assert_eq!(start(&[]), "");
+    write(&project, &["train.log", "ckpt/a"], "1");
+    let errors = start(&[]);
+    assert!(errors.contains("reusing 2 of 2"), "{errors}");
+
+    write(&project, &["input", "a", "b", "c", "d", "e", "ckpt/a"], "2");
+    fs::remove_file(project.directory.join("old")).unwrap();
+    let errors = start(&[]);
+    let files = "(changed: input; new: a, b, c and 2 more; removed: old)";
+    for part in ["earlier results (2)", files, "`--checkpoints PATH`"] {
+        assert!(errors.contains(part), "{errors}");
+    }
+    let errors = start(&[("ALLHANDS_OUTPUTS", "ckpt")]);
+    assert!(errors.contains("(new: ckpt/a). The checkpoint ckpt counts"), "{errors}");
+}
+
+pub(crate) fn named_run_does_not_blame_its_own_outputs() {
+    let Some(dev) = Reused::hidden(2, "") else { return };
+    for is_embedded in [false, true] {
+        let project = Project::new(&dev);
+        let start = |variable: &str| {
+            let mut command = project.command("sweeper");
+            if is_embedded {
+                command.env_remove("ALLHANDS_CLUSTER");
+            }
+            command.env("ALLHANDS_SHARE", ".").env("ALLHANDS_ENV", "RATE").env("RATE", variable);
+            run(&mut command).2
+        };
+        write(&project, &["input"], "1");
+        assert_eq!(start("1"), "");
+        let errors = start("2");
+        assert!(errors.contains("no call matches") && !errors.contains("Its files"), "{errors}");
+        write(&project, &["input"], "2");
+        let errors = start("2");
+        assert!(errors.contains("an earlier start's (changed: input)\n"), "{errors}");
+    }
+}
+
+pub(crate) fn driver_compares_a_list_of_several_pieces() {
+    let Some(dev) = Reused::hidden(2, "") else { return };
+    let project = Project::new(&dev);
+    let start = || {
+        let mut command = project.enter(allhands(["run", "--share", "."]));
+        run(command.arg(std::env::current_exe().unwrap()).args([AS_PROGRAM, "sweeper"])).2
+    };
+    // Long names that cannot be compressed fill the list with few files.
+    for n in 0..4500u32 {
+        let mut name = [0; 120];
+        blake3::Hasher::new().update(&n.to_le_bytes()).finalize_xof().fill(&mut name);
+        write(&project, &[&allhands_os::hex::encode(&name)], "");
+    }
+    write(&project, &["input"], "1");
+    start();
+    write(&project, &["input"], "2");
+    let errors = start();
+    assert!(errors.contains("(changed: input; new: result0, result1). If only"), "{errors}");
+}
