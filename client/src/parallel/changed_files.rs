@@ -17,7 +17,7 @@ const LISTS_PER_NAME_MAX: usize = 4;
 /// How many changed, new and removed files are named.
 const NAMED_FILES_MAX: usize = 3;
 
-/// Records the `files` with which `run` begins. Returns a sentence on how an earlier start's differ.
+/// Records the `files` with which `run` begins. Says how they differ from an earlier start's.
 pub(super) fn record(
     run: &str,
     files: &Inventory,

@@ -54,9 +54,11 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
             f"use {error.name} directly in the task's function"
         )
     if type(error) is ValueError and "read-only" in parts.text:
+        is_run = "ALLHANDS_DRIVER_ID" in os.environ
+        folder = "a folder of `allhands run --share`" if is_run else "allhands.init(share=...)"
         trace += (
             "Large arrays, and memmaps on a cluster, are read-only in tasks. Return the new "
-            "values, or have each task write a file of its own into allhands.init(share=...)"
+            f"values, or have each task write a file of its own into {folder}"
         )
     if isinstance(error, FileNotFoundError) and "_posixshmem.shm_open" in trace:
         error.add_note(

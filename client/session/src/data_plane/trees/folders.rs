@@ -215,9 +215,9 @@ impl NamedPaths {
         Ok(self.contents(check).map_err(to_error)?.digest)
     }
 
-    /// Lists the files of the run `name`. Their digest is like [`Self::digest`], but without what its
-    /// earlier starts have written, and without changes to an interpreter's shared `script`. The
-    /// log must be kept until the run ends.
+    /// Lists the files of the run `name`. Their digest is like [`Self::digest`], but without what
+    /// its earlier starts have written, and without changes to an interpreter's shared `script`.
+    /// The log must be kept until the run ends.
     ///
     /// # Errors
     /// A file or directory cannot be read.
