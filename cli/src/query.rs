@@ -32,6 +32,7 @@ mod graph;
 mod history;
 mod logs;
 mod member;
+mod program;
 mod progress;
 mod record;
 mod running;
@@ -50,6 +51,7 @@ use graph::DotGraph;
 use history::{FinishedJobView, FinishedJobsView, or_from_history};
 use logs::LogsView;
 pub(crate) use member::{run_member_command, safe_to_stop};
+use program::fetch_programs;
 use progress::Progress;
 use record::Record;
 use running::RunningTasksView;
@@ -99,7 +101,8 @@ pub(crate) fn list_jobs(query: &QueryArgs) -> anyhow::Result<()> {
         };
         let running = Progress::fetch_all(source).await;
         let over = FinishedJobsView::fetch(source).await;
-        output::print(&JobsView::new(jobs, running, over), query.json)
+        let programs = fetch_programs(source, None).await;
+        output::print(&JobsView::new(jobs, running, programs, over), query.json)
     })
 }
 
@@ -130,7 +133,9 @@ pub(crate) fn show_job(command: &JobArgs) -> anyhow::Result<()> {
     }
     if *timeline || *graph {
         return with_job_source(query, async |source| {
-            let record = &fetch_record(source, *job).await?;
+            let mut record = fetch_record(source, *job).await?;
+            record.run.program = fetch_programs(source, Some(*job)).await.remove(job);
+            let record = &record;
             let max_columns = output::terminal_width();
             let max_rows = *rows;
             match graph {
@@ -157,6 +162,7 @@ pub(crate) fn show_job(command: &JobArgs) -> anyhow::Result<()> {
             let mut view =
                 JobView::new(view, or_from_history(source, *job, progress, |_| Vec::new()).await?);
             view.set_progress(Progress::fetch(source, *job).await);
+            view.set_program(fetch_programs(source, Some(*job)).await.remove(job));
             view.running = RunningTasksView::fetch(source, *job).await;
             if query.json {
                 view.record = Some(fetch_record(source, *job).await?);

@@ -13,7 +13,6 @@
 //! | `files`, `summary` | fetch the call's outputs, and say what has become of them |
 //! | `links` | finds the links in the folder that the program cannot write through |
 
-mod chunk;
 mod command;
 mod driver;
 mod files;

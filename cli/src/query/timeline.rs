@@ -25,8 +25,8 @@ const QUEUED_GLYPH: char = '░';
 const RUNNING_GLYPH: char = '█';
 const BLOCKED_GLYPH: char = '▒';
 
-/// Displays the last `max_rows` rows of a record. Lines are at most `max_columns` wide, unless that
-/// would leave too little room for the bar.
+/// Displays the last `max_rows` rows of a record, below its program if it has one. Lines are at
+/// most `max_columns` wide, unless that would leave too little room for the bar.
 #[derive(Debug)]
 pub(crate) struct Timeline<'a> {
     pub(crate) record: &'a Record,
@@ -38,19 +38,22 @@ impl Display for Timeline<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Record { run, dropped_attempts, omitted_waiting, .. } = self.record;
         let job = run.summary.job;
-        let all = self.record.ordered_spans();
+        let (program, all): (Vec<_>, Vec<_>) =
+            self.record.ordered_spans().into_iter().partition(|span| run.is_program(span));
         writeln!(
             f,
             "job {job}  {WAITING_GLYPH} not ready to start  {QUEUED_GLYPH} queued  {RUNNING_GLYPH} runs  {BLOCKED_GLYPH} paused for another task"
         )?;
-        if all.is_empty() {
+        if all.is_empty() && program.is_empty() {
             return writeln!(f, "no task attempts are recorded");
         }
         let hidden = all.len().saturating_sub(self.max_rows);
-        let shown = &all[hidden..];
+        let shown = [&program, &all[hidden..]].concat();
+        // The program spans the whole job, of which the latest rows may be a small part.
+        let scaled = if hidden == 0 { &shown } else { &all[hidden..] };
         let start_us =
-            shown.iter().map(|row| row.stretch.submitted_at.0).min().unwrap_or(run.end_us);
-        let ends = shown.iter().map(|row| row.stretch.finished_at.map_or(run.end_us, |at| at.0));
+            scaled.iter().map(|row| row.stretch.submitted_at.0).min().unwrap_or(run.end_us);
+        let ends = scaled.iter().map(|row| row.stretch.finished_at.map_or(run.end_us, |at| at.0));
         let end = ends.max().unwrap_or(run.end_us);
         let cells: Vec<_> = shown.iter().map(|row| label_cells(run, row)).collect();
         let widths: [usize; 4] = std::array::from_fn(|column| {
@@ -89,6 +92,7 @@ fn label_cells(run: &Run, span: &Span) -> [String; 4] {
     let range = span.stretch.range;
     let batch = &stretch.batch.to_string()[..BATCH_ID_DIGITS];
     let (task, many) = match range.len() {
+        _ if run.is_program(span) => ("program".into(), String::new()),
         1 => (format!("{batch}:{}", range.start), String::new()),
         tasks => (format!("{batch}:{}..{}", range.start, range.end), format!(" ×{tasks}")),
     };
@@ -152,6 +156,7 @@ pub(super) mod tests {
     use allhands_common::execution::{Dependency, DependencyKind};
     use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, Term, WorkerId};
     use allhands_common::range::TaskRange;
+    use allhands_common::wire::admin::ProgramDetails;
     use allhands_common::wire::history::Details;
     use allhands_common::wire::record::{EndReason, Moment, Page, PageBatch, Pause, Stretch};
 
@@ -240,6 +245,18 @@ pub(super) mod tests {
         assert!(!text.contains("survey") && text.contains("6 earlier rows"), "{text}");
         let long = text.lines().find(|line| line.contains("mean")).unwrap();
         assert_eq!(long.chars().count(), 90, "the bar should fill the remaining width");
+    }
+
+    #[test]
+    fn program_stays_above_the_latest_rows() {
+        let mut record = sample_record();
+        record.run.program =
+            Some(ProgramDetails { batch: Some(PARENT.batch), ..Default::default() });
+        for max_rows in 0..3 {
+            let text = Timeline { record: &record, max_columns: 90, max_rows }.to_string();
+            assert!(text.lines().nth(2).unwrap().starts_with("program  "), "{text}");
+            assert_eq!(text.lines().count(), 4 + max_rows, "{text}");
+        }
     }
 
     #[test]

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
 use allhands_common::id::{ClusterId, CoordinatorId, JobId, TaskId, WorkerId};
-use allhands_common::wire::admin::{self, NodeStatusView, WorkerDetails};
+use allhands_common::wire::admin::{self, NodeStatusView, ProgramDetails, WorkerDetails};
 use allhands_common::wire::measurement::{FileMode, PathMode};
 use serde::Serialize;
 
 use super::certificates::CertificatesView;
 use super::history::FinishedJobsView;
+use super::program::{self, ProgramView};
 use super::progress::Progress;
 use super::record::Record;
 use super::running::RunningTasksView;
@@ -286,6 +287,9 @@ struct JobSummaryView {
     running: u64,
     #[serde(flatten)]
     overall: Option<Progress>,
+    /// The program, if `allhands run` has started the job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    run: Option<ProgramView>,
 }
 
 /// The output of `allhands job`.
@@ -330,10 +334,12 @@ impl JobsView {
     pub(crate) fn new(
         admin::Jobs { jobs, omitted }: admin::Jobs,
         mut running: BTreeMap<JobId, Progress>,
+        mut programs: BTreeMap<JobId, ProgramDetails>,
         finished: FinishedJobsView,
     ) -> Self {
         let view = |job: admin::JobSummary| JobSummaryView {
             overall: running.remove(&job.job),
+            run: programs.remove(&job.job).map(ProgramView::new),
             ..JobSummaryView::new(job)
         };
         Self { jobs: jobs.into_iter().map(view).collect(), more_jobs: omitted, finished }
@@ -352,6 +358,7 @@ impl JobSummaryView {
             failed: job.failed,
             running: job.running,
             overall: None,
+            run: None,
         }
     }
 }
@@ -379,6 +386,10 @@ impl JobView {
 
     pub(crate) const fn set_progress(&mut self, overall: Option<Progress>) {
         self.summary.overall = overall;
+    }
+
+    pub(crate) fn set_program(&mut self, program: Option<ProgramDetails>) {
+        self.summary.run = program.map(ProgramView::new);
     }
 }
 
@@ -428,16 +439,21 @@ impl Display for JobsView {
             let jobs = if self.more_jobs == 1 { "job" } else { "jobs" };
             writeln!(f, "\nand {} earlier {jobs}", self.more_jobs)?;
         }
+        program::write_table(
+            f,
+            self.jobs.iter().filter_map(|it| Some((it.job, it.run.as_ref()?))),
+        )?;
         self.finished.fmt(f)
     }
 }
 
 impl Display for JobView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let JobSummaryView { job, name, owner, overall, .. } = &self.summary;
+        let JobSummaryView { job, name, owner, overall, run, .. } = &self.summary;
         write!(f, "job {job}  {}  of {owner}", printable(name))?;
         overall.iter().try_for_each(|overall| write!(f, "  {}  {overall}", overall.shown_state))?;
         writeln!(f, "\n")?;
+        run.iter().try_for_each(|program| writeln!(f, "{program}"))?;
         let heading = ["batch", "name", "group", "state", "tasks", "ended", "failed", "assigned"];
         let mut table = Table::new(heading);
         for batch in &self.batches {

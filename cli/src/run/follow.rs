@@ -8,12 +8,12 @@ use allhands_common::bulk::Bulk;
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::driver::{OUTPUT_BYTES_MAX, OutputPage, Phase};
+use allhands_common::wire::output_chunk::{Chunk, Stream};
 use allhands_os::hex;
 use anyhow::{Context, anyhow};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::chunk::{Chunk, Stream};
 use crate::leader_link::LeaderLink;
 use crate::operator::{AdminClient, AdminError};
 use crate::output;

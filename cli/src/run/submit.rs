@@ -12,7 +12,10 @@ use allhands::interpreter::{self, CallOptions, EnvSettings, Script, Settings};
 use allhands_common::id::JobId;
 use allhands_common::net::random;
 use allhands_common::options::variables::{DRIVER, Variables};
-use allhands_common::wire::driver::{COLLECTION_VARIABLE, ID_VARIABLE};
+use allhands_common::wire::driver::{
+    COLLECTION_VARIABLE, COMMAND_BYTES_MAX, COMMAND_VARIABLE, ID_VARIABLE,
+};
+use allhands_common::wire::history::without_middle;
 use allhands_os::hex;
 use anyhow::{Context, ensure};
 use rustix::fs::{FileType, fstat};
@@ -68,6 +71,7 @@ impl Submission {
         add_own_folder(&mut paths, code)?;
         let own = vec![(DRIVER.into(), "1".into()), (COLLECTION_VARIABLE.into(), collection)];
         let mut variables = [variables, env, own].concat();
+        variables.push((COMMAND_VARIABLE.into(), quote_command(&args.command)));
         for name in &args.env {
             ensure!(
                 !name.contains('='),
@@ -115,6 +119,14 @@ impl Submission {
         }
         Ok(job.leave()?)
     }
+}
+
+fn quote_command(command: &[OsString]) -> String {
+    let quote = |word: &OsString| match word.is_empty() {
+        true => "''".into(),
+        false => output::quote(&word.to_string_lossy()),
+    };
+    without_middle(&command.iter().map(quote).collect::<Vec<_>>().join(" "), COMMAND_BYTES_MAX)
 }
 
 /// A pipe may only be inherited, and nobody can tell whether anything will come through it.

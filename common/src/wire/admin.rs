@@ -26,7 +26,7 @@ use crate::wire::report::Report;
 use crate::wire::saves::{Orders, ProgramPage};
 use crate::wire::usage::{RunningTasks, Usage};
 
-pub use inspect::{InspectRequest, InspectResponse, WorkerDetails};
+pub use inspect::{InspectRequest, InspectResponse, ProgramDetails, WorkerDetails};
 
 /// A request from an operator, or from a user about their own jobs. Only the leader responds,
 /// unless a variant says otherwise.

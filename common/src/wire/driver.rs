@@ -2,7 +2,7 @@
 //! run. It is the only task that a detached job starts with, and it holds no slot.
 //!
 //! The program opens sessions like any other, with a [`Credential`] for one attempt. Its output
-//! goes through the log, in chunks that only the command decodes.
+//! goes through the log, in [chunks](super::output_chunk).
 
 use alloc::format;
 use alloc::string::String;
@@ -37,6 +37,12 @@ pub const OUTPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// How many chunks they keep. A driver sends ever fewer, and needs over a month for this many.
 pub const OUTPUT_CHUNKS_MAX: usize = 1 << 18;
+
+/// A variable of a driver's call with the command that its owner has typed. It is only for display.
+pub const COMMAND_VARIABLE: &str = "ALLHANDS_DRIVER_COMMAND";
+
+/// A longer value of [`COMMAND_VARIABLE`] is shortened, since the replicated state holds it.
+pub const COMMAND_BYTES_MAX: usize = 4096;
 
 /// What a driver's certificate is good for: its job, while it is that job's latest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

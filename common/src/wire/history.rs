@@ -33,6 +33,17 @@ pub(super) fn abridged(text: &str, bytes: usize) -> String {
     [&text[..text.floor_char_boundary(bytes.saturating_sub("…".len()))], "…"].concat()
 }
 
+/// A text of at most `bytes`, with an ellipsis in place of its middle if it was longer. Commands
+/// that begin alike often differ at their ends.
+pub fn without_middle(text: &str, bytes: usize) -> String {
+    if text.len() <= bytes {
+        return text.into();
+    }
+    let half = bytes.saturating_sub("…".len()) / 2;
+    let (head, tail) = (text.floor_char_boundary(half), text.ceil_char_boundary(text.len() - half));
+    [&text[..head], "…", &text[tail..]].concat()
+}
+
 /// The summary of a job: its names, times and task counts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Summary {
@@ -185,13 +196,13 @@ pub struct Details {
 }
 
 /// Converts from the older format of a job's record, which has neither slot counts nor reasons for
-/// queueing.
+/// queueing. Each span gets one slot.
 impl From<Page> for Details {
     fn from(page: Page) -> Self {
         let spans = page.stretches.into_iter().chain(page.waiting).map(|stretch| {
             let batch = (0..).zip(&page.batches).find(|(_, one)| one.batch == stretch.batch);
             let (function, parent) = batch.map_or((u32::MAX, None), |(at, one)| (at, one.parent));
-            Span { stretch, function, parent, queue_reason: QueueReason::Slot, slots: 0 }
+            Span { stretch, function, parent, queue_reason: QueueReason::Slot, slots: 1 }
         });
         Self {
             job: page.job,
@@ -213,7 +224,7 @@ pub struct Span {
     /// The calling task.
     pub parent: Option<TaskId>,
     pub queue_reason: QueueReason,
-    /// The number of worker slots that the span occupies.
+    /// The number of worker slots that the span occupies. An attempt without any is a driver's.
     pub slots: u32,
 }
 

@@ -7,6 +7,7 @@ mod job;
 mod jobs;
 mod logs;
 mod overview;
+mod program;
 mod running;
 mod task;
 mod timeline;

@@ -1,15 +1,16 @@
 //! The state that all HTTP requests share, and the loading of a job's full record (its [`Run`]).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::id::JobId;
 use allhands_common::net::identity::Identity;
-use allhands_common::wire::admin::{AdminRequest, AdminResponse};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, ProgramDetails};
 use allhands_common::wire::history::Summary;
 use allhands_coordinator::{Observer, Requester, Secrets};
 use allhands_history::programs::LocalPrograms;
-use allhands_history::{History, Run};
+use allhands_history::{History, Run, driver};
 use axum::http::StatusCode;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -120,6 +121,17 @@ impl Site {
         }
     }
 
+    /// The program of `allhands run` in `job`, or else all of them. The caller checks that `viewer`
+    /// may see their jobs. The leader adds a command only if the viewer has the owner's name.
+    pub(crate) async fn programs(
+        &self,
+        viewer: &Viewer,
+        job: Option<JobId>,
+        with_output: bool,
+    ) -> BTreeMap<JobId, ProgramDetails> {
+        driver::programs_in(self.ask_leader(viewer, driver::request(job, with_output)).await)
+    }
+
     /// Copies the leader's newest history to this coordinator. Call this after querying the leader,
     /// so that any records that the leader has already moved from memory to its history are
     /// available here.
@@ -149,7 +161,9 @@ impl Site {
                 "There is no job {job}, or it is too old to be in the job history."
             ))
         });
+        let mut program = None;
         if response.is_ok() {
+            program = self.programs(&viewer, Some(job), false).await.remove(&job);
             self.sync_history().await;
         }
         let stored = self.history().locate_job(job).await;
@@ -157,7 +171,10 @@ impl Site {
             let _permit = permit;
             let run = stored.load_run(response.ok().and_then(AdminResponse::into_live_job));
             run.filter(|run| viewer.can_see(&run.summary))
-                .map(|run| make(&run, &viewer))
+                .map(|mut run| {
+                    run.program = program;
+                    make(&run, &viewer)
+                })
                 .ok_or(missing)
         });
         made.await.map_err(|_| ErrorPage {

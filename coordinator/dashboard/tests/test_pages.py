@@ -1,6 +1,7 @@
 """What the pages show."""
 
 import re
+import subprocess
 from collections import Counter
 from urllib.request import urlopen
 
@@ -8,7 +9,7 @@ import pytest
 from perfetto.protos.perfetto.trace.perfetto_trace_pb2 import Trace, TrackEvent
 from playwright.sync_api import expect
 
-from cluster import eventually
+from cluster import BUILD, eventually
 
 MARKUP = "<img src=x onerror=alert(1)>"
 
@@ -24,6 +25,26 @@ def survey(cluster):
 
     eventually(is_final)
     return job
+
+
+def test_program_of_run_is_shown_above_the_slots_with_its_output(cluster, page, tmp_path):
+    script = f'echo "{MARKUP}"; "$0" even 8; exit 3'
+    words = [BUILD / "allhands", "run", "--detach", "--files", BUILD / "examples/shapes"]
+    words += ["sh", "-c", script, BUILD / "examples/shapes"]
+    job = int(subprocess.check_output(words, env=cluster.env, cwd=tmp_path, stdin=subprocess.DEVNULL))
+    page.set_viewport_size({"width": 375, "height": 700})
+    page.goto(f"{cluster.url()}/jobs/{job}")
+    expect(page.locator(".exit")).to_have_text("The program exited with status 3")
+    expect(page.locator(".program .output")).to_contain_text(MARKUP)
+    expect(page.locator(".row .label").first).to_contain_text("program")
+    expect(page.locator(".row .label").last).to_contain_text("slot")
+    expect(page.locator("main img, .command")).to_have_count(0)
+
+    page.goto(cluster.query("dashboard")["links"]["1"])
+    for path in ["/", f"/jobs/{job}"]:
+        page.goto(cluster.url() + path)
+        expect(page.locator("main")).to_contain_text(script)
+        assert page.evaluate("document.documentElement.scrollWidth") == 375, path
 
 
 def test_dashboard_shows_a_running_job_and_lets_a_logged_in_user_cancel_it(cluster, page):

@@ -127,7 +127,7 @@ fn has_ready_tasks(now: &BTreeMap<Cause, i64>) -> bool {
 
 /// The mean run time of the attempts that have run to their end.
 fn mean_attempt_us(run: &Run) -> Option<u64> {
-    let ran = run.spans.iter().filter(|span| span.stretch.end_reason == Some(EndReason::Ran));
+    let ran = run.task_spans().filter(|span| span.stretch.end_reason == Some(EndReason::Ran));
     let (us, attempts) = ran.fold((0, 0), |(us, all), span| (us + span.stretch.run_us, all + 1));
     u64::checked_div(us, attempts)
 }
@@ -136,7 +136,7 @@ fn mean_attempt_us(run: &Run) -> Option<u64> {
 /// For a slot that never ran a task, it ends when the last other slot of that worker started.
 fn startup_intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(WorkerId, Range<u64>)> {
     let mut given = BTreeMap::<WorkerId, u64>::new();
-    for stretch in run.spans.iter().map(|span| &span.stretch) {
+    for stretch in run.task_spans().map(|span| &span.stretch) {
         if let Some(((_, worker), at)) = stretch.attempt.zip(stretch.assigned_at) {
             given.entry(worker).and_modify(|first| *first = at.0.min(*first)).or_insert(at.0);
         }
@@ -428,6 +428,16 @@ mod tests {
             found,
             [(Cause::Work, 55), (Cause::TooFewTasksLeft, 35), (Cause::NothingSubmitted, 10)]
         );
+    }
+
+    #[test]
+    fn program_takes_no_slot_and_is_not_the_longest_task() {
+        let program = Span { slots: 0, ..ran(0, 2, 0..10) };
+        let run = run(details(vec![program, ran(1, 1, 4..10)]));
+        let tracks = Tracks::from_run(&run);
+        assert_eq!((tracks.program.len(), tracks.slots.len()), (1, 1));
+        assert!(percent_of(&run, &[]).contains(&(Cause::Work, 30)));
+        assert!(Cause::TooFewTasksLeft.detail(&run, &tracks, &[]).contains("with 6 s"));
     }
 
     #[test]

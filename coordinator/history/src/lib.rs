@@ -12,6 +12,7 @@
 
 pub mod breakdown;
 pub mod concurrent_job;
+pub mod driver;
 pub mod formatting;
 pub mod graph;
 mod history;

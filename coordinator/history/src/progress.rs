@@ -19,7 +19,10 @@ pub fn remaining_us(job: &Summary, now_ms: u64) -> Option<u64> {
 pub fn exit_text(job: &Summary) -> Option<String> {
     Some(match job.report.exit.as_ref()? {
         Exit::Succeeded => return None,
-        Exit::Failed(why) => format!("The program has failed: {why}"),
+        Exit::Failed(why) => match why.strip_prefix("the program ") {
+            Some(deed) => format!("The program {deed}"),
+            None => format!("The program has failed: {why}"),
+        },
         Exit::Interrupted => "The program was interrupted.".into(),
         Exit::Lost if job.ended_ms.is_none() => {
             "The program is not connected. The job ends unless the program reconnects in time."
@@ -55,6 +58,13 @@ mod tests {
         let mut stuck = job(Some(101), None);
         stuck.report.stalled_ms = 3000;
         assert_eq!(remaining_us(&stuck, 4000), None);
+    }
+
+    #[test]
+    fn failure_names_the_program_once() {
+        let text = |why: &str| exit_text(&job(None, Some(Exit::Failed(why.into())))).unwrap();
+        assert_eq!(text("the program raised KeyError"), "The program raised KeyError");
+        assert_eq!(text("it panicked"), "The program has failed: it panicked");
     }
 
     #[test]

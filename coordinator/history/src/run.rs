@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
+use allhands_common::wire::admin::ProgramDetails;
 use allhands_common::wire::history::{
     Counts, Details, Error, Event, LiveJob, Observation, QueueReason, Span, Summary,
 };
@@ -40,6 +41,9 @@ pub struct Run {
     pub fetch_intervals: BTreeMap<AttemptId, Vec<Range<u64>>>,
     /// Whether parts of the record are missing.
     pub is_truncated: bool,
+    /// What the leader says of the job's program, if `allhands run` has started it. The code that
+    /// shows the job fills this in.
+    pub program: Option<ProgramDetails>,
     call_texts: BTreeMap<TaskId, String>,
     /// An index for finding the spans that contain a task, sorted by each span's first task. An
     /// entry holds the span's position in `spans`, and the running maximum of the range ends within
@@ -130,6 +134,18 @@ impl Run {
         let Counts { done, failed, cached, .. } = self.summary.counts;
         let recorded: u64 = self.spans.iter().map(|span| u64::from(span.stretch.range.len())).sum();
         recorded < (done + failed).saturating_sub(cached)
+    }
+
+    /// Whether `span` is the program of `allhands run`, and not one of its calls. The history tells
+    /// that by the slots, which the leader's record lacks.
+    pub fn is_program(&self, span: &Span) -> bool {
+        (span.slots == 0 && span.stretch.attempt.is_some())
+            || self.program.as_ref().is_some_and(|it| it.batch == Some(span.stretch.batch))
+    }
+
+    /// The spans without those of the [program](Self::is_program).
+    pub fn task_spans(&self) -> impl Iterator<Item = &Span> {
+        self.spans.iter().filter(|span| !self.is_program(span))
     }
 
     /// The spans in the order of their tasks.

@@ -28,15 +28,16 @@ pub fn trace(run: &Run) -> Vec<u8> {
     };
     let mut workers = BTreeMap::new();
     let mut slices: Vec<(u64, &Bar<'_>)> = Vec::new();
-    for (slot, uuid) in tracks.slots.iter().zip((1..).step_by(2)) {
-        let parent = *workers.entry(slot.worker).or_insert_with(|| {
-            write(None, Some(Track { uuid, name: run.worker_name(slot.worker), parent: 0 }), None);
+    let program = tracks.program.iter().map(|(worker, bars)| (*worker, "program".into(), bars));
+    let slots = tracks.slots.iter().map(|it| (it.worker, format!("slot {}", it.number), &it.bars));
+    for ((worker, name, bars), uuid) in program.chain(slots).zip((1..).step_by(2)) {
+        let parent = *workers.entry(worker).or_insert_with(|| {
+            write(None, Some(Track { uuid, name: run.worker_name(worker), parent: 0 }), None);
             uuid
         });
         let uuid = uuid + 1;
-        let name = format!("slot {}", slot.number);
         write(None, Some(Track { uuid, name, parent }), None);
-        slices.extend(slot.bars.iter().map(|bar| (uuid, bar)));
+        slices.extend(bars.iter().map(|bar| (uuid, bar)));
     }
     slices.sort_by_key(|(_, bar)| bar.interval.start);
     let mut begins: Vec<_> =

@@ -30,6 +30,8 @@ pub struct Track<'a> {
 /// All timeline bars of a job, grouped by the slot that they occupy or by their reason for waiting.
 #[derive(Debug, Default)]
 pub struct Tracks<'a> {
+    /// When the program of `allhands run` ran on each worker. It takes no slot.
+    pub program: BTreeMap<WorkerId, Vec<Bar<'a>>>,
     /// One track for each slot, sorted by the worker's name.
     pub slots: Vec<Track<'a>>,
     /// The bars that take no slot, in the order of their starts.
@@ -42,11 +44,17 @@ impl<'a> Tracks<'a> {
         let mut workers = BTreeMap::<_, Vec<_>>::new();
         for bar in run.spans_by_task().flat_map(|span| phase_bars(run, span)) {
             match bar.span.stretch.attempt.filter(|_| bar.phase.occupies_slot()) {
+                Some((_, worker)) if run.is_program(bar.span) => {
+                    all.program.entry(worker).or_default().push(bar);
+                }
+                None if run.is_program(bar.span) => {}
                 Some((_, worker)) => workers.entry(worker).or_default().push(bar),
                 None => all.waits.entry(bar.phase).or_default().push(bar),
             }
         }
-        for bars in workers.values_mut().chain(all.waits.values_mut()) {
+        for bars in
+            workers.values_mut().chain(all.waits.values_mut()).chain(all.program.values_mut())
+        {
             bars.sort_unstable_by_key(|bar| (bar.interval.start, bar.interval.end));
         }
         for (worker, bars) in workers {

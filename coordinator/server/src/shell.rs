@@ -10,6 +10,7 @@ mod cache_requests;
 mod cache_transfer;
 pub(crate) mod catch_up;
 mod direct_links;
+mod driver_details;
 mod drivers;
 pub(crate) mod history;
 mod link_events;

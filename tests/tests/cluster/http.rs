@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::path::Path;
 
 use crate::batch::connect;
 use crate::owners::join;
@@ -18,6 +19,16 @@ pub(crate) fn get(dev: &Dev, id: u64, path: &str) -> (u16, String) {
     let address = addresses.trim().split(',').nth(id as usize - 1).unwrap();
     let (status, _, body) = request(address, path, "");
     (status, body)
+}
+
+/// The body of a page of the only coordinator, after `user` has logged in.
+pub(crate) fn get_as(dev: &Dev, user: &Path, path: &str) -> String {
+    let link = output(dev.ask(["dashboard"]).env("ALLHANDS_CLUSTER", user));
+    let link = link.split_once("http://").unwrap().1.trim();
+    let (address, login) = link.split_at(link.find('/').unwrap());
+    let (_, head, _) = request(address, login, "");
+    let cookie = head.lines().find_map(|line| line.strip_prefix("set-cookie: ")).unwrap();
+    request(address, path, cookie.split(';').next().unwrap()).2
 }
 
 /// Status, head and body of a page.

@@ -61,6 +61,7 @@ mod reuse;
 mod running;
 mod saved_results;
 mod scale;
+mod shown_programs;
 mod slow_disk;
 mod tunnel;
 mod upgrade;
@@ -190,6 +191,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         operator::operator_lists_and_cancels_jobs,
         operator::worker_is_addressed_by_its_name,
         operator::operator_sees_why_a_call_failed_after_its_program_ended,
+        shown_programs::programs_are_told_apart_and_only_their_owner_sees_arguments,
         owners::users_see_and_cancel_only_their_own_jobs,
         owners::user_sees_the_status_but_may_not_administer,
         owners::users_list_and_clear_only_their_own_cached_results,

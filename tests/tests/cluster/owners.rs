@@ -48,7 +48,7 @@ fn owners(user: &Path) -> [Vec<Value>; 2] {
 
 /// Sends a request straight to the only coordinator, because the command refuses some requests
 /// itself.
-fn ask_directly(user: &Path, request: AdminRequest) -> AdminResponse {
+pub(crate) fn ask_directly(user: &Path, request: AdminRequest) -> AdminResponse {
     let identity = Identity::load(&user.join("client")).unwrap();
     let places =
         host_port::parse(std::fs::read_to_string(user.join("cluster")).unwrap().trim()).unwrap();

@@ -12,6 +12,7 @@ use allhands_common::net::host_port;
 use allhands_common::net::identity::Identity;
 use allhands_common::wire::admin::AdminRequest;
 use allhands_common::wire::driver::{CHUNK_BYTES_MAX, DriverReport};
+use allhands_common::wire::output_chunk::{Chunk, Stream};
 use anyhow::Context;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::ioctl_fionread;
@@ -21,7 +22,6 @@ use tokio::time::{Instant, sleep};
 use super::guard::Guard;
 use crate::leader_link::LeaderLink;
 use crate::operator::{AdminClient, AdminError};
-use crate::run::chunk::{Chunk, Stream};
 
 /// The most bytes of one read. A chunk is sent before two more might not fit.
 const READ_BYTES_MAX: usize = 64 << 10;

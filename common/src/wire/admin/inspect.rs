@@ -8,7 +8,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::Demand;
-use crate::id::WorkerId;
+use crate::id::{BatchId, JobId, WorkerId};
 use crate::resources::Resources;
 use crate::trust::Expiry;
 use crate::wire::measurement::{FileMode, PathMode};
@@ -33,6 +33,12 @@ named_fields! {
         pub dispensable_workers: Option<bool>,
         /// Whether the loss of a cached result counts as a loss there.
         pub needs_cache: Option<bool>,
+        /// Whether to list the programs of `allhands run`, with shortened texts.
+        pub programs: Option<bool>,
+        /// Lists only the program of this job, with whole texts.
+        pub program_of: Option<JobId>,
+        /// Whether that program comes with the end of its output.
+        pub program_output: Option<bool>,
     }
 }
 
@@ -51,6 +57,31 @@ named_fields! {
         pub are_jobs_finished: Option<bool>,
         /// Missing unless `are_jobs_finished` is true.
         pub dispensable_workers: Option<Vec<WorkerId>>,
+        /// Of the newest jobs that the requester may see.
+        pub programs: Option<BTreeMap<JobId, ProgramDetails>>,
+    }
+}
+
+named_fields! {
+    /// What the leader knows about a program of `allhands run`, as long as it keeps the job.
+    pub struct ProgramDetails {
+        /// The batch of its driver.
+        pub batch: Option<BatchId>,
+        /// Only the job's owner gets it, since arguments may hold secrets.
+        pub command: Option<String>,
+        /// Its latest start, in milliseconds since 1970.
+        pub started_ms: Option<u64>,
+        /// The name of the worker that has its driver now.
+        pub worker: Option<String>,
+        /// As a shell has it, so 128 and the signal if there is one.
+        pub status: Option<u8>,
+        /// A driver of 0.1.4 reports none.
+        pub signal: Option<u8>,
+        /// Whether it will not start again.
+        pub is_over: Option<bool>,
+        pub is_cancelled: Option<bool>,
+        /// The last bytes of both streams, in the order of their arrival.
+        pub output_tail: Option<Vec<u8>>,
     }
 }
 
@@ -137,10 +168,14 @@ mod tests {
                 pool_failure: Some("x".into()),
                 dispensable_workers: Some(true),
                 needs_cache: Some(false),
+                programs: Some(true),
+                program_of: Some(JobId(7)),
+                program_output: Some(true),
             },
-            b"\x06\x13dispensable_workers\x01\x01\x0bneeds_cache\x01\0\
+            b"\x09\x13dispensable_workers\x01\x01\x0bneeds_cache\x01\0\
               \x09pool_arch\x04\x03arm\x0cpool_failure\x02\x01x\
-              \x0epool_resources\x03\x02\0\0\x07workers\x01\x01",
+              \x0epool_resources\x03\x02\0\0\x0aprogram_of\x01\x07\
+              \x0eprogram_output\x01\x01\x08programs\x01\x01\x07workers\x01\x01",
         );
         assert_encoding(
             InspectResponse {
@@ -154,10 +189,28 @@ mod tests {
                 }]),
                 are_jobs_finished: Some(true),
                 dispensable_workers: Some(alloc::vec![WorkerId(7)]),
+                programs: Some([(JobId(3), ProgramDetails::default())].into()),
             },
-            b"\x06\x11are_jobs_finished\x01\x01\x06demand\x03\x05\x02\0\
+            b"\x07\x11are_jobs_finished\x01\x01\x06demand\x03\x05\x02\0\
               \x13dispensable_workers\x02\x01\x07\x0cis_dismissed\x01\0\
-              \x14overdue_certificates\x07\x01\x01\x01\x01w\x01\x02\x07workers\x03\x01\x07\0",
+              \x14overdue_certificates\x07\x01\x01\x01\x01w\x01\x02\x08programs\x03\x01\x03\0\
+              \x07workers\x03\x01\x07\0",
+        );
+        assert_encoding(
+            ProgramDetails {
+                batch: Some(BatchId(*b"sixteen letters.")),
+                command: Some("x".into()),
+                started_ms: Some(5),
+                worker: Some("w".into()),
+                status: Some(137),
+                signal: Some(9),
+                is_over: Some(true),
+                is_cancelled: Some(false),
+                output_tail: Some(b"y".into()),
+            },
+            b"\x09\x05batch\x10sixteen letters.\x07command\x02\x01x\x0cis_cancelled\x01\0\
+              \x07is_over\x01\x01\x0boutput_tail\x02\x01y\x06signal\x01\x09\x0astarted_ms\x01\x05\
+              \x06status\x01\x89\x06worker\x02\x01w",
         );
         assert_encoding(
             WorkerDetails {

@@ -47,16 +47,22 @@ struct Shape<'r, 'a> {
     is_single_bar: bool,
 }
 
-/// Builds the timeline's rows: one for each reason why tasks waited, and then one for each worker
-/// slot.
+/// Builds the timeline's rows: the program of `allhands run`, one for each reason why tasks waited,
+/// and then one for each worker slot.
 pub(crate) fn track_rows<'r, 'a>(run: &Run, tracks: &'r Tracks<'a>) -> Vec<Row<'r, 'a>> {
+    let program = tracks.program.iter().map(|(worker, bars)| {
+        let label =
+            html! { span.indent { "program" } span.quiet { "on " (run.worker_name(*worker)) } };
+        (label, Some(*worker), bars)
+    });
     let waits = tracks.waits.iter().filter(|(phase, _)| **phase != Phase::Delayed);
     let waits = waits.map(|(phase, bars)| (html! { span.quiet { (phase.text()) } }, None, bars));
     let slots = tracks.slots.iter().map(|track| {
         let label = html! { span { (run.worker_name(track.worker)) } span.quiet.indent { "slot " (track.number) } };
         (label, Some(track.worker), &track.bars)
     });
-    waits
+    program
+        .chain(waits)
         .chain(slots)
         .map(|(label, worker, bars)| Row { label, worker, bars: bars.into() })
         .collect()

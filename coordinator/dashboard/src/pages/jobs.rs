@@ -1,10 +1,11 @@
 //! The list of jobs: running jobs first, then finished ones.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_common::net::host_port::{HISTORY_VARIABLE, history_directory};
-use allhands_common::wire::admin::{AdminRequest, AdminResponse};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, ProgramDetails};
 use allhands_common::wire::history::Summary;
 use allhands_history::formatting::{count, headline, short_name};
 use allhands_history::progress::exit_text;
@@ -13,6 +14,7 @@ use axum::extract::{Query, State};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
+use super::program;
 use crate::layout::{
     Page, Refresh, badge, count_cell, is_settled, job_duration, matches_search, progress_bar,
     query_link, search_box, tasks_unit, time_element, wrapping_table,
@@ -32,7 +34,7 @@ pub(super) struct Params {
 }
 
 impl Params {
-    fn matches(&self, job: &Summary) -> bool {
+    fn matches(&self, job: &Summary, program: Option<&ProgramDetails>) -> bool {
         let text = || {
             let error = job.first_error.as_ref().map_or("", |error| &error.cause);
             [
@@ -42,6 +44,7 @@ impl Params {
                 &job.owner,
                 job.shown_state(),
                 error,
+                program.and_then(|it| it.command.as_deref()).unwrap_or_default(),
                 &exit_text(job).unwrap_or_default(),
             ]
             .join(" ")
@@ -70,7 +73,13 @@ pub(super) async fn page(
         ),
     };
     let q = params.q.clone();
-    let wanted = move |job: &Summary| viewer.can_see(job) && params.matches(job);
+    let programs = Arc::new(match jobs.is_empty() {
+        true => BTreeMap::new(),
+        false => site.programs(&viewer, None, false).await,
+    });
+    let searched = Arc::clone(&programs);
+    let wanted =
+        move |job: &Summary| viewer.can_see(job) && params.matches(job, searched.get(&job.job));
     let over = site.history().finished_jobs(JOBS_PER_PAGE, wanted.clone()).await;
     jobs.retain(|job| wanted(job) && over.jobs.iter().all(|ended| ended.job != job.job));
     let before = over.jobs.last().filter(|_| over.omitted > 0).map(|last| last.job.0);
@@ -89,7 +98,7 @@ pub(super) async fn page(
         @if jobs.is_empty() {
             p.quiet { @if q.is_empty() && site.observer().is_none() { "No jobs yet." } @else if q.is_empty() { "No jobs yet. Run a program with " code { "ALLHANDS_CLUSTER" } " set." } @else { "No job matches." } }
         } @else {
-            (wrapping_table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! { @for job in &jobs { (row(job)) } }))
+            (wrapping_table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! { @for job in &jobs { (row(job, programs.get(&job.job))) } }))
         }
         @if before.is_some() { p { a href=(query_link(&Params { q, before })) { (count(over.omitted)) " older jobs" } } }
     };
@@ -97,12 +106,14 @@ pub(super) async fn page(
     Page { title: "Jobs".into(), section: "/", refresh, body }
 }
 
-fn row(job: &Summary) -> Markup {
+fn row(job: &Summary, program: Option<&ProgramDetails>) -> Markup {
+    let is_explained = program.and_then(|it| it.status).is_some_and(|status| status != 0);
     html! {
         tr {
             td.wraps {
                 a href={ "/jobs/" (job.job) } { span.quiet { (job.job) } " " (job.name) }
-                @if let Some(text) = exit_text(job) { small.bad { (headline(&text)) } }
+                @if let Some(program) = program { (program::list_lines(program)) }
+                @if let Some(text) = exit_text(job).filter(|_| !is_explained) { small.bad { (headline(&text)) } }
                 @if let Some(error) = &job.first_error {
                     small.(if job.state() == "done" { "quiet" } else { "bad" }) { (short_name(&error.call)) ": " (headline(&error.cause)) }
                 }

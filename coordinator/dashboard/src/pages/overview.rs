@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use allhands_common::id::JobId;
 use allhands_common::resources::MemorySize;
+use allhands_common::wire::admin::ProgramDetails;
 use allhands_common::wire::usage::RunningTasks;
 use allhands_history::Run;
 use allhands_history::breakdown::{Cause, breakdown};
@@ -15,7 +16,7 @@ use axum::extract::{Path, State};
 use maud::{Markup, html};
 
 use super::job::wrap_in_job_page;
-use super::running;
+use super::{program, running};
 use crate::concurrent_jobs::ConcurrentJobs;
 use crate::draw::colour::Colour;
 use crate::draw::timeline::{draw, track_rows};
@@ -36,19 +37,27 @@ pub(super) async fn page(
     Path(job): Path<JobId>,
 ) -> Result<Page, ErrorPage> {
     let neighbours = ConcurrentJobs::find(&site, &viewer, job).await;
-    let running = running::fetch(&site, &viewer, job).await;
+    let program = site.programs(&viewer, Some(job), true).await.remove(&job);
+    let mut running = running::fetch(&site, &viewer, job).await;
+    let driver = program.as_ref().and_then(|program| program.batch);
+    running.tasks.retain(|task| Some(task.sample.task.batch) != driver);
     site.with_run(viewer, job, move |run, viewer| {
         wrap_in_job_page(
             run,
             viewer,
             "Overview",
-            &body(run, &neighbours.read_slot_usage(run, viewer), &running),
+            &body(run, &neighbours.read_slot_usage(run, viewer), &running, program.as_ref()),
         )
     })
     .await
 }
 
-fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Markup {
+fn body(
+    run: &Run,
+    neighbours: &[ConcurrentJob],
+    running: &RunningTasks,
+    program: Option<&ProgramDetails>,
+) -> Markup {
     let job = &run.summary;
     let tracks = Tracks::from_run(run);
     let rows = track_rows(run, &tracks);
@@ -65,8 +74,9 @@ fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Mark
             h2 { "First error" }
             pre.error { a href=(task_link(job.job, error.task)) { (short_name(&error.call)) } "\n" (error.cause) }
         }
+        @if let Some(program) = program { (program::overview_section(job.job, program)) }
         (running::overview_section(job.job, running))
-        @if !run.spans.is_empty() {
+        @if run.task_spans().next().is_some() {
             h2 { "Where the time went" small { "in percent of the total time of all slots; a slot runs one task at a time" } }
             ol.causes {
                 @for (cause, share) in breakdown(run, &tracks, neighbours) { @if share >= CAUSE_SHARE_MIN {

@@ -140,7 +140,11 @@ impl State {
         let driver = self.driver(job)?;
         let batch = self.batches.get(&driver.batch)?;
         let has_value = batch.ended_count() > 0 && batch.progress()?.failed_count == 0;
-        let failure = self.supervision(job).and_then(|it| it.end.as_ref()?.failure.clone());
+        let end = self.supervision(job).and_then(|it| it.end.as_ref());
+        let failure = end.and_then(|end| {
+            let death = |signal| format!("the program was killed by signal {signal}");
+            end.failure.clone().or_else(|| end.signal.map(death))
+        });
         driver.status.filter(|_| has_value).map(|status| match (status, failure) {
             (_, Some(failure)) => Exit::Failed(failure),
             (0, None) => Exit::Succeeded,

@@ -106,7 +106,10 @@ impl Shell {
             AdminRequest::ReportDriver(_) => {
                 AdminResponse::Refused("only a driver may make this request".into())
             }
-            AdminRequest::Inspect(selection) => AdminResponse::Inspect(self.inspect(selection)),
+            AdminRequest::Inspect(selection) => {
+                let programs = self.inspect_programs(&name, selection, |_| true);
+                AdminResponse::Inspect(InspectResponse { programs, ..self.inspect(selection) })
+            }
             AdminRequest::Demand(_)
             | AdminRequest::DemandForArch { .. }
             | AdminRequest::PathModes => {
@@ -294,17 +297,26 @@ impl Shell {
             | AdminRequest::TransferCache(_) => {
                 return self.not_leader_response();
             }
-            AdminRequest::Status
-            | AdminRequest::Inspect(InspectRequest {
-                workers: _,
-                pool_resources: None,
-                pool_arch: None,
-                pool_failure: None,
-                dispensable_workers: None,
-                needs_cache: None,
-            }) => {
+            AdminRequest::Status => {
                 let response = self.respond_to_operator(owner, request);
                 return self.without_job_details(response);
+            }
+            AdminRequest::Inspect(
+                selection @ InspectRequest {
+                    workers: _,
+                    pool_resources: None,
+                    pool_arch: None,
+                    pool_failure: None,
+                    dispensable_workers: None,
+                    needs_cache: None,
+                    programs: _,
+                    program_of: _,
+                    program_output: _,
+                },
+            ) => {
+                let programs = self.inspect_programs(&owner, selection, |it| it == owner);
+                let response = InspectResponse { programs, ..self.inspect(selection) };
+                return self.without_job_details(AdminResponse::Inspect(response));
             }
             AdminRequest::Usage
             | AdminRequest::Demand(_)
@@ -375,6 +387,9 @@ impl Shell {
             pool_failure,
             dispensable_workers,
             needs_cache,
+            programs: _,
+            program_of: _,
+            program_output: _,
         } = selection;
         let now = self.now();
         if let (Some(dispatcher), Some(offer), Some(text)) =
@@ -403,6 +418,8 @@ impl Shell {
             overdue_certificates: None,
             are_jobs_finished: Some(are_jobs_finished),
             dispensable_workers,
+            // These depend on who asks.
+            programs: None,
         }
     }
 

@@ -257,7 +257,9 @@ impl Dispatcher {
                 batch.task_count == 1 && sample.attempt.term < self.term();
             let may_have_peers = batch.ended_count() > 0 || is_inherited_single_call;
             let unmeasured = (batch.spec.options.speculates && may_have_peers).then_some(0);
-            let peer_mean_us = measured.or(unmeasured).map(|ns| ns / 1000);
+            // A whole program has no peers.
+            let peer_mean_ns = measured.or(unmeasured).filter(|_| !batch.spec.options.is_driver);
+            let peer_mean_us = peer_mean_ns.map(|ns| ns / 1000);
             // The report's own age does not count: the task may have ended, with its outcome on the
             // way.
             let least_ms = |us: u64| STRAGGLER_MS_MIN.max(us / 1000 * STRAGGLER_FACTOR);
