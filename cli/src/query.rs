@@ -51,7 +51,7 @@ use graph::DotGraph;
 use history::{FinishedJobView, FinishedJobsView, or_from_history};
 use logs::LogsView;
 pub(crate) use member::{run_member_command, safe_to_stop};
-use program::fetch_programs;
+use program::{fetch_programs, fetch_with_commands};
 use progress::Progress;
 use record::Record;
 use running::RunningTasksView;
@@ -101,7 +101,7 @@ pub(crate) fn list_jobs(query: &QueryArgs) -> anyhow::Result<()> {
         };
         let running = Progress::fetch_all(source).await;
         let over = FinishedJobsView::fetch(source).await;
-        let programs = fetch_programs(source, None).await;
+        let programs = fetch_with_commands(query, source, None).await;
         output::print(&JobsView::new(jobs, running, programs, over), query.json)
     })
 }
@@ -162,7 +162,7 @@ pub(crate) fn show_job(command: &JobArgs) -> anyhow::Result<()> {
             let mut view =
                 JobView::new(view, or_from_history(source, *job, progress, |_| Vec::new()).await?);
             view.set_progress(Progress::fetch(source, *job).await);
-            view.set_program(fetch_programs(source, Some(*job)).await.remove(job));
+            view.set_program(fetch_with_commands(query, source, Some(*job)).await.remove(job));
             view.running = RunningTasksView::fetch(source, *job).await;
             if query.json {
                 view.record = Some(fetch_record(source, *job).await?);

@@ -5,12 +5,18 @@ use std::fmt::{self, Display};
 use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_common::id::JobId;
+use allhands_common::role::Role;
 use allhands_common::wire::admin::ProgramDetails;
 use allhands_history::driver::{self, status_text};
 use serde::Serialize;
 
 use super::source::JobSource;
+use crate::args::QueryArgs;
+use crate::operator::AdminClient;
 use crate::output::{Table, hanging_indent};
+
+/// How long the request of the second identity may take. A leader has just answered the first.
+const OWNER_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Fetches the program of `job`, or else all programs. The result is empty if the request fails.
 pub(super) async fn fetch_programs(
@@ -18,6 +24,36 @@ pub(super) async fn fetch_programs(
     job: Option<JobId>,
 ) -> BTreeMap<JobId, ProgramDetails> {
     driver::programs_in(source.request(&driver::request(job, false)).await)
+}
+
+/// Like [`fetch_programs`], with the commands of the user's own programs. Whoever has made a
+/// cluster has two identities: `jobs` takes the admin's, but `run` has taken the client's.
+pub(super) async fn fetch_with_commands(
+    query: &QueryArgs,
+    source: &JobSource<'_>,
+    job: Option<JobId>,
+) -> BTreeMap<JobId, ProgramDetails> {
+    let mut programs = fetch_programs(source, job).await;
+    if let JobSource::Cluster(client) = source
+        && programs.values().any(|program| program.command.is_none())
+        && let Some(owner) = client_of_run(query, client)
+    {
+        let own = fetch_programs(&JobSource::Cluster(&owner), job).await;
+        programs.extend(own.into_iter().filter(|(_, program)| program.command.is_some()));
+        owner.close().await;
+    }
+    programs
+}
+
+/// A client with the identity that `allhands run` would take, if that has another name.
+fn client_of_run(query: &QueryArgs, client: &AdminClient) -> Option<AdminClient> {
+    let owner = query.program_owner(client.cluster_id())?;
+    if query.identity.is_some() || owner == client.identity().subject().name {
+        return None;
+    }
+    let (cluster, identity) = (Some(client.addresses().into()), query.program_identity());
+    let query = QueryArgs { cluster, identity, patience: OWNER_PATIENCE, json: false };
+    query.admin_client(Role::Client).ok()
 }
 
 #[derive(Debug, Serialize)]

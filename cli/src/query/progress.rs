@@ -8,7 +8,7 @@ use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::history::Summary;
 use allhands_history::formatting::duration;
 use allhands_history::now_ms;
-use allhands_history::progress::remaining_us;
+use allhands_history::progress::{exit_text, remaining_us};
 use serde::Serialize;
 
 use super::source::JobSource;
@@ -30,6 +30,9 @@ pub(crate) struct Progress {
     total: Option<u64>,
     /// The estimated remaining time, at the rate so far.
     left_ms: Option<u64>,
+    /// Why the job has failed. A program's status does not say so if its files did not fit.
+    #[serde(rename = "exit_text", skip_serializing_if = "Option::is_none")]
+    pub(super) failure: Option<String>,
 }
 
 impl Progress {
@@ -42,6 +45,7 @@ impl Progress {
             total_ended: job.counts.ended(),
             total: job.total_tasks(),
             left_ms,
+            failure: exit_text(job).filter(|_| job.state() == "failed"),
         }
     }
 

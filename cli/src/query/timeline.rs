@@ -99,6 +99,8 @@ fn label_cells(run: &Run, span: &Span) -> [String; 4] {
     let function = format!("{:.FUNCTION_COLUMNS_MAX$}{many}", run.function_path(span));
     let worker = stretch.attempt.map_or_else(|| "-".into(), |(_, worker)| run.worker_name(worker));
     let state = match State::from_stretch(stretch) {
+        // Its task succeeds whatever the program's status.
+        State::Done if run.is_program(span) => "ended".into(),
         State::Failed if range.len() > 1 => format!("{} failed", stretch.failed_tasks),
         State::Round if range.len() > 1 => format!("{} rounds", stretch.finished_rounds),
         state => state.text().to_owned(),

@@ -384,7 +384,7 @@ impl JobView {
         }
     }
 
-    pub(crate) const fn set_progress(&mut self, overall: Option<Progress>) {
+    pub(crate) fn set_progress(&mut self, overall: Option<Progress>) {
         self.summary.overall = overall;
     }
 
@@ -454,6 +454,9 @@ impl Display for JobView {
         overall.iter().try_for_each(|overall| write!(f, "  {}  {overall}", overall.shown_state))?;
         writeln!(f, "\n")?;
         run.iter().try_for_each(|program| writeln!(f, "{program}"))?;
+        if let Some(failure) = overall.as_ref().and_then(|overall| overall.failure.as_ref()) {
+            writeln!(f, "{}\n", hanging_indent(failure))?;
+        }
         let heading = ["batch", "name", "group", "state", "tasks", "ended", "failed", "assigned"];
         let mut table = Table::new(heading);
         for batch in &self.batches {

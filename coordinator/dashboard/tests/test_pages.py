@@ -40,7 +40,7 @@ def test_program_of_run_is_shown_above_the_slots_with_its_output(cluster, page, 
     expect(page.locator(".row .label").last).to_contain_text("slot")
     expect(page.locator("main img, .command")).to_have_count(0)
 
-    page.goto(cluster.query("dashboard")["links"]["1"])
+    page.goto(cluster.query("dashboard", "--identity", cluster.dir / "client")["links"]["1"])
     for path in ["/", f"/jobs/{job}"]:
         page.goto(cluster.url() + path)
         expect(page.locator("main")).to_contain_text(script)

@@ -41,7 +41,10 @@ pub(crate) fn programs_are_told_apart_and_only_their_owner_sees_arguments() {
     let has_row = |parts: [&str; 2]| listed.lines().any(|it| parts.iter().all(|x| it.contains(x)));
     assert!(has_row(["status 3", "--key=secret1"]) && has_row(["status 0", "secret2"]), "{listed}");
     let shown = output(&mut command(&ann, &["job", &first]));
-    assert!(shown.contains("exited with status 3") && shown.contains("secret1"), "{shown}");
+    assert!(
+        shown.contains("The program exited with status 3") && shown.contains("secret1"),
+        "{shown}"
+    );
     let program = &json(&ann, &["jobs"])["jobs"][0]["run"];
     assert!(program["status"] == 3 && program["started"].is_string(), "{program}");
     let whole = json(&ann, &["job", &second])["run"]["command"].as_str().unwrap().len();
@@ -54,6 +57,11 @@ pub(crate) fn programs_are_told_apart_and_only_their_owner_sees_arguments() {
         let shown = output(&mut command(admin, words));
         assert!(shown.contains("exited with status 3") && !shown.contains("secret"), "{shown}");
     }
+    // The cluster's own directory has two identities.
+    run_script(admin, "true", "--mine");
+    assert!(output(&mut command(admin, &["jobs"])).contains("--mine"));
+    let mut as_admin = command(admin, &["jobs", "--identity"]);
+    assert!(!output(as_admin.arg(admin.join("admin"))).contains("--mine"));
     for program_of in [None, Some(JobId(first.parse().unwrap()))] {
         let selection = InspectRequest { programs: Some(true), program_of, ..Default::default() };
         let seen = |user| match ask_directly(user, AdminRequest::Inspect(selection.clone())) {

@@ -98,7 +98,9 @@ pub(super) async fn page(
         @if jobs.is_empty() {
             p.quiet { @if q.is_empty() && site.observer().is_none() { "No jobs yet." } @else if q.is_empty() { "No jobs yet. Run a program with " code { "ALLHANDS_CLUSTER" } " set." } @else { "No job matches." } }
         } @else {
-            (wrapping_table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! { @for job in &jobs { (row(job, programs.get(&job.job))) } }))
+            (wrapping_table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! {
+                @for job in &jobs { (row(job, programs.get(&job.job))) }
+            }))
         }
         @if before.is_some() { p { a href=(query_link(&Params { q, before })) { (count(over.omitted)) " older jobs" } } }
     };
@@ -113,7 +115,9 @@ fn row(job: &Summary, program: Option<&ProgramDetails>) -> Markup {
             td.wraps {
                 a href={ "/jobs/" (job.job) } { span.quiet { (job.job) } " " (job.name) }
                 @if let Some(program) = program { (program::list_lines(program)) }
-                @if let Some(text) = exit_text(job).filter(|_| !is_explained) { small.bad { (headline(&text)) } }
+                @if let Some(text) = exit_text(job).filter(|_| !is_explained) {
+                    small.bad { (headline(&text)) }
+                }
                 @if let Some(error) = &job.first_error {
                     small.(if job.state() == "done" { "quiet" } else { "bad" }) { (short_name(&error.call)) ": " (headline(&error.cause)) }
                 }

@@ -74,7 +74,7 @@ fn body(
             h2 { "First error" }
             pre.error { a href=(task_link(job.job, error.task)) { (short_name(&error.call)) } "\n" (error.cause) }
         }
-        @if let Some(program) = program { (program::overview_section(job.job, program)) }
+        @if let Some(program) = program { (program::overview_section(job, program)) }
         (running::overview_section(job.job, running))
         @if run.task_spans().next().is_some() {
             h2 { "Where the time went" small { "in percent of the total time of all slots; a slot runs one task at a time" } }

@@ -1,7 +1,7 @@
 //! The program of `allhands run`: its command, how far it is, and the end of its output.
 
-use allhands_common::id::JobId;
 use allhands_common::wire::admin::ProgramDetails;
+use allhands_common::wire::history::Summary;
 use allhands_history::driver::{last_lines, status_text};
 use maud::{Markup, html};
 
@@ -11,7 +11,7 @@ use crate::layout::time_element;
 const OUTPUT_LINES_MAX: usize = 15;
 
 /// Renders the "Program" section of a job's overview.
-pub(super) fn overview_section(job: JobId, program: &ProgramDetails) -> Markup {
+pub(super) fn overview_section(job: &Summary, program: &ProgramDetails) -> Markup {
     let output = last_lines(program.output_tail.as_deref().unwrap_or_default(), OUTPUT_LINES_MAX);
     html! {
         section.program {
@@ -19,11 +19,19 @@ pub(super) fn overview_section(job: JobId, program: &ProgramDetails) -> Markup {
             @if let Some(command) = &program.command { pre.command { (command) } }
             p.facts {
                 b.bad[has_failed(program)] { (status_text(program)) }
-                @if let Some(ms) = program.started_ms { span.quiet { "started " (time_element(ms)) } }
+                @if let Some(ms) = program.started_ms {
+                    span.quiet { "started " (time_element(ms)) }
+                }
+                @if program.command.is_none() {
+                    span.quiet { "Only " (job.owner) " may see its command, after a login." }
+                }
             }
             @if output.is_empty() { p.quiet { "No output." } } @else {
                 pre.output { (output) }
-                p.quiet { "These are its last lines. " code { "allhands logs " (job) } " prints more." }
+                p.quiet {
+                    "These are its last lines. "
+                    code { "allhands logs " (job.job) } " prints more."
+                }
             }
         }
     }
