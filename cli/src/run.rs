@@ -14,7 +14,6 @@
 //! | `saved`, `look` | fetch them from a save, also into the folder of `collect --now` |
 //! | `links` | finds the links in the folder that the program cannot write through |
 
-mod chunk;
 mod command;
 mod driver;
 mod files;

@@ -8,13 +8,13 @@ use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
 use allhands_common::wire::driver::{CHUNK_BYTES_MAX, DriverReport};
+use allhands_common::wire::output_chunk::{Chunk, Stream};
 use anyhow::Context;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::ioctl_fionread;
 
 use super::guard::Guard;
 use super::uplink::Uplink;
-use crate::run::chunk::{Chunk, Stream};
 
 /// The most bytes of one read. A chunk is sent before two more might not fit.
 const READ_BYTES_MAX: usize = 64 << 10;
