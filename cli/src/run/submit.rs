@@ -63,13 +63,15 @@ impl Submission {
             Program::find(&args.command)?;
         let EnvSettings { mut paths, env } = EnvSettings::from_env();
         paths.files.retain(|path| path.exists());
-        add_paths(&mut paths, args)?;
+        let checkpoints =
+            resolved(&Vec::from_iter(args.checkpoints.iter().cloned().map(expand_home)))?;
+        add_paths(&mut paths, args, &checkpoints)?;
         if paths.shared.is_empty() && paths.files.is_empty() {
             output::notice(
                 "allhands: the program sees only its code. `--share .` adds this folder",
             );
         }
-        let checkpoints = add_checkpoints(&mut paths, &args.checkpoints)?;
+        add_checkpoints(&mut paths, &checkpoints)?;
         let writable = resolved(&paths.writable())?;
         warn_of_links(&resolved(&paths.shared)?, &writable);
         let collection = files::describe(&writable);
@@ -93,6 +95,7 @@ impl Submission {
         let check = if checkpoints.is_empty() { String::new() } else { check_for_saves() };
         let text = format!("#!/bin/sh\n# {id}\n{check}{start_script}");
         let (interval, quiet_time) = (args.save_every, args.checkpoints_quiet);
+        let checkpoints = checkpoints.into_iter().map(Into::into).collect();
         Ok(Self {
             name: args.name.clone().unwrap_or_else(|| name.clone()),
             keep: args.keep,
@@ -182,14 +185,24 @@ fn warn_of_links(shared: &[PathBuf], writable: &[PathBuf]) {
     }
 }
 
-fn add_paths(paths: &mut NamedPaths, args: &RunArgs) -> anyhow::Result<()> {
+fn add_paths(
+    paths: &mut NamedPaths,
+    args: &RunArgs,
+    checkpoints: &[PathBuf],
+) -> anyhow::Result<()> {
     let NamedPaths { files, outputs, shared } = paths;
     for (all, given) in [(files, &args.files), (outputs, &args.outputs), (shared, &args.share)] {
         for path in given {
             all.push(path::absolute(expand_home(path.clone()))?);
         }
     }
-    for path in args.files.iter().chain(&args.share) {
+    // The program may yet make the checkpoints that its tasks read.
+    let is_future = |path: &PathBuf| {
+        let path = resolved(&[expand_home(path.clone())]).unwrap_or_default();
+        path.iter().any(|path| !path.exists() && checkpoints.iter().any(|it| path.starts_with(it)))
+    };
+    paths.files.retain(|path| !is_future(path));
+    for path in args.files.iter().filter(|path| !is_future(path)).chain(&args.share) {
         let found = expand_home(path.clone()).metadata();
         found.with_context(|| format!("cannot send {}", path.display()))?;
     }
@@ -197,15 +210,14 @@ fn add_paths(paths: &mut NamedPaths, args: &RunArgs) -> anyhow::Result<()> {
 }
 
 /// Shares the checkpoints with the program, so that a new job goes on from those that were
-/// collected. Returns their resolved paths.
-fn add_checkpoints(paths: &mut NamedPaths, given: &[PathBuf]) -> anyhow::Result<Vec<OsString>> {
+/// collected.
+fn add_checkpoints(paths: &mut NamedPaths, checkpoints: &[PathBuf]) -> anyhow::Result<()> {
     let writable = resolved(&paths.writable())?;
-    let checkpoints = resolved(&Vec::from_iter(given.iter().cloned().map(expand_home)))?;
     for path in checkpoints.iter().filter(|it| !writable.iter().any(|above| it.starts_with(above)))
     {
         if path.exists() { &mut paths.shared } else { &mut paths.outputs }.push(path.clone());
     }
-    Ok(checkpoints.into_iter().map(Into::into).collect())
+    Ok(())
 }
 
 /// The line with which a start script refuses a worker that would not restore checkpoints.

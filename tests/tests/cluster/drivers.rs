@@ -132,8 +132,12 @@ impl<'a> User<'a> {
         ["jobs", "over"].iter().flat_map(|list| all[list].as_array().unwrap().clone()).collect()
     }
 
-    pub(crate) fn wait_for_state(&self, state: &str) {
-        eventually(state, || output(&mut self.dev.ask(["jobs"])).contains(state).then_some(()));
+    pub(crate) fn has_job_in_state(&self, state: &str) -> bool {
+        self.jobs().iter().any(|job| job["state"] == state)
+    }
+
+    fn wait_for_state(&self, state: &str) {
+        eventually(state, || self.has_job_in_state(state).then_some(()));
     }
 
     /// Runs the program `three_stages` here, and returns its output and its files.

@@ -90,8 +90,8 @@ pub(crate) fn cancelled_program_gets_a_signal_and_leaves_its_files() {
         user.take_pid("worker");
         output(user.allhands(&["cancel", &job]).args(flags));
         assert_refused(&mut user.allhands(&["collect", &job]), "cancelled");
-        let state = output(&mut dev.ask(["job", &job]));
-        assert!(state.contains("cancelled") && has_ended(user.take_pid("program")), "{state}");
+        let is_cancelled = |job: &serde_json::Value| job["state"] == "cancelled";
+        assert!(user.jobs().iter().all(is_cancelled) && has_ended(user.take_pid("program")));
         Vec::from_iter(files_in(&user.project.directory).into_iter().map(|(name, _)| name))
     };
     let handler = "sleep 0.5; echo >handled; exit";
@@ -146,7 +146,7 @@ pub(crate) fn notice_saves_at_once_and_a_lost_job_leaves_its_last_save() {
                 fs::read_to_string(format!("/proc/{}/stat", user.take_pid("program"))).ok()?;
             kill_9(Pid::from_raw(stat.split(' ').nth(3)?.parse().ok()?)?);
         }
-        output(&mut dev.ask(["jobs"])).contains("failed").then_some(())
+        user.has_job_in_state("failed").then_some(())
     });
     assert_refused(&mut user.allhands(&["collect", &job]), "its last save is");
     assert_eq!(user.read("result"), user.read("peek/result"));

@@ -124,7 +124,7 @@ impl<'a> Saver<'a> {
                 checkpoints_saved_at = Some(Instant::now());
             }
             if has_new_checkpoints || are_files_due {
-                if let Err(error) = self.save_meanwhile(orders.now) {
+                if let Err(error) = self.save_meanwhile(&orders) {
                     let why = chain(&*error);
                     self.warn("failure", &format!("cannot save the files: {why}"));
                     // If this is refused, the attempt is over.
@@ -196,16 +196,17 @@ impl<'a> Saver<'a> {
         }
     }
 
-    fn save_meanwhile(&mut self, as_of: ClusterTime) -> anyhow::Result<()> {
+    fn save_meanwhile(&mut self, orders: &Orders) -> anyhow::Result<()> {
         let (changed, open) = (changed_paths()?, open_files());
         let round = Round { changed: &changed, open: &open, budget: spare_bytes() };
-        let (omissions, copies) = self.save(round, as_of, |_| None)?;
+        let (omissions, copies) = self.save(round, orders.now, |_| None)?;
         if !omissions.is_empty() {
             self.warn("omissions", &incomplete_save_warning(&omissions));
         }
-        if copies < 2 && !self.is_in_place {
-            let text = "only one worker keeps the program's saved files, since no other has room \
-                        or is there. They are lost if that worker's disk is";
+        // The copy of a worker that drains is not counted.
+        if copies < 2 && !self.is_in_place && !orders.is_draining {
+            let text = "only one worker keeps the program's saved files, because no other is there or \
+                        has room. They are lost if that worker's disk is";
             self.warn("copies", text);
         }
         Ok(())

@@ -13,12 +13,13 @@ use allhands_common::planted::planted;
 use allhands_originals::CHANGED;
 use allhands_originals::contents::Digest;
 use allhands_originals::disk::{self, disk};
-use allhands_store::tree::{Kind, scan};
+use allhands_store::tree::{Kind, checkpoints, scan};
 
 use super::change::Change;
 use super::{OutputReceiver, hash_path};
 
 const LEFT_OUT: &str = "the program's file is left out of the shared folder. Name it in `share`";
+const CHECKPOINT: &str = "the program's file is a checkpoint. Name it in `--outputs` too";
 const REMOVED: &str = "the program's file has been removed or renamed since the call. Wait for \
                        the task before you do that";
 
@@ -110,7 +111,11 @@ impl OutputReceiver {
         {
             return None;
         }
-        Some(if self.is_left_out(path) { LEFT_OUT } else { CHANGED })
+        Some(match (self.is_left_out(path), checkpoints::containing(path)) {
+            (true, Some(_)) => CHECKPOINT,
+            (true, None) => LEFT_OUT,
+            (false, _) => CHANGED,
+        })
     }
 
     pub(super) fn is_left_out(&self, path: &Path) -> bool {
