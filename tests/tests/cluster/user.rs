@@ -105,8 +105,9 @@ fn places((_, table): (Shared<[u8]>, PathBuf)) -> Vec<PathBuf> {
     let variables = format!("/proc/{}/environ", std::process::id());
     let below = |variable: &str| PathBuf::from(std::env::var_os(variable).unwrap());
     let roots = [below(&tree_copy_variable(FILES_TREE)), below(WORKSPACE).join(WORKSPACE_ROOT)];
-    let [copy, private] = roots.map(|root| under_root(&root, &table));
-    let own = vec![temporary, in_home, variables.into(), copy, private];
+    // Where any user may mount the folder, the worker has no copy of it.
+    let tables = roots.into_iter().filter(|root| root != "").map(|root| under_root(&root, &table));
+    let own: Vec<_> = [temporary, in_home, variables.into()].into_iter().chain(tables).collect();
     assert!(own.iter().all(|path| File::open(path).is_ok()));
     let store = std::env::var_os(allhands_common::wire::executor::STORE_VARIABLE).unwrap();
     own.into_iter().chain([store.into()]).collect()
@@ -128,6 +129,7 @@ pub(crate) fn tasks_of_one_identity_cannot_read_those_of_another() {
         let parallel = Parallel::new().on(&ann).files([&table]).env("SECRET", "secret");
         let places =
             parallel.map([(array, table.canonicalize().unwrap())], places).unwrap().concat();
-        assert_eq!(Parallel::new().on(&bob).map(places, is_denied).unwrap(), [true; 6]);
+        let denied = Parallel::new().on(&bob).map(places.clone(), is_denied).unwrap();
+        assert_eq!(denied, vec![true; places.len()], "{places:?}");
     });
 }
