@@ -48,8 +48,6 @@ fn hold_slot(file: PathBuf) {
 pub(crate) fn program_behind_another_job_says_so() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     let (cluster, file) = (connect(&dev), dev.dir().join("held"));
-    // A slot whose process is slow to start is lent to other jobs, until the next heartbeat.
-    cluster.submit(delayed(u8::pow)(2, 3)).unwrap().result().unwrap();
     let holder = cluster.submit(delayed(hold_slot)(file.clone())).unwrap();
     eventually("the slot is held", || file.exists().then_some(()));
     let mut terminal = start_on_terminal(&dev, "attached");

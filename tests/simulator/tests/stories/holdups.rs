@@ -92,3 +92,11 @@ fn job_behind_another_is_told_so_after_two_seconds() {
         assert!(text.starts_with("job 1 ") && text.contains("busy with job 0 of ann"), "{text}");
     }
 }
+
+#[test]
+fn job_whose_program_was_fetched_ahead_still_counts_as_queued() {
+    let mut leader = leader();
+    pass(&mut leader, 2, 0, &[preparing(2, Preparation::FetchingProgram)]);
+    pass(&mut leader, 12, 0, &[]);
+    assert!(leader.dispatcher.queued_ms(leader.now, JobId(0)).is_some());
+}

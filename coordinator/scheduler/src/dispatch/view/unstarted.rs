@@ -32,7 +32,7 @@ struct UnstartedJob {
     /// Since when a task has been waiting for nothing but a worker.
     waiting_since: Option<Instant>,
     needs_notice: bool,
-    /// Whether a worker has begun with one of its tasks. It never counts as queued then.
+    /// Whether one of its tasks has computed. It never counts as queued then.
     has_started: bool,
     /// What a worker was doing for it at the last check.
     preparation: Option<Preparation>,
@@ -93,7 +93,9 @@ impl Dispatcher {
             let batch = match assignment {
                 None => self.backlog.queues().first_of(id),
                 Some(Assignment::Waiting(batch, _)) => Some(batch),
-                Some(Assignment::Preparing(..) | Assignment::Computing) => {
+                // A worker also fetches the program of a task that must then wait for a slot.
+                Some(Assignment::Preparing(..)) => None,
+                Some(Assignment::Computing) => {
                     job.has_started = true;
                     None
                 }
