@@ -29,6 +29,9 @@ const DESCRIBE: &str = "from allhands._driver import describe; describe()";
 
 const SYSTEM_DIRECTORIES: [&str; 4] = ["/bin", "/sbin", "/usr/bin", "/usr/sbin"];
 
+/// These run the script that their first argument names.
+const SHELLS: [&str; 4] = ["bash", "dash", "sh", "zsh"];
+
 /// Tools that build or install the real program, with what to write instead.
 const TOOLS: [(&str, &str); 6] = [
     ("cargo", "cargo build --release && allhands run target/release/NAME"),
@@ -104,7 +107,9 @@ impl Program {
         let is_of_system =
             path.parent().is_some_and(|it| SYSTEM_DIRECTORIES.iter().any(|one| it == *one));
         let (executable, code) = if is_of_system {
-            (Executable::OfWorker(typed.clone()), None)
+            let script = arguments.first().filter(|_| SHELLS.contains(&name.as_str()));
+            let script = script.map(Path::new).filter(|script| script.is_file());
+            (Executable::OfWorker(typed.clone()), script.map(path::absolute).transpose()?)
         } else if first_line(&path).is_some_and(|line| line.starts_with("#!")) {
             (Executable::Script(path.clone().into()), Some(path::absolute(path)?))
         } else {

@@ -48,7 +48,6 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
 
-pub(super) use copies::is_checkpoint;
 use reporter::Reporter;
 pub(super) use saver::SaveSettings;
 use uplink::Uplink;

@@ -68,13 +68,12 @@ pub(super) async fn fetch(
     let is_empty = |folder: &PathBuf| folder.read_dir().is_ok_and(|mut all| all.next().is_none());
     let look_folder =
         folder.clone().filter(|it| is_look && (is_empty(it) || look::last_time(it, job).is_some()));
-    let stray_folder = folder.filter(|_| matches!(target, Target::Folder(_) | Target::Look(_)));
-    let stray_folder = stray_folder.map(|folder| folder.join(format!("outside-job-{job}")));
+    let into = folder.filter(|_| matches!(target, Target::Folder(_) | Target::Look(_)));
     let request = files.save.map(|save| saved::Request {
         save,
         outputs: files.outputs.clone(),
         collection: collection.clone(),
-        stray_folder: stray_folder.clone(),
+        into,
         is_look,
     });
     let read = spawn_blocking({
@@ -87,11 +86,11 @@ pub(super) async fn fetch(
     }
     let state = describe_state(&files);
     let read = read.with_context(|| format!("cannot fetch the files of job {job}"))?;
-    let fetched = read.map_err(|cause| explain(&cause, &collection, &state))?;
+    let fetched = read.map_err(|cause| explain(&cause, &collection, &state, is_look))?;
     look_folder.map_or(Ok(()), |folder| look::record(&folder, job))?;
     // Whoever has followed the output has seen the warnings, and needs no summary of a success.
     if !matches!(target, Target::OwnPaths) || files.status(job).is_err() {
-        for warning in &fetched.warnings {
+        for warning in &fetched.of_tasks {
             output::notice(format_args!("allhands: warning: {warning}"));
         }
         match fetched.is_in_place {
@@ -102,7 +101,9 @@ pub(super) async fn fetch(
             false => summary::print(&collection.name, &state, &collection.report()),
         }
     }
-    summary::print_strays(job, &fetched.strays, stray_folder.as_deref());
+    for warning in &fetched.warnings {
+        output::notice(format_args!("allhands: warning: {warning}"));
+    }
     if is_look { Ok(0) } else { files.status(job) }
 }
 
@@ -163,7 +164,7 @@ async fn prepare(
 fn describe_state(Files { outcome, save, now, .. }: &Files) -> String {
     let state = match outcome {
         Some(Ok(status)) => format!("has exited with status {status}"),
-        Some(Err(_)) => "has ended early".into(),
+        Some(Err(_)) => "has ended".into(),
         None => "goes on".into(),
     };
     match save.filter(|save| !save.is_final) {
@@ -195,12 +196,12 @@ fn read(
     })
 }
 
-fn explain(cause: &Cause, collection: &Collection, state: &str) -> anyhow::Error {
+fn explain(cause: &Cause, collection: &Collection, state: &str, is_look: bool) -> anyhow::Error {
     let Collection { job, newest_change, keeps_both, .. } = *collection;
     let conflicts = &collection.report().conflicts;
     let why = match cause {
         Cause::BadResult { message } => {
-            let conflicts = match conflicts.is_empty() || keeps_both {
+            let conflicts = match conflicts.is_empty() || keeps_both || is_look {
                 true => String::new(),
                 false => summary::explain_conflicts(job, conflicts, newest_change),
             };
@@ -210,7 +211,7 @@ fn explain(cause: &Cause, collection: &Collection, state: &str) -> anyhow::Error
             )
         }
         Cause::ResultLost { .. } | Cause::BlobLost { .. } => {
-            "the workers that kept them are lost".into()
+            "the workers that kept them are lost. If they come back, collect the job again".into()
         }
         Cause::Unlent { message } => message.clone(),
         _ => cause.to_string(),

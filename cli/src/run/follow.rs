@@ -84,7 +84,10 @@ impl Files {
     /// The program's exit status, or 0 while the job goes on.
     pub(super) fn status(&self, job: JobId) -> anyhow::Result<u8> {
         let outcome = self.outcome.clone().unwrap_or(Ok(0));
-        outcome.map_err(|why| anyhow!("job {job} has ended without a result: {why}"))
+        outcome.map_err(|why| match self.save {
+            Some(_) => anyhow!("job {job} has not succeeded: {why}"),
+            None => anyhow!("job {job} has ended without a result: {why}"),
+        })
     }
 }
 

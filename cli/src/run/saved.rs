@@ -10,11 +10,12 @@ use allhands_calls::outputs::collection::{Collection, Redirection};
 use allhands_calls::outputs::save::{Index, OpenPacks, SavedFile};
 use allhands_calls::outputs::{Destination, OutputReceiver};
 use allhands_common::failure::Cause;
+use allhands_common::id::JobId;
 use allhands_common::wire::saves::Save;
 use allhands_originals::{Keeper, Settings, finish_interrupted};
 
-use super::driver::is_checkpoint;
 use super::files::common_folder;
+use super::summary;
 use crate::output;
 
 #[derive(Debug)]
@@ -22,8 +23,8 @@ pub(super) struct Request {
     pub(super) save: Save,
     pub(super) outputs: Vec<PathBuf>,
     pub(super) collection: Collection,
-    /// Where the files go that the program has written outside its outputs, if they are wanted.
-    pub(super) stray_folder: Option<PathBuf>,
+    /// The folder of `--into`, which also gets the files that have no place in the user's.
+    pub(super) into: Option<PathBuf>,
     /// Whether the files are wanted as they were found, and have nothing to do with the user's.
     pub(super) is_look: bool,
 }
@@ -33,41 +34,73 @@ pub(super) struct Request {
 pub(super) struct Fetched {
     pub(super) is_in_place: bool,
     pub(super) warnings: Vec<String>,
-    pub(super) strays: Vec<PathBuf>,
+    /// The warnings that the program has printed too.
+    pub(super) of_tasks: Vec<String>,
 }
 
 /// Blocks until all files are in place, or none is.
 pub(super) fn fetch(cluster: &Cluster, request: Request) -> Result<Fetched, Cause> {
-    let Request { save, outputs, collection, stray_folder, is_look } = request;
+    let Request { save, outputs, collection, into, is_look } = request;
+    let job = collection.job;
     let find = |blob| open_kept_blob(cluster, blob);
     let index = Index::read(save.index, &find)?;
     let packs = OpenPacks::open_all(&index, &find)?;
     let mut files = packs.read_pages(&index.pages)?;
+    let checkpoints = index.checkpoints.as_ref().map(|it| packs.read_pages(&it.pages));
+    let mut checkpoints = checkpoints.transpose()?;
+    let mut warnings = Vec::new();
     if is_look {
         files.retain(|file| !matches!(file.change, Change::Removal(_)));
-    } else if let Some(checkpoints) = &index.checkpoints {
-        // The program was lost, perhaps in the middle of a checkpoint.
-        files.retain(|file| !is_checkpoint(&checkpoints.paths, &file.path));
-        files.extend(packs.read_pages(&checkpoints.pages)?);
+        checkpoints = None;
+    } else if index.are_checkpoints_unsound {
+        let found: Vec<_> = files.extract_if(.., |it| index.is_checkpoint(&it.path)).collect();
+        warnings.extend((!found.is_empty()).then(|| unsound_warning(&index, &save, job)));
+        files.extend(checkpoints.take().into_iter().flatten());
     }
     let is_stray = |file: &mut SavedFile| !outputs.iter().any(|it| file.path.starts_with(it));
-    let mut stray_files: Vec<_> = files.extract_if(.., is_stray).collect();
+    let stray_files: Vec<_> = files.extract_if(.., is_stray).collect();
     let strays: Vec<_> = stray_files.iter().map(|file| file.path.clone()).collect();
     if let Some(Redirection { from, to }) = &collection.redirection {
         files.iter_mut().for_each(|file| redirect(file, from, to));
     }
-    if let Some(folder) = &stray_folder {
-        let above = common_folder(&[&outputs[..], &strays].concat());
-        stray_files.iter_mut().for_each(|file| redirect(file, &above, folder));
-        files.append(&mut stray_files);
+    let mut allowed = outputs.clone();
+    let mut put_apart = |mut some: Vec<SavedFile>, name: &str, above: &Path| {
+        let folder = into.as_ref()?.join(format!("{name}-job-{job}"));
+        some.retain(|file| !matches!(file.change, Change::Removal(_)));
+        some.iter_mut().for_each(|file| redirect(file, above, &folder));
+        files.append(&mut some);
+        allowed.push(folder.clone());
+        Some(folder)
+    };
+    let above = common_folder(&[&outputs[..], &strays].concat());
+    let stray_folder = put_apart(stray_files, "outside", &above);
+    if let Some(earlier) = checkpoints {
+        let folder = put_apart(earlier, "checkpoints", &common_folder(&outputs));
+        warnings.push(format!(
+            "the program was killed while it wrote its checkpoints, so they may be torn. Earlier \
+             ones were saved whole. {}",
+            summary::where_to_find(job, folder.as_deref())
+        ));
     }
+    warnings.extend(summary::stray_warning(job, &strays, stray_folder.as_deref()));
     for SavedFile { change, .. } in files.iter_mut().filter(|_| is_look) {
         if let Change::File { seen_at, .. } = change {
             *seen_at = None;
         }
     }
-    write(files, &packs, collection, outputs.into_iter().chain(stray_folder))?;
-    Ok(Fetched { is_in_place: index.is_in_place, warnings: index.warnings, strays })
+    write(files, &packs, collection, allowed)?;
+    Ok(Fetched { is_in_place: index.is_in_place, warnings, of_tasks: index.warnings })
+}
+
+fn unsound_warning(index: &Index, save: &Save, job: JobId) -> String {
+    let what = match &index.checkpoints {
+        Some(checkpoints) => format!(
+            "the checkpoints are the last that were saved whole, {} before the other files",
+            summary::age(checkpoints.as_of, save.as_of)
+        ),
+        None => "the checkpoints are left out, since they were never saved whole".into(),
+    };
+    format!("{what}. `allhands collect --now --into NEW_FOLDER {job}` has them as they were found")
 }
 
 fn redirect(file: &mut SavedFile, from: &Path, to: &Path) {
@@ -80,7 +113,7 @@ fn write(
     files: Vec<SavedFile>,
     packs: &OpenPacks,
     collection: Collection,
-    allowed: impl Iterator<Item = PathBuf>,
+    allowed: Vec<PathBuf>,
 ) -> Result<(), Cause> {
     let settings = Settings::from_env(collection.name.clone());
     let settings = settings.map_err(|error| Cause::BadResult { message: error.to_string() })?;

@@ -20,7 +20,7 @@ use allhands_common::wire::driver::{
 use allhands_common::wire::history::without_middle;
 use allhands_common::wire::saves::SAVES_VARIABLE;
 use allhands_os::hex;
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use rustix::fs::{FileType, fstat};
 
 use super::command::Program;
@@ -212,6 +212,13 @@ fn add_paths(
 /// Shares the checkpoints with the program, so that a new job goes on from those that were
 /// collected.
 fn add_checkpoints(paths: &mut NamedPaths, checkpoints: &[PathBuf]) -> anyhow::Result<()> {
+    let is_pattern =
+        |it: &&PathBuf| it.as_os_str().as_bytes().iter().any(|byte| b"*?".contains(byte));
+    if let Some(pattern) = checkpoints.iter().filter(is_pattern).find(|path| !path.exists()) {
+        bail!(
+            "`--checkpoints` takes no pattern such as {pattern:?}: name the folder of those files"
+        );
+    }
     let writable = resolved(&paths.writable())?;
     for path in checkpoints.iter().filter(|it| !writable.iter().any(|above| it.starts_with(above)))
     {

@@ -40,18 +40,32 @@ pub(super) fn print(name: &str, state: &str, report: &Report) {
 }
 
 /// Tells of the files that the program has written outside its outputs, which are now in `folder`.
-pub(super) fn print_strays(job: JobId, strays: &[PathBuf], folder: Option<&Path>) {
-    let Some(above) = strays.first().and_then(|first| first.parent()) else { return };
-    let place = match folder {
-        Some(folder) => format!("That is now in {}", shown(folder)),
-        None => format!("`allhands collect --into NEW_FOLDER {job}` fetches that"),
-    };
-    output::notice(format_args!(
-        "allhands: warning: the program has written {} outside its folders. {place}. Next time, \
-         add `--outputs {}` to `allhands run`",
-        list(strays),
-        output::quote_path(above)
-    ));
+pub(super) fn stray_warning(
+    job: JobId,
+    strays: &[PathBuf],
+    folder: Option<&Path>,
+) -> Option<String> {
+    let mut above: Vec<_> = strays.iter().filter_map(|path| path.parent()).collect();
+    above.sort_unstable();
+    above.dedup_by(|inner, outer| inner.starts_with(outer));
+    let flag = |path: &&Path| format!("`--outputs {}`", output::quote_path(path));
+    (!strays.is_empty()).then(|| {
+        format!(
+            "the program has written files outside its folders: {}. {}. Next time, give `allhands \
+             run` {}",
+            list(strays),
+            where_to_find(job, folder),
+            list_with(&above, flag)
+        )
+    })
+}
+
+/// For files that only `--into` fetches, to `folder`.
+pub(super) fn where_to_find(job: JobId, folder: Option<&Path>) -> String {
+    match folder {
+        Some(folder) => format!("They are in {}", shown(folder)),
+        None => format!("`allhands collect --into NEW_FOLDER {job}` fetches them"),
+    }
 }
 
 /// Says who has changed the `conflicts` after `began`, and how to get the job's files anyway.
@@ -68,8 +82,8 @@ pub(super) fn explain_conflicts(job: JobId, conflicts: &[PathBuf], began: System
         more => format!("\n  and {more} more"),
     };
     format!(
-        "{lines}{more}\n`allhands collect --keep-both {job}` writes the other files, and puts the \
-         job's version of these beside yours"
+        "{lines}{more}\nWith `--keep-both`, `collect` writes the other files of job {job}, and puts \
+         its version of these beside yours"
     )
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Pid;
@@ -84,9 +85,11 @@ pub(crate) fn cancelled_program_gets_a_signal_and_leaves_its_files() {
     let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1"]) else { return };
     let cancel = |handler: &str, flags: &[&str]| {
         let user = User::new(&dev);
-        // The outer shell dies of the signal at once.
-        let script = format!("echo early >early; (trap '{handler}' TERM; {WAIT}); echo no >late");
-        let job = user.detach_script(&script);
+        // The outer shell dies of the signal at once, and the inner one has left its group.
+        fs::write(user.gates.path().join("inner"), format!("trap '{handler}' TERM; {WAIT}"))
+            .unwrap();
+        let script = r#"echo early >early; setsid sh "$GATES/inner"; echo no >late"#;
+        let job = user.detach_script(script);
         user.take_pid("worker");
         output(user.allhands(&["cancel", &job]).args(flags));
         assert_refused(&mut user.allhands(&["collect", &job]), "cancelled");
@@ -128,6 +131,79 @@ pub(crate) fn program_goes_on_from_its_checkpoints() {
     assert!(said.contains("finds its checkpoints") && said.contains("other is dropped"), "{said}");
 }
 
+pub(crate) fn new_start_finds_the_folders_links_and_times_of_its_checkpoints() {
+    for flags in [&[][..], &["--relocate"]] {
+        let flags = [&["--coordinators", "1", "--workers", "2"], flags].concat();
+        let Some(dev) = Dev::start_hidden(&flags) else { return };
+        let user = User::new(&dev);
+        let prepare = "mkdir ckpt; cd ckpt; mkdir e0 to-file to-link fixed; ln -s e0 to-folder
+            for file in e0/w to-file/w to-link/w fixed/w was-file; do echo 0 >$file; done";
+        output(user.project.enter(Command::new("sh")).args(["-ec", prepare]));
+        let script = format!(
+            r#"cd ckpt; list() {{ find . -printf '%p %y %l %m' ! -type l -printf ' %T@' \
+                -type f -exec cat {{}} ';' -o -printf '\n' | sort; }}
+            if [ -e z ]; then list >"$GATES/after"; exit; fi
+            for name in z b y; do mkdir $name; echo 1 >$name/w; sleep 0.05; done
+            rm -r to-* was-file; echo 1 >to-file; ln -s z to-link; mkdir to-folder was-file
+            echo 1 | tee to-folder/w was-file/w >fixed/w; ln -s w fixed/link; chmod 555 fixed
+            list >"$GATES/before"; {WAIT}"#
+        );
+        let job = detach(&user, &CHECKPOINTS, &script);
+        let worker = user.take_pid("worker");
+        save_checkpoints(&user, &job);
+        lose(&dev, worker);
+        let (code, _, errors) = run(&mut user.allhands(&["collect", "--into", "all", &job]));
+        assert!(code == Some(0) && errors.contains("to-link does not come back"), "{errors}");
+        let listed = |name| fs::read_to_string(user.gates.path().join(name)).unwrap();
+        assert_eq!(listed("after"), listed("before"));
+        let by_time =
+            output(user.project.enter(Command::new("sh")).args(["-c", "cd all/ckpt; ls -dt ?"]));
+        assert_eq!(by_time, "y\nb\nz\n");
+    }
+}
+
+pub(crate) fn torn_or_oversized_checkpoint_costs_no_whole_one() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "1"]) else { return };
+    kill_9(dev.pid("worker-1"));
+    let _small = dev.start_again_as("worker-1", |mut command| {
+        command.args(["--store-bytes", "16MiB"]);
+        command
+    });
+    let after_a_save = |then: &str| {
+        let user = User::new(&dev);
+        let job =
+            detach(&user, &CHECKPOINTS, &format!("mkdir ckpt; echo whole >ckpt/m; {WAIT} {then}"));
+        user.take_pid("worker");
+        save_checkpoints(&user, &job);
+        user.open_gate();
+        let (_, _, errors) = run(&mut user.allhands(&["collect", "--into", "all", &job]));
+        (user, job, errors)
+    };
+    let (user, job, errors) = after_a_save("printf half >ckpt/m; kill -9 $$");
+    assert!(errors.contains("may be torn") && user.read("all/ckpt/m") == "half", "{errors}");
+    assert_eq!(user.read(&format!("all/checkpoints-job-{job}/ckpt/m")), "whole\n");
+    let (user, _, errors) = after_a_save("head -c 20000000 /dev/urandom >ckpt/m");
+    assert!(errors.contains("too little room") && user.read("all/ckpt/m") == "whole\n", "{errors}");
+
+    // The driver is lost during the grace, so the job ends with the save of the look.
+    let user = User::new(&dev);
+    fs::write(user.project.directory.join("ckpt"), "mine").unwrap();
+    let job =
+        detach(&user, &CHECKPOINTS, &format!("trap '' TERM; exec 3>ckpt; echo half >&3; {WAIT}"));
+    user.take_pid("worker");
+    look(&user, &job, "peek");
+    output(&mut user.allhands(&["cancel", &job]));
+    kill_driver(&user);
+    assert_refused(&mut user.allhands(&["collect", &job]), "never saved whole");
+    assert_eq!([user.read("ckpt"), user.read("peek/ckpt")], ["mine", "half\n"]);
+}
+
+/// The loss of a driver counts like that of its worker.
+fn kill_driver(user: &User<'_>) {
+    let stat = fs::read_to_string(format!("/proc/{}/stat", user.take_pid("program"))).unwrap();
+    kill_9(Pid::from_raw(stat.split(' ').nth(3).unwrap().parse().unwrap()).unwrap());
+}
+
 pub(crate) fn notice_saves_at_once_and_a_lost_job_leaves_its_last_save() {
     let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "2"]) else { return };
     let user = User::new(&dev);
@@ -139,12 +215,9 @@ pub(crate) fn notice_saves_at_once_and_a_lost_job_leaves_its_last_save() {
     eventually("the save is made", || (blobs() >= before + 3).then_some(()));
     look(&user, &job, "peek");
     lose(&dev, dev.pid(&name));
-    // A driver that dies counts like a lost worker.
     eventually("the job fails", || {
         if fs::remove_file(user.gates.path().join("worker")).is_ok() {
-            let stat =
-                fs::read_to_string(format!("/proc/{}/stat", user.take_pid("program"))).ok()?;
-            kill_9(Pid::from_raw(stat.split(' ').nth(3)?.parse().ok()?)?);
+            kill_driver(&user);
         }
         user.has_job_in_state("failed").then_some(())
     });
@@ -163,7 +236,7 @@ pub(crate) fn files_beside_the_folder_are_kept_apart() {
             run(user.allhands(&["collect", job.trim()]).args(flags).current_dir(&scripts))
         };
         let (code, _, errors) = collect(&[]);
-        assert!(code == Some(0) && errors.contains("add `--outputs"), "{errors}");
+        assert!(code == Some(0) && errors.contains("run` `--outputs"), "{errors}");
         assert!(user.read("scripts/own") == "own\n" && !scripts.join("../results").exists());
         assert_eq!(collect(&["--into", "../all"]).0, Some(0));
         assert_eq!(user.read(&format!("all/outside-job-{}/results/model", job.trim())), "model\n");

@@ -8,11 +8,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use allhands::interpreter::{self, workspace};
+use allhands_common::chain::chain;
 use allhands_common::wire::driver::DriverReport;
 use allhands_common::wire::saves::{Orders, ProgramEnd, SaveReport};
 use allhands_os::observe::unobserved;
 use anyhow::{Context, anyhow};
-use rustix::process::{Pid, Signal};
+use rustix::process::Signal;
 
 use super::copies::Copies;
 use super::guard::Guard;
@@ -24,11 +25,12 @@ use super::saver::{SaveSettings, Saver};
 use super::stop::Stopper;
 use super::uplink::Uplink;
 use super::worker_store::WorkerStore;
+use crate::orphans;
 
 /// A shell's status for a command that it cannot start.
 const CANNOT_START: u8 = 127;
 
-const ORDERS_INTERVAL: Duration = Duration::from_millis(250);
+const ORDERS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the program of a job that 0.1.4 has made, whose files are the outputs of its task.
 pub(super) fn run_without_saves(
@@ -36,7 +38,7 @@ pub(super) fn run_without_saves(
     reporter: &mut Reporter<'_>,
 ) -> anyhow::Result<()> {
     reporter.flush()?;
-    let (end, notices) = run_to_end(command, reporter, |_| Ok(None))?;
+    let (end, notices) = run_to_end(command, reporter, &Leftovers::find(), |_| Ok(None))?;
     reporter.finish(&notices)?;
     reporter.uplink.send(DriverReport::Exited(end.status)).map(drop)
 }
@@ -51,7 +53,10 @@ pub(super) fn run_with_saves(
     let task = interpreter::owning_task().map_err(|error| anyhow!("{error}"))?;
     let root = workspace_root();
     let orders = reporter.uplink.report(SaveReport::Listening)?;
-    let Restored { end, checkpoints, packs, notices } = restore(&orders, root.as_deref())?;
+    let leftovers = Leftovers::find();
+    let restored = restore(&orders, root.as_deref());
+    let tell = |error: &anyhow::Error| _ = reporter.finish(&[chain(&**error)]);
+    let Restored { end, checkpoints, packs, notices } = restored.inspect_err(tell)?;
     let end = if let Some(end) = end {
         end
     } else {
@@ -68,7 +73,7 @@ pub(super) fn run_with_saves(
             let thread = thread::Builder::new().name("allhands-saves".into());
             thread.spawn_scoped(scope, serve).context("cannot start the thread that saves")?;
             let mut asked_at = Instant::now();
-            run_to_end(command, reporter, |reporter| {
+            run_to_end(command, reporter, &leftovers, |reporter| {
                 warnings.try_iter().for_each(|warning: String| reporter.notice(&warning));
                 if asked_at.elapsed() < ORDERS_INTERVAL {
                     return Ok(None);
@@ -95,9 +100,10 @@ pub(super) fn run_with_saves(
 fn run_to_end(
     command: &mut Command,
     reporter: &mut Reporter<'_>,
+    leftovers: &Leftovers,
     mut poll: impl FnMut(&mut Reporter<'_>) -> anyhow::Result<Option<Orders>>,
 ) -> anyhow::Result<(ProgramEnd, Vec<String>)> {
-    let leftovers = Leftovers::find();
+    let mut helpers = orphans::descendants();
     let (child, guard) = match Guard::spawn(command) {
         Ok(spawned) => spawned,
         Err(error) => {
@@ -106,7 +112,8 @@ fn run_to_end(
             return Ok((end, vec![format!("cannot start {name} on the worker: {error}")]));
         }
     };
-    let mut stopper = Stopper::new(Pid::from_child(&child));
+    helpers.push(guard.process());
+    let mut stopper = Stopper::new(helpers);
     let status = reporter.forward_output(child, &guard, |reporter| {
         if let Some(grace_ms) = poll(reporter)?.and_then(|orders| orders.grace_ms)
             && stopper.order(Duration::from_millis(grace_ms))

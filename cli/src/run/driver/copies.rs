@@ -1,7 +1,6 @@
 //! The driver's copies of the program's files, from which it makes each save.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -117,10 +116,20 @@ impl<S: Store> Copies<S> {
         copied
     }
 
-    /// Once the program has ended, only its files as they are count. They are read again, since a
-    /// write through a memory map need not change a file's time.
-    pub(super) fn prepare_last_save(&mut self) {
+    /// The size of the copied checkpoints, if there are any.
+    pub(super) fn checkpoint_bytes(&self) -> Option<u64> {
+        let files = self.checkpoints.as_ref()?.1.values();
+        Some(files.flat_map(|(file, _)| &file.contents).map(|extent| extent.bytes).sum())
+    }
+
+    pub(super) fn drop_checkpoints(&mut self) {
         self.checkpoints = None;
+    }
+
+    /// Has all files read again, since a write through a memory map need not change a file's time.
+    pub(super) fn prepare_last_save(&mut self) {
+        let checkpoints = self.checkpoints.iter_mut().flat_map(|(_, files)| files.values_mut());
+        checkpoints.for_each(|(_, stamp)| *stamp = None);
         self.files.clear();
         self.saved_until = None;
     }
@@ -292,11 +301,6 @@ fn store_pages<S: Store>(packs: &mut Packs<S>, files: &FileSet) -> io::Result<Ve
 pub(super) fn open_file(place: &Path) -> io::Result<File> {
     let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
     File::options().read(true).custom_flags(flags.bits().cast_signed()).open(place)
-}
-
-/// Whether `path` is one of the `checkpoints`, or lies in one.
-pub(in crate::run) fn is_checkpoint(checkpoints: &[OsString], path: &Path) -> bool {
-    checkpoints.iter().any(|checkpoint| path.starts_with(checkpoint))
 }
 
 #[cfg(test)]

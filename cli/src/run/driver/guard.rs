@@ -26,6 +26,10 @@ impl Guard {
         Ok((child, Self(guard)))
     }
 
+    pub(super) fn process(&self) -> i32 {
+        Pid::from_child(&self.0).as_raw_pid()
+    }
+
     /// Reaps the processes that `program` has left, and that have ended.
     pub(super) fn reap_orphans(&self, program: &Child) {
         orphans::reap(|child| [&self.0, program].map(Pid::from_child).contains(&child));

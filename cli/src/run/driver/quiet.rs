@@ -12,6 +12,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use allhands_calls::outputs::save::Layout;
+use allhands_store::attributes;
 use allhands_store::tree::under_root;
 
 use super::copies::{OpenFiles, Stamp, open_file};
@@ -162,13 +164,18 @@ impl Watch {
         self.entries.iter().filter(move |(_, entry)| counts(entry)).map(|(path, _)| &**path)
     }
 
-    /// Each symbolic link, with its target.
-    pub(super) fn links(&self) -> Vec<(OsString, OsString)> {
-        let links = self.entries.iter().filter(|(_, entry)| entry.is_link);
-        let read = |(path, _): (&PathBuf, _)| {
-            Some((path.into(), under_root(&self.root, path).read_link().ok()?.into()))
-        };
-        links.filter_map(read).collect()
+    pub(super) fn layout(&self) -> Layout {
+        let mut layout = Layout::default();
+        for (path, entry) in &self.entries {
+            let place = under_root(&self.root, path);
+            if entry.is_link {
+                layout.links.extend(place.read_link().map(|target| (path.into(), target.into())));
+            } else if entry.stamp.is_none() {
+                let stat = place.symlink_metadata();
+                layout.directories.extend(stat.map(|stat| (path.into(), attributes::of(&stat))));
+            }
+        }
+        layout
     }
 }
 

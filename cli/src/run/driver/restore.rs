@@ -1,20 +1,23 @@
 //! Gives a program that starts again its checkpoints, and says what else it had written.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::ffi::OsString;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
 
-use allhands_calls::outputs::save::{Checkpoints, Index, OpenPacks, SavedFile};
+use allhands_calls::outputs::change::Change;
+use allhands_calls::outputs::save::{Checkpoints, Index, Layout, OpenPacks, SavedFile};
 use allhands_calls::outputs::{Destination, OutputReceiver};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::saves::{Orders, ProgramEnd};
 use allhands_store::tree::under_root;
+use allhands_store::{attributes, scratch};
 use anyhow::Context;
 
-use super::copies::is_checkpoint;
 use super::worker_store::find;
 use crate::run::summary::{age, list};
 
@@ -31,7 +34,8 @@ pub(super) struct Restored {
 /// A save that is lost is only reported. After any other error, another worker may do better.
 pub(super) fn restore(orders: &Orders, root: Option<&Path>) -> anyhow::Result<Restored> {
     let Some(save) = orders.save else { return Ok(Restored::default()) };
-    let (restored, packs) = match fetch(save.index, orders.now) {
+    let fetched = Index::read(save.index, &find).and_then(|it| Ok((fetch(&it, orders.now)?, it)));
+    let ((restored, packs), index) = match fetched {
         Ok(fetched) => fetched,
         Err(Cause::BlobLost { .. }) => {
             let notice = "warning: the program's last save is lost with the workers that kept it, \
@@ -41,34 +45,81 @@ pub(super) fn restore(orders: &Orders, root: Option<&Path>) -> anyhow::Result<Re
         Err(cause) => anyhow::bail!("cannot fetch the program's last save: {cause}"),
     };
     if let Some(((checkpoints, files), root)) = restored.checkpoints.as_ref().zip(root) {
-        let mut receiver = OutputReceiver::new(Destination::Workspace(root.into()));
-        receiver.allow(checkpoints.paths.iter().map(Into::into));
-        let unpacked = receiver.unpack_save(files.clone(), &packs);
-        unpacked.map_err(|cause| anyhow::anyhow!("cannot restore the checkpoints: {cause}"))?;
-        for (link, target) in &checkpoints.links {
-            let place = under_root(root, link);
-            if place.read_link().ok().is_none_or(|present| present != *target) {
-                _ = fs::remove_file(&place);
-                symlink(target, &place).with_context(|| format!("cannot restore {link:?}"))?;
-            }
-        }
+        write(root, &index.checkpoint_paths, &checkpoints.layout, files, &packs)
+            .context("cannot restore the checkpoints")?;
     }
     Ok(restored)
 }
 
+/// Links are made last, so that nothing is written through one.
+fn write(
+    root: &Path,
+    paths: &[OsString],
+    layout: &Layout,
+    files: &[SavedFile],
+    packs: &OpenPacks,
+) -> anyhow::Result<()> {
+    let mut unseen: Vec<_> = paths.iter().map(PathBuf::from).collect();
+    while let Some(path) = unseen.pop() {
+        let names = make_way(&under_root(root, &path), &path, layout).with_context(at(&path))?;
+        unseen.extend(names.into_iter().map(|name| path.join(name)));
+    }
+    for directory in layout.directories.keys() {
+        fs::create_dir_all(under_root(root, directory)).with_context(at(directory))?;
+    }
+    let mut receiver = OutputReceiver::new(Destination::Workspace(root.into()));
+    receiver.allow(paths.iter().map(Into::into));
+    let files = files.iter().filter(|file| file.change != Change::Directory).cloned().collect();
+    receiver.unpack_save(files, packs).map_err(|cause| anyhow::anyhow!("{cause}"))?;
+    for (link, target) in &layout.links {
+        let place = under_root(root, link);
+        if !place.is_symlink() {
+            let made = fs::create_dir_all(place.parent().unwrap_or(root));
+            made.and_then(|()| symlink(target, &place)).with_context(at(link))?;
+        }
+    }
+    for (directory, wanted) in layout.directories.iter().rev() {
+        let place = under_root(root, directory);
+        if attributes::of(&place.metadata().with_context(at(directory))?) != *wanted {
+            attributes::apply(&place, *wanted).with_context(at(directory))?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes what was sent at `path` if the checkpoints have another kind of thing there. Otherwise
+/// opens it if it is a directory, and returns its names.
+fn make_way(place: &Path, path: &Path, layout: &Layout) -> io::Result<Vec<OsString>> {
+    let Ok(stat) = place.symlink_metadata() else { return Ok(Vec::new()) };
+    let link = layout.links.get(path.as_os_str()).map(PathBuf::from);
+    let is_directory = layout.directories.contains_key(path.as_os_str());
+    if stat.is_dir() != is_directory || place.read_link().ok() != link {
+        if stat.is_dir() { scratch::remove_all(place)? } else { fs::remove_file(place)? }
+    } else if is_directory {
+        if stat.mode() & 0o700 != 0o700 {
+            fs::set_permissions(place, Permissions::from_mode(stat.mode() | 0o700))?;
+        }
+        return fs::read_dir(place)?.map(|entry| Ok(entry?.file_name())).collect();
+    }
+    Ok(Vec::new())
+}
+
+fn at(path: &impl AsRef<Path>) -> impl FnOnce() -> String {
+    || path.as_ref().display().to_string()
+}
+
 /// Fetches all that is needed before anything is written, so that a loss leaves no mixture.
-fn fetch(index: BlobRef, now: ClusterTime) -> Result<(Restored, OpenPacks), Cause> {
-    let index = Index::read(index, &find)?;
-    let read = |pages| OpenPacks::open(&index, pages, &find)?.read_pages(pages);
+fn fetch(index: &Index, now: ClusterTime) -> Result<(Restored, OpenPacks), Cause> {
+    let read = |pages| OpenPacks::open(index, pages, &find)?.read_pages(pages);
     let mut restored = Restored { end: index.end.clone(), ..Restored::default() };
     if restored.end.is_some() {
-        return Ok((restored, OpenPacks::open(&index, [], &find)?));
+        return Ok((restored, OpenPacks::open(index, [], &find)?));
     }
     let mut dropped = read(&index.pages)?;
     let mut files = Vec::new();
     if let Some(checkpoints) = &index.checkpoints {
         files = read(&checkpoints.pages)?;
-        dropped.retain(|file| !is_checkpoint(&checkpoints.paths, &file.path));
+        dropped.retain(|file| !index.is_checkpoint(&file.path));
         let age = age(checkpoints.as_of, now);
         restored.notices.push(format!("it finds its checkpoints as they were {age} ago"));
     }
@@ -81,8 +132,8 @@ fn fetch(index: BlobRef, now: ClusterTime) -> Result<(Restored, OpenPacks), Caus
             list(&dropped)
         ));
     }
-    let packs = OpenPacks::open(&index, files.iter().flat_map(|file| &file.contents), &find)?;
-    restored.checkpoints = index.checkpoints.map(|checkpoints| (checkpoints, files));
-    restored.packs = index.packs;
+    let packs = OpenPacks::open(index, files.iter().flat_map(|file| &file.contents), &find)?;
+    restored.checkpoints = index.checkpoints.clone().map(|checkpoints| (checkpoints, files));
+    restored.packs = index.packs.clone();
     Ok((restored, packs))
 }

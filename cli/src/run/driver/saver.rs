@@ -21,7 +21,7 @@ use bytesize::ByteSize;
 use humantime::format_duration;
 use serde::{Deserialize, Serialize};
 
-use super::copies::{Copies, Omission, OpenFiles, Round, is_checkpoint};
+use super::copies::{Copies, Omission, OpenFiles, Round};
 use super::quiet::{OPEN_TO_QUIET_RATIO, Watch};
 use super::uplink::Uplink;
 use super::worker_store::WorkerStore;
@@ -98,7 +98,7 @@ impl<'a> Saver<'a> {
         let begun = Instant::now();
         let mut busy = Duration::ZERO;
         let (mut files_saved_at, mut checkpoints_saved_at) = (begun, None);
-        let (mut served, mut notice_at) = (None, None);
+        let (mut served, mut notice_at, mut looked_at) = (None, None, begun);
         while let Ok(orders) = all_orders.recv() {
             let orders = all_orders.try_iter().last().unwrap_or(orders);
             let now = Instant::now();
@@ -118,6 +118,10 @@ impl<'a> Saver<'a> {
             }
             let is_due = |at: Instant| now.duration_since(at) >= interval || precedes_notice(at);
             let are_files_due = is_urgent || has_time && is_due(files_saved_at);
+            if !are_files_due && now.duration_since(looked_at) < self.settings.quiet_time / 3 {
+                continue;
+            }
+            looked_at = now;
             let are_checkpoints_due = are_files_due || checkpoints_saved_at.is_none_or(is_due);
             let has_new_checkpoints = self.attend_to_checkpoints(are_checkpoints_due, orders.now);
             if has_new_checkpoints {
@@ -166,11 +170,9 @@ impl<'a> Saver<'a> {
     }
 
     fn copy_checkpoints(&mut self, open: &OpenFiles, as_of: ClusterTime) -> bool {
-        let paths = self.settings.checkpoints.clone();
-        let checkpoints =
-            Checkpoints { paths, as_of, pages: Vec::new(), links: self.watch.links() };
+        let checkpoints = Checkpoints { as_of, pages: Vec::new(), layout: self.watch.layout() };
         let copied = changed_paths().and_then(|mut changed| {
-            changed.retain(|it| is_checkpoint(&checkpoints.paths, &it.path));
+            changed.retain(|it| self.is_checkpoint(&it.path));
             let round = Round { changed: &changed, open, budget: spare_bytes() };
             let is_unchanged = || self.watch.confirm(Instant::now(), &open_files());
             self.copies.copy_checkpoints(checkpoints, round, is_unchanged)
@@ -230,27 +232,42 @@ impl<'a> Saver<'a> {
         as_of: ClusterTime,
         end: &ProgramEnd,
     ) -> anyhow::Result<Option<String>> {
-        let changed = changed_paths()?;
+        let (changed, open) = (changed_paths()?, OpenFiles::new());
         self.warn_of_removals(&changed);
-        let round = Round { changed: &changed, open: &OpenFiles::new(), budget: u64::MAX };
+        // A signal may have torn the checkpoints. A shell reports one as a status above 128.
+        let keeps_earlier = end.status > 128 && !self.watch.look(Instant::now(), &open);
+        let round = Round { changed: &changed, open: &open, budget: u64::MAX };
         let conclude =
             |omissions: &[Omission]| ProgramEnd { failure: failure(omissions), ..end.clone() };
-        // Older versions of the missing files may be taking their room, until a save replaces them.
-        let mut may_gain_room = self.last_save.is_some();
-        loop {
-            self.copies.prepare_last_save();
-            let is_last = |omissions: &[Omission]| omissions.is_empty() || !may_gain_room;
-            let (omissions, _) = self.save(round, as_of, |it| is_last(it).then(|| conclude(it)))?;
-            if is_last(&omissions) {
-                let (strays, own): (Vec<_>, _) = omissions.into_iter().partition(|it| it.is_stray);
-                if !strays.is_empty() {
-                    self.warn("strays", &format!("these files are lost: {}", describe(&strays)));
-                }
-                return Ok(failure(&own));
+        self.copies.prepare_last_save();
+        let mut omissions = Vec::new();
+        if self.last_save.is_some() || self.copies.checkpoint_bytes().is_some() {
+            // The earlier save takes room until this one replaces it.
+            (omissions, _) = self.save(round, as_of, |_| None)?;
+            if !omissions.is_empty() {
+                self.uplink.poll_after(RELEASE_DELAY)?;
             }
-            may_gain_room = false;
-            self.uplink.poll_after(RELEASE_DELAY)?;
         }
+        let missing = omissions.iter().filter(|it| self.is_checkpoint(&it.path)).map(|it| it.bytes);
+        let room = 2 * spare_bytes() + self.copies.checkpoint_bytes().unwrap_or(0);
+        let is_short = !omissions.is_empty();
+        if (is_short || !keeps_earlier) && missing.sum::<u64>() <= room {
+            self.copies.drop_checkpoints();
+            if is_short {
+                self.save(round, as_of, |_| None)?;
+                self.uplink.poll_after(RELEASE_DELAY)?;
+            }
+        }
+        let (omissions, _) = self.save(round, as_of, |it| Some(conclude(it)))?;
+        let (strays, own): (Vec<_>, _) = omissions.into_iter().partition(|it| it.is_stray);
+        if !strays.is_empty() {
+            self.warn("strays", &format!("these files are lost: {}", describe(&strays)));
+        }
+        Ok(failure(&own))
+    }
+
+    fn is_checkpoint(&self, path: &Path) -> bool {
+        self.settings.checkpoints.iter().any(|checkpoint| path.starts_with(checkpoint))
     }
 
     fn warn_of_removals(&mut self, changed: &[ChangedPath]) {
@@ -275,13 +292,19 @@ impl<'a> Saver<'a> {
     ) -> anyhow::Result<(Vec<Omission>, u8)> {
         let of_tasks = fs::read(&self.warnings_file).unwrap_or_default();
         let of_tasks = String::from_utf8_lossy(&of_tasks);
+        let has_checkpoints = self.copies.checkpoint_bytes().is_some();
         let index = |omissions: &[Omission]| {
             let end = end(omissions);
             let mut warnings: Vec<_> = of_tasks.split_terminator('\0').map(String::from).collect();
             if end.is_none() && !omissions.is_empty() {
                 warnings.push(incomplete_save_warning(omissions));
             }
-            Index { warnings, is_in_place: self.is_in_place, end, ..Index::default() }
+            let checkpoint_paths = self.settings.checkpoints.clone();
+            let mut index = Index { checkpoint_paths, warnings, end, ..Index::default() };
+            index.is_in_place = self.is_in_place;
+            index.are_checkpoints_unsound = index.end.is_none()
+                || has_checkpoints && omissions.iter().any(|it| index.is_checkpoint(&it.path));
+            index
         };
         let (index, packs, omissions) = self.copies.save(round, index)?;
         let save = Save { index, as_of, is_final: end(&omissions).is_some() };

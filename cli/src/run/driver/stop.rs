@@ -1,21 +1,31 @@
 //! Ends the program of a cancelled job: first with SIGTERM, and after its grace with SIGKILL.
+//!
+//! All its processes get the signal and the grace. A shell dies of SIGTERM at once while its command
+//! may be saving, and `timeout` puts that command into a process group of its own.
 
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::orphans;
+
+/// Finding the program's processes reads all processes of the machine.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Stopper {
-    /// The program's process group.
-    group: Pid,
-    /// When it has got SIGTERM, and its grace.
+    /// The driver's own helpers.
+    spared: Vec<i32>,
+    /// When the program has got SIGTERM, and its grace.
     stop: Option<(Instant, Duration)>,
+    /// When processes were last found.
+    found_at: Option<Instant>,
     pub(super) has_killed: bool,
 }
 
 impl Stopper {
-    pub(super) const fn new(group: Pid) -> Self {
-        Self { group, stop: None, has_killed: false }
+    pub(super) const fn new(spared: Vec<i32>) -> Self {
+        Self { spared, stop: None, found_at: None, has_killed: false }
     }
 
     /// Returns whether this order is the first. A later one may shorten the grace.
@@ -23,21 +33,32 @@ impl Stopper {
         let is_first = self.stop.is_none();
         self.stop.get_or_insert_with(|| (Instant::now(), grace)).1 = grace;
         if is_first && !grace.is_zero() {
-            _ = kill_process_group(self.group, Signal::TERM);
             // A stopped process would not run its handler.
-            _ = kill_process_group(self.group, Signal::CONT);
+            self.signal_all(&[Signal::TERM, Signal::CONT]);
         }
         is_first
     }
 
-    /// Kills the program if its grace is over, and returns whether it is still using that. A shell
-    /// dies of the signal at once, while its command may be saving.
+    /// Kills the program if its grace is over, and returns whether it is still using that.
     pub(super) fn enforce(&mut self) -> bool {
         let Some((since, grace)) = self.stop.filter(|_| !self.has_killed) else { return false };
         if since.elapsed() >= grace {
-            self.has_killed = kill_process_group(self.group, Signal::KILL).is_ok();
+            self.has_killed = self.signal_all(&[Signal::KILL]);
             return false;
         }
-        test_kill_process_group(self.group).is_ok()
+        if self.found_at.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL) {
+            self.found_at = self.signal_all(&[]).then(Instant::now);
+        }
+        self.found_at.is_some()
+    }
+
+    /// Returns whether the program has any process.
+    fn signal_all(&self, signals: &[Signal]) -> bool {
+        let mut all = orphans::descendants();
+        all.retain(|process| !self.spared.contains(process));
+        for process in all.iter().filter_map(|id| Pid::from_raw(*id)) {
+            signals.iter().for_each(|signal| _ = kill_process(process, *signal));
+        }
+        !all.is_empty()
     }
 }

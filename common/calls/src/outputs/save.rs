@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
 use std::io::{self, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use allhands_common::blob::BlobRef;
@@ -18,6 +18,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::outputs::Entry;
 use allhands_common::time::ClusterTime;
+use allhands_common::wire::folder::Attributes;
 use allhands_common::wire::saves::ProgramEnd;
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +46,10 @@ pub struct Index {
     pub packs: BTreeMap<u32, BlobRef>,
     /// The pages of all that the program has changed, as it was found.
     pub pages: Vec<Extent>,
+    /// The paths of `--checkpoints`.
+    pub checkpoint_paths: Vec<OsString>,
+    /// Whether `pages` may have those torn, or only some of them.
+    pub are_checkpoints_unsound: bool,
     pub checkpoints: Option<Checkpoints>,
     /// For whoever collects the files.
     pub warnings: Vec<String>,
@@ -56,11 +61,18 @@ pub struct Index {
 /// The paths of `--checkpoints`, as they were when they were last found quiet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoints {
-    pub paths: Vec<OsString>,
     pub as_of: ClusterTime,
     pub pages: Vec<Extent>,
-    /// Each symbolic link with its target. They serve only the program's next start.
-    pub links: Vec<(OsString, OsString)>,
+    pub layout: Layout,
+}
+
+/// All directories and symbolic links among the checkpoints, whether changed or not. They serve only
+/// the program's next start.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    pub directories: BTreeMap<OsString, Attributes>,
+    /// The values are the targets.
+    pub links: BTreeMap<OsString, OsString>,
 }
 
 /// A file, a directory or a removal.
@@ -110,6 +122,11 @@ fn join(extents: &[Extent]) -> Vec<Extent> {
 }
 
 impl Index {
+    /// Whether `path` is one of the checkpoints, or lies in one.
+    pub fn is_checkpoint(&self, path: &Path) -> bool {
+        self.checkpoint_paths.iter().any(|checkpoint| path.starts_with(checkpoint))
+    }
+
     /// # Errors
     /// The blob is lost or damaged.
     pub fn read(blob: BlobRef, find: FindArchive<'_>) -> Result<Self, Cause> {

@@ -12,7 +12,6 @@ use allhands_store::attributes;
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 use allhands_store::tree::under_root;
 
-use super::baseline::has_set_time;
 use super::ledger::Circumstances;
 use super::{Layout, current, lock};
 use crate::full_disk::{self, DiskWatch};
@@ -59,9 +58,7 @@ fn examine(
         // The log of a database is listed as removed even if there never was one.
         None if is_stray || time_at_start.is_none() && !layout.is_shared(&path) => return None,
         None => Attributes { mode: 0, modified: None },
-        Some(stat) if stat.is_dir() && !has_set_time(stat) => {
-            Attributes { modified: None, ..attributes::of(stat) }
-        }
+        // A directory keeps its time too, by which programs find their latest checkpoint.
         Some(stat) if stat.is_dir() || stat.is_file() => attributes::of(stat),
         Some(_) => return None,
     };

@@ -109,8 +109,8 @@ impl Program {
 
     fn copy_checkpoints(&mut self, is_unchanged: bool) -> bool {
         let round = Round { changed: &self.changed(), open: &OpenFiles::new(), budget: u64::MAX };
-        let (paths, pages, links) = Default::default();
-        let checkpoints = Checkpoints { paths, as_of: ClusterTime(0), pages, links };
+        let (pages, layout) = Default::default();
+        let checkpoints = Checkpoints { as_of: ClusterTime(0), pages, layout };
         matches!(self.copies.copy_checkpoints(checkpoints, round, || is_unchanged), Ok(Ok(true)))
     }
 
