@@ -9,7 +9,8 @@
 //! | `attempt` | runs the program once, and reports its end |
 //! | `surroundings`, `guard`, `stop` | build its command, and end its processes |
 //! | `uplink`, `reporter` | talk to the leader, and send it the output |
-//! | `saver`, `quiet` | decide when files are saved, and when checkpoints are whole |
+//! | `schedule`, `quiet` | decide when files are saved, and when checkpoints are whole |
+//! | `saver` | makes each save, and has the job keep it |
 //! | `copies`, `packs`, `worker_store` | copy the files that have changed into blobs |
 //! | `restore` | gives a new start its checkpoints |
 //! | `leftovers` | finds what cannot come back |
@@ -23,6 +24,7 @@ mod quiet;
 mod reporter;
 mod restore;
 mod saver;
+mod schedule;
 mod stop;
 mod surroundings;
 mod uplink;

@@ -193,10 +193,12 @@ impl<'a> Follower<'a> {
     pub(super) async fn look(&mut self) -> anyhow::Result<Files> {
         let job = self.job;
         ensure!(self.has_saves, "`--now` needs release 0.1.5 or later on all coordinators");
-        let asked = self.read_program(AFTER_ALL, None).await?.now;
+        let mut asked = self.read_program(AFTER_ALL, None).await?.now;
         let mut notice_at = Some(Instant::now() + WAIT_NOTICE_DELAY);
         loop {
             let page = self.read_program(AFTER_ALL, Some(asked)).await?;
+            // A new leader's clock goes on from the last entry of the log.
+            asked = asked.min(page.now);
             let is_new = page.save.is_some_and(|save| save.as_of >= asked);
             if let Some((_, why)) = page.failure.as_ref().filter(|it| it.0 >= asked && !is_new) {
                 bail!("job {job} cannot save its files: {why}");

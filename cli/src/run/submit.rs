@@ -1,9 +1,9 @@
 //! Makes the detached job of a program, and hands it over to the cluster.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{self, PathBuf};
+use std::path::{self, Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -20,8 +20,9 @@ use allhands_common::wire::driver::{
 use allhands_common::wire::history::without_middle;
 use allhands_common::wire::saves::SAVES_VARIABLE;
 use allhands_os::hex;
+use allhands_store::tree::is_system_path;
 use anyhow::{Context, bail, ensure};
-use rustix::fs::{FileType, fstat};
+use rustix::fs::{Access, FileType, access, fstat};
 
 use super::command::Program;
 use super::driver::{self, HAS_SAVES_VARIABLE, Launch, SaveSettings};
@@ -41,8 +42,8 @@ const SETTINGS: [&str; 7] = [
     "RUST_LOG",
 ];
 
-/// How many links the warning at the start names.
-const NAMED_LINKS_MAX: usize = 3;
+/// How many links or files the warnings at the start name.
+const NAMED_PATHS_MAX: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct Submission {
@@ -68,7 +69,8 @@ impl Submission {
         add_paths(&mut paths, args, &checkpoints)?;
         if paths.shared.is_empty() && paths.files.is_empty() {
             output::notice(
-                "allhands: the program sees only its code. `--share .` adds this folder",
+                "allhands: the program sees only its code. `--share .` adds this folder, also for \
+                 the files that its tasks write",
             );
         }
         add_checkpoints(&mut paths, &checkpoints)?;
@@ -76,6 +78,7 @@ impl Submission {
         warn_of_links(&resolved(&paths.shared)?, &writable);
         let collection = files::describe(&writable);
         add_own_folder(&mut paths, code)?;
+        warn_of_unsent_files(&args.command[1..], &paths)?;
         let own = vec![(DRIVER.into(), "1".into()), (COLLECTION_VARIABLE.into(), collection)];
         let mut variables = [variables, env, own].concat();
         variables.push((COMMAND_VARIABLE.into(), quote_command(&args.command)));
@@ -175,7 +178,7 @@ fn check_standard_input() -> anyhow::Result<()> {
 
 /// Otherwise this would show only when the program saves its results.
 fn warn_of_links(shared: &[PathBuf], writable: &[PathBuf]) {
-    for (link, target) in links::to_read_only_folders(shared, writable).iter().take(NAMED_LINKS_MAX)
+    for (link, target) in links::to_read_only_folders(shared, writable).iter().take(NAMED_PATHS_MAX)
     {
         let (link, target) = (output::quote_path(link), output::quote_path(target));
         output::notice(format_args!(
@@ -183,6 +186,29 @@ fn warn_of_links(shared: &[PathBuf], writable: &[PathBuf]) {
              folder. If it writes there, add `--share {target}`"
         ));
     }
+}
+
+/// The program may do without such a file in silence. One in `--outputs` is meant to be replaced.
+fn warn_of_unsent_files(arguments: &[OsString], paths: &NamedPaths) -> anyhow::Result<()> {
+    let sent = resolved(&[&paths.files[..], &paths.shared].concat())?;
+    let here = std::env::current_dir().unwrap_or_default();
+    let outputs = resolved(&paths.outputs)?;
+    let named: Vec<_> = sent.iter().chain(outputs.iter().filter(|it| **it != here)).collect();
+    let values =
+        arguments.iter().filter_map(|it| it.as_bytes().rsplit(|byte| *byte == b'=').next());
+    let is_unsent = |path: &&Path| {
+        let is_data = |it: &PathBuf| it.is_file() && access(it, Access::EXEC_OK).is_err();
+        let file = path.canonicalize().ok().filter(is_data);
+        file.is_some_and(|it| !is_system_path(&it) && !named.iter().any(|one| it.starts_with(one)))
+    };
+    let files = values.map(|value| Path::new(OsStr::from_bytes(value))).filter(is_unsent);
+    for file in files.take(NAMED_PATHS_MAX).map(output::quote_path) {
+        output::notice(format_args!(
+            "allhands: warning: the program does not see your file {file}. If it reads that, add \
+             `--files {file}`"
+        ));
+    }
+    Ok(())
 }
 
 fn add_paths(

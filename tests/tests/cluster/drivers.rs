@@ -560,6 +560,11 @@ pub(crate) fn flags_mean_the_folder_of_the_command() {
         let advice = format!("add `--share {}`", disk.directory.display());
         assert!(out == "input" && errors.contains(&advice), "{out}{errors}");
 
+        fs::write(user.project.directory.join("job.sh"), "echo $1").unwrap();
+        let (_, out, errors) = run(&mut user.allhands(&["run", "sh", "job.sh", "--data=in.txt"]));
+        assert!(out == "--data=in.txt\n" && errors.contains("add `--files in.txt`"), "{errors}");
+        assert_eq!(errors.matches("warning").count(), 1, "{errors}");
+
         let flags = ["--share", ".", "--share", disk.directory.to_str().unwrap()];
         let (code, _, errors) = run(&mut user.script(&flags, "echo saved >results/model"));
         assert!(code == Some(0) && !errors.contains("warning"), "{errors}");

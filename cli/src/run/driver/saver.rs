@@ -1,4 +1,4 @@
-//! Decides when a program's files are saved, and has the job keep each save.
+//! Makes the saves of a program's files, has the job keep them, and warns of what they lack.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -23,16 +23,11 @@ use serde::{Deserialize, Serialize};
 
 use super::copies::{Copies, Omission, OpenFiles, Round};
 use super::quiet::{OPEN_TO_QUIET_RATIO, Watch};
+use super::schedule::{Due, Schedule};
 use super::uplink::Uplink;
 use super::worker_store::WorkerStore;
 use crate::orphans;
 use crate::run::summary::{list, list_with};
-
-/// Saves that nobody has asked for take at most one part in this many of the program's time.
-const TIME_TO_SAVING_RATIO: u32 = 20;
-
-/// The interval on a worker that drains. A spot machine has about two minutes left.
-const DRAINING_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The longest pause between two questions for the copies of a save.
 const POLL_DELAY_MAX: Duration = Duration::from_millis(500);
@@ -95,48 +90,21 @@ impl<'a> Saver<'a> {
 
     /// Makes the saves that are due or wanted, until no more orders come.
     pub(super) fn serve(&mut self, all_orders: &Receiver<Orders>) {
-        let begun = Instant::now();
-        let mut busy = Duration::ZERO;
-        let (mut files_saved_at, mut checkpoints_saved_at) = (begun, None);
-        let (mut served, mut notice_at, mut looked_at) = (None, None, begun);
+        let SaveSettings { interval, quiet_time, .. } = self.settings;
+        let mut schedule = Schedule::new(Instant::now(), interval, quiet_time);
         while let Ok(orders) = all_orders.recv() {
             let orders = all_orders.try_iter().last().unwrap_or(orders);
-            let now = Instant::now();
-            notice_at = orders.is_draining.then(|| notice_at.unwrap_or(now));
-            let interval = match notice_at {
-                Some(_) => self.settings.interval.min(DRAINING_INTERVAL),
-                None => self.settings.interval,
-            };
-            let precedes_notice = |at| notice_at.is_some_and(|notice_at| at < notice_at);
-            let is_urgent = orders.wanted_as_of > served || precedes_notice(files_saved_at);
-            let are_checkpoints_urgent = notice_at.is_some()
-                && self.watch.unsaved_since.is_some()
-                && checkpoints_saved_at.is_none_or(precedes_notice);
-            let has_time = TIME_TO_SAVING_RATIO * busy <= begun.elapsed();
-            if !(has_time || is_urgent || are_checkpoints_urgent) {
-                continue;
+            let has_new = self.watch.unsaved_since.is_some();
+            let Some(due) = schedule.due(Instant::now(), &orders, has_new) else { continue };
+            let checkpoints = self.attend_to_checkpoints(due.checkpoints, orders.now);
+            let files = due.files || checkpoints;
+            if files && let Err(error) = self.save_meanwhile(&orders) {
+                let why = chain(&*error);
+                self.warn("failure", &format!("cannot save the files: {why}"));
+                // If this is refused, the attempt is over.
+                _ = self.uplink.report(SaveReport::Failed(orders.now, why));
             }
-            let is_due = |at: Instant| now.duration_since(at) >= interval || precedes_notice(at);
-            let are_files_due = is_urgent || has_time && is_due(files_saved_at);
-            if !are_files_due && now.duration_since(looked_at) < self.settings.quiet_time / 3 {
-                continue;
-            }
-            looked_at = now;
-            let are_checkpoints_due = are_files_due || checkpoints_saved_at.is_none_or(is_due);
-            let has_new_checkpoints = self.attend_to_checkpoints(are_checkpoints_due, orders.now);
-            if has_new_checkpoints {
-                checkpoints_saved_at = Some(Instant::now());
-            }
-            if has_new_checkpoints || are_files_due {
-                if let Err(error) = self.save_meanwhile(&orders) {
-                    let why = chain(&*error);
-                    self.warn("failure", &format!("cannot save the files: {why}"));
-                    // If this is refused, the attempt is over.
-                    _ = self.uplink.report(SaveReport::Failed(orders.now, why));
-                }
-                (files_saved_at, served) = (Instant::now(), Some(orders.now));
-            }
-            busy += now.elapsed();
+            schedule.record(Instant::now(), &orders, Due { files, checkpoints });
         }
     }
 
@@ -248,6 +216,7 @@ impl<'a> Saver<'a> {
                 self.uplink.poll_after(RELEASE_DELAY)?;
             }
         }
+        // The earlier checkpoints give way only if the new ones then fit.
         let missing = omissions.iter().filter(|it| self.is_checkpoint(&it.path)).map(|it| it.bytes);
         let room = 2 * spare_bytes() + self.copies.checkpoint_bytes().unwrap_or(0);
         let is_short = !omissions.is_empty();

@@ -259,8 +259,8 @@ impl Shell {
             }
             let wanted_saves = &mut self.driver_requests.wanted_saves;
             wanted_saves.retain(|job, _| self.state.driver(*job).is_some());
-            let wanted = wanted_saves.entry(job).or_insert(time.min(now));
-            *wanted = time.clamp(*wanted, now);
+            let wanted = wanted_saves.entry(job).or_insert(ClusterTime(0));
+            *wanted = time.min(now).max(*wanted);
         }
         let supervision = self.state.supervision(job);
         let with_saves = |output| ProgramPage {
