@@ -574,7 +574,8 @@ pub(crate) struct CancelArgs {
     /// How long the program of `allhands run` has between SIGTERM and SIGKILL [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, conflicts_with = "group")]
     pub(crate) grace: Option<Duration>,
-    /// Kill that program at once. Its files are still saved, unless you give this for the second time
+    /// Kill that program at once. Its files are still saved, unless you give this for the second
+    /// time
     #[arg(long, conflicts_with_all = ["group", "grace"])]
     pub(crate) kill: bool,
     #[command(flatten)]

@@ -34,7 +34,8 @@ pub(crate) struct RunArgs {
     /// twentieth of its time
     #[arg(long, value_name = "DURATION", default_value = "3m", value_parser = units::parse_nonzero_duration)]
     pub(crate) save_every: Duration,
-    /// A variable of this shell that the program and its tasks get, in addition to those of ALLHANDS_ENV
+    /// A variable of this shell that the program and its tasks get, in addition to those of
+    /// ALLHANDS_ENV
     #[arg(long, value_name = "NAME")]
     pub(crate) env: Vec<String>,
     /// Print the job's id and exit, as soon as the cluster no longer needs this machine

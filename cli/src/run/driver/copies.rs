@@ -94,7 +94,8 @@ impl<S: Store> Copies<S> {
     }
 
     /// Replaces the checkpoints by the paths of `round`, unless they have changed meanwhile, which
-    /// `is_unchanged` tells. Returns whether they were replaced, or else the files that are missing.
+    /// `is_unchanged` tells. Returns whether they were replaced, or else the files that are
+    /// missing.
     pub(super) fn copy_checkpoints(
         &mut self,
         checkpoints: Checkpoints,

@@ -1,8 +1,9 @@
-//! Tells when a program's checkpoints can be copied, so that no file is torn and all belong together.
+//! Tells when a program's checkpoints can be copied, so that no file is torn and all belong
+//! together.
 //!
-//! That is when none has changed for some seconds, and none is being written. A file that only grows
-//! is a log, and counts as unchanged. Whether it has really kept its beginning is checked once, after
-//! the copy.
+//! That is when none has changed for some seconds, and none is being written. A file that only
+//! grows is a log, and counts as unchanged. Whether it has really kept its beginning is checked
+//! once, after the copy.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

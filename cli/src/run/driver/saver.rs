@@ -38,8 +38,8 @@ const UNKEPT_TIME_MAX: Duration = Duration::from_secs(30);
 /// How long workers get to free the blobs of the previous save.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);
 
-/// The value of [`SAVES_VARIABLE`](allhands_common::wire::saves::SAVES_VARIABLE), and so a format on
-/// disk.
+/// The value of [`SAVES_VARIABLE`](allhands_common::wire::saves::SAVES_VARIABLE), and so a format
+/// on disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::run) struct SaveSettings {
     pub(in crate::run) interval: Duration,

@@ -94,8 +94,8 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// The seconds of an hour in which saves begin, if each takes `cost` seconds. `change` is called
-    /// with each second and its orders.
+    /// The seconds of an hour in which saves begin, if each takes `cost` seconds. `change` is
+    /// called with each second and its orders.
     fn saves(cost: u64, change: impl Fn(u64, &mut Orders)) -> Vec<u64> {
         let begun = Instant::now();
         let at = |second| begun + Duration::from_secs(second);

@@ -1,7 +1,7 @@
 //! Ends the program of a cancelled job: first with SIGTERM, and after its grace with SIGKILL.
 //!
-//! All its processes get the signal and the grace. A shell dies of SIGTERM at once while its command
-//! may be saving, and `timeout` puts that command into a process group of its own.
+//! All its processes get the signal and the grace. A shell dies of SIGTERM at once while its
+//! command may be saving, and `timeout` puts that command into a process group of its own.
 
 use std::time::{Duration, Instant};
 

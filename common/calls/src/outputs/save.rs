@@ -66,8 +66,8 @@ pub struct Checkpoints {
     pub layout: Layout,
 }
 
-/// All directories and symbolic links among the checkpoints, whether changed or not. They serve only
-/// the program's next start.
+/// All directories and symbolic links among the checkpoints, whether changed or not. They serve
+/// only the program's next start.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
     pub directories: BTreeMap<OsString, Attributes>,

@@ -22,7 +22,8 @@ use crate::Effect;
 const OFFERED: BatchId = BatchId(*b"the offered save");
 const CONFIRMED: BatchId = BatchId(*b"a confirmed save");
 
-/// What the state has of a driver besides its [`Driver`](super::Driver), which is a released format.
+/// What the state has of a driver besides its [`Driver`](super::Driver), which is a released
+/// format.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Supervision {
     /// When the latest attempt has got its credential, in milliseconds since 1970.
