@@ -181,7 +181,6 @@ RELEASED = [
     (np.arange(6).reshape(2, 3).T, "442f05586a183371" if IS_PICKLE_5 else "57eeabaa8bf48494"),
     (np.dtype("f4"), "7878c3d658a801c5" if IS_PICKLE_5 else "b6bffe6007e2b547"),
     (datetime.date(2020, 1, 2), "c6d88f1703503025"),
-    (functools.partial(math.pow, 2), "a043a4a149e336ea"),
     (collections.defaultdict(int, b=1, a=2), "c633b756684fa1fb"),
 ]
 
@@ -189,6 +188,11 @@ RELEASED = [
 @pytest.mark.parametrize(("value", "digest"), RELEASED)
 def test_cache_keys_are_the_same_as_in_the_previous_release(value, digest):
     assert key(value).digest[:16] == digest
+
+
+def test_key_of_a_partial_is_the_same_as_in_the_previous_release():
+    # A partial's pickle changes once its `__dict__` is read, as a pool does with those in globals.
+    assert key(functools.partial(math.pow, 2)).digest[:16] == "a043a4a149e336ea"
 
 
 def test_cache_key_of_a_lambda_covers_its_attributes_and_module_variables_it_reads():
