@@ -245,10 +245,18 @@ fn add_checkpoints(paths: &mut NamedPaths, checkpoints: &[PathBuf]) -> anyhow::R
             "`--checkpoints` takes no pattern such as {pattern:?}: name the folder of those files"
         );
     }
-    let writable = resolved(&paths.writable())?;
-    for path in checkpoints.iter().filter(|it| !writable.iter().any(|above| it.starts_with(above)))
-    {
-        if path.exists() { &mut paths.shared } else { &mut paths.outputs }.push(path.clone());
+    for path in checkpoints {
+        let is_in = |named: &[PathBuf]| {
+            resolved(named).map(|all| all.iter().any(|above| path.starts_with(above)))
+        };
+        if path.exists() && !is_in(&paths.shared)? {
+            // The same path as an output would hide it.
+            let is_other = |it: &PathBuf| it.canonicalize().ok().as_ref() != Some(path);
+            paths.outputs.retain(is_other);
+            paths.shared.push(path.clone());
+        } else if !is_in(&paths.writable())? {
+            paths.outputs.push(path.clone());
+        }
     }
     Ok(())
 }

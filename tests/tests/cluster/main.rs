@@ -140,6 +140,8 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         saves::cancelled_program_gets_a_signal_and_leaves_its_files,
         saves::program_goes_on_from_its_checkpoints,
         saves::new_start_finds_the_folders_links_and_times_of_its_checkpoints,
+        saves::new_job_finds_the_checkpoints_that_were_collected,
+        saves::worker_that_sees_the_folder_discards_no_checkpoints,
         saves::torn_or_oversized_checkpoint_costs_no_whole_one,
         saves::notice_saves_at_once_and_a_lost_job_leaves_its_last_save,
         saves::files_beside_the_folder_are_kept_apart,

@@ -9,7 +9,7 @@ use rustix::process::Pid;
 
 use crate::drivers::{User, WAIT, assert_refused, files_in, has_ended};
 use crate::laptop::with_both_kinds_of_workers;
-use crate::support::{Dev, allhands, eventually, kill_9, output, run};
+use crate::support::{Again, Dev, allhands, eventually, kill_9, output, run};
 
 /// Saves come often, and need little quiet.
 const CHECKPOINTS: [&str; 4] =
@@ -160,6 +160,43 @@ pub(crate) fn new_start_finds_the_folders_links_and_times_of_its_checkpoints() {
             output(user.project.enter(Command::new("sh")).args(["-c", "cd all/ckpt; ls -dt ?"]));
         assert_eq!(by_time, "y\nb\nz\n");
     }
+}
+
+pub(crate) fn new_job_finds_the_checkpoints_that_were_collected() {
+    with_both_kinds_of_workers(|dev, _| {
+        for flag in
+            ["--name=plain", "--outputs=out", "--outputs=out/ckpt", "--files=.", "--share=."]
+        {
+            let user = User::new(dev);
+            let script = "mkdir -p out/ckpt; echo >>out/ckpt/epochs";
+            for _ in 0..2 {
+                output(&mut user.script(&["--checkpoints=out/ckpt", flag], script));
+            }
+            assert_eq!(user.read("out/ckpt/epochs"), "\n\n", "{flag}");
+        }
+    });
+}
+
+pub(crate) fn worker_that_sees_the_folder_discards_no_checkpoints() {
+    let Some(dev) = Dev::start_hidden(&["--coordinators", "1", "--workers", "2"]) else { return };
+    let user = User::new(&dev);
+    let job = detach(&user, &CHECKPOINTS, &format!("echo 90 >>ckpt; {WAIT}"));
+    user.take_pid("worker");
+    save_checkpoints(&user, &job);
+    let names = ["worker-1", "worker-2"];
+    names.iter().for_each(|name| kill_9(dev.pid(name)));
+    let _seeing = names.map(|name| start_seeing(&dev, name));
+    assert_refused(&mut user.allhands(&["collect", &job]), "sees its folder itself");
+    assert_eq!(user.read("ckpt"), "90\n");
+}
+
+/// Starts a worker of a hidden cluster again, so that it sees the user's files.
+fn start_seeing(dev: &Dev, name: &str) -> Again {
+    let addresses = fs::read_to_string(dev.dir().join("cluster")).unwrap();
+    let mut worker = allhands(["worker", "--name", name, "--coordinators", addresses.trim()]);
+    worker.arg("--identity").arg(dev.dir().join(name));
+    worker.arg("--dir").arg(dev.dir().join("data").join(name));
+    Again::start(&mut worker, &dev.dir().join(format!("{name}.log")))
 }
 
 pub(crate) fn torn_or_oversized_checkpoint_costs_no_whole_one() {

@@ -44,7 +44,12 @@ pub(super) fn restore(orders: &Orders, root: Option<&Path>) -> anyhow::Result<Re
         }
         Err(cause) => anyhow::bail!("cannot fetch the program's last save: {cause}"),
     };
-    if let Some(((checkpoints, files), root)) = restored.checkpoints.as_ref().zip(root) {
+    if let Some((checkpoints, files)) = &restored.checkpoints {
+        // Starting without them would discard them, and the user's files are not ours to replace.
+        let root = root.context(
+            "the program cannot go on here: this worker sees its folder itself, which lacks the \
+             saved checkpoints. If no other worker takes the job, collect it and run it again",
+        )?;
         write(root, &index.checkpoint_paths, &checkpoints.layout, files, &packs)
             .context("cannot restore the checkpoints")?;
     }

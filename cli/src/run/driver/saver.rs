@@ -128,7 +128,8 @@ impl<'a> Saver<'a> {
         {
             let text = format!(
                 "the checkpoints are not being saved, because they never stay unchanged for {}. \
-                 The last change was to {}. Write them less often, or lower `--checkpoints-quiet`",
+                 The last change was to {}. If that is a log, open it for appending. Otherwise \
+                 write less often, or lower `--checkpoints-quiet`",
                 format_duration(quiet_time),
                 path.display()
             );
