@@ -32,6 +32,7 @@ mod run;
 mod saved_results;
 mod shutdown;
 mod systemd;
+mod tools;
 mod tunnel;
 mod worker;
 

@@ -38,6 +38,10 @@ pub(crate) struct RunArgs {
     /// ALLHANDS_ENV
     #[arg(long, value_name = "NAME")]
     pub(crate) env: Vec<String>,
+    /// A command that is sent with its libraries and comes first on PATH: one that the program
+    /// starts, or one of the system's that workers lack
+    #[arg(long, value_name = "NAME")]
+    pub(crate) tool: Vec<OsString>,
     /// Print the job's id and exit, as soon as the cluster no longer needs this machine
     #[arg(long)]
     pub(crate) detach: bool,

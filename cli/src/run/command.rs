@@ -1,39 +1,32 @@
-//! Finds out what a command line needs on a worker.
+//! Finds out how a command line starts on a worker. [`Tools`] says what goes with its command.
 //!
-//! | the command is | it runs with |
-//! |---|---|
-//! | Python, or a script for it | its environment, which Python [describes](DESCRIBE) itself |
-//! | one of the system's, such as `sh` | the worker's own of that name |
-//! | another script | that file |
-//! | any other file | that file, and the shared libraries that it links |
-//!
-//! The two in the middle may start Python, so they get the one on `PATH` if that has allhands.
+//! A Python that has allhands, or a script for it, [describes](DESCRIBE) its environment itself, so
+//! that its tasks can use the same copy. A command of the system or another script may start Python,
+//! so they get the one on `PATH` if that has allhands.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
-use std::io::{BufRead, BufReader, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{self, Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use allhands::interpreter::{RootKind, Selection, trees};
+use allhands::interpreter::RootKind;
 use allhands_common::options::variables::{LIBRARIES_TREE, PYTHON_TREE, Variables};
 use anyhow::{Context, bail, ensure};
-use rustix::fs::{Access, access};
 use serde::Deserialize;
 
 use super::driver::Executable;
+use crate::tools::lookup::{self, Interpreter, is_python};
+use crate::tools::{ALLHANDS, Entry, START_SCRIPT, Tools, register};
 
 const DESCRIBE: &str = "from allhands._driver import describe; describe()";
 
-const SYSTEM_DIRECTORIES: [&str; 4] = ["/bin", "/sbin", "/usr/bin", "/usr/sbin"];
-
-/// These run the script that their first argument names.
-const SHELLS: [&str; 4] = ["bash", "dash", "sh", "zsh"];
+/// These run the script that their first argument names, as Python does.
+const INTERPRETERS: [&str; 9] =
+    ["Rscript", "bash", "dash", "julia", "node", "perl", "ruby", "sh", "zsh"];
 
 /// Tools that build or install the real program, with what to write instead.
-const TOOLS: [(&str, &str); 6] = [
+const BUILDERS: [(&str, &str); 6] = [
     ("cargo", "cargo build --release && allhands run target/release/NAME"),
     ("conda", "conda run allhands run python …"),
     ("pipenv", "pipenv run allhands run python …"),
@@ -41,11 +34,6 @@ const TOOLS: [(&str, &str); 6] = [
     ("poetry", "poetry run allhands run python …"),
     ("uv", "uv run allhands run python …"),
 ];
-
-/// The start script of anything but Python. See [`super::driver`].
-const START_SCRIPT: &str = r#"[ -z "${ALLHANDS_LIBRARIES_TREE_ERROR:-}" ] || { echo "$ALLHANDS_LIBRARIES_TREE_ERROR" >&2; exit 78; }
-exec cat /proc/self/environ
-"#;
 
 #[derive(Debug)]
 pub(super) struct Program {
@@ -59,6 +47,8 @@ pub(super) struct Program {
     pub(super) is_portable: bool,
     /// The variables that name its trees.
     pub(super) variables: Variables,
+    /// Whether a worker before 0.1.5 would start it without something that it needs.
+    pub(super) has_tools: bool,
 }
 
 /// A program that needs nothing of this machine.
@@ -72,6 +62,7 @@ impl Default for Program {
             start_script: START_SCRIPT.into(),
             is_portable: true,
             variables: Variables::new(),
+            has_tools: false,
         }
     }
 }
@@ -90,38 +81,65 @@ struct PythonDescription {
 }
 
 impl Program {
-    pub(super) fn find(command: &[OsString]) -> anyhow::Result<Self> {
+    /// `tools` are the further commands that the program starts.
+    pub(super) fn find(command: &[OsString], mut tools: Tools) -> anyhow::Result<Self> {
         let (typed, arguments) = command.split_first().context("no command is given")?;
+        let arguments = arguments.to_vec();
+        if Path::new(typed).ends_with(ALLHANDS) {
+            let (name, executable) = (ALLHANDS.into(), Executable::OfWorker(ALLHANDS.into()));
+            let program = Self { name, executable, arguments, has_tools: true, ..Self::default() };
+            return program.with(tools);
+        }
         let path = find_executable(typed)?;
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if let Some((_, instead)) = TOOLS.iter().find(|(tool, _)| *tool == name) {
+        if let Some((_, instead)) = BUILDERS.iter().find(|(builder, _)| *builder == name) {
             bail!("cannot run {name} on workers, which lack what it needs. Write `{instead}`");
         }
+        if is_python(&path) && has_allhands(&path) {
+            return Self::python(&path, arguments)?.with(tools);
+        }
+        if let Some((python, options)) = python_of_script(&path)
+            && has_allhands(&python)
+        {
+            let arguments = options.into_iter().chain([path.into()]).chain(arguments);
+            return Self::python(&python, arguments.collect())?.with(tools);
+        }
+        let entry = tools.add_program(typed, &path);
+        let (executable, mut program) = match entry
+            .with_context(|| format!("cannot send {name}"))?
+        {
+            Entry::Binary => return Self::native(name, path::absolute(path)?, typed, arguments),
+            Entry::Tool(launcher) => (Executable::OfWorker(launcher), Self::default()),
+            Entry::OfWorker(own) => (Executable::OfWorker(own), Self::with_active_python()?),
+            Entry::Script => (Executable::Script(path.clone().into()), Self::with_active_python()?),
+        };
+        if is_python(&path) || INTERPRETERS.contains(&name.as_str()) {
+            let script = arguments.first().map(Path::new).filter(|script| script.is_file());
+            program.code.extend(script.map(path::absolute).transpose()?);
+        }
         if is_python(&path) {
-            return Self::python(&path, arguments.to_vec());
+            // Through a pipe, Python would print only every few thousand bytes.
+            program.variables.push(("PYTHONUNBUFFERED".into(), "1".into()));
         }
-        if let Some((python, options)) = python_of_script(&path) {
-            let arguments = options.into_iter().chain([path.into()]).chain(arguments.to_vec());
-            return Self::python(&find_executable(&python)?, arguments.collect());
+        Self { name, executable, arguments, ..program }.with(tools)
+    }
+
+    fn with(mut self, mut tools: Tools) -> anyhow::Result<Self> {
+        let needs = tools.needs()?;
+        self.variables.extend(needs.variables);
+        self.code.extend(needs.files);
+        self.is_portable &= needs.is_portable;
+        self.has_tools |= tools.sends_any();
+        Ok(self)
+    }
+
+    fn with_active_python() -> anyhow::Result<Self> {
+        match lookup::find("python3".as_ref()) {
+            Some(python) if has_allhands(&python) => {
+                Self::python(&python, vec!["-c".into(), "".into()])
+            }
+            Some(_) | None => Ok(Self::default()),
         }
-        let is_of_system =
-            path.parent().is_some_and(|it| SYSTEM_DIRECTORIES.iter().any(|one| it == *one));
-        let (executable, code) = if is_of_system {
-            let script = arguments.first().filter(|_| SHELLS.contains(&name.as_str()));
-            let script = script.map(Path::new).filter(|script| script.is_file());
-            (Executable::OfWorker(typed.clone()), script.map(path::absolute).transpose()?)
-        } else if first_line(&path).is_some_and(|line| line.starts_with("#!")) {
-            (Executable::Script(path.clone().into()), Some(path::absolute(path)?))
-        } else {
-            return Self::native(name, path::absolute(path)?, typed, arguments.to_vec());
-        };
-        let python = find_executable("python3".as_ref()).ok().filter(|it| has_allhands(it));
-        let mut program = match python {
-            Some(python) => Self::python(&python, vec!["-c".into(), "".into()])?,
-            None => Self::default(),
-        };
-        program.code.extend(code);
-        Ok(Self { name, executable, arguments: arguments.to_vec(), ..program })
     }
 
     fn native(
@@ -147,11 +165,6 @@ impl Program {
         let shown = python.display();
         let described = described.output().with_context(|| format!("cannot start {shown}"))?;
         let errors = String::from_utf8_lossy(&described.stderr);
-        ensure!(
-            !errors.contains("No module named 'allhands") && !errors.contains("option: -P"),
-            "{shown} lacks allhands {}: install it there, or activate the program's environment",
-            env!("CARGO_PKG_VERSION")
-        );
         ensure!(described.status.success(), "{}", errors.trim());
         // The environment's hooks may have printed before.
         let line = described.stdout.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
@@ -170,29 +183,24 @@ impl Program {
             variables.push((PYTHON_TREE.into(), register(roots)?));
         }
         let executable = Executable::Python { script_argument };
-        Ok(Self { name, executable, arguments, code, start_script, is_portable, variables })
+        let has_tools = false;
+        Ok(Self {
+            name,
+            executable,
+            arguments,
+            code,
+            start_script,
+            is_portable,
+            variables,
+            has_tools,
+        })
     }
 }
 
-/// Registers a tree of `roots` and the libraries that they link. Returns its stamp.
-fn register(roots: impl IntoIterator<Item = (PathBuf, RootKind)>) -> anyhow::Result<String> {
-    let roots = roots.into_iter().map(|(path, kind)| (path.into(), kind)).collect();
-    let search = std::env::var_os("LD_LIBRARY_PATH").unwrap_or_default();
-    let library_path = Some(std::env::split_paths(&search).map(Into::into).collect());
-    Ok(trees::environment(Selection { roots, library_path })?)
-}
-
-/// Finds a command as a shell does.
 fn find_executable(name: &OsStr) -> anyhow::Result<PathBuf> {
-    let is_executable = |path: &PathBuf| path.is_file() && access(path, Access::EXEC_OK).is_ok();
     let shown = name.display();
-    if name.as_bytes().contains(&b'/') {
-        let path = Some(PathBuf::from(name)).filter(is_executable);
-        return path.with_context(|| format!("{shown} is no executable file"));
-    }
-    let search = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&search).map(|it| it.join(name)).find(is_executable);
-    found.with_context(|| match Path::new(name).extension() {
+    lookup::find(name).with_context(|| match Path::new(name).extension() {
+        _ if lookup::is_path(name) => format!("{shown} is no executable file"),
         Some(extension) if extension == "py" && !name.as_bytes().contains(&b' ') => {
             format!("{shown} is no command: write `python {shown}`")
         }
@@ -205,29 +213,18 @@ fn find_executable(name: &OsStr) -> anyhow::Result<PathBuf> {
     })
 }
 
-fn is_python(path: &Path) -> bool {
-    let version = path.file_name().and_then(|name| name.to_str()?.strip_prefix("python"));
-    version
-        .is_some_and(|it| it.trim_end_matches('t').chars().all(|c| c == '.' || c.is_ascii_digit()))
-}
-
 fn has_allhands(python: &Path) -> bool {
     let mut import = Command::new(python);
     import.args(["-P", "-c", "import allhands._driver"]).stdin(Stdio::null());
     import.output().is_ok_and(|ended| ended.status.success())
 }
 
-fn first_line(file: &Path) -> Option<String> {
-    let mut line = String::new();
-    BufReader::new(File::open(file).ok()?.take(4096)).read_line(&mut line).ok()?;
-    Some(line)
-}
-
 /// The Python that the first line of `script` names, and its options.
-fn python_of_script(script: &Path) -> Option<(OsString, Vec<OsString>)> {
-    let line = first_line(script)?;
-    let words = line.strip_prefix("#!")?.split_whitespace();
+fn python_of_script(script: &Path) -> Option<(PathBuf, Vec<OsString>)> {
+    let Interpreter { path, option } = Interpreter::of(script)?;
+    let option = option.unwrap_or_default();
+    let words = path.to_str().into_iter().chain(option.to_str()?.split_whitespace());
     let mut words = words.skip_while(|word| word.ends_with("/env") || *word == "-S");
     let python = words.next().filter(|word| is_python(word.as_ref()))?;
-    Some((python.into(), words.map(Into::into).collect()))
+    Some((lookup::find(python.as_ref())?, words.map(Into::into).collect()))
 }

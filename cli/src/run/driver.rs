@@ -33,7 +33,7 @@ mod worker_store;
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::OnceLock;
 
 use allhands::interpreter::{self, Alias, Function, Hooks, Script};
@@ -42,6 +42,7 @@ use allhands_common::codec;
 use allhands_common::net::identity::IdentityFiles;
 use allhands_common::net::random;
 use allhands_common::wire::driver::{CREDENTIAL_VARIABLE, Credential, Restart, WARNINGS_VARIABLE};
+use allhands_common::wire::executor::EXIT_CANNOT_RUN;
 use allhands_common::wire::saves::SAVES_VARIABLE;
 use allhands_os::hex;
 use allhands_os::observe::unobserved;
@@ -50,15 +51,16 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
 
+use crate::tools::{self, CommandVariables};
 use reporter::Reporter;
 pub(super) use saver::SaveSettings;
 use uplink::Uplink;
 
-/// Tells the start script that this worker restores checkpoints.
+/// Tells the start script that this worker restores checkpoints, and starts tools.
 pub(super) const HAS_SAVES_VARIABLE: &str = "ALLHANDS_DRIVER_HAS_SAVES";
 
-/// What the start script has printed.
-static START_VARIABLES: OnceLock<Vec<u8>> = OnceLock::new();
+/// What the start script has printed, and what the tools have added.
+static START_VARIABLES: OnceLock<CommandVariables> = OnceLock::new();
 
 static HOOKS: Hooks = Hooks { forget: |_| {}, locked: |tasks| tasks(), installation: Vec::new };
 
@@ -119,10 +121,14 @@ pub(super) fn register_reader() {
 
 /// Turns a worker's helper into the executor of a driver. Returns only if that fails.
 pub(crate) fn drive(mut start_script: Command) -> String {
-    match start_script.env(HAS_SAVES_VARIABLE, "1").stdin(Stdio::null()).output() {
-        Ok(ended) if ended.status.success() => START_VARIABLES.get_or_init(|| ended.stdout),
-        Ok(ended) => return String::from_utf8_lossy(&ended.stderr).trim().into(),
-        Err(error) => return format!("cannot execute the program's start script: {error}"),
+    start_script.env(HAS_SAVES_VARIABLE, "1");
+    match tools::start(start_script) {
+        Ok(variables) => START_VARIABLES.get_or_init(|| variables),
+        Err(refusal) => {
+            // With this code, the worker reports these words alone.
+            _ = writeln!(io::stderr(), "{}", chain(&*refusal));
+            exit(EXIT_CANNOT_RUN)
+        }
     };
     list_function("program".into());
     match interpreter::enter(&HOOKS) {
@@ -162,7 +168,7 @@ fn supervise(launch: &Launch) -> anyhow::Result<()> {
         reset_key: random::bytes()?,
     };
     identity.save().context("cannot save the program's credential")?;
-    let variables = START_VARIABLES.get().map_or(&[][..], Vec::as_slice);
+    let variables = START_VARIABLES.get().cloned().unwrap_or_default();
     let mut command =
         surroundings::command(launch, variables, &credential.coordinators, &identity.directory);
 

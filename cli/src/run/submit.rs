@@ -30,6 +30,7 @@ use super::{connect_as_program, files, links};
 use crate::args::RunArgs;
 use crate::operator::AdminClient;
 use crate::output;
+use crate::tools::Tools;
 
 /// The variables of this shell that allhands itself reads in a program.
 const SETTINGS: [&str; 7] = [
@@ -60,8 +61,16 @@ impl Submission {
     pub(super) fn new(args: &RunArgs) -> anyhow::Result<Self> {
         ensure!(!args.keep.is_zero(), "with `--keep 0s`, the program's files would be lost");
         check_standard_input()?;
-        let Program { name, executable, arguments, code, start_script, is_portable, variables } =
-            Program::find(&args.command)?;
+        let Program {
+            name,
+            executable,
+            arguments,
+            code,
+            start_script,
+            is_portable,
+            variables,
+            has_tools,
+        } = Program::find(&args.command, Tools::new(&args.tool)?)?;
         let EnvSettings { mut paths, env } = EnvSettings::from_env();
         paths.files.retain(|path| path.exists());
         let checkpoints =
@@ -95,7 +104,11 @@ impl Submission {
         let mut settings = program_settings(args)?;
         settings.push((ID_VARIABLE.into(), id.clone().into()));
         // With the id, a worker's refusal of this script concerns no other job.
-        let check = if checkpoints.is_empty() { String::new() } else { check_for_saves() };
+        let check = match (checkpoints.is_empty(), has_tools) {
+            (false, _) => check_for_release("--checkpoints"),
+            (true, true) => check_for_release("this command, with its tools,"),
+            (true, false) => String::new(),
+        };
         let text = format!("#!/bin/sh\n# {id}\n{check}{start_script}");
         let (interval, quiet_time) = (args.save_every, args.checkpoints_quiet);
         let checkpoints = checkpoints.into_iter().map(Into::into).collect();
@@ -261,9 +274,9 @@ fn add_checkpoints(paths: &mut NamedPaths, checkpoints: &[PathBuf]) -> anyhow::R
     Ok(())
 }
 
-/// The line with which a start script refuses a worker that would not restore checkpoints.
-fn check_for_saves() -> String {
-    let why = "--checkpoints needs a worker of release 0.1.5 or later: upgrade this one";
+/// The line with which a start script refuses a worker that knows neither checkpoints nor tools.
+fn check_for_release(feature: &str) -> String {
+    let why = format!("{feature} needs a worker of release 0.1.5 or later: upgrade this one");
     format!("[ -n \"${{{HAS_SAVES_VARIABLE}:-}}\" ] || {{ echo '{why}' >&2; exit 78; }}\n")
 }
 

@@ -1,7 +1,6 @@
 //! Builds the program's command: with a task's directory and variables, but none that would make it
 //! take itself for a task.
 
-use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
@@ -15,31 +14,36 @@ use allhands_common::options::variables::{
 use allhands_common::wire::driver::CHECKPOINTS_VARIABLE;
 use allhands_common::wire::executor::SOCKET_VARIABLE;
 use allhands_originals::COPY_VARIABLE;
+use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_store::tree::under_root;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::leftovers::workspace_root;
 use super::{Executable, Launch};
+use crate::tools::{ALLHANDS, CommandVariables, INHERITANCE_VARIABLE};
 
 /// Python's start script sets this to its interpreter.
 const INTERPRETER_VARIABLE: &str = "ALLHANDS_DRIVER_INTERPRETER";
 
 /// Of our own variables, those that the program gets from the start script.
-const KEPT: [&str; 3] =
-    ["ALLHANDS_DRIVER_ENVIRONMENT", "ALLHANDS_ENVIRONMENTS", "ALLHANDS_START_SECONDS"];
+const KEPT: [&str; 4] = [
+    "ALLHANDS_DRIVER_ENVIRONMENT",
+    "ALLHANDS_ENVIRONMENTS",
+    "ALLHANDS_START_SECONDS",
+    INHERITANCE_VARIABLE,
+];
 
 /// The settings that list paths.
 const PATH_LISTS: [&str; 5] =
     ["ALLHANDS_SHARE", "ALLHANDS_FILES", "ALLHANDS_OUTPUTS", CHECKPOINTS_VARIABLE, "PYTHONPATH"];
 
-/// `start_variables` is what the start script has printed.
+/// `variables` are those of the start script and the tools.
 pub(super) fn command(
     Launch { executable, arguments, settings }: &Launch,
-    start_variables: &[u8],
+    mut variables: CommandVariables,
     coordinators: &str,
     identity: &Path,
 ) -> Command {
-    let mut variables = parse_variables(start_variables);
     let mut arguments = arguments.clone();
     let mut command = match executable {
         Executable::Python { script_argument } => {
@@ -47,7 +51,7 @@ pub(super) fn command(
                 *script = on_worker(script.as_ref()).into();
             }
             Command::new(
-                variables.get(OsStr::new(INTERPRETER_VARIABLE)).copied().unwrap_or_default(),
+                variables.get(OsStr::new(INTERPRETER_VARIABLE)).cloned().unwrap_or_default(),
             )
         }
         Executable::Sent { path, typed } => {
@@ -56,11 +60,16 @@ pub(super) fn command(
             command
         }
         Executable::Script(path) => Command::new(on_worker(path.as_ref())),
+        Executable::OfWorker(name) if name == ALLHANDS => {
+            let mut command = Command::new(OWN_EXECUTABLE);
+            command.arg0(name);
+            command
+        }
         Executable::OfWorker(name) => Command::new(name),
     };
     if variables.contains_key(OsStr::new(INTERPRETER_VARIABLE)) {
         // Through a pipe, Python would print only every few thousand bytes.
-        variables.insert("PYTHONUNBUFFERED".as_ref(), "1".as_ref());
+        variables.insert("PYTHONUNBUFFERED".into(), "1".into());
     }
     variables.retain(|name, _| {
         !name.as_bytes().starts_with(b"ALLHANDS_") || KEPT.iter().any(|kept| name == kept)
@@ -85,14 +94,6 @@ pub(super) fn command(
     raise_stack_limit();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
-}
-
-fn parse_variables(printed: &[u8]) -> BTreeMap<&OsStr, &OsStr> {
-    let entries = printed.split(|byte| *byte == 0).filter_map(|entry| {
-        let (name, value) = entry.split_at(entry.iter().position(|byte| *byte == b'=')?);
-        Some((OsStr::from_bytes(name), OsStr::from_bytes(&value[1..])))
-    });
-    entries.collect()
 }
 
 /// The directory that stands for `/` in a tree.

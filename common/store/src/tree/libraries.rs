@@ -111,6 +111,14 @@ impl LoaderSearchPath {
     }
 }
 
+/// The canonical directories in which the loader looks for any file's libraries, given this
+/// `LD_LIBRARY_PATH`.
+pub fn searched_directories(library_path: &[OsString]) -> Vec<PathBuf> {
+    let loader = LoaderSearchPath::new(library_path);
+    let all = loader.library_path.iter().chain(&loader.system_directories);
+    all.filter_map(|directory| directory.path.canonicalize().ok()).collect()
+}
+
 /// The `RPATH` that the file at `path` passes on to its libraries: its own entries, followed by the
 /// `inherited` ones.
 pub(super) fn rpath_for_dependencies(

@@ -10,7 +10,7 @@ use allhands_common::net::random;
 use allhands_os::glibc;
 use allhands_store::folder::split_tree_id;
 use allhands_store::tree::scan::{Scan, scan, scan_libraries};
-use allhands_store::tree::{Selection, digest, stamp};
+use allhands_store::tree::{Kind, Selection, digest, stamp};
 
 use super::folders::Folder;
 use crate::progress::Progress;
@@ -40,7 +40,8 @@ impl TreeSource {
     pub(super) fn display_name(&self) -> &'static str {
         match &self.origin {
             Origin::Environment(selection) if selection.roots.len() == 1 => "the executable",
-            Origin::Environment(_) => "the Python environment",
+            Origin::Environment(selection) if has_python(selection) => "the Python environment",
+            Origin::Environment(_) => "the tools",
             Origin::Libraries(_) => "the shared libraries",
             Origin::Folder(..) => "the files",
         }
@@ -68,6 +69,10 @@ impl TreeSource {
         };
         scanned.as_ref().map_err(String::clone)
     }
+}
+
+fn has_python(selection: &Selection) -> bool {
+    selection.roots.iter().any(|(_, kind)| *kind == Kind::StandardLibrary)
 }
 
 /// Registers a Python environment without scanning it. Returns its stamp, a string that identifies

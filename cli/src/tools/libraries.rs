@@ -1,0 +1,65 @@
+//! Finds the shared libraries of a tool, and registers the tree that has them.
+
+use std::ffi::OsString;
+use std::path::{self, Path, PathBuf};
+
+use allhands::interpreter::{RootKind, Selection, trees};
+use allhands_store::tree::scan::scan;
+use allhands_store::tree::{is_system_path, libraries};
+
+/// Where one executable finds the libraries that are not the system's.
+#[derive(Debug)]
+pub(super) struct Libraries {
+    /// All their directories.
+    pub(super) directories: Vec<OsString>,
+    /// Those that it finds by an absolute path.
+    pub(super) named_directories: Vec<OsString>,
+    /// The files that it finds from its own place, through `$ORIGIN`.
+    pub(super) beside: Vec<PathBuf>,
+}
+
+impl Libraries {
+    pub(super) fn of(executable: &Path) -> anyhow::Result<Self> {
+        let scanned = scan(&selection([(executable.into(), RootKind::Installed)]))?;
+        let mut named_directories = scanned.listing.library_directories;
+        named_directories.retain(|directory| !is_system_path(directory.as_ref()));
+        let itself = executable.canonicalize()?;
+        let files = scanned.packs.values().flatten().map(|file| file.path());
+        let links = scanned.listing.symlinks.iter().map(|(link, _)| Path::new(link));
+        let mut directories = named_directories.clone();
+        let mut beside = Vec::new();
+        for path in files.chain(links).filter(|path| path.is_file() && !is_system_path(path)) {
+            let directory = path.parent().unwrap_or(path).as_os_str().to_owned();
+            if path.canonicalize()? == itself || named_directories.contains(&directory) {
+                continue;
+            }
+            beside.push(path.to_owned());
+            if !directories.contains(&directory) {
+                directories.push(directory);
+            }
+        }
+        Ok(Self { directories, named_directories, beside })
+    }
+}
+
+/// Registers a tree of `roots` and the libraries that they link. Returns its stamp.
+pub(crate) fn register(
+    roots: impl IntoIterator<Item = (PathBuf, RootKind)>,
+) -> anyhow::Result<String> {
+    Ok(trees::environment(selection(roots))?)
+}
+
+/// The directories in which every command of this shell looks for libraries.
+pub(super) fn searched_directories() -> Vec<OsString> {
+    libraries::searched_directories(&library_path()).into_iter().map(Into::into).collect()
+}
+
+fn selection(roots: impl IntoIterator<Item = (PathBuf, RootKind)>) -> Selection {
+    let roots = roots.into_iter().map(|(path, kind)| (path.into(), kind)).collect();
+    Selection { roots, library_path: Some(library_path()) }
+}
+
+fn library_path() -> Vec<OsString> {
+    let list = std::env::var_os("LD_LIBRARY_PATH").unwrap_or_default();
+    std::env::split_paths(&list).flat_map(path::absolute).map(Into::into).collect()
+}
