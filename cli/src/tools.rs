@@ -238,7 +238,7 @@ impl Tools {
         if !is_loose || typed.is_absolute() && self.inheritance.is_none() {
             self.send(typed.as_os_str(), &absolute, false)?;
             self.plan.pin(format!(
-                "the path {} leads to nothing: put its folder on PATH, and write only its name",
+                "the path {} leads to nothing, unlike a name on PATH",
                 typed.display()
             ));
             // Only named files are found through `~`.
@@ -248,7 +248,7 @@ impl Tools {
         if let Some(interpreter) = interpreter {
             if self.add_interpreter(&interpreter, &absolute)?.is_some() {
                 self.plan.pin(format!(
-                    "the first line of {} leads to nothing: write `#!/usr/bin/env NAME` there",
+                    "the first line of {} leads to nothing, unlike `#!/usr/bin/env NAME`",
                     typed.display()
                 ));
             }

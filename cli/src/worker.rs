@@ -49,7 +49,7 @@ use anyhow::{Context, ensure};
 use rustix::system::uname;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::args::{User, WorkerArgs};
+use crate::args::{User, WORKER_NAME_VARIABLE, WorkerArgs};
 use crate::directory::{self, PRIVATE_MODE, TRAVERSABLE_MODE};
 use crate::launch::slurm;
 use crate::{join, shutdown, systemd};
@@ -58,7 +58,7 @@ use variables::Variables;
 /// The environment variable that passes this executable's path to executors, which search for
 /// Python in the same directory. An executor that runs as another user cannot read the path from
 /// `/proc`.
-const EXECUTABLE_PATH_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
+pub(crate) const EXECUTABLE_PATH_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
 
 /// Repeats the `PATH` that the operator gives to tasks, so that Python can tell it from a program's.
 const WORKER_PATH_VARIABLE: &str = "ALLHANDS_WORKER_PATH";
@@ -175,6 +175,7 @@ fn build_config(
     let users = task_users(command)?;
     variables
         .extend(std::env::current_exe().map(|path| (EXECUTABLE_PATH_VARIABLE.into(), path.into())));
+    variables.insert(WORKER_NAME_VARIABLE.into(), agent.name.clone().into());
     if let Some(path) = variables.get(OsStr::new("PATH")) {
         variables.insert(WORKER_PATH_VARIABLE.into(), path.clone());
     }

@@ -15,7 +15,8 @@ use std::process::{Command, Stdio};
 use allhands_common::net::random;
 use allhands_common::options::environment::{RELOCATION_REASON, SUBPROCESS_LIBRARY_PATH};
 use allhands_common::options::variables::{
-    LIBRARIES_TREE, tree_copy_variable, tree_libraries_variable, tree_root_variable,
+    LIBRARIES_TREE, tree_copy_variable, tree_error_variable, tree_libraries_variable,
+    tree_root_variable,
 };
 use allhands_os::hex;
 use allhands_store::tree::{is_system_path, under_root};
@@ -23,6 +24,8 @@ use anyhow::{Context, bail, ensure};
 
 use super::lookup::{find_in, is_executable};
 use super::plan::{self, INHERITANCE_VARIABLE, Inheritance, Launcher, PLAN_VARIABLE, Plan};
+use crate::args::WORKER_NAME_VARIABLE;
+use crate::worker::EXECUTABLE_PATH_VARIABLE;
 
 /// The start script of anything but Python, after its first line. It prints the variables that the
 /// shell was given, since a shell drops those with odd names, such as exported functions.
@@ -65,12 +68,16 @@ fn parse_variables(printed: &[u8]) -> CommandVariables {
 
 fn prepare(plan: &Plan, tree: &Tree, variables: &mut CommandVariables) -> anyhow::Result<()> {
     // Python's start script does not look at this tree.
-    if let Ok(error) = std::env::var(format!("{LIBRARIES_TREE}_ERROR")) {
+    if let Ok(error) = std::env::var(tree_error_variable(LIBRARIES_TREE)) {
         bail!(error);
     }
+    let worker = std::env::var(WORKER_NAME_VARIABLE).unwrap_or_default();
     if let (Some(obstacle), Some(_)) = (&plan.relocation_obstacle, &tree.root) {
         let why = std::env::var(RELOCATION_REASON).unwrap_or_default();
-        bail!("the worker keeps your files at other paths, because {why}. There, {obstacle}");
+        bail!(
+            "worker {worker} relocates your files, because {why}. There, {obstacle}. Use a worker \
+             that `allhands status` shows with `paths=same`"
+        );
     }
     let place =
         |directories: &[OsString]| Vec::from_iter(directories.iter().map(|one| tree.place(one)));
@@ -91,7 +98,7 @@ fn prepare(plan: &Plan, tree: &Tree, variables: &mut CommandVariables) -> anyhow
     let missing: Vec<_> = missing.map(|name| name.to_string_lossy()).collect();
     ensure!(
         missing.is_empty(),
-        "the worker has no {}: install that there, or send yours with `--tool {}`",
+        "worker {worker} has no {}: install that there, or send yours with `--tool {}`",
         missing.join(" and no "),
         missing.join(" --tool ")
     );
@@ -159,7 +166,7 @@ fn launcher_text(launcher: &Launcher, plan: &Plan, tree: &Tree) -> Vec<u8> {
 }
 
 fn own_executable() -> OsString {
-    std::env::var_os("ALLHANDS_WORKER_COMMAND").unwrap_or_default()
+    std::env::var_os(EXECUTABLE_PATH_VARIABLE).unwrap_or_default()
 }
 
 fn quote(word: &OsStr) -> Vec<u8> {

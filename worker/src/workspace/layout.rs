@@ -208,6 +208,8 @@ impl<'a> Layout<'a> {
             && source.is_from_worker
             && !self.relocates
             && names.len() > MOUNTED_ENTRIES_MAX
+            // Commands such as gcc find their other files from their own real path.
+            && !path.ends_with("bin")
         {
             let whole = self.root.with_file_name("crowded").join(self.crowded.len().to_string());
             self.crowded.insert(source.path.clone(), whole);
