@@ -23,16 +23,22 @@ impl Libraries {
         let scanned = scan(&selection([(executable.into(), RootKind::Installed)]))?;
         let mut named_directories = scanned.listing.library_directories;
         named_directories.retain(|directory| !is_system_path(directory.as_ref()));
-        let itself = executable.canonicalize()?;
         let files = scanned.packs.values().flatten().map(|file| file.path());
         let links = scanned.listing.symlinks.iter().map(|(link, _)| Path::new(link));
+        let is_named =
+            |path: &&Path| named_directories.iter().any(|one| path.parent() == Some(one.as_ref()));
+        let paths = files.chain(links).filter(|path| path.is_file() && !is_system_path(path));
+        let (named, others): (Vec<_>, Vec<_>) = paths.partition(is_named);
+        // A link in a named directory may lead anywhere.
+        let found: Vec<_> =
+            named.into_iter().chain([executable]).flat_map(Path::canonicalize).collect();
         let mut directories = named_directories.clone();
         let mut beside = Vec::new();
-        for path in files.chain(links).filter(|path| path.is_file() && !is_system_path(path)) {
-            let directory = path.parent().unwrap_or(path).as_os_str().to_owned();
-            if path.canonicalize()? == itself || named_directories.contains(&directory) {
+        for path in others {
+            if found.contains(&path.canonicalize()?) {
                 continue;
             }
+            let directory = path.parent().unwrap_or(path).as_os_str().to_owned();
             beside.push(path.to_owned());
             if !directories.contains(&directory) {
                 directories.push(directory);

@@ -65,6 +65,7 @@ mod saves;
 mod scale;
 mod shown_programs;
 mod slow_disk;
+mod tools;
 mod tunnel;
 mod upgrade;
 mod uploads;
@@ -136,6 +137,11 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         drivers::several_jobs_use_all_workers_and_arrive_in_one_project,
         drivers::end_of_a_program_is_told_and_ends_its_daemons,
         drivers::flags_mean_the_folder_of_the_command,
+        tools::each_tool_has_its_own_libraries_and_other_commands_have_none,
+        tools::script_goes_with_its_interpreter,
+        tools::conda_environment_travels_with_what_its_activation_has_set,
+        tools::python_environment_without_allhands_travels_with_its_commands,
+        tools::command_of_the_system_is_the_workers_own_unless_it_is_sent,
         saves::look_fetches_the_files_so_far_and_leaves_the_job_running,
         saves::cancelled_program_gets_a_signal_and_leaves_its_files,
         saves::program_goes_on_from_its_checkpoints,
