@@ -1,0 +1,137 @@
+//! Finds what shell text needs from its surroundings: programs, scripts, variables, and files that
+//! it appends to. It runs nothing, so it sees only what is written out.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+
+pub(super) mod lexer;
+pub(super) mod programs;
+#[cfg(test)]
+mod tests;
+pub(super) mod word;
+
+use lexer::{Item, Redirection, Simple, lex};
+use programs::{Code, has_flag, invocations, is_builtin, is_device, is_shell, split_flags};
+use word::Word;
+
+/// How many levels of `sh -c` are followed.
+pub(super) const SHELLS_MAX: usize = 4;
+
+/// Each list is in the order of the text, without repetitions. A word with braces is in none, since
+/// it may be a replacement string.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Scan {
+    /// Without builtins, and without the functions that the text defines.
+    pub(crate) commands: Vec<OsString>,
+    /// The files of `bash FILE` and `source FILE`.
+    pub(crate) scripts: Vec<OsString>,
+    /// Those that are expanded before the text assigns them.
+    pub(crate) variables: Vec<String>,
+    pub(crate) appended: Vec<OsString>,
+}
+
+pub(crate) fn scan(text: &[u8]) -> Scan {
+    let mut scanner = Scanner::default();
+    scanner.text(text, 0);
+    let Scanner { mut found, functions, .. } = scanner;
+    found.commands.retain(|command| !functions.iter().any(|name| name == command.as_bytes()));
+    found
+}
+
+#[derive(Default)]
+struct Scanner {
+    found: Scan,
+    assigned: Vec<Vec<u8>>,
+    functions: Vec<Vec<u8>>,
+}
+
+impl Scanner {
+    fn text(&mut self, text: &[u8], shells: usize) {
+        for item in lex(text) {
+            match item {
+                Item::Command(command) => self.command(&command, shells),
+                Item::Use(name) => {
+                    let is_assigned = self.assigned.iter().any(|known| known == name.as_bytes());
+                    if !is_assigned && !self.found.variables.contains(&name) {
+                        self.found.variables.push(name);
+                    }
+                }
+                Item::Set(name) => self.assigned.push(name.into()),
+                Item::Function(name) => self.functions.push(name),
+            }
+        }
+    }
+
+    fn command(&mut self, Simple { words, redirections }: &Simple, shells: usize) {
+        self.assign(words.iter().map_while(Word::assigned_name));
+        for (word, arguments) in invocations(words) {
+            if !is_builtin(&word.text) {
+                add(&mut self.found.commands, word);
+            }
+            if let Some(name) = word.base_name() {
+                self.arguments(name, arguments, shells);
+            }
+        }
+        for (kind, target) in redirections {
+            if *kind == Redirection::Append {
+                self.append_to(target);
+            }
+        }
+    }
+
+    fn arguments(&mut self, name: &[u8], arguments: &[Word], shells: usize) {
+        let texts = arguments.iter().map(|word| &word.text[..]);
+        match name {
+            b"env" | b"export" | b"readonly" => {
+                self.assign(arguments.iter().filter_map(Word::assigned_name));
+            }
+            b"local" | b"declare" | b"typeset" => {
+                self.assign(
+                    arguments.iter().map(|word| word.assigned_name().unwrap_or(&word.text)),
+                );
+            }
+            b"read" | b"mapfile" | b"readarray" | b"unset" => self.assign(texts),
+            b"for" | b"select" => self.assign(texts.take(1)),
+            b"getopts" => self.assign(texts.skip(1).take(1)),
+            b"printf" if has_flag(split_flags(arguments, "").0, b"v") => self.assign(texts.take(2)),
+            b"tee"
+                if has_flag(arguments, b"a") || texts.clone().any(|text| text == b"--append") =>
+            {
+                for file in arguments.iter().filter(|word| !word.text.starts_with(b"-")) {
+                    self.append_to(file);
+                }
+            }
+            _ if is_shell(name) || matches!(name, b"." | b"source") => {
+                match programs::code(name, arguments) {
+                    Some(Code::Text([script])) if shells < SHELLS_MAX => {
+                        // What the inner shell assigns is gone when it ends.
+                        let assigned = self.assigned.len();
+                        self.text(&script.text, shells + 1);
+                        self.assigned.truncate(assigned);
+                    }
+                    Some(Code::File(script)) => add(&mut self.found.scripts, script),
+                    _ => {}
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn assign<'a>(&mut self, names: impl Iterator<Item = &'a [u8]>) {
+        self.assigned.extend(names.map(Vec::from));
+    }
+
+    fn append_to(&mut self, file: &Word) {
+        if !is_device(&file.text) {
+            add(&mut self.found.appended, file);
+        }
+    }
+}
+
+fn add(list: &mut Vec<OsString>, word: &Word) {
+    if let Some(text) = word.literal().map(OsStr::from_bytes)
+        && !list.iter().any(|known| known == text)
+    {
+        list.push(text.into());
+    }
+}

@@ -1,0 +1,78 @@
+use super::*;
+
+fn check(cases: &[(&str, &str)], list: impl Fn(Scan) -> Vec<OsString>) {
+    for (text, expected) in cases {
+        assert_eq!(list(scan(text.as_bytes())).join(OsStr::new(" ")), *expected, "{text}");
+    }
+}
+
+#[test]
+fn commands_are_found_in_command_position() {
+    let cases = [
+        ("a x; b | c && d || e & f\ng |& a", "a b c d e f g"),
+        ("(a; { b; }) ; ! c $(d `e`) \"$(f ')')\" <(g)", "a b e d f g c"),
+        ("if a; then b; elif [ -f x ]; then c; else d; fi", "a b c d"),
+        ("for x in y z; do a; done; while b; do :; done < in", "a b"),
+        ("for ((i = 0; i < 3; i++)) do a; done", "a"),
+        ("case $1 in x|y) a;; (z) b ;; *) c; esac; d", "a b c d"),
+        ("x=$(case y in y) a;; esac); b", "a b"),
+        ("[[ -f x && ( y < z ) ]] && a", "a"),
+        ("A=1 B=(x y) 2>err >out ./a 2>&1 x", "./a"),
+        ("time env -u X A=1 nice -n 5 timeout -s KILL 5 a x", "env nice timeout a"),
+        ("exec stdbuf -oL nohup a | xargs -I {} -n1 b {}", "stdbuf nohup a xargs b"),
+        ("/usr/bin/time -f %e a; time -p b", "/usr/bin/time a b"),
+        ("command -v a; which b; command c; type d", "which c"),
+        ("bash -euo pipefail -c 'a | b' x; sh -c \"c $X; $Y\"", "bash a b sh c"),
+        ("$A x; ~/b; c*; {} x; ./{1}; \"{}\"; 'd e'; \\f", "d e f"),
+        ("echo a; cd b # ; c\nprintf 'd; e'", ""),
+        ("cat <<E\nnot $(a)\nE\nb <<-'E'\n$(c)\n\tE\nd", "a cat b d"),
+        ("f() { a; }; function g { b; }; f; g", "a b"),
+        ("() {  local x=$1;\n a \"$x\" \\\n y\n}", "a"),
+    ];
+    check(&cases, |scan| scan.commands);
+}
+
+#[test]
+fn scripts_of_shells_are_found() {
+    let cases = [
+        ("bash -e a.sh x; sh ./b.sh; . c.sh; source d.sh", "a.sh ./b.sh c.sh d.sh"),
+        ("bash {}; bash -c a; bash -s x; python3 b.py", ""),
+    ];
+    check(&cases, |scan| scan.scripts);
+}
+
+#[test]
+fn variables_count_unless_assigned_first() {
+    let cases = [
+        ("a $A \"${B:-$C}\" '$D' \\$E ${#F} $1 $$ $? $A", "A B C F"),
+        ("A=1; a $A; B=$B:x; C=1 a $C", "B C"),
+        ("for A in x; do read -r B; local C D=1; a $A $B $C $D; done", ""),
+        ("export A B=1; a $A $B", "A"),
+        ("A=1 sh -c 'B=1; a $A $B $C'; a $B", "C B"),
+        ("a $((A + 0x1f)); ((B = 1)); a $B", "A"),
+        ("awk '{print $A}' <<E\n'$B'\nE", "B"),
+    ];
+    check(&cases, |scan| scan.variables.into_iter().map(OsString::from).collect());
+}
+
+#[test]
+fn appended_files_are_found() {
+    let cases = [
+        ("x >>a 2>> 'b' &>>c > d", "a b c"),
+        ("x | tee -a a b | tee c | tee --append d", "a b d"),
+        ("x >> /dev/null >> {}.log >> \"$A\" '>> b'", ""),
+        ("sh -c 'x >> a'; { x; } >> b", "a b"),
+    ];
+    check(&cases, |scan| scan.appended);
+}
+
+#[test]
+fn any_text_is_read_to_its_end() {
+    for piece in ["(", "$(", "${", "$((", "\"$(", "a=(", "<(", "`\\`", "<<E\n$(", "case "] {
+        scan(piece.repeat(2000).as_bytes());
+    }
+    let pieces = b"a1 \n;&|<>()'\"`$\\{}=#-";
+    for number in 0..pieces.len().pow(3) {
+        scan(&[0, 1, 2].map(|place| pieces[number / pieces.len().pow(place) % pieces.len()]));
+    }
+}
