@@ -1,0 +1,113 @@
+use std::fs;
+use std::io::Write;
+use std::os::fd::AsRawFd;
+
+use super::*;
+
+fn line(words: &[&str]) -> anyhow::Result<Line> {
+    Line::parse(&LineArgs::try_from_words(words)?)
+}
+
+fn texts(words: &[&str]) -> Vec<String> {
+    let commands = line(words).unwrap().into_commands().unwrap();
+    let total = commands.total();
+    let texts =
+        Vec::from_iter(commands.map(|command| String::from_utf8(command.unwrap().text).unwrap()));
+    assert_eq!(total, Some(texts.len() as u64), "{words:?}");
+    texts
+}
+
+/// Spaces separate the words, and `_` is a space within one.
+fn check(cases: &[(&str, &[&str])]) {
+    for (line, expected) in cases {
+        let words = Vec::from_iter(line.split(' ').map(|word| word.replace('_', " ")));
+        assert_eq!(texts(&Vec::from_iter(words.iter().map(String::as_str))), *expected, "{line}");
+    }
+}
+
+#[test]
+fn sources_multiply_or_pair() {
+    check(&[
+        ("e ::: a b ::: 1 2", &["e a 1", "e a 2", "e b 1", "e b 2"]),
+        ("e ::: a b ::: 1 2 :::+ x y z", &["e a 1 x", "e a 2 y", "e b 1 x", "e b 2 y"]),
+        ("e ::: a b :::", &["e a ''", "e b ''"]),
+        ("e ::: a b :::+", &["e a ''"]),
+        ("e ::: :::", &[]),
+        ("e ::: a\nb", &["e a", "e b"]),
+        ("-0 e ::: a\nb", &["e 'a\nb'"]),
+    ]);
+}
+
+#[test]
+fn values_replace_or_follow() {
+    check(&[
+        ("e {2} {-2/.} x{}y {3} {#} ::: d/a.b ::: c_d", &["e 'c d' a xd/a.b 'c d'y  1"]),
+        ("e ::: a;b", &["e 'a;b'"]),
+        ("e {#} ::: a b", &["e 1", "e 2"]),
+        ("awk '{print_$1}' ${A} ::: a", &["awk '{print $1}' ${A} a"]),
+        ("::: a_b ::: c", &["a b c"]),
+        ("./{} {} ::: a_b", &["./a b a b"]),
+        ("A={} e ::: a_b", &["A='a b' e"]),
+        ("-q e a;b x_{} ::: it's", &[r#"e 'a;b' 'x it'"'"'s'"#]),
+        ("-N2 e x{}y {2} ::: a b c", &["e xay xby b", "e xcy "]),
+        ("-N0 e x{} ::: a b", &["e x", "e x"]),
+        ("-C, e {2} {1} ::: a_,b", &["e b a"]),
+        ("--header : e {b.} {a} {c} ::: a\tb 1\t2.x", &["e 2 1 {c}"]),
+        ("--header : e {a}{b} ::: a 1 2 ::: b 3", &["e 13", "e 23"]),
+    ]);
+}
+
+#[test]
+fn quotes_around_one_word_keep_a_value_as_text() {
+    check(&[
+        (r#"e "o/{.}.png" '{}' ::: $a_b.x"#, &[r#"e "o/\$a b.png" '$a b.x'"#]),
+        (r#"sh -c "wc_{}" > "{}" ::: a_b"#, &[r#"sh -c "wc 'a b'" > "a b""#]),
+        (r#"-N2 e "{}" ::: a_b c"#, &[r#"e "a b" "c""#]),
+        // Here the quotes may not be what they seem.
+        (r#"e "x_{1}" "{2}" ::: " ::: a;b"#, &[r#"e "x '"'" "'a;b'""#]),
+        (r#"-N2 e "x_y""{}" ::: a;b c"#, &[r#"e "x y""'a;b'" y""c""#]),
+    ]);
+}
+
+#[test]
+fn files_come_in_the_order_of_the_line() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("list");
+    fs::write(&path, "a\nb").unwrap();
+    let path = path.to_str().unwrap();
+    assert_eq!(texts(&["-a", path, "e", ":::", "1"]), ["e a 1", "e b 1"]);
+    assert_eq!(texts(&["e", ":::", "1", "2", "3", "::::+", path]), ["e 1 a", "e 2 b"]);
+    assert_eq!(texts(&["e", "::::", path, path]).len(), 4);
+    let error = line(&["e", "::::", "/no/list"]).unwrap().into_commands().unwrap_err();
+    assert!(error.to_string().contains("/no/list"));
+}
+
+#[test]
+fn pipe_is_read_as_it_comes() {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    let path = format!("/dev/fd/{}", reader.as_raw_fd());
+    let mut commands = line(&["e", "::::", &path, ":::", "x"]).unwrap().into_commands().unwrap();
+    assert_eq!(commands.total(), None);
+    for number in 1..3 {
+        let before = Instant::now();
+        writer.write_all(b"a b\n").unwrap();
+        let command = commands.next().unwrap().unwrap();
+        assert_eq!((command.number, &command.tag[..]), (number, &b"a b x"[..]));
+        assert!(command.read_at >= before);
+    }
+}
+
+#[test]
+fn line_describes_itself() {
+    for (words, text, reads_standard_input) in [
+        (&[][..], "", true),
+        (&["a", "{} | b", ":::", "x"], "a {} | b", false),
+        (&["-q", "a", "b; c", "::::", "-"], "a 'b; c'", true),
+    ] {
+        let line = line(words).unwrap();
+        assert_eq!(line.template_text(), text.as_bytes());
+        assert_eq!(line.reads_standard_input(), reads_standard_input);
+    }
+    assert!(line(&["e", "{%}"]).is_err());
+    assert!(line(&["e", "::::", "-", "-"]).is_err());
+}
