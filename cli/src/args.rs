@@ -23,6 +23,8 @@ mod kubernetes;
 mod launch;
 mod member;
 mod originals;
+pub(crate) mod parallel;
+mod parallel_job;
 #[cfg(test)]
 mod reference;
 mod run;
@@ -38,6 +40,7 @@ pub(crate) use launch::{
 };
 pub(crate) use member::{DrainArgs, MemberCommand, RecoverArgs, SafeToStopArgs};
 pub(crate) use originals::OriginalsArgs;
+pub(crate) use parallel_job::ParallelArgs;
 pub(crate) use run::{CollectArgs, ConnectArgs, LogsArgs, RunArgs};
 pub(crate) use scale::{ScaleArgs, WORKER_NAME_VARIABLE};
 pub(crate) use target::{BatchSelector, CancelTarget, TaskSelector};
@@ -101,6 +104,17 @@ pub(crate) enum Command {
     Logs(LogsArgs),
     /// Wait for a program that `allhands run` has started, fetch its files, and exit with its status
     Collect(CollectArgs),
+    /// Run a shell command for each value, as GNU parallel does, on the cluster or on this machine
+    ///
+    /// The values follow `:::`, or are the lines of standard input or of the files after `::::`. In
+    /// the command, {} stands for the value, {.} for it without its extension, {/} for its file
+    /// name, {//} for its folder, {/.} for its bare name, {1} for the value of the first source,
+    /// and {#} for the command's number. The exit status is the number of failed commands, up to
+    /// 101, or 255 after any other error.
+    Parallel(ParallelArgs),
+    /// Internal: run the commands of `allhands parallel` on this machine
+    #[command(hide = true)]
+    ParallelExecutor,
     /// Show coordinators, workers and totals
     Status(QueryArgs),
     /// List running and finished jobs

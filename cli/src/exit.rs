@@ -19,7 +19,8 @@ Exit codes:
   5    the named nodes are not safe to stop
   6    the cluster runs, but without some of its hosts
   130  interrupted by a second Ctrl-C or SIGTERM
-`run` and `collect` exit with the program's status if it has one.";
+`run` and `collect` exit with the program's status if it has one.
+`parallel` exits with the number of failed commands, or with 255.";
 
 const FAILED: u8 = 1;
 const USAGE_ERROR: u8 = 2;
@@ -45,6 +46,12 @@ pub(crate) struct SomeHostsFailed {
 #[derive(Debug, thiserror::Error)]
 #[error("exit status {0}")]
 pub(crate) struct Status(pub(crate) u8);
+
+/// Ends an executor.
+#[expect(clippy::exit, clippy::disallowed_methods, reason = "an executor has no main to return to")]
+pub(crate) fn at_once(code: i32) -> ! {
+    std::process::exit(code)
+}
 
 /// Prints a usage error, or the requested help.
 pub(crate) fn report_usage_error(error: &clap::Error) -> ExitCode {
@@ -81,7 +88,7 @@ pub(crate) fn report_result(result: anyhow::Result<()>) -> ExitCode {
 }
 
 /// Whether the reader of our output has closed it, as in `allhands jobs | head -1`.
-fn is_broken_pipe(error: &anyhow::Error) -> bool {
+pub(crate) fn is_broken_pipe(error: &anyhow::Error) -> bool {
     let broken = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     error.downcast_ref().is_some_and(broken)
 }

@@ -24,7 +24,9 @@ mod operator;
 mod originals;
 mod orphans;
 mod output;
+mod parallel;
 mod ports;
+mod process_group;
 mod query;
 mod reaper;
 mod recover;
@@ -41,7 +43,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use allhands_worker::helper;
+use allhands_worker::helper::{self, OwnExecutors};
 
 use crate::args::{Arguments, Command};
 use crate::invocation::Invocation;
@@ -52,11 +54,14 @@ use crate::launch::{dev, host, scale, up};
 pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
     let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
     if words.get(1).is_some_and(|word| word == helper::SUBCOMMAND) {
-        helper::executor_helper(words.into_iter().skip(2), run::drive);
+        let own = OwnExecutors { driver: run::drive, commands: parallel::execute_on_worker };
+        helper::executor_helper(words.into_iter().skip(2), own);
     }
     let invocation = Invocation::new(&words);
+    let is_parallel = words.get(1).is_some_and(|word| word == "parallel");
     let arguments = match Arguments::parse_with_config(words) {
         Ok(arguments) => arguments,
+        Err(error) if is_parallel && error.use_stderr() => return parallel::refuse(&error),
         Err(error) => return exit::report_usage_error(&error),
     };
     if matches!(arguments.command, Command::Worker(_) | Command::Dev(_))
@@ -80,6 +85,8 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
         Command::Run(command) => run::run(&command),
         Command::Logs(command) => run::logs(&command),
         Command::Collect(command) => run::collect(&command),
+        Command::Parallel(command) => return parallel::run(&command, &invocation),
+        Command::ParallelExecutor => parallel::execute_here(),
         Command::Status(command) => query::show_status(&command),
         Command::Jobs(command) => query::list_jobs(&command),
         Command::Job(command) => query::show_job(&command),

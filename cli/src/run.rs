@@ -48,7 +48,7 @@ use follow::Follower;
 use submit::Submission;
 
 pub(crate) fn run(args: &RunArgs) -> anyhow::Result<()> {
-    warnings::advise_flags_of_run();
+    warnings::advise_flags_of("run");
     let mut submission = Submission::new(args)?;
     let job = with_cluster(&args.connect, async |client, status| {
         submission.ask_for_saves(status.protocol)?;
@@ -100,7 +100,7 @@ pub(crate) fn collect(args: &CollectArgs) -> anyhow::Result<()> {
         Some(folder) => files::Target::Folder(folder),
         None => files::Target::CurrentFolder,
     };
-    warnings::advise_flags_of_run();
+    warnings::advise_flags_of("run");
     exit_with(with_cluster(connect, async |client, status| {
         let mut first_failure = 0;
         for &job in jobs {

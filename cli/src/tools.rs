@@ -14,12 +14,13 @@
 //! | `lookup` | finds a command's file, its interpreter, and whose it is |
 //! | `environments`, `libraries` | list what goes with it |
 //! | `plan` | tells the worker how to start the tools |
-//! | `start` | does that on the worker, or refuses it |
+//! | `start`, `refusal` | do that on the worker, or refuse the job |
 
 mod environments;
 mod libraries;
 pub(crate) mod lookup;
 mod plan;
+mod refusal;
 mod start;
 
 use std::collections::BTreeSet;
@@ -38,7 +39,8 @@ pub(crate) use libraries::register;
 use lookup::{Interpreter, Owner, is_path};
 pub(crate) use plan::INHERITANCE_VARIABLE;
 use plan::{Inheritance, Launcher, PLAN_VARIABLE, Plan};
-pub(crate) use start::{CommandVariables, START_SCRIPT, start};
+pub(crate) use refusal::{check_for_release, start_or_refuse};
+pub(crate) use start::{CommandVariables, START_SCRIPT};
 
 /// Our own command, which is always the worker's.
 pub(crate) const ALLHANDS: &str = "allhands";

@@ -154,16 +154,24 @@ impl Cluster {
         if let Some(cluster) = shared.as_ref().filter(|cluster| !cluster.session().has_ended()) {
             return Ok(cluster.clone());
         }
-        let cluster =
-            match parse_cluster_variables(std::env::var_os(CLUSTER_VARIABLE), identity_from_env())?
-            {
-                Some((addresses, identity)) => {
-                    RemoteBuilder { lease, ..Self::remote(addresses, identity) }.connect()?
-                }
-                None => Self::embedded().start()?,
-            };
+        let cluster = Self::from_variables(std::env::var_os(CLUSTER_VARIABLE), None, lease)?;
         *shared = Some(cluster.clone());
         Ok(cluster)
+    }
+
+    /// Opens a session with what a value of `ALLHANDS_CLUSTER` names. `identity` takes precedence
+    /// over `ALLHANDS_IDENTITY`.
+    pub(crate) fn from_variables(
+        cluster: Option<OsString>,
+        identity: Option<PathBuf>,
+        lease: Option<Duration>,
+    ) -> Result<Self> {
+        match parse_cluster_variables(cluster, identity.or_else(identity_from_env))? {
+            Some((addresses, identity)) => {
+                RemoteBuilder { lease, ..Self::remote(addresses, identity) }.connect()
+            }
+            None => Self::embedded().start(),
+        }
     }
 
     /// Opens another session with the same cluster, for a job with this name and kind.

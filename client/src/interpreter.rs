@@ -4,6 +4,7 @@
 //! an [alias](Function::alias) for each function of the interpreted language. The second runs the
 //! encoded calls of an [`UntypedRun`].
 
+use std::ffi::OsString;
 use std::marker::PhantomData;
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
@@ -381,6 +382,11 @@ pub fn list_one<R>(function: &Function<R>) {
     _ = extension::FUNCTIONS.set(vec![entry::identity(), function.0]);
 }
 
+/// Like [`list`], for a program that has only the function of its runs.
+pub fn list_untyped(function: UntypedFunction) {
+    _ = extension::FUNCTIONS.set(vec![entry::identity(), function.0]);
+}
+
 /// Sets how executors are started. An embedded cluster passes `arguments` to the interpreter. Only
 /// the first call counts.
 pub fn describe(script: Script, arguments: Vec<String>) {
@@ -461,6 +467,14 @@ pub fn stop_listening() {
 /// As [`Cluster::from_env`].
 pub fn connect(lease: Option<Duration>) -> Result<Cluster> {
     Cluster::from_env_with_lease(lease)
+}
+
+/// Connects to what these values of `ALLHANDS_CLUSTER` and `ALLHANDS_IDENTITY` name.
+///
+/// # Errors
+/// As [`Cluster::from_env`].
+pub fn connect_to(cluster: OsString, identity: Option<PathBuf>) -> Result<Cluster> {
+    Cluster::from_variables(Some(cluster), identity, None)
 }
 
 /// Makes `cluster` the default cluster.

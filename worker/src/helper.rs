@@ -31,6 +31,9 @@ pub const SUBCOMMAND: &str = "__executor";
 /// mount](crate::folder::mount).
 pub(crate) const HOLD_MOUNT: &str = "hold-mount";
 
+/// A variable of the tasks of `allhands parallel`, whose executor is the worker's own `allhands`.
+pub const COMMANDS_VARIABLE: &str = "ALLHANDS_COMMANDS";
+
 /// Exit code of a helper that could not start its program.
 pub(crate) const EXIT_HELPER_FAILED: i32 = 72;
 
@@ -39,20 +42,26 @@ pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
     [SUBCOMMAND.into(), std::process::id().to_string().into(), program.into(), name.into()]
 }
 
+/// The executors that are part of `allhands` itself. Each gets the prepared command of the job's
+/// start script, and returns only to say why it has failed.
+#[derive(Debug, Clone, Copy)]
+pub struct OwnExecutors {
+    /// Runs a [whole program](allhands_common::wire::driver).
+    pub driver: fn(Command) -> String,
+    /// Runs shell commands.
+    pub commands: fn(Command) -> String,
+}
+
 /// Replaces this process with the program that `args` name (the arguments after the subcommand).
 /// Never returns. Without arguments it only enters its mount namespace, and its exit code shows
-/// whether that works. For a [driver](allhands_common::wire::driver), it passes the prepared command
-/// to `drive` instead, which returns why it has failed.
+/// whether that works. If the job needs one of the `own` executors, this process becomes that.
 #[expect(
     clippy::exit,
     clippy::disallowed_methods,
     reason = "it stands for the program that it should have become"
 )]
 #[expect(clippy::print_stderr, reason = "the worker reads its last words there")]
-pub fn executor_helper(
-    args: impl IntoIterator<Item = OsString>,
-    drive: fn(Command) -> String,
-) -> ! {
+pub fn executor_helper(args: impl IntoIterator<Item = OsString>, own: OwnExecutors) -> ! {
     let mut args = args.into_iter().peekable();
     let prepared = match args.next_if(|first| first == HOLD_MOUNT) {
         Some(_) => Some(hold_mount(args.next().unwrap_or_default().as_ref())),
@@ -61,7 +70,7 @@ pub fn executor_helper(
     let error = match prepared {
         Some(Err(error)) => error.to_string(),
         Some(Ok(())) if args.peek().is_none() => std::process::exit(0),
-        Some(Ok(())) | None => exec_program(args, drive),
+        Some(Ok(())) | None => exec_program(args, own),
     };
     eprintln!("allhands: {error}");
     std::process::exit(EXIT_HELPER_FAILED)
@@ -84,7 +93,7 @@ fn enter_view(setup_dir: &Path) -> io::Result<()> {
     view::enter(setup_dir)
 }
 
-fn exec_program(mut args: impl Iterator<Item = OsString>, drive: fn(Command) -> String) -> String {
+fn exec_program(mut args: impl Iterator<Item = OsString>, own: OwnExecutors) -> String {
     let worker = args.next().and_then(|pid| Pid::from_raw(pid.to_str()?.parse().ok()?));
     let (Some(worker), Some(program), Some(name)) = (worker, args.next(), args.next()) else {
         return format!(
@@ -114,7 +123,10 @@ fn exec_program(mut args: impl Iterator<Item = OsString>, drive: fn(Command) -> 
     }
     command.arg0(name).env_remove(MOUNT_SETUP_DIRECTORY);
     if std::env::var_os(CREDENTIAL_VARIABLE).is_some() {
-        return drive(command);
+        return (own.driver)(command);
+    }
+    if std::env::var_os(COMMANDS_VARIABLE).is_some() {
+        return (own.commands)(command);
     }
     let error = command.exec();
     format!("cannot execute {}: {error}", program.to_string_lossy())

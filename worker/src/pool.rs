@@ -56,7 +56,7 @@ use crate::blobs::Blobs;
 use crate::credentials::Credentials;
 use crate::output_forwarder::OutputForwarder;
 use crate::trees::Trees;
-pub use command::{DaemonLaunch, Environment, ExecutorCommand, Launch};
+pub use command::{DaemonLaunch, Environment, ExecutorCommand, Launch, THREAD_VARIABLES};
 use handle::ExecutorHandle;
 use spawner::Spawner;
 use template::Templates;

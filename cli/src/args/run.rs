@@ -11,7 +11,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
 use super::{QueryArgs, parse_cluster, parse_seconds, units};
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct RunArgs {
     /// A folder or file that the program and its tasks read and write, in addition to those of
     /// ALLHANDS_SHARE. Without one, the program sees only its code
@@ -94,7 +94,7 @@ pub(crate) struct CollectArgs {
 }
 
 /// Connects as a program would.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct ConnectArgs {
     /// The cluster: its coordinators' addresses, or `exec:COMMAND` for a command that prints them,
     /// or the directory that `allhands up`, `dev`, `init` or `join` made

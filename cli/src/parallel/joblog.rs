@@ -97,8 +97,11 @@ impl Joblog {
         let Entry { number, host, output_bytes, exit, signal, .. } = entry;
         let started = entry.started.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         let runtime = entry.runtime.as_secs_f64();
+        // The column `Send` has the number of files, which tells whether to look in their list.
+        let sent = entry.files.len();
         let mut line = format!(
-            "{number}\t{host}\t{started:.3}\t{runtime:10.3}\t0\t{output_bytes}\t{exit}\t{signal}\t"
+            "{number}\t{host}\t{started:.3}\t{runtime:10.3}\t{sent}\t{output_bytes}\t{exit}\t\
+             {signal}\t"
         )
         .into_bytes();
         line.extend(on_one_line(entry.text));

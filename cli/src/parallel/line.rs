@@ -111,7 +111,7 @@ impl Line {
     }
 
     fn template(&self, names: &[Vec<u8>]) -> anyhow::Result<Template> {
-        Template::new(&self.command, names, self.quotes_words, self.rows_per_command.is_some())
+        Template::new(&self.command, names, self.quotes_words, self.rows_per_command)
     }
 
     /// `-N0` takes a row for each command, too, but does not use it.
@@ -147,7 +147,7 @@ impl Commands {
         }
         let Some(read_at) = read_at else { return Ok(None) };
         if self.line.rows_per_command == Some(0) {
-            values.clear();
+            values.fill(Vec::new());
         }
         self.number += 1;
         let text = self.template.fill(self.number, &values);

@@ -42,7 +42,6 @@ use allhands_common::codec;
 use allhands_common::net::identity::IdentityFiles;
 use allhands_common::net::random;
 use allhands_common::wire::driver::{CREDENTIAL_VARIABLE, Credential, Restart, WARNINGS_VARIABLE};
-use allhands_common::wire::executor::EXIT_CANNOT_RUN;
 use allhands_common::wire::saves::SAVES_VARIABLE;
 use allhands_os::hex;
 use allhands_os::observe::unobserved;
@@ -51,13 +50,11 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
 
+use crate::exit;
 use crate::tools::{self, CommandVariables};
 use reporter::Reporter;
 pub(super) use saver::SaveSettings;
 use uplink::Uplink;
-
-/// Tells the start script that this worker restores checkpoints, and starts tools.
-pub(super) const HAS_SAVES_VARIABLE: &str = "ALLHANDS_DRIVER_HAS_SAVES";
 
 /// What the start script has printed, and what the tools have added.
 static START_VARIABLES: OnceLock<CommandVariables> = OnceLock::new();
@@ -120,19 +117,11 @@ pub(super) fn register_reader() {
 }
 
 /// Turns a worker's helper into the executor of a driver. Returns only if that fails.
-pub(crate) fn drive(mut start_script: Command) -> String {
-    start_script.env(HAS_SAVES_VARIABLE, "1");
-    match tools::start(start_script) {
-        Ok(variables) => START_VARIABLES.get_or_init(|| variables),
-        Err(refusal) => {
-            // With this code, the worker reports these words alone.
-            _ = writeln!(io::stderr(), "{}", chain(&*refusal));
-            exit(EXIT_CANNOT_RUN)
-        }
-    };
+pub(crate) fn drive(start_script: Command) -> String {
+    START_VARIABLES.get_or_init(|| tools::start_or_refuse(start_script));
     list_function("program".into());
     match interpreter::enter(&HOOKS) {
-        true => exit(0),
+        true => exit::at_once(0),
         false => "no worker has started this process".into(),
     }
 }
@@ -148,12 +137,7 @@ fn run_program(launch: Launch) -> Ending {
 
 fn fail(error: &anyhow::Error) {
     _ = writeln!(io::stderr(), "{}", chain(&**error));
-    exit(1)
-}
-
-#[expect(clippy::exit, clippy::disallowed_methods, reason = "an executor has no main to return to")]
-fn exit(code: i32) -> ! {
-    std::process::exit(code)
+    exit::at_once(1)
 }
 
 fn supervise(launch: &Launch) -> anyhow::Result<()> {

@@ -25,12 +25,13 @@ use anyhow::{Context, bail, ensure};
 use rustix::fs::{Access, FileType, access, fstat};
 
 use super::command::Program;
-use super::driver::{self, HAS_SAVES_VARIABLE, Launch, SaveSettings};
+use super::driver::{self, Launch, SaveSettings};
 use super::{connect_as_program, files, links};
 use crate::args::RunArgs;
 use crate::operator::AdminClient;
 use crate::output;
-use crate::tools::Tools;
+use crate::parallel::Outline;
+use crate::tools::{Tools, check_for_release};
 
 /// The variables of this shell that allhands itself reads in a program.
 const SETTINGS: [&str; 7] = [
@@ -61,6 +62,13 @@ impl Submission {
     pub(super) fn new(args: &RunArgs) -> anyhow::Result<Self> {
         ensure!(!args.keep.is_zero(), "with `--keep 0s`, the program's files would be lost");
         check_standard_input()?;
+        let args = &mut args.clone();
+        let outline = Outline::of(args)?;
+        let is_line = outline.is_some();
+        let Outline { tools, scripts, variables: shell_variables } = match outline {
+            Some(outline) => outline,
+            None => Outline { tools: Tools::new(&args.tool)?, scripts: vec![], variables: vec![] },
+        };
         let Program {
             name,
             executable,
@@ -70,7 +78,7 @@ impl Submission {
             is_portable,
             variables,
             has_tools,
-        } = Program::find(&args.command, Tools::new(&args.tool)?)?;
+        } = Program::find(&args.command, tools)?;
         let EnvSettings { mut paths, env } = EnvSettings::from_env();
         paths.files.retain(|path| path.exists());
         let checkpoints =
@@ -86,7 +94,7 @@ impl Submission {
         let writable = resolved(&paths.writable())?;
         warn_of_links(&resolved(&paths.shared)?, &writable);
         let collection = files::describe(&writable);
-        add_own_folder(&mut paths, code)?;
+        add_own_folder(&mut paths, [code, scripts].concat())?;
         warn_of_unsent_files(&args.command[1..], &paths)?;
         let own = vec![(DRIVER.into(), "1".into()), (COLLECTION_VARIABLE.into(), collection)];
         let mut variables = [variables, env, own].concat();
@@ -102,6 +110,14 @@ impl Submission {
         }
         let id = hex::encode(&random::bytes::<16>()?);
         let mut settings = program_settings(args)?;
+        settings.extend(shell_variables);
+        let (interval, mut quiet_time) = (args.save_every, args.checkpoints_quiet);
+        if is_line {
+            // Its commands write the checkpoints, whole and without a pause. Its log tells which
+            // of them a save lacks.
+            settings.retain(|(name, _)| name != CHECKPOINTS_VARIABLE);
+            quiet_time = Duration::ZERO;
+        }
         settings.push((ID_VARIABLE.into(), id.clone().into()));
         // With the id, a worker's refusal of this script concerns no other job.
         let check = match (checkpoints.is_empty(), has_tools) {
@@ -110,7 +126,6 @@ impl Submission {
             (true, false) => String::new(),
         };
         let text = format!("#!/bin/sh\n# {id}\n{check}{start_script}");
-        let (interval, quiet_time) = (args.save_every, args.checkpoints_quiet);
         let checkpoints = checkpoints.into_iter().map(Into::into).collect();
         Ok(Self {
             name: args.name.clone().unwrap_or_else(|| name.clone()),
@@ -272,12 +287,6 @@ fn add_checkpoints(paths: &mut NamedPaths, checkpoints: &[PathBuf]) -> anyhow::R
         }
     }
     Ok(())
-}
-
-/// The line with which a start script refuses a worker that knows neither checkpoints nor tools.
-fn check_for_release(feature: &str) -> String {
-    let why = format!("{feature} needs a worker of release 0.1.5 or later: upgrade this one");
-    format!("[ -n \"${{{HAS_SAVES_VARIABLE}:-}}\" ] || {{ echo '{why}' >&2; exit 78; }}\n")
 }
 
 /// Adds the program's code unless it is sent anyway, and lets the files that the program adds to its

@@ -32,8 +32,9 @@ const FILES_MAX: usize = 32;
 pub(crate) enum Syntax {
     Rust,
     Python,
-    /// Only the flags of `allhands run` bring files to a program that runs on the cluster.
-    Run,
+    /// The flags of this subcommand of `allhands`. Only those of `run` bring files to a program that
+    /// runs on the cluster.
+    Flags(&'static str),
 }
 
 /// The paths that a program should share.
@@ -155,10 +156,13 @@ impl Advice {
         let option = match syntax {
             Syntax::Rust => format!("`Parallel::new().share({names:?})`"),
             Syntax::Python => format!("allhands.init(share={names:?})"),
-            Syntax::Run => {
+            Syntax::Flags(subcommand) => {
                 let flags = names.iter().map(|name| format!(" --share {}", quote_for_shell(name)));
                 let flags: String = flags.collect();
-                return format!("{}Use `allhands run{flags}`", refusal.unwrap_or_default());
+                return format!(
+                    "{}Use `allhands {subcommand}{flags}`",
+                    refusal.unwrap_or_default()
+                );
             }
         };
         // The variable cannot hold a name with one of its separators.

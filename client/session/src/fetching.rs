@@ -112,7 +112,7 @@ enum FetchError {
     #[error(
         "the local copy has disappeared (data id {:.8}): check that nothing removes files in {}",
         blob.to_string(),
-        std::env::temp_dir().display()
+        allhands_store::scratch::temporary_parent().display()
     )]
     LocalCopyMissing { blob: BlobId },
     #[error("this program is disconnecting from the cluster (data id {:.8})", blob.to_string())]

@@ -24,7 +24,7 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_store::blobs::{Blob, InUse, OpenStoreError, PutError, Store};
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map};
-use allhands_store::scratch::{Directory, usable_bytes};
+use allhands_store::scratch::{Directory, temporary_parent, usable_bytes};
 use allhands_transfer::neighbours::{Lender, LentBlob};
 use allhands_transfer::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 
@@ -67,7 +67,7 @@ struct Inventory {
 pub enum LocalPutError {
     #[error(
         "cannot store the data in {} (set TMPDIR to use another disk)",
-        std::env::temp_dir().display()
+        temporary_parent().display()
     )]
     NoRoom(#[source] PutError),
     #[error(transparent)]
@@ -109,7 +109,7 @@ impl From<PutError> for HoldError {
 /// Why this process has no store.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("cannot create a data directory in {}", std::env::temp_dir().display())]
+    #[error("cannot create a data directory in {}", temporary_parent().display())]
     Directory(#[source] io::Error),
     #[error("cannot set up temporary storage")]
     Store(#[from] OpenStoreError),

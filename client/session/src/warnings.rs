@@ -1,8 +1,7 @@
 //! Warnings about files and environment variables that tasks lack.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use allhands_calls::lookups::{Kind, Lookup, glob_matches};
 use allhands_common::sorted::{SortedMap, SortedSet};
@@ -28,7 +27,8 @@ const EXAMPLES_MAX: usize = 8;
 /// What this process has advised so far. Later advice includes it, so the last is complete.
 static ADVICE: Mutex<Option<Advice>> = Mutex::new(None);
 
-static IS_RUN: AtomicBool = AtomicBool::new(false);
+/// The subcommand of `allhands` that this process is, if any.
+static SUBCOMMAND: OnceLock<&'static str> = OnceLock::new();
 
 /// What a session has warned about.
 #[derive(Debug, Default)]
@@ -156,18 +156,18 @@ fn extend_advice(change: impl FnOnce(&mut Advice)) -> Advice {
 }
 
 fn text_of(advice: &Advice) -> String {
-    let is_run = IS_RUN.load(Ordering::Relaxed) || driver::is_present();
-    let syntax = match SCRIPT.get() {
-        _ if is_run => Syntax::Run,
-        Some(_) => Syntax::Python,
-        None => Syntax::Rust,
+    let syntax = match (SUBCOMMAND.get(), SCRIPT.get()) {
+        _ if driver::is_present() => Syntax::Flags("run"),
+        (Some(subcommand), _) => Syntax::Flags(subcommand),
+        (None, Some(_)) => Syntax::Python,
+        (None, None) => Syntax::Rust,
     };
     advice.text(&Vec::from_iter(trees::shared_paths()), syntax)
 }
 
-/// Makes the advice name the flags of `allhands run`, which is this process.
-pub fn advise_flags_of_run() {
-    IS_RUN.store(true, Ordering::Relaxed);
+/// Makes the advice name the flags of the `subcommand` of `allhands` that this process is.
+pub fn advise_flags_of(subcommand: &'static str) {
+    SUBCOMMAND.get_or_init(|| subcommand);
 }
 
 /// The advice for a task that has failed to read or write `path`, which this machine has. Returns

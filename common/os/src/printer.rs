@@ -127,7 +127,11 @@ fn print(is_stderr: bool, mut bytes: &[u8]) {
     }
 }
 
-fn write_all(file: BorrowedFd<'_>, mut bytes: &[u8]) -> Result<(), Errno> {
+/// Writes all `bytes`, also to a descriptor that another process has made non-blocking.
+///
+/// # Errors
+/// Those of `write`.
+pub fn write_all(file: BorrowedFd<'_>, mut bytes: &[u8]) -> Result<(), Errno> {
     while !bytes.is_empty() {
         match rustix::io::write(file, bytes) {
             Ok(written) => bytes = &bytes[written..],

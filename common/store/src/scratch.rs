@@ -12,8 +12,8 @@ use std::fs::{DirEntry, File, Metadata, Permissions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{LazyLock, OnceLock};
 
 use allhands_os::file_system;
 
@@ -27,6 +27,8 @@ const NAME_PREFIX: &str = "allhands-";
 /// The first digits of the kernel's random boot id.
 static BOOT_ID: LazyLock<String> =
     LazyLock::new(|| allhands_os::proc::boot_id().chars().take(8).collect());
+
+static ROOMIER_PARENT: OnceLock<PathBuf> = OnceLock::new();
 
 /// The maximum path length of a directory for sockets. It leaves room for a socket's name, since a
 /// socket's path has at most 107 bytes.
@@ -71,7 +73,7 @@ impl Directory {
     /// # Errors
     /// When it cannot be made.
     pub fn temporary() -> io::Result<Self> {
-        Self::in_temp_dir(&std::env::temp_dir())
+        Self::in_temp_dir(&temporary_parent())
     }
 
     /// As [`Directory::temporary`], for sockets, whose paths must be short. Uses `/tmp` if `TMPDIR`
@@ -163,6 +165,21 @@ pub fn reserved_bytes(path: &Path) -> io::Result<u64> {
 /// As [`reserved_bytes`].
 pub fn usable_bytes(path: &Path) -> io::Result<u64> {
     Ok(free_bytes(path)?.saturating_sub(reserved_bytes(path)?))
+}
+
+/// Where [`Directory::temporary`] makes its directories.
+pub fn temporary_parent() -> PathBuf {
+    ROOMIER_PARENT.get().cloned().unwrap_or_else(std::env::temp_dir)
+}
+
+/// Has this process use `other` in place of `TMPDIR`, if it can write there and finds more room.
+pub fn prefer_if_roomier(other: &Path) {
+    let room = |path: &Path| usable_bytes(path).unwrap_or(0);
+    // Two readings of one disk may differ a little.
+    let is_roomier = room(other) / 2 > room(&std::env::temp_dir());
+    if is_roomier && rustix::fs::access(other, rustix::fs::Access::WRITE_OK).is_ok() {
+        ROOMIER_PARENT.get_or_init(|| other.into());
+    }
 }
 
 /// Finds the files called `name` in this user's other temporary directories, those with the same

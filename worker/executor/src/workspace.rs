@@ -290,6 +290,21 @@ pub fn note_command() {
     }
 }
 
+/// The files that the running task has written so far, and that will be sent to its program.
+///
+/// # Errors
+/// The outputs cannot be listed.
+pub fn written_files() -> io::Result<Vec<PathBuf>> {
+    let Some(Workspace { layout, outputs: Some(outputs), updates, .. }) = current() else {
+        return Ok(Vec::new());
+    };
+    let Some(root) = &layout.root else { return Ok(Vec::new()) };
+    unobserved(|| {
+        let changed = lock(outputs).changed_so_far(layout, updates)?;
+        Ok(changed.into_keys().filter(|path| under_root(root, path).is_file()).collect())
+    })
+}
+
 /// Writes a module of the program to its path, if that is in a private directory and does not exist
 /// yet. The file is not attributed to any task.
 ///

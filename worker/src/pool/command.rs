@@ -29,7 +29,7 @@ use crate::workspace::{self, Workspace};
 
 /// Environment variables that tell libraries how many threads to start. They are set to the task's
 /// number of CPUs; otherwise every executor would start a thread per core.
-const THREAD_VARIABLES: [&str; 10] = [
+pub const THREAD_VARIABLES: [&str; 10] = [
     "RAYON_NUM_THREADS",
     "OMP_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",

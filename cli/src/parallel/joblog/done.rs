@@ -69,13 +69,13 @@ impl Contents {
                 contents.length += line.len() as u64;
                 contents.lacks_newline = !is_whole;
             }
-            let Some(Logged { number, has_succeeded, text }) = logged else { return };
+            let Some(Logged { number, has_files, has_succeeded, text }) = logged else { return };
             if !is_whole || resume == Resume::No {
                 return;
             }
             // A command that has failed in several runs is still one command.
             failures.remove(&(text, number));
-            if contents.losses.affect(line) {
+            if has_files && contents.losses.affect(line) {
                 return;
             }
             if has_succeeded {
@@ -100,6 +100,7 @@ impl Contents {
 
 struct Logged {
     number: u64,
+    has_files: bool,
     has_succeeded: bool,
     text: Key,
 }
@@ -109,9 +110,11 @@ impl Logged {
         // The command is the last column, and may contain tabs.
         let mut columns = line.strip_suffix(b"\n").unwrap_or(line).splitn(9, |&byte| byte == b'\t');
         let number = parse_number(columns.next()?)?;
-        let exit: i32 = parse_number(columns.nth(5)?)?;
+        let has_files = columns.nth(3)? != b"0";
+        let exit: i32 = parse_number(columns.nth(1)?)?;
         let signal: i32 = parse_number(columns.next()?)?;
-        Some(Self { number, has_succeeded: exit == 0 && signal == 0, text: key(columns.next()?) })
+        let has_succeeded = exit == 0 && signal == 0;
+        Some(Self { number, has_files, has_succeeded, text: key(columns.next()?) })
     }
 }
 

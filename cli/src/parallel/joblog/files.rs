@@ -1,8 +1,11 @@
 //! The list beside the log, of the files that each command has sent back.
 //!
-//! A line has the hash of a line of the log, and then the paths, each after a tab. A hash alone says
-//! that one of those files was once missing. That entry never counts again, since the file may come
-//! back half-written, from a later try that fails.
+//! A line has the hash of a line of the log, and then for each file a tab, its time in milliseconds,
+//! a space and its path. A file that is older now counts as missing: the version from before the
+//! command has taken its place, as after the restart of a job.
+//!
+//! A hash alone says that one of those files was once missing. That entry never counts again, since
+//! the file may come back half-written, from a later try that fails.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -10,6 +13,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use anyhow::Context;
 
@@ -45,7 +49,7 @@ impl FileList {
     pub(super) fn append(&mut self, entry: Key, paths: &[PathBuf]) -> anyhow::Result<()> {
         let mut line = format!("{entry:032x}").into_bytes();
         for path in paths {
-            line.push(b'\t');
+            line.extend(format!("\t{} ", modified_ms(path).unwrap_or(0)).as_bytes());
             for &byte in path.as_os_str().as_bytes() {
                 match byte {
                     b'\\' => line.extend(br"\\"),
@@ -78,6 +82,7 @@ impl FileList {
 /// The entries of the log whose files are gone.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
+    listed: BTreeSet<Key>,
     missing: BTreeSet<Key>,
     recorded: BTreeSet<Key>,
     /// Without a last line that a crash has torn.
@@ -92,9 +97,10 @@ impl Losses {
             losses.list_length += line.len() as u64 + 1;
             let mut columns = line.split(|&byte| byte == b'\t');
             let Some(entry) = columns.next().and_then(parse_key) else { return };
+            losses.listed.insert(entry);
             if !line.contains(&b'\t') {
                 losses.recorded.insert(entry);
-            } else if columns.any(|path| fs::symlink_metadata(unescape(path)).is_err()) {
+            } else if !columns.all(is_present) {
                 losses.missing.insert(entry);
             }
         };
@@ -104,13 +110,26 @@ impl Losses {
         Ok(losses)
     }
 
+    /// Whether the files of `log_line`, which has some, are not known to be there. The log may have
+    /// been copied without its list.
     pub(super) fn affect(&self, log_line: &[u8]) -> bool {
-        if self.missing.is_empty() && self.recorded.is_empty() {
-            return false;
-        }
         let entry = key(log_line);
-        self.missing.contains(&entry) || self.recorded.contains(&entry)
+        !self.listed.contains(&entry)
+            || self.missing.contains(&entry)
+            || self.recorded.contains(&entry)
     }
+}
+
+fn modified_ms(path: &Path) -> Option<u128> {
+    let modified = fs::symlink_metadata(path).ok()?.modified().ok()?;
+    Some(modified.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis())
+}
+
+fn is_present(column: &[u8]) -> bool {
+    let mut parts = column.splitn(2, |&byte| byte == b' ');
+    let sent = parts.next().and_then(|time| str::from_utf8(time).ok()?.parse::<u128>().ok());
+    let now = parts.next().and_then(|path| modified_ms(unescape(path).as_ref()));
+    sent.zip(now).is_some_and(|(sent, now)| now >= sent)
 }
 
 /// Whether the file begins with a hash, or with as much of one as a crash has left.

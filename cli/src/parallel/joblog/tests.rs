@@ -101,6 +101,22 @@ fn command_runs_again_once_a_file_was_missing() {
 }
 
 #[test]
+fn command_runs_again_if_its_file_is_older_or_the_list_is_gone() {
+    let (folder, path) = new_log();
+    let files = [folder.path().join("out")];
+    let file = File::create(&files[0]).unwrap();
+    let set_time = |seconds| file.set_modified(UNIX_EPOCH + Duration::from_secs(seconds)).unwrap();
+    set_time(20);
+    write(&path, Resume::No, &[Entry { files: &files, ..entry(1, "a", 0) }, entry(2, "b", 0)]);
+    set_time(10);
+    assert_eq!(to_run(&path, Resume::Unfinished, &["a", "b"]), ["a"]);
+    set_time(30);
+    assert!(to_run(&path, Resume::Unfinished, &["a", "b"]).is_empty());
+    fs::remove_file(files_path(&path)).unwrap();
+    assert_eq!(to_run(&path, Resume::Unfinished, &["a", "b"]), ["a"]);
+}
+
+#[test]
 fn other_files_are_not_harmed() {
     let (_folder, path) = new_log();
     fs::write(&path, "my notes").unwrap();

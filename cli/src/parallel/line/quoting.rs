@@ -34,12 +34,11 @@ fn push_word(text: &mut Vec<u8>, value: &[u8]) {
     if value.iter().all(is_safe) {
         return text.extend(value);
     }
-    for run in value.chunk_by(|&left, &right| (left == b'\'') == (right == b'\'')) {
-        let quote = if run.starts_with(b"'") { b'"' } else { b'\'' };
-        text.push(quote);
-        text.extend(run);
-        text.push(quote);
-    }
+    let mut word = vec![b'\''];
+    push_quoted(&mut word, value, Quotes::Single);
+    word.push(b'\'');
+    let word = word.strip_prefix(b"''").unwrap_or(&word);
+    text.extend(word.strip_suffix(b"''").unwrap_or(word));
 }
 
 #[cfg(test)]
@@ -54,6 +53,7 @@ mod tests {
             ("a=é", Quotes::None, "'a=é'"),
             ("it's", Quotes::None, r#"'it'"'"'s'"#),
             ("'", Quotes::None, r#""'""#),
+            ("''", Quotes::None, r#""'"''"'""#),
             ("it's $a", Quotes::Single, r#"it'"'"'s $a"#),
             (r#"'$a' "`\"#, Quotes::Double, r#"'\$a' \"\`\\"#),
         ] {

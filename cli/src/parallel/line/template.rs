@@ -14,6 +14,8 @@ enum Piece {
     Text(Vec<u8>),
     /// With the quotes around it, as `places::find` gives them.
     Slot(Replacement, Option<Quotes>),
+    /// With `-q`, one of the command's words ends here.
+    Boundary,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,11 +29,11 @@ enum Quoting {
 
 #[derive(Debug)]
 pub(super) struct Template {
-    /// With `-q` the command's words. Otherwise its text, cut before and after each space.
-    words: Vec<Vec<Piece>>,
+    /// The command, cut before and after each space.
+    runs: Vec<Vec<Piece>>,
     quoting: Quoting,
-    /// With `-N`, a word that has `{}` is repeated for each value.
-    repeats_words: bool,
+    /// The value of `-N`, with which a run that has `{}` is repeated for each value.
+    rows_per_command: Option<usize>,
 }
 
 impl Template {
@@ -40,132 +42,135 @@ impl Template {
         command: &[Vec<u8>],
         names: &[Vec<u8>],
         quotes_words: bool,
-        repeats_words: bool,
+        rows_per_command: Option<usize>,
     ) -> anyhow::Result<Self> {
         let text = command.join(&b' ');
         // Perl code may span words, so the whole text is checked even with `-q`.
         let mut pieces = parse(&text, names)?;
-        let appended = || Piece::Slot(Replacement::All(Part::Whole), None);
         if quotes_words {
-            let words = command.iter().map(|word| parse(word, names));
-            let mut words = words.collect::<anyhow::Result<Vec<_>>>()?;
-            if !words.iter().flatten().any(Piece::is_slot) {
-                words.push(vec![appended()]);
+            pieces.clear();
+            for word in command {
+                pieces.extend(parse(word, names)?.into_iter().chain([Piece::Boundary]));
             }
-            return Ok(Self { words, quoting: Quoting::Words, repeats_words: false });
         }
         if !pieces.iter().any(Piece::is_slot) {
-            pieces = if command.is_empty() {
-                vec![]
-            } else {
-                vec![Piece::Text([&text[..], b" "].concat())]
-            };
-            pieces.push(appended());
-        }
-        let quoting = match pieces.first() {
-            Some(Piece::Text(text)) if text.iter().any(|&byte| is_space(byte) || byte == b'=') => {
-                Quoting::Values
+            if !quotes_words && !command.is_empty() {
+                pieces = vec![Piece::Text([&text[..], b" "].concat())];
             }
+            pieces.push(Piece::Slot(Replacement::All(Part::Whole), None));
+            pieces.extend(quotes_words.then_some(Piece::Boundary));
+        }
+        let ends_name = |&byte: &u8| is_space(byte) || byte == b'=';
+        let quoting = match pieces.first() {
+            _ if quotes_words => Quoting::Words,
+            _ if rows_per_command == Some(0) => Quoting::Nothing,
+            Some(Piece::Text(text)) if text.iter().any(ends_name) => Quoting::Values,
             _ => Quoting::Nothing,
         };
-        find_quotes(&mut pieces);
-        let mut words = split_at_spaces(pieces);
-        if repeats_words && words.iter().any(|word| has_all(word) && !is_balanced(word)) {
+        if quoting == Quoting::Values {
+            find_quotes(&mut pieces);
+        }
+        let mut runs = split_at_spaces(pieces);
+        if rows_per_command.is_some() && runs.iter().any(|run| has_all(run) && !is_balanced(run)) {
             // Each repetition opens or closes quotes, so what we know of them does not hold.
-            for piece in words.iter_mut().flatten() {
+            for piece in runs.iter_mut().flatten() {
                 if let Piece::Slot(_, quotes) = piece {
                     *quotes = None;
                 }
             }
         }
-        Ok(Self { words, quoting, repeats_words })
+        Ok(Self { runs, quoting, rows_per_command })
     }
 
     pub(super) fn fill(&self, number: u64, values: &[Vec<u8>]) -> Vec<u8> {
         let number = number.to_string();
         let filling = Filling { number: number.as_bytes(), values, all: values };
-        if self.quoting == Quoting::Words {
-            return self.fill_words(filling);
-        }
-        let trusts_quotes = !self.may_shift_quotes(filling);
-        let mut text = Vec::new();
-        let mut push_word = |word: &[Piece], filling: Filling<'_>, prefix: &[u8]| {
-            text.extend(prefix);
-            for piece in word {
-                let (replacement, quotes) = match piece {
-                    Piece::Text(literal) => {
-                        text.extend(literal);
-                        continue;
-                    }
-                    Piece::Slot(replacement, Some(quotes)) if trusts_quotes => {
-                        (replacement, *quotes)
-                    }
-                    Piece::Slot(replacement, _) => (replacement, Quotes::None),
-                };
-                for (index, value) in filling.texts(*replacement).enumerate() {
-                    if index > 0 {
-                        text.push(b' ');
-                    }
-                    match self.quoting {
-                        Quoting::Nothing => text.extend(value),
-                        _ => push_quoted(&mut text, value, quotes),
-                    }
-                }
-            }
+        let mut writer = Writer {
+            quoting: self.quoting,
+            trusts_quotes: !self.may_shift_quotes(filling),
+            drops_empty_words: self.rows_per_command == Some(0),
+            text: Vec::new(),
+            word_start: 0,
+            word_has_value: false,
         };
-        for word in &self.words {
-            if self.repeats_words && values.len() > 1 && has_all(word) {
-                for (index, all) in values.chunks(1).enumerate() {
-                    push_word(word, Filling { all, ..filling }, if index > 0 { b" " } else { b"" });
+        for run in &self.runs {
+            if self.rows_per_command.is_none() || !has_all(run) {
+                writer.write(run, filling);
+                continue;
+            }
+            for (index, all) in values.chunks(1).enumerate() {
+                if index > 0 {
+                    writer.separate();
                 }
-            } else {
-                push_word(word, filling, b"");
+                writer.write(run, Filling { all, ..filling });
             }
         }
-        text
+        if self.quoting == Quoting::Words {
+            // A space follows each word.
+            writer.text.pop();
+        }
+        writer.text
     }
 
     /// A value in longer quoted text can end those quotes. Later quotes then mean the opposite.
     fn may_shift_quotes(&self, filling: Filling<'_>) -> bool {
-        self.words.iter().flatten().any(|piece| match piece {
+        self.runs.iter().flatten().any(|piece| match piece {
             Piece::Slot(replacement, None) => {
                 filling.texts(*replacement).flatten().any(|byte| b"'\"`\\".contains(byte))
             }
             _ => false,
         })
     }
+}
 
-    fn fill_words(&self, filling: Filling<'_>) -> Vec<u8> {
-        let mut text = Vec::new();
-        let mut finish = |word: &mut Vec<u8>| {
-            if !text.is_empty() {
-                text.push(b' ');
-            }
-            push_quoted(&mut text, &mem::take(word), Quotes::None);
-        };
-        for pieces in &self.words {
-            if filling.values.is_empty()
-                && matches!(pieces[..], [Piece::Slot(Replacement::All(_), _)])
-            {
-                continue;
-            }
-            let mut word = Vec::new();
-            for piece in pieces {
-                match piece {
-                    Piece::Text(literal) => word.extend(literal),
-                    Piece::Slot(replacement, _) => {
-                        for (index, value) in filling.texts(*replacement).enumerate() {
-                            if index > 0 {
-                                finish(&mut word);
-                            }
-                            word.extend(value);
+struct Writer {
+    quoting: Quoting,
+    trusts_quotes: bool,
+    /// With `-q -N0`, `{}` leaves no empty argument behind.
+    drops_empty_words: bool,
+    text: Vec<u8>,
+    /// With `-q`, the text from here on is yet to be quoted.
+    word_start: usize,
+    word_has_value: bool,
+}
+
+impl Writer {
+    fn write(&mut self, run: &[Piece], filling: Filling<'_>) {
+        for piece in run {
+            match piece {
+                Piece::Text(text) => self.text.extend(text),
+                Piece::Boundary => self.separate(),
+                Piece::Slot(replacement, quotes) => {
+                    for (index, value) in filling.texts(*replacement).enumerate() {
+                        if index > 0 {
+                            self.separate();
                         }
+                        self.write_value(value, *quotes);
                     }
                 }
             }
-            finish(&mut word);
         }
-        text
+    }
+
+    fn write_value(&mut self, value: &[u8], quotes: Option<Quotes>) {
+        self.word_has_value = true;
+        match (self.quoting, quotes) {
+            (Quoting::Nothing | Quoting::Words, _) => self.text.extend(value),
+            (_, Some(quotes)) if self.trusts_quotes => push_quoted(&mut self.text, value, quotes),
+            _ => push_quoted(&mut self.text, value, Quotes::None),
+        }
+    }
+
+    fn separate(&mut self) {
+        if self.quoting == Quoting::Words {
+            let word = self.text.split_off(self.word_start);
+            if mem::take(&mut self.word_has_value) && self.drops_empty_words && word.is_empty() {
+                return;
+            }
+            push_quoted(&mut self.text, &word, Quotes::None);
+        }
+        self.text.push(b' ');
+        self.word_start = self.text.len();
     }
 }
 
@@ -197,6 +202,7 @@ impl Piece {
         match self {
             Self::Text(text) => text,
             Self::Slot(..) => &[SLOT],
+            Self::Boundary => b" ",
         }
     }
 }
@@ -235,33 +241,35 @@ fn exported_function(name: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn split_at_spaces(pieces: Vec<Piece>) -> Vec<Vec<Piece>> {
-    let (mut words, mut word) = (Vec::new(), Vec::new());
+    let (mut runs, mut run) = (Vec::new(), Vec::new());
     for piece in pieces {
-        let Piece::Text(text) = piece else {
-            word.push(piece);
-            continue;
-        };
-        for run in text.chunk_by(|&left, &right| is_space(left) == is_space(right)) {
-            if run.iter().copied().all(is_space) {
-                words.extend([mem::take(&mut word), vec![Piece::Text(run.into())]]);
-            } else {
-                word.push(Piece::Text(run.into()));
+        match piece {
+            Piece::Slot(..) => run.push(piece),
+            Piece::Boundary => runs.extend([mem::take(&mut run), vec![piece]]),
+            Piece::Text(text) => {
+                for chunk in text.chunk_by(|&left, &right| is_space(left) == is_space(right)) {
+                    if chunk.iter().copied().all(is_space) {
+                        runs.extend([mem::take(&mut run), vec![Piece::Text(chunk.into())]]);
+                    } else {
+                        run.push(Piece::Text(chunk.into()));
+                    }
+                }
             }
         }
     }
-    words.push(word);
-    words
+    runs.push(run);
+    runs
 }
 
 fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n')
 }
 
-fn has_all(word: &[Piece]) -> bool {
-    word.iter().any(|piece| matches!(piece, Piece::Slot(Replacement::All(_), _)))
+fn has_all(run: &[Piece]) -> bool {
+    run.iter().any(|piece| matches!(piece, Piece::Slot(Replacement::All(_), _)))
 }
 
-fn is_balanced(word: &[Piece]) -> bool {
-    let count = |quote| word.iter().flat_map(Piece::text).filter(|&byte| byte == quote).count();
+fn is_balanced(run: &[Piece]) -> bool {
+    let count = |quote| run.iter().flat_map(Piece::text).filter(|&byte| byte == quote).count();
     b"'\"`".iter().all(|quote| count(quote) % 2 == 0)
 }

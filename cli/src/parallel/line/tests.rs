@@ -50,6 +50,8 @@ fn values_replace_or_follow() {
         ("A={} e ::: a_b", &["A='a b' e"]),
         ("-q e a;b x_{} ::: it's", &[r#"e 'a;b' 'x it'"'"'s'"#]),
         ("-N2 e x{}y {2} ::: a b c", &["e xay xby b", "e xcy "]),
+        ("-qN2 e x_{}y ::: a b", &["e 'x ay' by"]),
+        ("-qN0 e ::: a", &["e"]),
         ("-N0 e x{} ::: a b", &["e x", "e x"]),
         ("-C, e {2} {1} ::: a_,b", &["e b a"]),
         ("--header : e {b.} {a} {c} ::: a\tb 1\t2.x", &["e 2 1 {c}"]),

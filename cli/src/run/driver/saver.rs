@@ -43,6 +43,7 @@ const RELEASE_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::run) struct SaveSettings {
     pub(in crate::run) interval: Duration,
+    /// With zero, the checkpoints need not belong together, and each is saved as it is.
     pub(in crate::run) quiet_time: Duration,
     /// Resolved paths of the user's machine.
     pub(in crate::run) checkpoints: Vec<OsString>,
@@ -143,7 +144,10 @@ impl<'a> Saver<'a> {
         let copied = changed_paths().and_then(|mut changed| {
             changed.retain(|it| self.is_checkpoint(&it.path));
             let round = Round { changed: &changed, open, budget: spare_bytes() };
-            let is_unchanged = || self.watch.confirm(Instant::now(), &open_files());
+            let is_unchanged = || {
+                self.watch.confirm(Instant::now(), &open_files())
+                    || self.settings.quiet_time.is_zero()
+            };
             self.copies.copy_checkpoints(checkpoints, round, is_unchanged)
         });
         let why = match copied {

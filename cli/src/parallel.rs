@@ -1,0 +1,211 @@
+//! `allhands parallel`: a line of GNU parallel as one job, whose tasks are shell commands.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `line` | turns the command and its sources into the text of each command |
+//! | `feed` | reads those on a thread, and leaves out the ones that the `joblog` has |
+//! | `shell`, `scan` | find the user's shell and its functions, and what a command's text names |
+//! | `requirements` | finds what must travel, and refuses what cannot work on a cluster |
+//! | `needs` | decides when commands need other tools or a newer version of the folder |
+//! | `batches` | sends the commands, and receives what has become of them |
+//! | `report`, `halt` | print and log that, and decide when to stop and with which status |
+//! | `task` | is the executor, which the worker's own `allhands` runs |
+//! | `outline` | tells `allhands run` what a line needs that is its program |
+
+mod batches;
+mod feed;
+mod halt;
+mod joblog;
+mod line;
+mod needs;
+mod outline;
+mod report;
+mod requirements;
+mod scan;
+mod shell;
+mod task;
+
+use std::io;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use allhands::Cluster;
+use allhands::interpreter::{self, warnings};
+use allhands_os::machine;
+use allhands_store::scratch;
+use anyhow::{Context, ensure};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use tokio::runtime::Builder;
+
+use crate::args::ParallelArgs;
+use crate::args::parallel::{self as flags, LineArgs, Stop};
+use crate::invocation::Invocation;
+use crate::shutdown::shutdown_signal;
+use crate::{exit, output};
+use batches::Batches;
+use feed::Feed;
+use joblog::{Done, Joblog, Resume};
+use line::Line;
+use needs::Needs;
+pub(crate) use outline::Outline;
+use report::Report;
+pub(crate) use task::{execute_here, execute_on_worker};
+
+/// GNU parallel's status for an error that is not a command's. Smaller ones count failed commands.
+const OTHER_ERROR: u8 = 255;
+
+/// The status that a shell gives a process which has written to a closed pipe.
+const BROKEN_PIPE: u8 = 141;
+
+/// How many commands `-j 0` runs at once on this machine. Each takes a process of ours.
+const LOCAL_COMMANDS_MAX: u32 = 250;
+
+pub(crate) fn run(args: &ParallelArgs, invocation: &Invocation) -> ExitCode {
+    let status = run_line(args, invocation);
+    allhands::shutdown();
+    match status {
+        Ok(status) => status.into(),
+        Err(error) if exit::is_broken_pipe(&error) => BROKEN_PIPE.into(),
+        Err(error) => {
+            exit::report_result(Err(error));
+            OTHER_ERROR.into()
+        }
+    }
+}
+
+/// Reports a mistake in the flags.
+pub(crate) fn refuse(error: &clap::Error) -> ExitCode {
+    output::notice(format_args!("error: {}", describe_mistake(error)));
+    OTHER_ERROR.into()
+}
+
+fn describe_mistake(error: &clap::Error) -> String {
+    match (error.kind(), error.get(ContextKind::InvalidArg)) {
+        (ErrorKind::UnknownArgument, Some(ContextValue::String(flag))) => flags::refuse(flag),
+        _ => error.to_string().trim_start_matches("error: ").trim_end().into(),
+    }
+}
+
+fn run_line(args: &ParallelArgs, invocation: &Invocation) -> anyhow::Result<u8> {
+    warnings::advise_flags_of("parallel");
+    let line = Line::parse(&args.line)?;
+    let resume = resume_mode(&args.line)?;
+    if args.line.dry_run {
+        let done = args.line.joblog.as_deref().map(|path| Done::read(path, resume));
+        report::print_commands(line, done.transpose()?.unwrap_or_default(), args.line.tag)?;
+        return Ok(0);
+    }
+    let template = line.template_text();
+    let mut needs = Needs::new(args, &template)?;
+    let commands = line.into_commands()?;
+    let total = commands.total();
+    task::describe(&template, needs.is_portable()?, invocation)?;
+    let (cluster, limit) = open_cluster(args, total)?;
+    // Opening may empty the log, so it comes after all that can be refused.
+    let mut log = args.line.joblog.as_deref().map(|path| Joblog::open(path, resume)).transpose()?;
+    let done = log.as_mut().map(Joblog::take_done).unwrap_or_default();
+    let mut report = Report::new(args, total, log)?;
+    let is_interrupted = watch_signals()?;
+    let feed = Feed::start(commands, done)?;
+    let batches = Batches::new(args, cluster, limit, needs, total);
+    let ended = run_commands(feed, batches, &mut report, &is_interrupted);
+    // What has finished is printed and logged, whatever has stopped the rest.
+    let finished = report.finish();
+    let status = ended.and(finished)?;
+    Ok(if is_interrupted.load(Ordering::Relaxed) { exit::INTERRUPTED } else { status })
+}
+
+fn resume_mode(args: &LineArgs) -> anyhow::Result<Resume> {
+    ensure!(
+        args.joblog.is_some() || !args.resume && !args.resume_failed,
+        "only a log tells which commands have run: add `--joblog FILE`"
+    );
+    Ok(match (args.resume_failed, args.resume) {
+        (true, _) => Resume::Failed,
+        (false, true) => Resume::Unfinished,
+        (false, false) => Resume::No,
+    })
+}
+
+/// Also returns how many commands may run at once, if `-j` limits that.
+fn open_cluster(args: &ParallelArgs, total: Option<u64>) -> anyhow::Result<(Cluster, Option<u32>)> {
+    // Long output waits on the disk, and `/tmp` is often a small part of the memory.
+    scratch::prefer_if_roomier("/var/tmp".as_ref());
+    let limit_for = |cores| args.line.jobs.and_then(|jobs| jobs.limit(cores));
+    let (cluster, limit) = if let Some(remote) = args.remote_cluster() {
+        let cluster = interpreter::connect_to(remote.clone(), args.identity.clone())?;
+        let limit = limit_for(cluster.slots().max(1));
+        (cluster, limit)
+    } else {
+        let (cores, cores_each) = (machine::cores(), args.cores.unwrap_or(1));
+        let limit = match args.line.jobs {
+            Some(_) => limit_for(cores).unwrap_or(LOCAL_COMMANDS_MAX),
+            None => cores / cores_each,
+        };
+        let needed = total.and_then(|total| u32::try_from(total).ok()).unwrap_or(u32::MAX);
+        let slots = limit.min(needed).max(1).saturating_mul(cores_each);
+        (Cluster::embedded().slots(slots).start()?, None)
+    };
+    interpreter::adopt(cluster.clone());
+    Ok((cluster, limit))
+}
+
+/// Returns a flag that Ctrl-C and SIGTERM set. They also wake this thread.
+fn watch_signals() -> anyhow::Result<Arc<AtomicBool>> {
+    let runtime = Builder::new_current_thread().enable_io().build()?;
+    let signal = runtime.block_on(async { io::Result::Ok(Box::pin(shutdown_signal()?)) })?;
+    let is_interrupted = Arc::new(AtomicBool::new(false));
+    let (flag, main) = (Arc::clone(&is_interrupted), thread::current());
+    let watch = move || {
+        runtime.block_on(async {
+            signal.await;
+            flag.store(true, Ordering::Relaxed);
+            main.unpark();
+            // The runtime also waits for a second signal.
+            std::future::pending::<()>().await;
+        });
+    };
+    let thread = thread::Builder::new().name("allhands-signals".into());
+    thread.spawn(watch).context("cannot start a thread")?;
+    Ok(is_interrupted)
+}
+
+/// Returns when all commands have ended, or when the rest is to be cancelled.
+fn run_commands(
+    mut feed: Feed,
+    mut batches: Batches,
+    report: &mut Report,
+    is_interrupted: &AtomicBool,
+) -> anyhow::Result<()> {
+    // After a bad line, the commands before it still finish.
+    let mut sent = Ok(());
+    let mut is_halting = false;
+    while !is_interrupted.load(Ordering::Relaxed) {
+        while let Some(ended) = batches.receive()? {
+            match report.add(ended)? {
+                Some(Stop::Now) => return sent,
+                Some(Stop::Soon) => is_halting = true,
+                None => {}
+            }
+            if is_interrupted.load(Ordering::Relaxed) {
+                return sent;
+            }
+        }
+        if !is_halting {
+            sent = batches.send(&mut feed, report.held_count());
+            is_halting = sent.is_err();
+        }
+        if is_halting || feed.has_ended() {
+            batches.seal();
+            if batches.is_idle() {
+                break;
+            }
+        }
+        report.refresh(feed.skipped_count())?;
+        batches.wait();
+    }
+    report.refresh(feed.skipped_count())?;
+    sent
+}

@@ -1,0 +1,175 @@
+//! Decides what each batch of commands gets: its variables, and on a cluster its tools and its
+//! version of the shared folder.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{self, Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use allhands::interpreter::trees::{Check, NamedPaths, expand_home, resolved};
+use allhands::interpreter::{self, EnvSettings};
+use allhands_common::options::variables::Variables;
+use allhands_common::wire::executor::SOCKET_VARIABLE;
+use allhands_common::wire::note::ECHO_VARIABLE;
+use allhands_worker::helper::COMMANDS_VARIABLE;
+use allhands_worker::pool::THREAD_VARIABLES;
+use anyhow::Context;
+
+use super::line::Command;
+use super::requirements::{Requirements, check_template};
+use super::shell;
+use super::task::Instructions;
+use crate::args::ParallelArgs;
+
+/// The shortest pause between two looks at the shared folder. Each may begin a batch.
+const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+/// The pause after a look is also this many times as long as the look.
+const PAUSE_TO_LOOK_RATIO: u32 = 4;
+
+pub(super) struct Needs {
+    instructions: Instructions,
+    /// `None` without a cluster.
+    remote: Option<Remote>,
+}
+
+/// Whether a command can join the batch of those before it.
+pub(super) enum Admission {
+    AsBefore,
+    /// It can be sent after [`Needs::update`].
+    Changed,
+    /// It needs a look at the folder, for which it is too early.
+    Later,
+}
+
+struct Remote {
+    requirements: Requirements,
+    paths: NamedPaths,
+    /// When the last look at the folder has begun, and when the next one may.
+    look: Option<(Instant, Instant)>,
+    is_look_wanted: bool,
+    variables: Variables,
+}
+
+impl Needs {
+    /// `template` is the line's command, with its replacement strings.
+    pub(super) fn new(args: &ParallelArgs, template: &[u8]) -> anyhow::Result<Self> {
+        check_template(template)?;
+        let mut instructions = Instructions {
+            shell: shell::find(),
+            variables: Vec::new(),
+            tries: args.line.retries,
+            timeout: args.line.timeout,
+            prints_lines: args.prints_lines(),
+        };
+        if args.remote_cluster().is_none() {
+            instructions.variables = local_variables(args);
+            return Ok(Self { instructions, remote: None });
+        }
+        let requirements = Requirements::new(args, template)?;
+        instructions.shell.clone_from(&requirements.shell);
+        let variables = requirements.variables().into_iter();
+        instructions.variables = variables.map(|(name, value)| (name, Some(value))).collect();
+        let remote = Remote {
+            requirements,
+            paths: named_paths(args)?,
+            look: None,
+            is_look_wanted: false,
+            variables: Variables::new(),
+        };
+        Ok(Self { instructions, remote: Some(remote) })
+    }
+
+    pub(super) const fn instructions(&self) -> &Instructions {
+        &self.instructions
+    }
+
+    /// Whether the tools of the line's command can run on any kind of processor.
+    pub(super) fn is_portable(&mut self) -> anyhow::Result<bool> {
+        self.remote
+            .as_mut()
+            .map_or(Ok(true), |remote| Ok(remote.requirements.tools.needs()?.is_portable))
+    }
+
+    /// The variables of a batch, as of the last [`Self::update`].
+    pub(super) fn variables(&self) -> Variables {
+        self.remote.as_ref().map(|remote| remote.variables.clone()).unwrap_or_default()
+    }
+
+    /// Adds what `command` needs.
+    pub(super) fn admit(&mut self, command: &Command) -> anyhow::Result<Admission> {
+        let Some(remote) = &mut self.remote else { return Ok(Admission::AsBefore) };
+        let mut changes = remote.look.is_none();
+        if let Some((looked_at, next_at)) = remote.look
+            && remote.paths.has_inputs()
+            && command.read_at > looked_at
+        {
+            remote.is_look_wanted = Instant::now() < next_at;
+            if remote.is_look_wanted {
+                return Ok(Admission::Later);
+            }
+            changes = true;
+        }
+        changes |= remote.requirements.add(&command.text)?;
+        Ok(if changes { Admission::Changed } else { Admission::AsBefore })
+    }
+
+    /// Looks at the folder and the tools. Returns whether the batch's variables have changed.
+    pub(super) fn update(&mut self) -> anyhow::Result<bool> {
+        let Some(remote) = &mut self.remote else { return Ok(false) };
+        let tools = remote.requirements.tools.needs()?;
+        let mut paths = remote.paths.clone();
+        let named = resolved(&[&paths.files[..], &paths.shared].concat())?;
+        let files = tools.files.iter().chain(&remote.requirements.scripts);
+        paths.files.extend(files.filter(|file| !is_among(file, &named)).cloned());
+        let begun = Instant::now();
+        let check = if remote.look.is_none() { Check::Walk } else { Check::Events };
+        let mut variables = [tools.variables, interpreter::name_files(&paths, check)?].concat();
+        let pause = match check {
+            Check::Walk => LOOK_INTERVAL_MIN,
+            _ => LOOK_INTERVAL_MIN.max(PAUSE_TO_LOOK_RATIO * begun.elapsed()),
+        };
+        remote.look = Some((begun, Instant::now() + pause));
+        variables.extend([COMMANDS_VARIABLE, ECHO_VARIABLE].map(|name| (name.into(), "1".into())));
+        Ok(std::mem::replace(&mut remote.variables, variables) != remote.variables)
+    }
+
+    /// How long a command that was told to come later has to wait.
+    pub(super) fn until_next_look(&self) -> Option<Duration> {
+        let remote = self.remote.as_ref().filter(|remote| remote.is_look_wanted)?;
+        remote.look?.1.checked_duration_since(Instant::now())
+    }
+}
+
+/// What makes an executor's variables those of this shell again.
+fn local_variables(args: &ParallelArgs) -> Vec<(OsString, Option<OsString>)> {
+    let is_ours =
+        |name: &OsString| name.as_bytes().starts_with(b"ALLHANDS_") && name != SOCKET_VARIABLE;
+    let ours = std::env::vars_os().map(|(name, _)| name).filter(is_ours);
+    let limits = if args.cores.is_none() { &THREAD_VARIABLES[..] } else { &[] };
+    let names = ours.chain(limits.iter().map(Into::into));
+    names.map(|name| (name.clone(), std::env::var_os(name))).collect()
+}
+
+fn named_paths(args: &ParallelArgs) -> anyhow::Result<NamedPaths> {
+    let mut paths = EnvSettings::from_env().paths;
+    paths.files.retain(|path| path.exists());
+    let NamedPaths { files, outputs, shared } = &mut paths;
+    for (all, given) in [(files, &args.inputs), (outputs, &args.outputs), (shared, &args.share)] {
+        for path in given {
+            all.push(path::absolute(expand_home(path.clone()))?);
+        }
+    }
+    for path in args.inputs.iter().chain(&args.share) {
+        let found = expand_home(path.clone()).metadata();
+        found.with_context(|| format!("cannot send {}", path.display()))?;
+    }
+    Ok(paths)
+}
+
+/// Whether `file` lies in one of the resolved `paths`. It may be a link that leads out of them.
+fn is_among(file: &Path, paths: &[PathBuf]) -> bool {
+    let folder = file.parent().and_then(|folder| folder.canonicalize().ok()).unwrap_or_default();
+    let file = folder.join(file.file_name().unwrap_or_default());
+    paths.iter().any(|path| file.starts_with(path))
+}

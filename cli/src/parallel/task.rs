@@ -1,0 +1,188 @@
+//! The executor of `allhands parallel`. Each task runs one command, and returns its status and its
+//! output as a value. So a failed command's files come back too.
+//!
+//! On a cluster the worker's own `allhands` is the executor, and the job's executable is only a
+//! [start script](crate::tools). Later releases will serve this one's lines, so [`Instructions`],
+//! the arguments and [`Outcome`] are formats between releases.
+
+mod capture;
+mod process;
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::{LazyLock, OnceLock};
+use std::time::{Duration, Instant, SystemTime};
+
+use allhands::interpreter::{
+    self, Alias, CallStatus, Codec, Function, Hooks, Part, Script, UntypedCall, UntypedFunction,
+    workspace,
+};
+use allhands_common::chain::chain;
+use allhands_common::net::random;
+use allhands_common::wire::executor::SOCKET_VARIABLE;
+use allhands_os::hex;
+use anyhow::{Context, ensure};
+use serde::{Deserialize, Serialize};
+
+use super::line;
+use super::scan::scan;
+use crate::invocation::Invocation;
+use crate::tools;
+pub(super) use capture::{Output, write_tagged};
+pub(super) use process::End;
+
+/// The command's number, as under GNU parallel.
+const NUMBER_VARIABLE: &str = "PARALLEL_SEQ";
+
+/// The variables that all commands of this executor start from.
+static VARIABLES: OnceLock<BTreeMap<OsString, OsString>> = OnceLock::new();
+
+static HOOKS: Hooks = Hooks { forget: |_| {}, locked: |tasks| tasks(), installation: Vec::new };
+
+/// What all commands of a line have in common.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Instructions {
+    pub(super) shell: OsString,
+    /// Variables to set, or with `None` to remove.
+    pub(super) variables: Vec<(OsString, Option<OsString>)>,
+    pub(super) tries: u32,
+    pub(super) timeout: Option<Duration>,
+    /// Whether each line of output is printed at once, instead of being returned.
+    pub(super) prints_lines: bool,
+}
+
+/// What has become of a command's last try.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Outcome {
+    pub(super) end: End,
+    pub(super) host: String,
+    pub(super) started: SystemTime,
+    pub(super) runtime: Duration,
+    pub(super) stdout: Output,
+    pub(super) stderr: Output,
+    /// The files that come back with it.
+    pub(super) files: Vec<OsString>,
+}
+
+/// The one function of a line's job.
+pub(super) fn function() -> UntypedFunction {
+    static FUNCTION: LazyLock<UntypedFunction> = LazyLock::new(|| {
+        let alias = Alias { name: "command".into(), waits: 0, cache: None, format_arguments };
+        let function = Function::of(|| ()).named(alias).untyped(run_task, format_arguments);
+        interpreter::list_untyped(function);
+        function
+    });
+    *FUNCTION
+}
+
+/// The call of `command`. Its lines begin with `tag`, if the task prints them.
+pub(super) fn call(part: &Part, command: &line::Command, tag: Option<&[u8]>) -> UntypedCall {
+    let number = command.number.to_string();
+    match tag {
+        Some(tag) => part.call(&[&command.text, number.as_bytes(), tag]),
+        None => part.call(&[&command.text, number.as_bytes()]),
+    }
+}
+
+fn format_arguments(_: Codec, arguments: &[&[u8]], _: &[&str]) -> String {
+    format!("({})", String::from_utf8_lossy(arguments.first().copied().unwrap_or_default()))
+}
+
+/// The name of the first program in `template`. Its arguments are only for the job's owner to see.
+pub(super) fn job_name(template: &[u8]) -> String {
+    let first = scan(template).commands.into_iter().next().unwrap_or_else(|| "parallel".into());
+    Path::new(&first).file_name().unwrap_or(&first).display().to_string()
+}
+
+/// Says how the executors of this process's job are started.
+pub(super) fn describe(
+    template: &[u8],
+    is_portable: bool,
+    invocation: &Invocation,
+) -> anyhow::Result<()> {
+    let name = job_name(template);
+    // With the id, a worker's refusal of this script concerns no other job.
+    let id = hex::encode(&random::bytes::<16>()?);
+    let check = tools::check_for_release("allhands parallel");
+    let text = format!("#!/bin/sh\n# {id}\n{check}{}", tools::START_SCRIPT);
+    let (interpreter, arguments) = invocation.command_line(&["parallel-executor".into()])?;
+    let arguments = arguments.iter().map(|word| word.display().to_string()).collect();
+    interpreter::describe(Script { name, text, interpreter, is_portable }, arguments);
+    Ok(())
+}
+
+/// Turns a worker's helper into an executor. Returns only if that fails.
+pub(crate) fn execute_on_worker(start_script: Command) -> String {
+    match execute(tools::start_or_refuse(start_script)) {
+        Ok(()) => crate::exit::at_once(0),
+        Err(error) => chain(&*error),
+    }
+}
+
+/// Is an executor of the embedded cluster.
+pub(crate) fn execute_here() -> anyhow::Result<()> {
+    execute(std::env::vars_os().collect())
+}
+
+fn execute(mut variables: BTreeMap<OsString, OsString>) -> anyhow::Result<()> {
+    // With ours, a command that uses allhands would take itself for a task.
+    variables.retain(|name, _| !name.as_bytes().starts_with(b"ALLHANDS_"));
+    // The worker finds escaped processes by the socket's path.
+    if let Some((_, socket)) = std::env::var(SOCKET_VARIABLE).unwrap_or_default().split_once(':') {
+        variables.insert(SOCKET_VARIABLE.into(), format!("command:{socket}").into());
+    }
+    VARIABLES.get_or_init(|| variables);
+    function();
+    ensure!(interpreter::enter(&HOOKS), "no worker has started this process");
+    Ok(())
+}
+
+fn run_task(_: Codec, arguments: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
+    let [text, number, tag @ ..] = arguments else {
+        return CallStatus::BadArgument { position: 0, message: "the command is missing".into() };
+    };
+    let outcome = run_command(text, number, tag.first().copied());
+    let encoded = outcome
+        .map_err(|error| chain(&*error))
+        .and_then(|outcome| interpreter::encode_result(&outcome, out));
+    encoded.map_or_else(|message| CallStatus::BadResult { message }, |()| CallStatus::Done)
+}
+
+fn run_command(text: &[u8], number: &[u8], tag: Option<&[u8]>) -> anyhow::Result<Outcome> {
+    let instructions = interpreter::lend_context::<Instructions>();
+    let mut command = shell_command(&instructions, text, number);
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    workspace::note_command();
+    let mut tries_left = instructions.tries;
+    loop {
+        let (started, clock) = (SystemTime::now(), Instant::now());
+        let mut captures = capture::pair(instructions.prints_lines, tag);
+        let end = process::run(&mut command, instructions.timeout, &mut captures)?;
+        tries_left = tries_left.saturating_sub(1);
+        if end.is_success() || end == End::Cancelled || tries_left == 0 {
+            let [stdout, stderr] = captures.map(capture::Capture::finish);
+            let files = workspace::written_files().context("cannot list the command's files")?;
+            let files = files.into_iter().map(Into::into).collect();
+            let runtime = clock.elapsed();
+            let (stdout, stderr) = (stdout?, stderr?);
+            return Ok(Outcome { end, host, started, runtime, stdout, stderr, files });
+        }
+    }
+}
+
+fn shell_command(instructions: &Instructions, text: &[u8], number: &[u8]) -> Command {
+    let variables = VARIABLES.get().into_iter().flatten();
+    let mut command = Command::new(&instructions.shell);
+    command.arg("-c").arg(OsStr::from_bytes(text)).env_clear().envs(variables);
+    for (name, value) in &instructions.variables {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    command.env(NUMBER_VARIABLE, OsStr::from_bytes(number)).stdin(Stdio::null());
+    command
+}

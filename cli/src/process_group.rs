@@ -1,0 +1,51 @@
+//! Ends a process group of ours if this process dies, even by SIGKILL.
+//!
+//! A program or command gets a group of its own, as a shell would give it, so that its `kill 0`
+//! spares us. Nothing that kills our own group reaches it then.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::Pid;
+
+/// Waits until its input is closed, and only then reads which group to kill.
+const SCRIPT: &str =
+    r#"read -r _; read -r group <&1; [ -z "$group" ] || kill -s KILL -- "-$group""#;
+
+/// A process that kills the watched group when this one dies, or drops it.
+#[derive(Debug)]
+pub(crate) struct GroupKiller {
+    process: Child,
+    group: File,
+}
+
+impl GroupKiller {
+    pub(crate) fn start() -> io::Result<Self> {
+        let group = File::from(memfd_create("allhands-group", MemfdFlags::CLOEXEC)?);
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", SCRIPT]).env_clear().current_dir("/").process_group(0);
+        shell.stdin(Stdio::piped()).stdout(group.try_clone()?).stderr(Stdio::null());
+        Ok(Self { process: shell.spawn()?, group })
+    }
+
+    /// Replaces the group to kill by the one that `leader` leads.
+    pub(crate) fn watch(&self, leader: Option<&Child>) -> io::Result<()> {
+        let line = leader.map_or_else(|| "\n".into(), |leader| format!("{}\n", leader.id()));
+        self.group.write_all_at(line.as_bytes(), 0)
+    }
+
+    pub(crate) fn process(&self) -> Pid {
+        Pid::from_child(&self.process)
+    }
+}
+
+impl Drop for GroupKiller {
+    fn drop(&mut self) {
+        // Waiting first closes its standard input. It fails only if the process was reaped before.
+        _ = self.process.wait();
+    }
+}
