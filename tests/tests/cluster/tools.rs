@@ -9,7 +9,7 @@ use crate::support::output;
 
 /// Builds `bin/sim1` and `bin/sim2`. Each has a `libsolve.so` of its own, at an absolute path.
 const BUILD_SIMULATORS: &str = r#"
-    echo 'int solve(), printf(const char *, ...); int main() { printf("%d\n", solve()); }' >sim.c
+    echo 'int solve(), putchar(int); int main() { putchar(48 + solve()); putchar(10); }' >sim.c
     mkdir bin
     for n in 1 2; do
         mkdir $n; echo "int solve() { return $n; }" | cc -xc - -shared -fPIC -o $n/libsolve.so
