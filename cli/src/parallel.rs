@@ -109,8 +109,11 @@ fn run_line(args: &ParallelArgs, invocation: &Invocation) -> anyhow::Result<u8> 
     let mut report = Report::new(args, total, log)?;
     let is_interrupted = watch_signals()?;
     let feed = Feed::start(commands, done)?;
-    let batches = Batches::new(args, cluster, limit, needs, total);
-    let ended = run_commands(feed, batches, &mut report, &is_interrupted);
+    let mut batches = Batches::new(args, cluster, limit, needs, total);
+    let ended = run_commands(feed, &mut batches, &mut report, &is_interrupted);
+    if batches.cancel() && args.remote_cluster().is_none() {
+        task::wait_for_cancelled_commands();
+    }
     // What has finished is printed and logged, whatever has stopped the rest.
     let finished = report.finish();
     let status = ended.and(finished)?;
@@ -175,7 +178,7 @@ fn watch_signals() -> anyhow::Result<Arc<AtomicBool>> {
 /// Returns when all commands have ended, or when the rest is to be cancelled.
 fn run_commands(
     mut feed: Feed,
-    mut batches: Batches,
+    batches: &mut Batches,
     report: &mut Report,
     is_interrupted: &AtomicBool,
 ) -> anyhow::Result<()> {

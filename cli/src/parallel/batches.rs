@@ -14,6 +14,7 @@ use allhands::interpreter::{
     self, CallNumber, CallOptions, CallResources, Part, ReadAhead, Settings, UntypedRun,
 };
 use allhands::{Cluster, TaskError, TaskErrorKind};
+use allhands_calls::outputs::DIFFERENT_CONTENTS;
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use anyhow::anyhow;
@@ -21,6 +22,7 @@ use anyhow::anyhow;
 use super::feed::Feed;
 use super::line::Command;
 use super::needs::{Admission, Needs};
+use super::requirements::APPEND_CURE;
 use super::task::{self, Outcome};
 use crate::args::ParallelArgs;
 
@@ -219,6 +221,11 @@ impl Batches {
         }
     }
 
+    /// Cancels the commands that have not ended. Returns whether there were any.
+    pub(super) fn cancel(self) -> bool {
+        !self.is_idle()
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.open.iter().all(|batch| batch.sent.is_empty())
     }
@@ -295,7 +302,7 @@ fn concerns_all(error: &TaskError) -> bool {
 }
 
 fn describe(error: &TaskError) -> String {
-    match error.kind() {
+    let text = match error.kind() {
         TaskErrorKind::Ended(Cause::BadResult { message }) => message.clone(),
         TaskErrorKind::Ended(cause) => match error.worker_name() {
             Some(worker) => format!("on worker {worker}: {cause}"),
@@ -303,5 +310,9 @@ fn describe(error: &TaskError) -> String {
         },
         TaskErrorKind::Call(error) => chain(&**error),
         _ => chain(error),
+    };
+    match text.starts_with(DIFFERENT_CONTENTS) {
+        true => format!("{text}. Appending cannot work across machines. {APPEND_CURE}"),
+        false => text.replace("`resources`", "`--memory`"),
     }
 }

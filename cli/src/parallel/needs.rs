@@ -61,6 +61,7 @@ impl Needs {
             tries: args.line.retries,
             timeout: args.line.timeout,
             prints_lines: args.prints_lines(),
+            has_inputs: false,
         };
         if args.remote_cluster().is_none() {
             instructions.variables = local_variables(args);
@@ -70,9 +71,11 @@ impl Needs {
         instructions.shell.clone_from(&requirements.shell);
         let variables = requirements.variables().into_iter();
         instructions.variables = variables.map(|(name, value)| (name, Some(value))).collect();
+        let paths = named_paths(args)?;
+        instructions.has_inputs = paths.has_inputs();
         let remote = Remote {
             requirements,
-            paths: named_paths(args)?,
+            paths,
             look: None,
             is_look_wanted: false,
             variables: Variables::new(),

@@ -23,19 +23,24 @@ use allhands::interpreter::{
 use allhands_common::chain::chain;
 use allhands_common::net::random;
 use allhands_common::wire::executor::SOCKET_VARIABLE;
-use allhands_os::hex;
+use allhands_os::{hex, proc};
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::line;
 use super::scan::scan;
 use crate::invocation::Invocation;
-use crate::tools;
+use crate::{orphans, tools};
 pub(super) use capture::{Output, write_tagged};
 pub(super) use process::End;
+use process::GRACE;
 
 /// The command's number, as under GNU parallel.
 const NUMBER_VARIABLE: &str = "PARALLEL_SEQ";
+
+/// Takes the place of the worker's id in the socket's variable, so that no command takes itself
+/// for an executor.
+const COMMAND_MARK: &str = "command:";
 
 /// The variables that all commands of this executor start from.
 static VARIABLES: OnceLock<BTreeMap<OsString, OsString>> = OnceLock::new();
@@ -52,6 +57,8 @@ pub(super) struct Instructions {
     pub(super) timeout: Option<Duration>,
     /// Whether each line of output is printed at once, instead of being returned.
     pub(super) prints_lines: bool,
+    /// Whether the user has named files for the commands to read.
+    pub(super) has_inputs: bool,
 }
 
 /// What has become of a command's last try.
@@ -132,12 +139,27 @@ fn execute(mut variables: BTreeMap<OsString, OsString>) -> anyhow::Result<()> {
     variables.retain(|name, _| !name.as_bytes().starts_with(b"ALLHANDS_"));
     // The worker finds escaped processes by the socket's path.
     if let Some((_, socket)) = std::env::var(SOCKET_VARIABLE).unwrap_or_default().split_once(':') {
-        variables.insert(SOCKET_VARIABLE.into(), format!("command:{socket}").into());
+        variables.insert(SOCKET_VARIABLE.into(), format!("{COMMAND_MARK}{socket}").into());
     }
     VARIABLES.get_or_init(|| variables);
     function();
     ensure!(interpreter::enter(&HOOKS), "no worker has started this process");
     Ok(())
+}
+
+/// Gives the cancelled commands on this machine their time to clean up, before the embedded cluster
+/// kills them.
+#[expect(clippy::disallowed_methods, reason = "they are not our children, so we cannot wait")]
+pub(super) fn wait_for_cancelled_commands() {
+    let mark = format!("{SOCKET_VARIABLE}={COMMAND_MARK}");
+    let is_command = |process| {
+        let variables = proc::initial_environment(process);
+        variables.split(|byte| *byte == 0).any(|variable| variable.starts_with(mark.as_bytes()))
+    };
+    let begun = Instant::now();
+    while begun.elapsed() < 2 * GRACE && orphans::descendants().into_iter().any(is_command) {
+        std::thread::sleep(GRACE / 32);
+    }
 }
 
 fn run_task(_: Codec, arguments: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
@@ -155,12 +177,18 @@ fn run_command(text: &[u8], number: &[u8], tag: Option<&[u8]>) -> anyhow::Result
     let instructions = interpreter::lend_context::<Instructions>();
     let mut command = shell_command(&instructions, text, number);
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    workspace::note_command();
+    if !instructions.has_inputs {
+        workspace::note_command_without_inputs();
+    }
     let mut tries_left = instructions.tries;
     loop {
         let (started, clock) = (SystemTime::now(), Instant::now());
         let mut captures = capture::pair(instructions.prints_lines, tag);
         let end = process::run(&mut command, instructions.timeout, &mut captures)?;
+        if matches!(end, End::TimedOut | End::Cancelled) {
+            // With this process, the worker ends those that have left the command's group.
+            interpreter::retire();
+        }
         tries_left = tries_left.saturating_sub(1);
         if end.is_success() || end == End::Cancelled || tries_left == 0 {
             let [stdout, stderr] = captures.map(capture::Capture::finish);

@@ -68,6 +68,9 @@ use plan::{Planned, Probes};
 /// The subject of the warnings about locks and appends, of which a program gets one.
 pub const LOCK_SUBJECT: &str = "lock";
 
+/// How the error begins if two tasks have written one file.
+pub const DIFFERENT_CONTENTS: &str = "two tasks have written different contents to";
+
 /// The warning for a file that tasks have locked and changed.
 pub fn lock_warning(path: &Path) -> String {
     format!(
@@ -521,7 +524,7 @@ impl OutputReceiver {
     ) -> io::Error {
         let what = match [*digest, change.digest()].contains(&Change::REMOVAL_DIGEST) {
             true => "one task has written and another has removed",
-            false => "two tasks have written different contents to",
+            false => DIFFERENT_CONTENTS,
         };
         let second =
             if *writer == task { "this one".into() } else { format!("execution {writer}") };

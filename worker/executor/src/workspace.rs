@@ -74,7 +74,7 @@ use inheritance::Inheritance;
 pub(crate) use inheritance::OutcomeFiles;
 pub(crate) use lists::LookupLists;
 pub use lookups::skip_listing;
-use lookups::{LookupRecorder, PathOwner};
+use lookups::{COMMAND_STARTED, LookupRecorder, PathOwner};
 use outputs::OutputTracker;
 use repairs::Repairs;
 use strays::StrayScanner;
@@ -287,6 +287,13 @@ pub fn note_file_check(path: &Path) {
 pub fn note_command() {
     if let Some(workspace) = current() {
         workspace.lookups.note_command(&workspace.layout);
+    }
+}
+
+/// Like [`note_command`], if the user has named no files, and only tools were sent as such.
+pub fn note_command_without_inputs() {
+    if let Some(workspace) = current().filter(|workspace| workspace.layout.root.is_some()) {
+        workspace.lookups.note_blindness(COMMAND_STARTED);
     }
 }
 

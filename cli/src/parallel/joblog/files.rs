@@ -1,11 +1,10 @@
 //! The list beside the log, of the files that each command has sent back.
 //!
-//! A line has the hash of a line of the log, and then for each file a tab, its time in milliseconds,
-//! a space and its path. A file that is older now counts as missing: the version from before the
-//! command has taken its place, as after the restart of a job.
-//!
-//! A hash alone says that one of those files was once missing. That entry never counts again, since
-//! the file may come back half-written, from a later try that fails.
+//! A line has the hash of a line of the log, and then for each file a tab, its time in
+//! milliseconds, a space and its path. A file that is older now counts as missing: the version from
+//! before the command has taken its place, as after the restart of a job.  A hash alone says that
+//! one of those files was once missing. That entry never counts again, since the file may come back
+//! half-written, from a later try that fails.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

@@ -1,9 +1,9 @@
 //! Decides how a value is quoted at each replacement string.
 //!
-//! GNU parallel quotes a value alike wherever it goes. In `"out/{}"` that leaves stray quotes, and in
-//! `'{}'` it undoes the quoting. So where quotes hold one word, we keep the value as text instead.
-//! But those stray quotes are what protects it in `sh -c "{}"`, so they stay wherever the word may be
-//! read as code.
+//! GNU parallel quotes a value alike wherever it goes. In `"out/{}"` that leaves stray quotes, and
+//! in `'{}'` it undoes the quoting. So where quotes hold one word, we keep the value as text
+//! instead. But those stray quotes are what protects it in `sh -c "{}"`, so they stay wherever the
+//! word may be read as code.
 
 use crate::parallel::scan::SHELLS_MAX;
 use crate::parallel::scan::lexer::{Item, Redirection, Simple, lex};
@@ -47,7 +47,7 @@ fn commands(items: &[Item]) -> impl Iterator<Item = &Simple> {
     })
 }
 
-/// The interpreters among the words, with their code. Any command may start one, as `conda run` does.
+/// The interpreters among the words, with their code. Any command may start one, as `srun` does.
 fn code_texts(words: &[Word]) -> impl Iterator<Item = (&[u8], &[Word])> {
     words.iter().enumerate().filter_map(|(index, word)| {
         let name = word.base_name()?;

@@ -21,7 +21,7 @@ use super::capture::Capture;
 use crate::process_group::GroupKiller;
 
 /// The time between SIGTERM and SIGKILL. A cancelled task must return within a second.
-const GRACE: Duration = Duration::from_millis(350);
+pub(super) const GRACE: Duration = Duration::from_millis(350);
 
 /// How often a silent command is checked for a cancellation.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -28,6 +28,8 @@ use rustix::fs::Access;
 use super::budget::LookupBudget;
 use super::{CACHE_DIRECTORIES, Layout, lock};
 
+pub(super) const COMMAND_STARTED: &str = "a task has started a command";
+
 /// The most words of one command argument that are treated as file names.
 const ARGUMENT_WORDS_MAX: usize = 100;
 
@@ -302,15 +304,19 @@ impl LookupRecorder {
     }
 
     pub(super) fn note_command(&self, layout: &Layout) {
-        self.note_unobservable(layout, "a task has started a command");
+        self.note_unobservable(layout, COMMAND_STARTED);
     }
 
     /// Records that some lookups cannot be observed. A program that ships files to its workers
     /// already knows that they lack its directory, so it gets no warning.
     pub(super) fn note_unobservable(&self, layout: &Layout, why: &str) {
         if layout.root.is_some() && !layout.has_shipped_files {
-            self.journal.add(UNOBSERVABLE, &[why.as_bytes()]);
+            self.note_blindness(why);
         }
+    }
+
+    pub(super) fn note_blindness(&self, why: &str) {
+        self.journal.add(UNOBSERVABLE, &[why.as_bytes()]);
     }
 
     /// Returns the lookups since the last call. `is_new` tells whether a path is an output file
