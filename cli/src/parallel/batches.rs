@@ -305,8 +305,10 @@ fn describe(error: &TaskError) -> String {
     let text = match error.kind() {
         TaskErrorKind::Ended(Cause::BadResult { message }) => message.clone(),
         TaskErrorKind::Ended(cause) => match error.worker_name() {
-            Some(worker) => format!("on worker {worker}: {cause}"),
-            None => cause.to_string(),
+            Some(worker) if !cause.to_string().contains(&format!("worker {worker}")) => {
+                format!("on worker {worker}: {cause}")
+            }
+            Some(_) | None => cause.to_string(),
         },
         TaskErrorKind::Call(error) => chain(&**error),
         _ => chain(error),

@@ -137,9 +137,12 @@ impl Echo {
                 }
             };
             let was_resting = flush.is_some() && self.is_executor_idle();
-            let (bytes, has_ended) = self.read();
+            let (mut bytes, has_ended) = self.read();
             if let Some(tail) = &listener.tail {
                 tail.borrow_mut().push(&bytes);
+            }
+            if self.handle.is_muted.get() {
+                bytes.clear();
             }
             let is_last = has_ended || was_resting && self.is_executor_idle();
             if !bytes.is_empty() || is_last && self.has_unprinted.get() || flush.is_some() {

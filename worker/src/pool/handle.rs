@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::blob_socket::LentFiles;
 use super::escaped;
 use super::outbox::Outbox;
+use crate::helper::COMMANDS_VARIABLE;
 
 /// The shared state of one executor.
 #[derive(Debug)]
@@ -50,6 +51,9 @@ pub(super) struct ExecutorHandle {
     pub(super) lent_files: LentFiles,
     /// The file to which the executor writes stack traces. The lock allows one capture at a time.
     pub(super) stack_file: Mutex<Option<File>>,
+    /// Whether it runs shell commands, and is not ready yet. All that it prints then is why it
+    /// refuses the job, which the job's error says once.
+    pub(super) is_muted: Cell<bool>,
     /// Whether the cluster records a history of jobs.
     has_history: bool,
     /// Whether it runs a [whole program](allhands_common::wire::driver).
@@ -119,6 +123,7 @@ impl ExecutorHandle {
             once_blocked: RefCell::default(),
             lent_files: LentFiles::default(),
             stack_file: Mutex::default(),
+            is_muted: spawn.options.env_value(COMMANDS_VARIABLE).is_some().into(),
             has_history,
             is_driver: spawn.options.is_driver,
             last_sequence: Cell::default(),

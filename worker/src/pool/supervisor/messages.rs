@@ -41,6 +41,7 @@ impl Supervisor {
             }
             FromExecutor::Hello { .. } => {
                 *ready = true;
+                self.handle.is_muted.set(false);
                 self.emit(ExecutorEvent::Ready).await;
             }
             FromExecutor::Outcomes(loads) => {
