@@ -35,7 +35,7 @@ use allhands::Cluster;
 use allhands::interpreter::{self, warnings};
 use allhands_os::machine;
 use allhands_store::scratch;
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use tokio::runtime::Builder;
 
@@ -91,7 +91,7 @@ fn describe_mistake(error: &clap::Error) -> String {
 fn run_line(args: &ParallelArgs, invocation: &Invocation) -> anyhow::Result<u8> {
     warnings::advise_flags_of("parallel");
     let line = Line::parse(&args.line)?;
-    let resume = resume_mode(&args.line)?;
+    let resume = resume_mode(&args.line);
     if args.line.dry_run {
         let done = args.line.joblog.as_deref().map(|path| Done::read(path, resume));
         report::print_commands(line, done.transpose()?.unwrap_or_default(), args.line.tag)?;
@@ -120,16 +120,12 @@ fn run_line(args: &ParallelArgs, invocation: &Invocation) -> anyhow::Result<u8> 
     Ok(if is_interrupted.load(Ordering::Relaxed) { exit::INTERRUPTED } else { status })
 }
 
-fn resume_mode(args: &LineArgs) -> anyhow::Result<Resume> {
-    ensure!(
-        args.joblog.is_some() || !args.resume && !args.resume_failed,
-        "only a log tells which commands have run: add `--joblog FILE`"
-    );
-    Ok(match (args.resume_failed, args.resume) {
+const fn resume_mode(args: &LineArgs) -> Resume {
+    match (args.resume_failed, args.resume) {
         (true, _) => Resume::Failed,
         (false, true) => Resume::Unfinished,
         (false, false) => Resume::No,
-    })
+    }
 }
 
 /// Also returns how many commands may run at once, if `-j` limits that.

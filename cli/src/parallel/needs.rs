@@ -133,7 +133,9 @@ impl Needs {
             _ => LOOK_INTERVAL_MIN.max(PAUSE_TO_LOOK_RATIO * begun.elapsed()),
         };
         remote.look = Some((begun, Instant::now() + pause));
-        variables.extend([COMMANDS_VARIABLE, ECHO_VARIABLE].map(|name| (name.into(), "1".into())));
+        variables.push((COMMANDS_VARIABLE.into(), "1".into()));
+        // Otherwise the refusal of each worker would be printed too.
+        variables.push((ECHO_VARIABLE.into(), u8::from(self.instructions.prints_lines).to_string()));
         Ok(std::mem::replace(&mut remote.variables, variables) != remote.variables)
     }
 

@@ -13,6 +13,7 @@ mod dev;
 mod init;
 mod joining;
 mod many_workers;
+mod parallel;
 mod refusals;
 mod scale;
 mod up;

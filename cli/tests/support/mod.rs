@@ -26,6 +26,17 @@ pub(crate) fn allhands<T: AsRef<OsStr>>(arguments: impl IntoIterator<Item = T>) 
     command
 }
 
+/// Returns a bash for `script`, in which `$ALLHANDS` is the command and `parallel` calls it.
+pub(crate) fn shell(script: &str) -> Command {
+    let mut bash = Command::new("bash");
+    bash.arg("-c").arg(format!("parallel() {{ \"$ALLHANDS\" parallel \"$@\"; }}\n{script}"));
+    for variable in ["ALLHANDS_CLUSTER", "ALLHANDS_IDENTITY", "RUST_LOG"] {
+        bash.env_remove(variable);
+    }
+    bash.env("ALLHANDS", crate::COMMAND).stdin(Stdio::null());
+    bash
+}
+
 /// Runs a command to its end. Returns its exit code, standard output and standard error.
 pub(crate) fn run(command: &mut Command) -> (Option<i32>, String, String) {
     let Output { status, stdout, stderr } = command.output().unwrap();

@@ -39,6 +39,7 @@ mod laptop;
 mod libraries;
 mod lifetimes;
 mod limits;
+mod lines;
 mod load;
 mod locality;
 mod lookups;
@@ -153,6 +154,12 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         saves::files_beside_the_folder_are_kept_apart,
         saves::evening_of_five_jobs_arrives_in_one_project,
         saves::program_never_starts_from_a_torn_file_or_from_two_epochs,
+        lines::commands_get_their_files_functions_and_tools_and_failed_ones_return_theirs,
+        lines::command_sees_the_folder_as_of_its_line,
+        lines::what_cannot_work_on_a_cluster_is_said_once_with_its_cure,
+        lines::command_runs_again_if_its_file_is_missing,
+        lines::each_output_comes_once_although_a_worker_and_the_leader_are_killed,
+        lines::line_under_run_goes_on_from_its_log_and_skips_no_lost_file,
         upgrade::consecutive_releases_run_together,
         upgrade::a_running_task_ends_before_its_worker_is_replaced,
         full_disk::coordinator_exits_when_its_segment_disk_is_full,

@@ -1,0 +1,125 @@
+//! `allhands parallel` without a cluster. `tests/parallel/compare` checks it against GNU parallel.
+
+use std::path::Path;
+
+use tempfile::TempDir;
+
+use crate::support::{MOUNT_NAMESPACE, can_unshare, eventually, processes_of, run, shell};
+
+/// Runs `script` in a new folder.
+fn try_script(script: &str) -> (Option<i32>, String, String) {
+    let folder = TempDir::new().unwrap();
+    run_in(folder.path(), script)
+}
+
+fn run_in(folder: &Path, script: &str) -> (Option<i32>, String, String) {
+    run(shell(script).current_dir(folder).env("ALLHANDS_CACHE", folder.join("cache")))
+}
+
+fn output_of(script: &str) -> String {
+    let (code, out, errors) = try_script(script);
+    assert_eq!(code, Some(0), "{script}: {errors}");
+    out
+}
+
+#[test]
+fn commands_have_the_functions_and_variables_of_the_shell() {
+    let script = r#"unset OMP_NUM_THREADS; export A=a
+        f() { echo "$1 $A $PARALLEL_SEQ [$OMP_NUM_THREADS]"; }; export -f f
+        parallel -k --tag f ::: x 'y z'; parallel --cores 2 f ::: w"#;
+    assert_eq!(output_of(script), "x\tx a 1 []\ny z\ty z a 2 []\nw a 1 [2]\n");
+}
+
+#[test]
+fn failed_commands_show_their_output_and_are_listed_and_counted() {
+    let (code, out, errors) = try_script(
+        "touch job.sh; parallel -k 'echo {#};' {} ::: true false job.sh
+         parallel 'echo {}; kill -9 $$' ::: killed",
+    );
+    assert_eq!((code, &*out), (Some(1), "1\n2\n3\nkilled\n"));
+    for part in [
+        "2 of 3 commands failed:\n  echo 2; false: exit status 1\n",
+        "write ./job.sh",
+        "killed by signal 9",
+    ] {
+        assert!(errors.contains(part), "{part}: {errors}");
+    }
+}
+
+#[test]
+fn mistake_of_the_line_is_no_count_of_failures() {
+    for (line, sentence) in [
+        ("--pipe cat", "`--pipe` is not supported"),
+        ("'echo $PARALLEL_JOBSLOT' ::: 1", "$PARALLEL_JOBSLOT"),
+        ("--gpus 1 echo ::: 1 2", "has 0 gpu"),
+    ] {
+        let (code, out, errors) = try_script(&format!("parallel {line}"));
+        assert_eq!((code, &*out, errors.lines().count()), (Some(255), "", 1), "{errors}");
+        assert!(errors.contains(sentence), "{errors}");
+    }
+}
+
+#[test]
+fn long_output_stays_whole_and_lines_never_mix() {
+    let script = r#"f() { head -c 3000000 /dev/zero | tr '\0' "$1"; echo; }; export -f f
+        for flag in -k --line-buffer; do
+            parallel $flag f ::: a b c | awk '{ print length($0), $0 ~ /^(a+|b+|c+)$/ }'
+        done"#;
+    assert_eq!(output_of(script), "3000000 1\n".repeat(6));
+}
+
+#[test]
+fn long_output_survives_a_small_temporary_directory() {
+    if !can_unshare(MOUNT_NAMESPACE) {
+        return;
+    }
+    let script = r#"export -f parallel; mkdir small
+        unshare --map-root-user --mount bash -c 'mount -t tmpfs -o size=2m none small
+            TMPDIR=$PWD/small parallel head -c {} /dev/zero ::: 9000000 | wc -c'"#;
+    assert_eq!(output_of(script), "9000000\n");
+}
+
+#[test]
+fn each_line_runs_as_it_comes_and_a_closed_pipe_ends_an_endless_one() {
+    let script = "{ echo a; until [ -e a ]; do sleep 0.01; done; echo b; } | parallel touch; ls b
+        for flag in -k --line-buffer; do
+            yes | parallel $flag echo | head -1; echo ${PIPESTATUS[1]}
+        done";
+    assert_eq!(output_of(script), "b\ny\n141\ny\n141\n");
+}
+
+#[test]
+fn only_failed_and_new_commands_run_again_in_any_order() {
+    let script = "line() { parallel -k --joblog log --resume-failed 'echo {}; [ -e {} ]' ::: $*; }
+        touch a c; line a b c; touch b d; line d c b a; line a b c d; wc -l <log";
+    assert_eq!(output_of(script), "a\nb\nc\nd\nb\n6\n");
+}
+
+#[test]
+fn only_the_last_try_is_printed_and_halt_starts_no_further_command() {
+    let script = "parallel --retries 3 'echo x >>{}; wc -l <{}; [ $(wc -l <{}) = 2 ]' ::: n
+        parallel -j1 --halt soon,fail=1 'echo {}; exit {}' ::: 0 7 0; echo $?";
+    assert_eq!(output_of(script), "2\n0\n7\n7\n");
+}
+
+#[test]
+fn timeout_keeps_the_output_and_spares_other_commands() {
+    let script = "parallel -k -j1 --timeout 2 'echo {}; sleep {}' ::: 1000 0 0; echo $?";
+    assert_eq!(output_of(script), "1000\n0\n0\n1\n");
+}
+
+#[test]
+fn grandchildren_end_with_the_line_however_it_ends() {
+    let ends = [("TERM", "setsid", "130\n"), ("KILL", "", "137\n")];
+    for (signal, escape, status) in ends {
+        let folder = TempDir::new().unwrap();
+        let script = format!(
+            "\"$ALLHANDS\" parallel '({escape} sleep 1000 &); env -i sleep 1000 & touch {{}}; wait' ::: a &
+             until [ -e a ]; do sleep 0.01; done; kill -{signal} $!; wait $!; echo $?"
+        );
+        assert_eq!(run_in(folder.path(), &script).1, status);
+        eventually("the end of all processes", || {
+            processes_of(folder.path()).is_empty().then_some(())
+        });
+    }
+}
