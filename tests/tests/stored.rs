@@ -39,7 +39,8 @@ fn look(_: ()) -> String {
 fn main() {
     let mut args = std::env::args_os().skip(1);
     if args.next().is_some_and(|first| first == helper::SUBCOMMAND) {
-        helper::executor_helper(args, |_| unreachable!("these tests start no driver"));
+        let unused = |_| unreachable!("these tests start only programs");
+        helper::executor_helper(args, helper::OwnExecutors { driver: unused, commands: unused });
     }
     allhands::executor::enter_if_executor();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
