@@ -233,6 +233,6 @@ mod tests {
         let mut advice = Advice::new("/".into(), "/home/ada".into());
         advice.cover("/".as_ref());
         assert!(advice.text(&[], Syntax::Python).ends_with("=FOLDER"));
-        assert!(advice.text(&[], Syntax::Run).ends_with("`allhands run --share FOLDER`"));
+        assert!(advice.text(&[], Syntax::Flags("run")).ends_with("`allhands run --share FOLDER`"));
     }
 }
