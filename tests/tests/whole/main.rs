@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod chaos;
+mod figures;
 mod fuzz;
 mod layers;
 mod modules;
