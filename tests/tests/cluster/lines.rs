@@ -131,7 +131,7 @@ pub(crate) fn line_under_run_goes_on_from_its_log_and_skips_no_lost_file() {
     });
     look();
     let programs = user.jobs();
-    let worker = programs.iter().find_map(|job| job["program"]["worker"].as_str()).unwrap();
+    let worker = programs.iter().find_map(|job| job["run"]["worker"].as_str()).unwrap();
     kill_9(dev.pid(worker));
     user.open_gate();
     output(&mut user.allhands(&["collect", &job]));
