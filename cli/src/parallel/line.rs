@@ -4,6 +4,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Instant;
 
 use crate::args::parallel::LineArgs;
+use crate::output;
 
 mod columns;
 mod places;
@@ -105,9 +106,23 @@ impl Line {
                     self.columns.push_names(&header.bytes, &mut names);
                 }
             }
+            self.warn_of_unknown_column(&names);
         }
         let template = self.template(&names)?;
         Ok(Commands { line: self, template, product: Product::new(groups), number: 0 })
+    }
+
+    /// A table with another separator, or with a title above its header, has other names.
+    fn warn_of_unknown_column(&self, names: &[Vec<u8>]) {
+        let text = self.command.join(&b' ');
+        if let Some(braced) = replacement::find_unknown_column(&text, names) {
+            let names = Vec::from_iter(names.iter().map(|name| String::from_utf8_lossy(name)));
+            output::notice(format_args!(
+                "warning: `{}` names no column, so it stays in the command. The columns are \
+                 {names:?}: check the first line of the input, and `--colsep`",
+                String::from_utf8_lossy(braced)
+            ));
+        }
     }
 
     fn template(&self, names: &[Vec<u8>]) -> anyhow::Result<Template> {

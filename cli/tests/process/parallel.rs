@@ -60,6 +60,16 @@ fn mistake_of_the_line_is_no_count_of_failures() {
 }
 
 #[test]
+fn name_that_the_header_lacks_is_told() {
+    let line = "parallel --header : -C, 'echo ${A} {a} {b.} {1}' :::";
+    let (_, _, errors) = try_script(&format!("{line} a,b 1,2"));
+    assert_eq!(errors, "");
+    let (_, out, errors) = try_script(&format!("{line} 'a, b' 1,2"));
+    assert_eq!(out, "1 {b.} 1\n");
+    assert!(errors.contains("`{b.}` names no column") && errors.contains(r#"["a", " b"]"#));
+}
+
+#[test]
 fn long_output_stays_whole_and_lines_never_mix() {
     let script = r#"f() { head -c 3000000 /dev/zero | tr '\0' "$1"; echo; }; export -f f
         for flag in -k --line-buffer; do

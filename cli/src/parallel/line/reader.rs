@@ -76,7 +76,14 @@ impl<R: Read> Reader<R> {
                     (rest[..end].strip_suffix(b"\r").unwrap_or_else(|| &rest[..end]), end + 1)
                 }
                 None if self.has_ended && rest.is_empty() => return Ok(None),
-                None if self.has_ended => (rest, rest.len()),
+                None if self.has_ended => {
+                    ensure!(
+                        self.separator == 0 || !rest.trim_ascii_end().contains(&b'\r'),
+                        "its lines end with a carriage return alone, as on old Macs: convert it \
+                         with `tr '\\r' '\\n'`"
+                    );
+                    (rest, rest.len())
+                }
                 None => {
                     searched = rest.len();
                     ensure!(
@@ -191,6 +198,7 @@ mod tests {
     fn what_is_no_list_is_refused() {
         assert!(values(&b"a\0b\0"[..], b'\n').unwrap_err().to_string().contains("-0"));
         assert!(values(&b"\xff\xfea"[..], b'\n').unwrap_err().to_string().contains("UTF-16"));
+        assert!(values(&b"a\rb\r"[..], b'\n').unwrap_err().to_string().contains("`tr "));
         assert!(values(io::repeat(b'a'), b'\n').unwrap_err().to_string().contains("16 MiB"));
     }
 }

@@ -1,7 +1,7 @@
 //! Recognises replacement strings, and computes what they stand for.
 
 use anyhow::bail;
-use memchr::{memchr, memmem, memrchr};
+use memchr::{memchr, memchr_iter, memmem, memrchr};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Replacement {
@@ -72,6 +72,19 @@ impl Replacement {
             _ => Ok(None),
         }
     }
+}
+
+/// The first word in braces, such as `{rate}`, that is none of the header's `names`. Like GNU
+/// parallel we leave it in the command, since it may be meant for awk.
+pub(super) fn find_unknown_column<'a>(text: &'a [u8], names: &[Vec<u8>]) -> Option<&'a [u8]> {
+    let mut starts = memchr_iter(b'{', text).filter(|&start| !text[..start].ends_with(b"$"));
+    starts.find_map(|start| {
+        let braced = &text[start..=start + memchr(b'}', &text[start..])?];
+        let inside = &braced[1..braced.len() - 1];
+        let name = SUFFIXES.iter().find_map(|(suffix, _)| inside.strip_suffix(*suffix))?;
+        let is_word = str::from_utf8(name).ok()?.chars().all(|c| c.is_alphanumeric() || c == '_');
+        (is_word && matches!(Replacement::parse(braced, names), Ok(None))).then_some(braced)
+    })
 }
 
 fn split_position(inside: &[u8]) -> (Option<i64>, &[u8]) {
