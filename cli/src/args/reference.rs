@@ -93,7 +93,8 @@ fn argument_row(argument: &Arg) -> String {
     let aliases = argument.get_visible_aliases().unwrap_or_default();
     words.extend(aliases.iter().map(|alias| format!("[alias: `--{alias}`]")));
     let cell = |text: String| text.replace('|', "\\|").replace('\n', " ");
-    format!("| `{}` | {} |", cell(argument.to_string()), cell(words.join(" ")))
+    let short = argument.get_short().map(|letter| format!("`-{letter}`, ")).unwrap_or_default();
+    format!("| {short}`{}` | {} |", cell(argument.to_string()), cell(words.join(" ")))
 }
 
 fn markdown_table(subject: &str, rows: &[String]) -> String {
