@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn request_mark_operator_converts_errors_to_the_failure_type() {
+    fn question_mark_operator_converts_errors_to_the_failure_type() {
         assert_eq!(parse().unwrap_err().to_string(), "invalid digit found in string");
     }
 }

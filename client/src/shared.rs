@@ -120,7 +120,7 @@ impl<T: Pod> Shared<[T]> {
     /// element size.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         let file = Arc::new(FileInPlace::open(path.as_ref()).map_err(Error::from_array_error)?);
-        let bytes = file.identity().bytes;
+        let bytes = file.file_ref().bytes;
         let elements = bytes / size_of_element::<T>();
         if elements * size_of_element::<T>() != bytes {
             return Err(Error::new(ErrorKind::Shape(format!(

@@ -3,8 +3,8 @@
 //! attempt, and are cached and stored with the result.
 //!
 //! ```text
-//! after the names   ancestry, own files, or both in this order
-//! ancestry          2 | length u32 LE | what the task passes on from earlier tasks
+//! after the names   provenance, own files, or both in this order
+//! provenance        2 | length u32 LE | what the task passes on from earlier tasks
 //! own files         0 | archive,  or  1 | the reference of a blob with the archive
 //! archive           length u64 LE | encoded list of entries | the bytes of each file
 //! ```
@@ -20,7 +20,7 @@ use crate::segment::Segment;
 /// The largest archive that is embedded in an outcome. A larger archive is stored as a blob.
 pub const INLINE_BYTES_MAX: u64 = 1 << 20;
 
-const ANCESTRY_TAG: u8 = 2;
+const PROVENANCE_TAG: u8 = 2;
 
 /// Where the archive of a task's outputs is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,29 +78,29 @@ impl<'a> Outputs<'a> {
     }
 }
 
-/// The encoded ancestry of one row of an outcome segment. Only programs and executors decode it.
-pub fn ancestry_of_row(segment: &Segment, row: u32) -> Option<&[u8]> {
+/// The encoded provenance of one row of an outcome segment. Only programs and executors decode it.
+pub fn provenance_of_row(segment: &Segment, row: u32) -> Option<&[u8]> {
     split_trailer(segment, row)?.0
 }
 
-/// Appends an encoded ancestry to an outcome's encoded [`ResultRefs`], before any [`Outputs`].
-pub fn append_ancestry(ancestry: &[u8], result_refs: &mut Vec<u8>) {
-    result_refs.push(ANCESTRY_TAG);
-    result_refs.extend_from_slice(&(ancestry.len() as u32).to_le_bytes());
-    result_refs.extend_from_slice(ancestry);
+/// Appends an encoded provenance to an outcome's encoded [`ResultRefs`], before any [`Outputs`].
+pub fn append_provenance(provenance: &[u8], result_refs: &mut Vec<u8>) {
+    result_refs.push(PROVENANCE_TAG);
+    result_refs.extend_from_slice(&(provenance.len() as u32).to_le_bytes());
+    result_refs.extend_from_slice(provenance);
 }
 
-/// The rows that have outputs or an ancestry.
+/// The rows that have outputs or a provenance.
 pub fn rows_with_files(segment: &Segment) -> impl Iterator<Item = u32> {
     let rows = segment.ranges_with_result_refs().flat_map(|rows| rows.start..rows.end);
     rows.filter(|row| split_trailer(segment, *row).is_some())
 }
 
-/// Splits what follows a row's names into the ancestry and the task's own files.
+/// Splits what follows a row's names into the provenance and the task's own files.
 fn split_trailer(segment: &Segment, row: u32) -> Option<(Option<&[u8]>, &[u8])> {
     let (_, trailer) = ResultRefs::decode_with_outputs(segment.result_refs(row)?).ok()?;
-    let (&ANCESTRY_TAG, rest) = trailer.split_first()? else { return Some((None, trailer)) };
+    let (&PROVENANCE_TAG, rest) = trailer.split_first()? else { return Some((None, trailer)) };
     let (length, rest) = rest.split_first_chunk()?;
-    let (ancestry, own) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    Some((Some(ancestry), own))
+    let (provenance, own) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    Some((Some(provenance), own))
 }

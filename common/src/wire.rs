@@ -19,7 +19,7 @@ pub mod members;
 mod named_fields;
 pub mod needs;
 pub mod note;
-pub mod output_chunk;
+pub mod printout;
 pub mod record;
 pub mod recovery;
 pub mod report;

@@ -170,16 +170,16 @@ impl Blobs {
     /// Lets executors map `file` for as long as its owner keeps it open. If `blob` is given, the
     /// file can also be requested by that id.
     pub fn register_file(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
-        let identity = file.identity();
+        let file_ref = file.file_ref();
         let mut files = self.files();
-        if !files.open.contains_key(&identity) {
+        if !files.open.contains_key(&file_ref) {
             files.open.retain(|_, held| held.strong_count() > 0);
             let InPlaceFiles { open, by_blob_id } = &mut *files;
             by_blob_id.retain(|_, file| open.contains_key(file));
         }
-        files.open.insert(identity, Arc::downgrade(file));
-        let names = blob.into_iter().chain([identity.pseudo_blob().id]);
-        files.by_blob_id.extend(names.map(|name| (name, identity)));
+        files.open.insert(file_ref, Arc::downgrade(file));
+        let names = blob.into_iter().chain([file_ref.pseudo_blob().id]);
+        files.by_blob_id.extend(names.map(|name| (name, file_ref)));
     }
 
     /// Fetches the bytes `range` of a blob from other machines, if needed. Keep the returned guard

@@ -4,7 +4,7 @@
 //! executor ── socket ──► which version to show; what a task has changed
 //!    │ reads and writes
 //!    ▼
-//! mount (FUSE), or a copy that is updated from `originals`
+//! mount (FUSE), or a copy that is updated from `master_copies`
 //!    │
 //!    ▼
 //! contents ── requests ──► the program says which blob has a file ──► fetch ──► chunk store
@@ -12,12 +12,12 @@
 //!
 //! ```text
 //! DIR/work/fNUMBER/mount/    where the file system is, in a namespace of its own
-//! DIR/work/fNUMBER/FILE      the originals
+//! DIR/work/fNUMBER/FILE      the master copies
 //! ```
 
 mod contents;
+mod master_copies;
 pub mod mount;
-mod originals;
 mod read_ahead;
 mod requests;
 pub(crate) mod socket;
@@ -34,8 +34,8 @@ use tokio::sync::Mutex;
 
 use crate::blocking::run_blocking;
 pub use contents::Contents;
+use master_copies::MasterCopies;
 use mount::{Mount, Mounter};
-use originals::Originals;
 pub(crate) use requests::Requester;
 
 /// What the executors of one job share of a folder. It lives as long as one of them does.
@@ -45,7 +45,7 @@ pub(crate) struct Folder {
     /// Set when the folder has come to differ from this machine's own copy of it.
     pub(crate) has_diverged: AtomicBool,
     mount: Mutex<Option<Arc<Mount>>>,
-    originals: Originals,
+    master_copies: MasterCopies,
     user: Option<User>,
     directory: Directory,
 }
@@ -73,7 +73,7 @@ impl Folder {
             contents: Arc::new(Contents::new(requester)),
             has_diverged: AtomicBool::new(false),
             mount: Mutex::default(),
-            originals: Originals::new(directory.path().into(), user),
+            master_copies: MasterCopies::new(directory.path().into(), user),
             user,
             directory,
         }

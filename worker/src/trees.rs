@@ -105,7 +105,7 @@ pub(crate) struct ProvidedFiles {
     /// that identifies it.
     pub(crate) copies: Vec<(&'static str, TreeCopy)>,
     /// Set if the executor serves several versions of the named files, and does not see the
-    /// originals.
+    /// program's own.
     pub(crate) folder: Option<FolderAccess>,
     _leases: Vec<Lease>,
 }

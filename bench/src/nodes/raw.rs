@@ -142,7 +142,7 @@ impl Replica {
         let cores = std::thread::available_parallelism()?.get();
         let start = |_| {
             let shared = Arc::clone(&shared);
-            std::thread::Builder::new().name("keeper".into()).spawn(move || keep(shared))
+            std::thread::Builder::new().name("writer".into()).spawn(move || keep(shared))
         };
         let threads = (0..cores).map(start).collect::<std::io::Result<_>>()?;
         Ok(Self { chunks, bytes, threads })
@@ -178,7 +178,7 @@ pub(super) async fn keep_quinn(
     drop(chunks);
     for thread in threads {
         let kept = tokio::task::spawn_blocking(move || thread.join()).await?;
-        kept.map_err(|_panic| anyhow::anyhow!("the keeper has panicked"))??;
+        kept.map_err(|_panic| anyhow::anyhow!("a thread that writes chunks has panicked"))??;
     }
     anyhow::ensure!(received == bytes, "{received} of {bytes} bytes have come");
     Ok(begun.elapsed())

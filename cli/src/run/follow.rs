@@ -10,7 +10,7 @@ use allhands_common::id::JobId;
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, Status};
 use allhands_common::wire::driver::{OUTPUT_BYTES_MAX, OutputPage, Phase};
-use allhands_common::wire::output_chunk::{Chunk, Stream};
+use allhands_common::wire::printout::{Printout, Stream};
 use allhands_common::wire::saves::{ProgramPage, Save};
 use allhands_os::hex;
 use anyhow::{Context, anyhow, bail, ensure};
@@ -32,7 +32,7 @@ const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
 /// How many of a driver's last notices `collect` repeats.
 const LAST_NOTICES_MAX: usize = 20;
 
-/// Asks for no chunk.
+/// Asks for no printout.
 const AFTER_ALL: u64 = u64::MAX;
 
 type Pieces = Vec<(Stream, Bytes)>;
@@ -40,7 +40,7 @@ type Pieces = Vec<(Stream, Bytes)>;
 pub(super) struct Follower<'a> {
     leader: LeaderLink<'a>,
     job: JobId,
-    next_chunk: u64,
+    next_printout: u64,
     /// Whether the cluster knows saves.
     has_saves: bool,
 }
@@ -99,13 +99,13 @@ impl<'a> Follower<'a> {
     ) -> anyhow::Result<Self> {
         let probe = AdminRequest::ReadOutput { job, from: AFTER_ALL };
         let leader = LeaderLink::connect(client, probe, RESPONSE_TIMEOUT).await?;
-        Ok(Self { leader, job, next_chunk: 0, has_saves: status.protocol >= SAVE_VERSION })
+        Ok(Self { leader, job, next_printout: 0, has_saves: status.protocol >= SAVE_VERSION })
     }
 
     /// Prints the output so far.
     pub(super) async fn print_kept(&mut self) -> anyhow::Result<()> {
         let end = self.print_page().await?.output.end;
-        while self.next_chunk < end {
+        while self.next_printout < end {
             self.print_page().await?;
         }
         Ok(())
@@ -113,14 +113,14 @@ impl<'a> Follower<'a> {
 
     /// Prints the last `lines` lines so far. Further output follows those.
     pub(super) async fn print_tail(&mut self, lines: usize) -> anyhow::Result<()> {
-        self.next_chunk = self.read(AFTER_ALL).await?.end;
+        self.next_printout = self.read(AFTER_ALL).await?.end;
         let mut pieces = Vec::new();
-        let (mut until, mut step) = (self.next_chunk, 1);
+        let (mut until, mut step) = (self.next_printout, 1);
         while until > 0 && !keep_last_lines(&mut pieces, lines) {
             let from = until.saturating_sub(step);
             let (first, earlier) = self.read_between(from, until).await?;
             pieces.splice(..0, earlier);
-            // The cluster keeps no earlier chunks.
+            // The cluster keeps no earlier printouts.
             (until, step) = (if first > from { 0 } else { from }, 2 * step);
         }
         keep_last_lines(&mut pieces, lines);
@@ -140,16 +140,17 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Reads the chunks from `from` to before `until`. Also returns the first number that is kept.
+    /// Reads the printouts from `from` to before `until`. Also returns the first number that is
+    /// kept.
     async fn read_between(&mut self, from: u64, until: u64) -> anyhow::Result<(u64, Pieces)> {
         let (mut first, mut next, mut pieces) = (None, from, Vec::new());
         while next < until {
             let page = self.read(next).await?;
             first.get_or_insert(page.first);
-            for chunk in page.chunks.iter().take(until.saturating_sub(page.first) as usize) {
-                pieces.extend(decode(chunk)?);
+            for printout in page.printouts.iter().take(until.saturating_sub(page.first) as usize) {
+                pieces.extend(decode(printout)?);
             }
-            next = page.first + page.chunks.len() as u64;
+            next = page.first + page.printouts.len() as u64;
         }
         Ok((first.unwrap_or(from), pieces))
     }
@@ -159,7 +160,7 @@ impl<'a> Follower<'a> {
         let mut was_waiting = false;
         loop {
             let page = self.print_page().await?;
-            if self.next_chunk < page.output.end {
+            if self.next_printout < page.output.end {
                 continue;
             }
             let is_waiting = page.output.phase == Phase::Waiting;
@@ -203,7 +204,7 @@ impl<'a> Follower<'a> {
             if let Some((_, why)) = page.failure.as_ref().filter(|it| it.0 >= asked && !is_new) {
                 bail!("job {job} cannot save its files: {why}");
             }
-            // A driver promises to save before it sends its first chunk.
+            // A driver promises to save before it sends its first printout.
             let is_starting = page.output.phase == Phase::Running && page.output.end == 0;
             let is_waiting = page.output.phase == Phase::Waiting;
             let will_save = page.is_saving || is_starting;
@@ -224,17 +225,17 @@ impl<'a> Follower<'a> {
     }
 
     async fn print_page(&mut self) -> anyhow::Result<ProgramPage> {
-        let page = self.read_program(self.next_chunk, None).await?;
-        let OutputPage { first, chunks, .. } = &page.output;
-        if *first > self.next_chunk {
+        let page = self.read_program(self.next_printout, None).await?;
+        let OutputPage { first, printouts, .. } = &page.output;
+        if *first > self.next_printout {
             output::notice(format_args!(
                 "allhands: output is missing here, since the cluster keeps only the last {} MiB",
                 OUTPUT_BYTES_MAX >> 20
             ));
         }
-        self.next_chunk = first + chunks.len() as u64;
-        for chunk in chunks {
-            print(decode(chunk)?)?;
+        self.next_printout = first + printouts.len() as u64;
+        for printout in printouts {
+            print(decode(printout)?)?;
         }
         Ok(page)
     }
@@ -270,8 +271,8 @@ impl<'a> Follower<'a> {
     }
 }
 
-fn decode(chunk: &Bulk) -> anyhow::Result<Pieces> {
-    Chunk::decode(chunk).context("the job's output is damaged")
+fn decode(printout: &Bulk) -> anyhow::Result<Pieces> {
+    Printout::decode(printout).context("the job's output is damaged")
 }
 
 fn print(pieces: Pieces) -> anyhow::Result<()> {

@@ -499,7 +499,7 @@ impl Holdings {
             let mut path = file.path().display().to_string();
             path.truncate(path.floor_char_boundary(CHANGED_PATH_BYTES_MAX));
             tracing::warn!(%blob, path, "a file was modified while it was shared with the cluster");
-            let blob = BlobRef { id: blob, bytes: file.identity().bytes };
+            let blob = BlobRef { id: blob, bytes: file.file_ref().bytes };
             let path = Some(path);
             shared.session.offer_blob(Offer { blob, changed_path: path, held: false });
         }

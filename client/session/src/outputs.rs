@@ -10,8 +10,8 @@ use std::time::SystemTime;
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::lookups::Lookup;
-use allhands_calls::outputs::ancestry::Ancestry;
 use allhands_calls::outputs::edits::SharedFolder;
+use allhands_calls::outputs::provenance::Provenance;
 use allhands_calls::outputs::{Destination, OutputReceiver, Receipt};
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobRef;
@@ -221,8 +221,8 @@ fn receive_output_files(
     let outcomes = fetch_archives(outcomes, arrays).map_err(|error| error.to_string())?;
     let mut blobs = SortedSet::new();
     for row in rows_with_files(&outcomes) {
-        let ancestry = Ancestry::of_row(&outcomes, row, first);
-        blobs.extend(ancestry.iter().flat_map(Ancestry::blobs).map(BlobRef::content));
+        let provenance = Provenance::of_row(&outcomes, row, first);
+        blobs.extend(provenance.iter().flat_map(Provenance::blobs).map(BlobRef::content));
         if let Some(Outputs::Stored(own)) = Outputs::of_row(&outcomes, row) {
             blobs.insert(own.content());
         }

@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use allhands_calls::outputs::ancestry::Ancestry;
+use allhands_calls::outputs::provenance::Provenance;
 use allhands_calls::outputs::sources::{DependencyFiles, SourceWriter};
 use allhands_common::execution::Dependency;
 use allhands_common::hash_map::HashMap;
@@ -131,9 +131,9 @@ impl Pipelines {
 
     fn is_early(&self, arrival: &Arrival) -> bool {
         let Some((first, outcomes)) = arrival.outcomes() else { return false };
-        let mut ancestries =
-            rows_with_files(&outcomes).flat_map(|row| Ancestry::of_row(&outcomes, row, first));
-        ancestries.any(|Ancestry { predecessors, .. }| {
+        let mut provenances =
+            rows_with_files(&outcomes).flat_map(|row| Provenance::of_row(&outcomes, row, first));
+        provenances.any(|Provenance { predecessors, .. }| {
             let mut earlier = predecessors.included.ranges().chain(predecessors.separate.ranges());
             earlier.any(|(batch, tasks)| {
                 Some(batch) != arrival.batch()
@@ -161,10 +161,10 @@ impl Pipelines {
 
 #[cfg(test)]
 mod tests {
-    use allhands_calls::outputs::ancestry::Predecessors;
+    use allhands_calls::outputs::provenance::Predecessors;
     use allhands_common::codec;
     use allhands_common::id::WorkerId;
-    use allhands_common::outputs::append_ancestry;
+    use allhands_common::outputs::append_provenance;
     use allhands_common::range::TaskRange;
     use allhands_common::result_refs::ResultRefs;
     use allhands_common::segment::{Segment, SegmentBuilder};
@@ -181,8 +181,8 @@ mod tests {
         };
         let mut names = Vec::new();
         codec::encode(&refs, &mut names).unwrap();
-        append_ancestry(
-            &Ancestry { writer, predecessors, archives: Vec::new() }.encode(),
+        append_provenance(
+            &Provenance { writer, predecessors, archives: Vec::new() }.encode(),
             &mut names,
         );
         let segment = Segment::parse(SegmentBuilder::repeated(1, DONE, &[b"", &names], 1)).unwrap();

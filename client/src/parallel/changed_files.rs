@@ -8,7 +8,7 @@ use allhands_session::checkpoints;
 use allhands_session::driver::{self, spell};
 use allhands_store::folder::inventory::{Differences, Inventory};
 
-use super::file_lists::Shelf;
+use super::file_lists::ListPlace;
 use crate::cluster::Cluster;
 
 /// How many of a process's `Parallel`s of one name keep a list. A loop may make thousands.
@@ -32,7 +32,7 @@ pub(super) fn record(
     if number >= LISTS_PER_NAME_MAX {
         return None;
     }
-    describe(&Shelf::new(cluster, run, number, retention_ms).replace(files)?)
+    describe(&ListPlace::new(cluster, run, number, retention_ms).replace(files)?)
 }
 
 fn describe(differences: &Differences) -> Option<String> {

@@ -30,13 +30,13 @@ const PIECES_MAX: usize = 16;
 type Head = ([u8; 16], Vec<[u8; 32]>);
 
 /// The place of one list.
-pub(super) enum Shelf<'a> {
+pub(super) enum ListPlace<'a> {
     Directory(PathBuf),
     Cache(&'a Cluster, Arc<CacheSettings>),
 }
 
-impl<'a> Shelf<'a> {
-    /// The shelf for the `number`th `Parallel` of this process that is named `run`.
+impl<'a> ListPlace<'a> {
+    /// The place for the `number`th `Parallel` of this process that is named `run`.
     pub(super) fn new(cluster: &'a Cluster, run: &str, number: usize, retention_ms: u64) -> Self {
         let id = format!("{:?}", (run, number, std::env::current_dir().ok()));
         let id = blake3::hash(id.as_bytes()).to_string();

@@ -418,7 +418,7 @@ fn task_name_defaults_to_the_path_of_its_function() {
 }
 
 #[test]
-fn chosen_serialization_format_applies_however_the_call_is_built() {
+fn codec_that_a_task_names_is_accepted_but_ignored() {
     assert_eq!(parts(&tasks::forced::delayed(1)).codec, parts(&heavy::delayed(1)).codec);
 }
 

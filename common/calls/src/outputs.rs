@@ -13,7 +13,6 @@
 //! One task cannot replace a file by a directory, or the reverse. A directory is removed only if it
 //! is empty, so one with `.env` or `__pycache__` stays.
 
-pub mod ancestry;
 pub mod archive;
 pub mod attributes;
 pub mod change;
@@ -26,6 +25,7 @@ pub mod edits;
 mod group;
 pub mod placement;
 mod plan;
+pub mod provenance;
 pub mod save;
 pub mod sources;
 pub mod task_set;
@@ -53,7 +53,6 @@ use allhands_store::folder::ORIGINALS_DIRECTORY;
 
 use crate::arrays::mapping::Mapping;
 use crate::outcomes::rewrite_rows;
-use ancestry::{Ancestry, Predecessors};
 pub use archive::ReceivedChange;
 use archive::{ArchiveReader, BlobReader, OpenArchive};
 use attributes::{AttributeList, OutputAttributes};
@@ -64,6 +63,7 @@ use edits::SharedFolder;
 use group::Group;
 pub use group::Receipt;
 use plan::{Planned, Probes};
+use provenance::{Predecessors, Provenance};
 
 /// The subject of the warnings about locks and appends, of which a program gets one.
 pub const LOCK_SUBJECT: &str = "lock";
@@ -197,7 +197,7 @@ struct WrittenFile {
 pub fn unpack_rows(
     first: TaskId,
     outcomes: Segment,
-    mut unpack: impl FnMut(TaskId, &Ancestry, Option<Outputs<'_>>) -> Result<(), Cause>,
+    mut unpack: impl FnMut(TaskId, &Provenance, Option<Outputs<'_>>) -> Result<(), Cause>,
 ) -> Result<Segment, SegmentError> {
     if rows_with_files(&outcomes).next().is_none() {
         return Ok(outcomes);
@@ -205,8 +205,8 @@ pub fn unpack_rows(
     let mut failed = SortedMap::new();
     for row in rows_with_files(&outcomes) {
         let task = TaskId { index: first.index.saturating_add(row), ..first };
-        let unpacked = Ancestry::of_row(&outcomes, row, task)
-            .and_then(|ancestry| unpack(task, &ancestry, Outputs::of_row(&outcomes, row)));
+        let unpacked = Provenance::of_row(&outcomes, row, task)
+            .and_then(|provenance| unpack(task, &provenance, Outputs::of_row(&outcomes, row)));
         let cause = match unpacked {
             Ok(()) => continue,
             Err(Cause::BlobLost { message, .. }) => Cause::ResultLost { message },
@@ -292,30 +292,31 @@ impl OutputReceiver {
     pub fn unpack(
         &mut self,
         task: TaskId,
-        ancestry: &Ancestry,
+        provenance: &Provenance,
         own: Option<Outputs<'_>>,
         find: FindArchive<'_>,
         is_wanted: &dyn Fn(&ReceivedChange) -> bool,
     ) -> Result<Vec<ReceivedChange>, Cause> {
-        let archives = self.open_archives(ancestry, own, find, is_wanted)?;
-        let arrival = self.stage(task, ancestry, own.is_some(), archives).map_err(bad_result)?;
+        let archives = self.open_archives(provenance, own, find, is_wanted)?;
+        let arrival = self.stage(task, provenance, own.is_some(), archives).map_err(bad_result)?;
         self.commit_one(arrival).map_err(bad_result)
     }
 
     fn open_archives<'a>(
         &self,
-        ancestry: &'a Ancestry,
+        provenance: &'a Provenance,
         own: Option<Outputs<'a>>,
         find: FindArchive<'_>,
         is_wanted: &dyn Fn(&ReceivedChange) -> bool,
     ) -> Result<Vec<OpenArchive<'a>>, Cause> {
-        let all = [(ancestry.writer, RangeSet::from_range(TaskRange::new(0, u32::MAX)))];
-        let inherited = ancestry.archives.iter().map(|it| (it.archive.as_outputs(), &*it.writers));
+        let all = [(provenance.writer, RangeSet::from_range(TaskRange::new(0, u32::MAX)))];
+        let inherited =
+            provenance.archives.iter().map(|it| (it.archive.as_outputs(), &*it.writers));
         let mut archives = Vec::new();
         for (archive, writers) in inherited.chain(own.map(|own| (own, &all[..]))) {
             archives.extend(self.open_archive(archive, writers, find, is_wanted)?);
         }
-        if let Some(list) = ancestry.attributes().filter(|_| !archives.is_empty()) {
+        if let Some(list) = provenance.attributes().filter(|_| !archives.is_empty()) {
             let mut encoded = Vec::new();
             open_reader(list.as_outputs(), find)?.read_to_end(&mut encoded).map_err(bad_result)?;
             let list = AttributeList::decode(&encoded).map_err(bad_result)?;
@@ -382,11 +383,11 @@ impl OutputReceiver {
     fn stage(
         &mut self,
         task: TaskId,
-        ancestry: &Ancestry,
+        provenance: &Provenance,
         has_own_files: bool,
         mut archives: Vec<OpenArchive<'_>>,
     ) -> io::Result<Arrival> {
-        self.check_conflicts(task, &ancestry.predecessors, &archives)?;
+        self.check_conflicts(task, &provenance.predecessors, &archives)?;
         let delivery = match &self.destination {
             Destination::Workspace(root) => workspace::apply(root, &mut archives).map(|()| None)?,
             Destination::Folder(keeper) | Destination::Collection(keeper, _) => {
@@ -404,8 +405,8 @@ impl OutputReceiver {
             }
         };
         let changes: Vec<_> = archives.into_iter().flat_map(|archive| archive.changes).collect();
-        let mut writers = ancestry.predecessors.clone();
-        let own = has_own_files.then_some(ancestry.writer);
+        let mut writers = provenance.predecessors.clone();
+        let own = has_own_files.then_some(provenance.writer);
         for writer in changes.iter().map(|received| received.writer).chain(own) {
             writers.included.insert(writer);
         }

@@ -30,11 +30,11 @@ struct Snapshot {
     /// The differences from [`Snapshots::initial_variables`]. `None` means that the variable was
     /// removed.
     changes: Vec<(OsString, Option<OsString>)>,
-    directory: DirectoryIdentity,
+    directory: DirectoryId,
 }
 
 /// A directory's path, device and inode. The inode tells a recreated directory from the original.
-type DirectoryIdentity = Option<(PathBuf, u64, u64)>;
+type DirectoryId = Option<(PathBuf, u64, u64)>;
 
 /// All snapshots so far. None is ever dropped, because the worker may start an executor for an
 /// earlier call at any time.
@@ -71,7 +71,7 @@ fn current_variables() -> Variables {
     std::env::vars_os().collect()
 }
 
-fn current_directory() -> DirectoryIdentity {
+fn current_directory() -> DirectoryId {
     let status = rustix::fs::statat(CWD, c"", AtFlags::EMPTY_PATH).ok()?;
     Some((std::env::current_dir().ok()?, status.st_dev, status.st_ino))
 }

@@ -651,8 +651,8 @@ mod tests {
             assert!(Command::new("true").arg(path("f")).status().unwrap().success());
             assert!(std::env::var_os("observed-g").is_none() && std::env::var("PATH").is_ok());
             File::create_new(path("h")).unwrap();
-            let nameless = File::options().write(true).custom_flags(libc::O_TMPFILE).clone();
-            assert!(nameless.open(path("i")).is_err());
+            let unnamed = File::options().write(true).custom_flags(libc::O_TMPFILE).clone();
+            assert!(unnamed.open(path("i")).is_err());
             assert!(path("d").exists() && fs::write(path("j/k"), "").is_err());
         };
         std::thread::scope(|scope| _ = scope.spawn(work));

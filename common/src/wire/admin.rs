@@ -130,7 +130,7 @@ pub enum AdminRequest {
     },
     /// Exports or imports cached results. Only an admin may name another owner.
     TransferCache(TransferRequest),
-    /// The output of a job's [driver](super::driver), from the chunk with this number on.
+    /// The output of a job's [driver](super::driver), from the printout with this number on.
     ReadOutput { job: JobId, from: u64 },
     /// Only a driver sends this. The response comes when the report is committed.
     ReportDriver(DriverReport),
@@ -553,7 +553,7 @@ impl HasBulk for AdminRequest {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::TransferCache(TransferRequest::Write(page)) => page.each_bulk(visit),
-            Self::ReportDriver(DriverReport::Printed { chunk, .. }) => visit(chunk),
+            Self::ReportDriver(DriverReport::Printed { printout, .. }) => visit(printout),
             _ => {}
         }
     }
@@ -563,8 +563,8 @@ impl HasBulk for AdminResponse {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::TransferCache(TransferResponse::Page { page, .. }) => page.each_bulk(visit),
-            Self::Output(page) => page.chunks.iter_mut().for_each(visit),
-            Self::Program(page) => page.output.chunks.iter_mut().for_each(visit),
+            Self::Output(page) => page.printouts.iter_mut().for_each(visit),
+            Self::Program(page) => page.output.printouts.iter_mut().for_each(visit),
             _ => {}
         }
     }

@@ -2,7 +2,7 @@
 //! run. It is the only task that a detached job starts with, and it holds no slot.
 //!
 //! The program opens sessions like any other, with a [`Credential`] for one attempt. Its output
-//! goes through the log, in [chunks](super::output_chunk).
+//! goes through the log, in [printouts](super::printout).
 
 use alloc::format;
 use alloc::string::String;
@@ -36,14 +36,14 @@ pub const CHECKPOINTS_VARIABLE: &str = "ALLHANDS_DRIVER_CHECKPOINTS";
 /// Set for a program to a file, to which it appends each warning about files and a zero byte.
 pub const WARNINGS_VARIABLE: &str = "ALLHANDS_DRIVER_WARNINGS";
 
-/// The largest chunk of output, and about the most that one [`OutputPage`] has.
-pub const CHUNK_BYTES_MAX: usize = 1 << 20;
+/// The largest printout, and about the most that one [`OutputPage`] has.
+pub const PRINTOUT_BYTES_MAX: usize = 1 << 20;
 
 /// How much of a program's latest output the coordinators keep.
 pub const OUTPUT_BYTES_MAX: u64 = 64 << 20;
 
-/// How many chunks they keep. A driver sends ever fewer, and needs over a month for this many.
-pub const OUTPUT_CHUNKS_MAX: usize = 1 << 18;
+/// How many printouts they keep. A driver sends ever fewer, and needs over a month for this many.
+pub const PRINTOUTS_MAX: usize = 1 << 18;
 
 /// A variable of a driver's call with the command that its owner has typed. It is only for display.
 pub const COMMAND_VARIABLE: &str = "ALLHANDS_DRIVER_COMMAND";
@@ -105,8 +105,8 @@ impl fmt::Debug for Credential {
 pub enum DriverReport {
     /// Asks whether the credential still holds.
     Alive,
-    /// The attempt's chunk with this number, from 0.
-    Printed { sequence: u64, chunk: Bulk },
+    /// The attempt's printout with this number, from 0.
+    Printed { sequence: u64, printout: Bulk },
     /// The program has ended with this exit status.
     Exited(u8),
     /// Sent only from [`SAVE_VERSION`](crate::frame::SAVE_VERSION) on.
@@ -116,10 +116,10 @@ pub enum DriverReport {
 /// Some of a program's output, and how far its job is.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OutputPage {
-    /// The number of the first chunk. It is above the requested one if that is no longer kept.
+    /// The number of the first printout. It is above the requested one if that is no longer kept.
     pub first: u64,
-    pub chunks: Vec<Bulk>,
-    /// The number after that of the newest chunk.
+    pub printouts: Vec<Bulk>,
+    /// The number after that of the newest printout.
     pub end: u64,
     pub phase: Phase,
     /// Where the job's files go, as in

@@ -26,7 +26,7 @@ pub enum Request {
     WantAttributes,
     /// Asks for the worker's copy of a file, also in a mounted workspace. It stays until the next
     /// `Revert`.
-    Original { path: Vec<u8> },
+    MasterCopy { path: Vec<u8> },
     /// Has the executor killed, because its tasks need a new process.
     Replace,
 }
@@ -59,8 +59,8 @@ pub enum Item {
     Link {
         target: Vec<u8>,
     },
-    /// `original` is the worker's read-only copy. It is empty if the workspace is mounted.
+    /// `master_copy` is the worker's read-only copy. It is empty if the workspace is mounted.
     File {
-        original: Vec<u8>,
+        master_copy: Vec<u8>,
     },
 }

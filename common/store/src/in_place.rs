@@ -57,7 +57,7 @@ pub struct FileInPlace {
     file: File,
     /// The path at which the file was opened. Only used in error messages.
     path: PathBuf,
-    identity: FileRef,
+    file_ref: FileRef,
     /// The cached manifest, set once the file was hashed at least `SETTLE_TIME_NS` after its last
     /// change. Unlike the entry in the process-wide cache, it is never evicted.
     manifest: OnceLock<Arc<Manifest>>,
@@ -79,7 +79,7 @@ impl FileInPlace {
         }
     }
 
-    /// Wraps an open descriptor, and records the file's current identity to detect later changes.
+    /// Wraps an open descriptor, and records the file's current `FileRef` to detect later changes.
     /// `path` is only used in error messages.
     ///
     /// # Errors
@@ -91,9 +91,9 @@ impl FileInPlace {
         if !FileType::from_raw_mode(stat.stx_mode.into()).is_file() {
             return Err(InPlaceError::NotAFile { path });
         }
-        let identity = identity_of(&stat);
+        let file_ref = file_ref_of(&stat);
         let manifest = OnceLock::new();
-        Ok(Self { identity, file, path, manifest, _removal: None })
+        Ok(Self { file_ref, file, path, manifest, _removal: None })
     }
 
     /// The path at which the file was opened, for error messages.
@@ -101,9 +101,9 @@ impl FileInPlace {
         &self.path
     }
 
-    /// The file's identity when it was opened.
-    pub const fn identity(&self) -> FileRef {
-        self.identity
+    /// The file's `FileRef` when it was opened.
+    pub const fn file_ref(&self) -> FileRef {
+        self.file_ref
     }
 
     /// Checks that the file is unchanged since it was opened.
@@ -111,7 +111,7 @@ impl FileInPlace {
     /// # Errors
     /// The file has changed, or `statx` fails.
     pub fn check_unchanged(&self) -> Result<(), InPlaceError> {
-        match identity_of(&stat(&self.file, &self.path)?) == self.identity {
+        match file_ref_of(&stat(&self.file, &self.path)?) == self.file_ref {
             true => Ok(()),
             false => Err(self.changed_error()),
         }
@@ -148,7 +148,7 @@ impl FileInPlace {
     }
 
     /// The file's manifest. Hashes the file the first time, and caches the result in this process
-    /// by the file's identity.
+    /// by the file's `FileRef`.
     ///
     /// # Errors
     /// It was changed, cannot be read, or is too long.
@@ -158,17 +158,17 @@ impl FileInPlace {
 
     fn manifest_as_of(&self, now: Timespec) -> Result<Arc<Manifest>, InPlaceError> {
         let cached = self.manifest.get().cloned();
-        if let Some(manifest) = cached.or_else(|| manifest_cache().get(&self.identity).cloned()) {
+        if let Some(manifest) = cached.or_else(|| manifest_cache().get(&self.file_ref).cloned()) {
             self.check_unchanged()?;
             return Ok(manifest);
         }
         self.check_unchanged()?;
-        let watch = HASHING_WATCHER.get().map(|begin| begin(&self.path, self.identity.bytes));
+        let watch = HASHING_WATCHER.get().map(|begin| begin(&self.path, self.file_ref.bytes));
         let manifest = Arc::new(self.compute_manifest()?);
         drop(watch);
         self.check_unchanged()?;
         // Uses ctime, because anybody can set mtime.
-        let since_ns = nanoseconds(now.tv_sec, now.tv_nsec) - self.identity.changed_ns;
+        let since_ns = nanoseconds(now.tv_sec, now.tv_nsec) - self.file_ref.changed_ns;
         if since_ns.abs() >= SETTLE_TIME_NS {
             let mut cache = manifest_cache();
             if cache.len() >= CACHED_MANIFESTS_MAX {
@@ -176,7 +176,7 @@ impl FileInPlace {
                 // gigabytes.
                 cache.pop_first();
             }
-            cache.insert(self.identity, manifest.clone());
+            cache.insert(self.file_ref, manifest.clone());
             drop(cache);
             _ = self.manifest.set(manifest.clone());
         }
@@ -207,7 +207,7 @@ impl FileInPlace {
     }
 
     fn compute_manifest(&self) -> Result<Manifest, InPlaceError> {
-        let bytes = self.identity.bytes;
+        let bytes = self.file_ref.bytes;
         let too_large = |source| InPlaceError::TooLarge { path: self.path.clone(), source };
         let chunks = Manifest::chunk_count(bytes).map_err(too_large)?;
         let next = AtomicU32::new(0);
@@ -243,7 +243,7 @@ impl FileInPlace {
     /// Checks that the file is unchanged and contains `range`. Returns the range's length.
     fn check_range(&self, range: &Range<u64>) -> Result<u64, InPlaceError> {
         self.check_unchanged()?;
-        let bytes = self.identity.bytes;
+        let bytes = self.file_ref.bytes;
         let at = range.start.max(range.end);
         if at > bytes {
             return Err(InPlaceError::OutOfRange { path: self.path.clone(), bytes, at });
@@ -274,7 +274,7 @@ impl Read for Reader<'_> {
     }
 }
 
-fn identity_of(stat: &Statx) -> FileRef {
+fn file_ref_of(stat: &Statx) -> FileRef {
     let at = |time: StatxTimestamp| nanoseconds(time.tv_sec, time.tv_nsec.into());
     FileRef {
         device: rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor),

@@ -185,7 +185,7 @@ pub(crate) fn map(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Map, 
     // SAFETY: the map is read-only and lies within the file. Files of the store are never
     // truncated, and a chunk is never written after it was handed out (`blobs/body.rs`), so the
     // mapped bytes cannot change. A file used in place may be changed by its owner, so callers
-    // check its identity before and after each use (`in_place.rs`).
+    // check its version before and after each use (`in_place.rs`).
     let pages = unsafe { options.map(file.as_raw_fd()) };
     Ok(Map { pages: Some(pages.map_err(|source| MapError::System { bytes, source })?) })
 }

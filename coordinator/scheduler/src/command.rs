@@ -324,9 +324,9 @@ impl HasBulk for Command {
             Self::StoreValue(value) => value.each_bulk(visit),
             Self::ImportResults { page, .. } => page.each_bulk(visit),
             Self::Driver {
-                change: DriverChange::Report(DriverReport::Printed { chunk, .. }),
+                change: DriverChange::Report(DriverReport::Printed { printout, .. }),
                 ..
-            } => visit(chunk),
+            } => visit(printout),
             Self::OpenSession { .. }
             | Self::Driver { .. }
             | Self::DropValues { .. }

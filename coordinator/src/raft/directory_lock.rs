@@ -1,7 +1,7 @@
-//! Guards the data directory with an exclusive lock and a *stamp*: a file with the ids of the
+//! Guards the data directory with an exclusive lock and a *nameplate*: a file with the ids of the
 //! owning cluster and node, which is checked at every start.
 //!
-//! The stamp is written and synced once, before the first vote. The lock is released when the
+//! The nameplate is written and synced once, before the first vote. The lock is released when the
 //! process ends. Another node's directory is refused, because a node that used it could vote twice.
 
 use std::fs::{self, File};
@@ -14,9 +14,9 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::types::NodeId;
 
-const STAMP_FILE: &str = "identity";
+const NAMEPLATE_FILE: &str = "identity";
 const LOCK_FILE: &str = "lock";
-const STAMP_HEADER: &str = "allhands coordinator directory 1";
+const NAMEPLATE_HEADER: &str = "allhands coordinator directory 1";
 
 /// Why this node may not use a directory.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ pub enum DirectoryLockError {
         /// The coordinator that tried to use it.
         expected: String,
     },
-    /// The directory has files but no stamp, or an unrecognised stamp.
+    /// The directory has files but no nameplate, or an unrecognised nameplate.
     #[error("{dir} is neither empty nor a coordinator's directory: check the path given as --dir")]
     Unknown { dir: PathBuf },
     /// An I/O error.
@@ -62,7 +62,7 @@ impl Drop for DirectoryLock {
 }
 
 impl DirectoryLock {
-    /// Makes `dir` if need be, locks it, and checks or writes its stamp.
+    /// Makes `dir` if need be, locks it, and checks or writes its nameplate.
     pub fn acquire(
         dir: &Path,
         cluster: ClusterId,
@@ -85,9 +85,9 @@ impl DirectoryLock {
         })?;
         let claim = Self { lock };
         let expected = format!("cluster {cluster} node {node}");
-        match fs::read_to_string(dir.join(STAMP_FILE)) {
-            Ok(stamp) => {
-                let Some(found) = stamp.strip_prefix(STAMP_HEADER) else {
+        match fs::read_to_string(dir.join(NAMEPLATE_FILE)) {
+            Ok(nameplate) => {
+                let Some(found) = nameplate.strip_prefix(NAMEPLATE_HEADER) else {
                     return Err(DirectoryLockError::Unknown { dir: dir.to_owned() });
                 };
                 if found.trim() != expected {
@@ -103,17 +103,19 @@ impl DirectoryLock {
                 let used = fs::read_dir(dir).map_err(io)?.any(|entry| {
                     !entry.is_ok_and(|entry| {
                         let name = entry.file_name();
-                        // An interrupted write of the stamp leaves a temporary file with an
+                        // An interrupted write of the nameplate leaves a temporary file with an
                         // extension.
                         name == LOCK_FILE
-                            || Path::new(&name).file_stem().is_some_and(|stem| stem == STAMP_FILE)
+                            || Path::new(&name)
+                                .file_stem()
+                                .is_some_and(|stem| stem == NAMEPLATE_FILE)
                     })
                 });
                 if used {
                     return Err(DirectoryLockError::Unknown { dir: dir.to_owned() });
                 }
-                let stamp = format!("{STAMP_HEADER}\n{expected}\n");
-                RealDisk.replace(&dir.join(STAMP_FILE), stamp.as_bytes()).map_err(io)?;
+                let nameplate = format!("{NAMEPLATE_HEADER}\n{expected}\n");
+                RealDisk.replace(&dir.join(NAMEPLATE_FILE), nameplate.as_bytes()).map_err(io)?;
             }
             Err(error) => return Err(io(error)),
         }

@@ -148,8 +148,8 @@ def _matches_file(name: str, spec: ModuleSpec) -> bool:
     with suppress(OSError), open(importlib.util.cache_from_source(path), "rb") as cached:
         head = cached.read(16)
         stat = os.stat(path)
-        stamp = int(stat.st_mtime).to_bytes(4, "little") + stat.st_size.to_bytes(4, "little")
-        is_other = head[4:5] == b"\0" and head[8:] != stamp and not sys.dont_write_bytecode
+        expected = int(stat.st_mtime).to_bytes(4, "little") + stat.st_size.to_bytes(4, "little")
+        is_other = head[4:5] == b"\0" and head[8:] != expected and not sys.dont_write_bytecode
         if is_other and not _autoreloaded([name]):
             return False
     code_objects = _compile_code_objects(getattr(spec, _SOURCE_ATTRIBUTE), path)

@@ -150,7 +150,7 @@ impl World {
     pub(crate) fn respond_to_worker(&mut self, link: WorkerLinkId, message: ClientToWorker) {
         self.stats.count(match &message {
             ClientToWorker::Arguments(_) => "arguments sent over direct links",
-            ClientToWorker::Resident(_) => "requests of clients to keepers",
+            ClientToWorker::Resident(_) => "requests of clients to replicas",
             _ => "outcomes received over direct links",
         });
         self.send_on_link(link.0 as usize, LinkEvent::AtWorker(ClientEvent::Received(message)));

@@ -83,8 +83,8 @@ pub(crate) struct Running {
     pub(crate) made: Made,
     /// For a rerun, the task that is repeated. Otherwise the task itself.
     pub(crate) original: TaskId,
-    /// The number in its outcome: see [`Oracle::stamp`](crate::oracle::Oracle::stamp).
-    pub(crate) stamp: ExecutionId,
+    /// The number in its outcome: see [`crate::oracle::Oracle::outcome_number`].
+    pub(crate) outcome_number: ExecutionId,
 }
 
 /// What a task returns besides the number of its execution.
@@ -388,7 +388,7 @@ impl World {
                 late,
                 made,
                 original,
-                stamp: execution,
+                outcome_number: execution,
             };
             let given = loaded.load.inputs.clone();
             let start = worker.start;

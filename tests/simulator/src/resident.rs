@@ -189,7 +189,7 @@ impl World {
     }
 
     /// The workers that keep a random value, preferably one that a task still needs.
-    pub(crate) fn keepers_of_any_value(&mut self) -> Vec<usize> {
+    pub(crate) fn replicas_of_any_value(&mut self) -> Vec<usize> {
         let state = &self.newest().state;
         let residents = state.value_locations().filter_map(|place| match place {
             ValueLocation::Resident(value) => Some(*value),

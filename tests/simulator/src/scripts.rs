@@ -316,7 +316,7 @@ impl World {
         if let Some(running) = &mut executor.lanes[lane] {
             let forward = forward.filter(|_| running.status == Status::Value);
             if let Some(value) = value {
-                running.stamp = self.oracle.stamp(act.task, execution, value);
+                running.outcome_number = self.oracle.outcome_number(act.task, execution, value);
             }
             running.made = match (forward, value) {
                 (Some(to), _) => Made::Forward(to),

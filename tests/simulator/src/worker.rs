@@ -318,7 +318,7 @@ impl World {
     pub(crate) fn hit_workers(&mut self, fault: fn(&mut Self, usize)) {
         let mut victims = match self.rng.within(0..if self.climate.is_spot { 5 } else { 20 }) {
             0 => (0..self.workers.len()).collect(),
-            1..4 => self.keepers_of_any_value(),
+            1..4 => self.replicas_of_any_value(),
             _ => Vec::new(),
         };
         victims.retain(|number| self.workers[*number].is_up());

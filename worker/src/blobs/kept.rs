@@ -405,8 +405,8 @@ mod tests {
         let file = Arc::new(FileInPlace::open(&path).unwrap());
         blobs.register_file(&file, None);
         let put = blobs.store().unwrap().put_bytes(b"abc").unwrap();
-        let both = [file.identity().pseudo_blob(), BlobRef { id: put.id(), bytes: 3 }];
-        let contents = [Content::File(file.identity()), both[1].content()];
+        let both = [file.file_ref().pseudo_blob(), BlobRef { id: put.id(), bytes: 3 }];
+        let contents = [Content::File(file.file_ref()), both[1].content()];
         let is_lent = || contents.map(|content| blobs.lend(content, 0..3).is_ok());
         assert!(both.iter().all(|blob| blobs.has_whole_blob(&blob.id)));
         blobs.keep_all(both.to_vec(), NeededBy::Session);

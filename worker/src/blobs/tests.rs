@@ -66,7 +66,7 @@ fn task_can_map_a_user_file_only_while_it_is_registered_and_unchanged() {
     let path = dir.path().join("array");
     std::fs::write(&path, b"abcdef").unwrap();
     let file = Arc::new(FileInPlace::open(&path).unwrap());
-    let content = Content::File(file.identity());
+    let content = Content::File(file.file_ref());
     assert!(matches!(blobs.lend(content, 0..6), Err(Cause::BlobLost { .. })));
     blobs.register_file(&file, None);
     assert_eq!(&*blobs.lend(content, 1..5).unwrap().file.map().unwrap(), b"abcdef");
@@ -90,6 +90,6 @@ fn user_file_requested_by_its_hash_is_mapped_without_a_copy() {
     let id = allhands_common::blob::Manifest::from_data(b"abcdef").unwrap().id();
     blobs.register_file(&file, Some(id));
     let lent = blobs.lend(Content::Blob { id, bytes: 6 }, 1..3).unwrap();
-    assert_eq!((lent.start, lent.client_file), (0, Some(file.identity())));
+    assert_eq!((lent.start, lent.client_file), (0, Some(file.file_ref())));
     assert_eq!(&*lent.file.map().unwrap(), b"abcdef");
 }

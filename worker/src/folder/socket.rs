@@ -18,8 +18,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
 
+use super::master_copies::MasterCopy;
 use super::mount::{Alarm, Fault, Layer};
-use super::originals::Original;
 use super::{FolderAccess, Way};
 use crate::blocking::run_blocking;
 
@@ -32,8 +32,8 @@ struct Server {
     access: FolderAccess,
     layer: Option<Arc<dyn Layer>>,
     alarm: Alarm,
-    /// The originals of the files that a copied workspace has now.
-    originals: SortedMap<PathBuf, Arc<Original>>,
+    /// The master copies of the files that a copied workspace has now.
+    master_copies: SortedMap<PathBuf, Arc<MasterCopy>>,
     /// Whether the executor has sent [`Request::WantAttributes`].
     sends_attributes: bool,
 }
@@ -56,7 +56,7 @@ pub(crate) fn serve(
         access,
         layer,
         alarm: alarm.clone(),
-        originals: SortedMap::new(),
+        master_copies: SortedMap::new(),
         sends_attributes: false,
     };
     let (report, reported) = oneshot::channel();
@@ -120,13 +120,14 @@ impl Server {
                 self.alarm.raise(Fault::Outdated).await;
                 Ok(Vec::new())
             }
-            (Request::Original { path }, _) => {
+            (Request::MasterCopy { path }, _) => {
                 let path = PathBuf::from(OsString::from_vec(path));
                 let folder = Arc::clone(&self.access.folder);
                 let entry = folder.contents.history().get(self.access.version, &path).cloned();
                 if let Some(Entry::File(file)) = entry {
-                    let original = folder.originals.get(&folder.contents, path.as_ref(), file);
-                    self.originals.insert(path.clone(), original.await?);
+                    let master_copy =
+                        folder.master_copies.get(&folder.contents, path.as_ref(), file);
+                    self.master_copies.insert(path.clone(), master_copy.await?);
                 }
                 Ok(vec![path])
             }
@@ -136,9 +137,9 @@ impl Server {
             (Request::Revert { paths, kept_directories }, Some(layer)) => {
                 let [paths, kept] = [paths, kept_directories]
                     .map(|all| all.into_iter().map(|it| OsString::from_vec(it).into()).collect());
-                let originals = std::mem::take(&mut self.originals);
+                let master_copies = std::mem::take(&mut self.master_copies);
                 run_blocking(move || {
-                    drop(originals);
+                    drop(master_copies);
                     layer.revert(paths, kept);
                 })
                 .await;
@@ -160,14 +161,14 @@ impl Server {
                 let changed = run_blocking(move || layer.show(version)).await;
                 if self.sends_attributes { changed } else { Vec::new() }
             }
-            None => self.fetch_originals(version).await?,
+            None => self.fetch_master_copies(version).await?,
         };
         self.access.version = version;
         Ok(updates)
     }
 
     /// Fetches the files in which `version` differs. Returns the paths of all differences.
-    async fn fetch_originals(&mut self, version: u32) -> io::Result<Vec<PathBuf>> {
+    async fn fetch_master_copies(&mut self, version: u32) -> io::Result<Vec<PathBuf>> {
         let contents = &self.access.folder.contents;
         let paths = contents.history().differences(self.access.version, version);
         let mut fetches = JoinSet::new();
@@ -180,17 +181,18 @@ impl Server {
             }
             let folder = Arc::clone(&self.access.folder);
             fetches.spawn(async move {
-                let original = folder.originals.get(&folder.contents, path.as_os_str(), file).await;
-                original.map(|original| (path, original))
+                let master_copy =
+                    folder.master_copies.get(&folder.contents, path.as_os_str(), file).await;
+                master_copy.map(|master_copy| (path, master_copy))
             });
         }
         while let Some(one) = fetches.join_next().await {
             fetched.push(one??);
         }
         for path in &paths {
-            self.originals.remove(path);
+            self.master_copies.remove(path);
         }
-        self.originals.extend(fetched);
+        self.master_copies.extend(fetched);
         Ok(paths)
     }
 
@@ -201,8 +203,9 @@ impl Server {
             Some(Entry::Directory { .. }) => Item::Directory,
             Some(Entry::Link(target)) => Item::Link { target: target.as_bytes().into() },
             Some(Entry::File(_)) => {
-                let original = self.originals.get(path).map(|it| it.0.as_os_str().as_bytes());
-                Item::File { original: original.unwrap_or_default().into() }
+                let master_copy =
+                    self.master_copies.get(path).map(|it| it.0.as_os_str().as_bytes());
+                Item::File { master_copy: master_copy.unwrap_or_default().into() }
             }
         };
         let items = paths.iter().map(|path| (path.as_os_str().as_bytes().into(), item(path)));

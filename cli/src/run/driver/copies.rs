@@ -29,13 +29,13 @@ pub(super) type OpenFiles = BTreeSet<(u64, u64)>;
 
 /// Changes whenever a file is written or replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stamp {
+pub(super) struct ChangeMark {
     pub(super) inode: u64,
     pub(super) bytes: u64,
     changed_at: (i64, i64),
 }
 
-impl Stamp {
+impl ChangeMark {
     pub(super) fn of(stat: &Metadata) -> Self {
         Self { inode: stat.ino(), bytes: stat.len(), changed_at: (stat.ctime(), stat.ctime_nsec()) }
     }
@@ -47,8 +47,8 @@ impl Stamp {
     }
 }
 
-/// Each copy comes with the stamp under which it need not be read again.
-type FileSet = BTreeMap<PathBuf, (SavedFile, Option<Stamp>)>;
+/// Each copy comes with the change mark under which it need not be read again.
+type FileSet = BTreeMap<PathBuf, (SavedFile, Option<ChangeMark>)>;
 
 /// A file that a save lacks.
 #[derive(Debug, PartialEq, Eq)]
@@ -87,8 +87,8 @@ impl<S: Store> Copies<S> {
         packs: Packs<S>,
         restored: Option<(Checkpoints, Vec<SavedFile>)>,
     ) -> Self {
-        let unstamped = |file: SavedFile| (file.path.clone(), (file, None));
-        let checkpoints = restored.map(|(it, all)| (it, all.into_iter().map(unstamped).collect()));
+        let unmarked = |file: SavedFile| (file.path.clone(), (file, None));
+        let checkpoints = restored.map(|(it, all)| (it, all.into_iter().map(unmarked).collect()));
         let (files, pages) = Default::default();
         Self { root, saved_until: Some(packs.first_mark()), packs, files, checkpoints, pages }
     }
@@ -130,7 +130,7 @@ impl<S: Store> Copies<S> {
     /// Has all files read again, since a write through a memory map need not change a file's time.
     pub(super) fn prepare_last_save(&mut self) {
         let checkpoints = self.checkpoints.iter_mut().flat_map(|(_, files)| files.values_mut());
-        checkpoints.for_each(|(_, stamp)| *stamp = None);
+        checkpoints.for_each(|(_, change_mark)| *change_mark = None);
         self.files.clear();
         self.saved_until = None;
     }
@@ -247,7 +247,7 @@ impl<S: Store> Copies<S> {
         changed: &ChangedPath,
         open: &OpenFiles,
         budget: &mut u64,
-    ) -> io::Result<Result<Option<(SavedFile, Option<Stamp>)>, Option<String>>> {
+    ) -> io::Result<Result<Option<(SavedFile, Option<ChangeMark>)>, Option<String>>> {
         let &ChangedPath { ref path, ref stat, attributes, seen_at, .. } = changed;
         let saved =
             |change, contents| SavedFile { path: path.clone(), change, attributes, contents };
@@ -256,12 +256,13 @@ impl<S: Store> Copies<S> {
                 if stat.is_some() { Some(Change::Directory) } else { seen_at.map(Change::Removal) };
             return Ok(Ok(change.map(|change| (saved(change, Vec::new()), None))));
         };
-        let stamp = Some(Stamp::of(stat))
-            .filter(|stamp| stamp.is_settled() && !open.contains(&(stat.dev(), stat.ino())));
+        let change_mark = Some(ChangeMark::of(stat)).filter(|change_mark| {
+            change_mark.is_settled() && !open.contains(&(stat.dev(), stat.ino()))
+        });
         let sets = [&self.files].into_iter().chain(self.checkpoints.iter().map(|(_, it)| it));
         let mut earlier = sets.filter_map(|files| files.get(path));
-        if let Some((copy, _)) = earlier.find(|(_, its)| its.is_some() && *its == stamp) {
-            return Ok(Ok(Some((saved(copy.change, copy.contents.clone()), stamp))));
+        if let Some((copy, _)) = earlier.find(|(_, its)| its.is_some() && *its == change_mark) {
+            return Ok(Ok(Some((saved(copy.change, copy.contents.clone()), change_mark))));
         }
         let file = match open_file(&under_root(&self.root, path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Ok(None)),
@@ -288,7 +289,7 @@ impl<S: Store> Copies<S> {
         let (bytes, digest) = (hasher.count(), truncate_hash(hasher.finalize()));
         let info = OutputFileInfo { bytes, digest, is_executable: stat.mode() & 0o100 != 0 };
         let change = Change::File { contents: info, is_private: stat.mode() & 0o077 == 0, seen_at };
-        Ok(Ok(Some((saved(change, contents), stamp))))
+        Ok(Ok(Some((saved(change, contents), change_mark))))
     }
 }
 

@@ -17,7 +17,7 @@ use allhands_calls::outputs::save::Layout;
 use allhands_store::attributes;
 use allhands_store::tree::under_root;
 
-use super::copies::{OpenFiles, Stamp, open_file};
+use super::copies::{ChangeMark, OpenFiles, open_file};
 
 /// A file that is open, and not for appending, may be a checkpoint that is half written. It stops
 /// counting as one after this many quiet times, since logs and databases stay open for good.
@@ -41,7 +41,7 @@ pub(super) struct Watch {
 #[derive(Debug)]
 struct Entry {
     /// A directory has none, since its files tell whether it has changed.
-    stamp: Option<Stamp>,
+    change_mark: Option<ChangeMark>,
     is_link: bool,
     open_since: Option<Instant>,
     is_being_written: bool,
@@ -88,24 +88,25 @@ impl Watch {
         (stat, is_open): (&Metadata, bool),
         now: Instant,
     ) -> Entry {
-        let stamp = (!stat.is_dir()).then(|| Stamp::of(stat));
-        let growth = before.as_ref().and_then(|it| it.stamp).zip(stamp).and_then(|(old, new)| {
-            new.bytes.checked_sub(old.bytes).filter(|_| old.inode == new.inode)
-        });
+        let change_mark = (!stat.is_dir()).then(|| ChangeMark::of(stat));
+        let growth = before.as_ref().and_then(|it| it.change_mark).zip(change_mark).and_then(
+            |(old, new)| new.bytes.checked_sub(old.bytes).filter(|_| old.inode == new.inode),
+        );
         // A file that was replaced or truncated has been opened again.
         let opened = before.as_ref().and_then(|it| it.open_since).filter(|_| growth.is_some());
         let open_since = is_open.then(|| opened.unwrap_or(now));
         let is_young = |since| now.duration_since(since) < OPEN_TO_QUIET_RATIO * self.quiet_time;
         let is_being_written = open_since.is_some_and(is_young);
         let is_link = stat.is_symlink();
-        let mut entry = Entry { stamp, is_link, open_since, is_being_written, beginning: None };
+        let mut entry =
+            Entry { change_mark, is_link, open_since, is_being_written, beginning: None };
         let Some(before) = before.filter(|it| !it.is_being_written && !is_being_written) else {
             self.note_change(path, now);
             return entry;
         };
         let has_grown =
             growth.is_some_and(|bytes| bytes > 0 && (!is_open || bytes <= LOG_GROWTH_BYTES_MAX));
-        if before.stamp == stamp {
+        if before.change_mark == change_mark {
             entry.beginning = before.beginning;
         } else if has_grown && before.beginning.is_some() {
             entry.beginning = before.beginning;
@@ -140,8 +141,10 @@ impl Watch {
             if self.hash_beginning(path, bytes) != Some(old) {
                 entry.beginning = None;
                 self.note_change(path, now);
-            } else if let Some(stamp) = entry.stamp.filter(|stamp| stamp.bytes > bytes) {
-                entry.beginning = self.hash_beginning(path, stamp.bytes);
+            } else if let Some(change_mark) =
+                entry.change_mark.filter(|change_mark| change_mark.bytes > bytes)
+            {
+                entry.beginning = self.hash_beginning(path, change_mark.bytes);
             }
         }
         self.entries = entries;
@@ -159,7 +162,7 @@ impl Watch {
     /// The files that stay open, and are no logs.
     pub(super) fn open_for_good(&self) -> impl Iterator<Item = &Path> {
         let counts = |it: &Entry| {
-            let has_bytes = it.stamp.is_some_and(|stamp| stamp.bytes > 0);
+            let has_bytes = it.change_mark.is_some_and(|change_mark| change_mark.bytes > 0);
             it.open_since.is_some() && !it.is_being_written && it.beginning.is_none() && has_bytes
         };
         self.entries.iter().filter(move |(_, entry)| counts(entry)).map(|(path, _)| &**path)
@@ -171,7 +174,7 @@ impl Watch {
             let place = under_root(&self.root, path);
             if entry.is_link {
                 layout.links.extend(place.read_link().map(|target| (path.into(), target.into())));
-            } else if entry.stamp.is_none() {
+            } else if entry.change_mark.is_none() {
                 let stat = place.symlink_metadata();
                 layout.directories.extend(stat.map(|stat| (path.into(), attributes::of(&stat))));
             }

@@ -7,8 +7,8 @@ use std::os::fd::OwnedFd;
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
-use allhands_common::wire::driver::{CHUNK_BYTES_MAX, DriverReport};
-use allhands_common::wire::output_chunk::{Chunk, Stream};
+use allhands_common::wire::driver::{DriverReport, PRINTOUT_BYTES_MAX};
+use allhands_common::wire::printout::{Printout, Stream};
 use anyhow::Context;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::ioctl_fionread;
@@ -16,12 +16,12 @@ use rustix::io::ioctl_fionread;
 use super::guard::Guard;
 use super::uplink::Uplink;
 
-/// The most bytes of one read. A chunk is sent before two more might not fit.
+/// The most bytes of one read. A printout is sent before two more might not fit.
 const READ_BYTES_MAX: usize = 64 << 10;
 
-/// How long output waits for more. Each chunk adds to it, which bounds their number.
+/// How long output waits for more. Each printout adds to it, which bounds their number.
 const FIRST_DELAY: Duration = Duration::from_millis(50);
-const DELAY_PER_CHUNK: Duration = Duration::from_micros(100);
+const DELAY_PER_PRINTOUT: Duration = Duration::from_micros(100);
 
 /// How often a silent program's credential is checked. Without one it must not run on.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ const POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 
 pub(super) struct Reporter<'a> {
     pub(super) uplink: Uplink<'a>,
-    chunk: Chunk,
+    printout: Printout,
     sequence: u64,
     delay: Duration,
     sent_at: Instant,
@@ -41,13 +41,13 @@ pub(super) struct Reporter<'a> {
 
 impl<'a> Reporter<'a> {
     pub(super) fn new(uplink: Uplink<'a>) -> Self {
-        let (chunk, sent_at) = (Chunk::default(), Instant::now());
-        Self { uplink, chunk, sequence: 0, delay: FIRST_DELAY, sent_at }
+        let (printout, sent_at) = (Printout::default(), Instant::now());
+        Self { uplink, printout, sequence: 0, delay: FIRST_DELAY, sent_at }
     }
 
     pub(super) fn notice(&mut self, text: &str) {
         if self.has_room() {
-            self.chunk.push(Stream::Err, format!("allhands: {text}\n").as_bytes());
+            self.printout.push(Stream::Err, format!("allhands: {text}\n").as_bytes());
         }
     }
 
@@ -77,8 +77,8 @@ impl<'a> Reporter<'a> {
                 return self.flush().map(|()| status);
             }
             let waited = self.sent_at.elapsed();
-            if self.chunk.bytes() > 0 && waited >= self.delay {
-                self.delay += DELAY_PER_CHUNK;
+            if self.printout.bytes() > 0 && waited >= self.delay {
+                self.delay += DELAY_PER_PRINTOUT;
                 self.flush()?;
             } else if waited >= ALIVE_INTERVAL.max(self.delay) {
                 self.send(DriverReport::Alive)?;
@@ -93,7 +93,7 @@ impl<'a> Reporter<'a> {
             let mut bytes = vec![0; left.min(READ_BYTES_MAX)];
             pipe.read_exact(&mut bytes).context("cannot read the program's output")?;
             left -= bytes.len();
-            self.chunk.push(stream, &bytes);
+            self.printout.push(stream, &bytes);
             if !self.has_room() {
                 self.flush()?;
             }
@@ -102,18 +102,18 @@ impl<'a> Reporter<'a> {
     }
 
     const fn has_room(&self) -> bool {
-        self.chunk.bytes() + 2 * READ_BYTES_MAX < CHUNK_BYTES_MAX
+        self.printout.bytes() + 2 * READ_BYTES_MAX < PRINTOUT_BYTES_MAX
     }
 
-    /// Sends a chunk, even an empty one.
+    /// Sends a printout, even an empty one.
     pub(super) fn flush(&mut self) -> anyhow::Result<()> {
-        let chunk = std::mem::take(&mut self.chunk).encode()?;
-        self.send(DriverReport::Printed { sequence: self.sequence, chunk })?;
+        let printout = std::mem::take(&mut self.printout).encode()?;
+        self.send(DriverReport::Printed { sequence: self.sequence, printout })?;
         self.sequence += 1;
         Ok(())
     }
 
-    /// Sends the last chunk, in which `collect` finds `notices`.
+    /// Sends the last printout, in which `collect` finds `notices`.
     pub(super) fn finish(&mut self, notices: &[String]) -> anyhow::Result<()> {
         notices.iter().for_each(|notice| self.notice(notice));
         self.flush()

@@ -65,7 +65,7 @@ pub struct LentRange {
     /// Which bytes of the blob or source file `file` holds.
     pub byte_range: Range<u64>,
     pub file: FileRange,
-    /// The identity of the file, if it is a user's file that is used in place instead of being
+    /// The file and its version, if it is a user's file that is used in place instead of being
     /// copied.
     pub in_place_file: Option<FileRef>,
 }

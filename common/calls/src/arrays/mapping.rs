@@ -62,7 +62,7 @@ pub enum Origin {
     /// The bytes are in a user's file that this process has opened.
     InPlace { file: Arc<FileInPlace>, offers: FileOfferGuards },
     /// The worker has passed this executor an open file. The fields are the descriptor, the offset
-    /// of the mapped bytes in the file, and the file's identity if it is a user's file that is used
+    /// of the mapped bytes in the file, and its `FileRef` if it is a user's file that is used
     /// in place.
     Lent(OwnedFd, u64, Option<FileRef>),
 }
@@ -124,10 +124,10 @@ impl Mapping {
     /// Maps a whole file.
     pub fn from_file_in_place(file: Arc<FileInPlace>) -> Result<Arc<Self>> {
         install_sigbus_handler();
-        let identity = file.identity();
-        let mapped = 0..identity.bytes;
+        let file_ref = file.file_ref();
+        let mapped = 0..file_ref.bytes;
         let map = file.map(mapped.clone()).map_err(Error::data)?;
-        let content = Content::File(identity);
+        let content = Content::File(file_ref);
         let offers = FileOfferGuards::default();
         Ok(register(Self::new(content, mapped, Some(map), Origin::InPlace { file, offers })))
     }
@@ -372,7 +372,7 @@ impl Mapping {
                     .try_clone()
                     .ok()
                     .and_then(|file| FileInPlace::from_fd(file, Path::new("")).ok());
-                match now.is_some_and(|now| now.identity() == *expected) {
+                match now.is_some_and(|now| now.file_ref() == *expected) {
                     true => Ok(()),
                     false => Err(changed(path_of(file))),
                 }

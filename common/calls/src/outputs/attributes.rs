@@ -1,7 +1,7 @@
 //! The permissions and times of a task's changes.
 //!
 //! They are not in the archives. A rerun must make the same blob, and would give its files other
-//! times. So one list in the [ancestry](super::ancestry) has them for all files of an outcome.
+//! times. So one list in the [provenance](super::provenance) has them for all files of an outcome.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -63,7 +63,7 @@ impl OutputAttributes {
 /// It is stored with cached results, so its encoding must not change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttributeList {
-    /// Whether the ancestry exists only to carry this list, so that its writer does not count.
+    /// Whether the provenance exists only to carry this list, so that its writer does not count.
     pub is_alone: bool,
     /// The keys are hashes of the paths.
     by_path: BTreeMap<[u8; 8], OutputAttributes>,

@@ -11,9 +11,9 @@ use allhands_common::segment::{Segment, SegmentError};
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_originals::sqlite;
 
-use super::ancestry::Ancestry;
 use super::archive::OpenArchive;
 use super::change::Change;
+use super::provenance::Provenance;
 use super::task_set::TaskSet;
 use super::{Arrival, FindArchive, OutputReceiver, bad_result, delivery, unpack_rows};
 
@@ -95,9 +95,9 @@ impl OutputReceiver {
         let number = self.group.receipt_count;
         for row in rows_with_files(&outcomes) {
             let task = TaskId { index: first.index.saturating_add(row), ..first };
-            // Finishing the receipt reports a damaged ancestry.
-            if let Ok(ancestry) = Ancestry::of_row(&outcomes, row, task) {
-                self.receive_task(number, task, &ancestry, Outputs::of_row(&outcomes, row), find);
+            // Finishing the receipt reports a damaged provenance.
+            if let Ok(provenance) = Provenance::of_row(&outcomes, row, task) {
+                self.receive_task(number, task, &provenance, Outputs::of_row(&outcomes, row), find);
             }
             if self.group.waiting.since.is_some_and(|since| since.elapsed() > WAIT_MAX) {
                 self.flush();
@@ -110,12 +110,12 @@ impl OutputReceiver {
         &mut self,
         receipt: u64,
         task: TaskId,
-        ancestry: &Ancestry,
+        provenance: &Provenance,
         own: Option<Outputs<'_>>,
         find: FindArchive<'_>,
     ) {
         let key = (receipt, task.index);
-        if let Err(cause) = self.stage_or_commit(key, task, ancestry, own, find) {
+        if let Err(cause) = self.stage_or_commit(key, task, provenance, own, find) {
             self.group.failures.insert(key, cause);
         }
     }
@@ -130,16 +130,16 @@ impl OutputReceiver {
         &mut self,
         key: Key,
         task: TaskId,
-        ancestry: &Ancestry,
+        provenance: &Provenance,
         own: Option<Outputs<'_>>,
         find: FindArchive<'_>,
     ) -> Result<(), Cause> {
-        let mut archives = self.open_archives(ancestry, own, find, &|_| true)?;
+        let mut archives = self.open_archives(provenance, own, find, &|_| true)?;
         if self.group.waiting.concerns(&archives) {
             self.flush();
-            archives = self.open_archives(ancestry, own, find, &|_| true)?;
+            archives = self.open_archives(provenance, own, find, &|_| true)?;
         }
-        let arrival = self.stage(task, ancestry, own.is_some(), archives).map_err(bad_result)?;
+        let arrival = self.stage(task, provenance, own.is_some(), archives).map_err(bad_result)?;
         if arrival.delivery.as_ref().is_some_and(|delivery| delivery.needs_sync()) {
             self.group.waiting.add(key, arrival);
             return Ok(());

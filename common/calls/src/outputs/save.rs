@@ -22,10 +22,10 @@ use allhands_common::wire::folder::Attributes;
 use allhands_common::wire::saves::ProgramEnd;
 use serde::{Deserialize, Serialize};
 
-use super::ancestry::{Ancestry, Predecessors};
 use super::archive::{ArchiveReader, BlobReader, OpenArchive};
 use super::attributes::OutputAttributes;
 use super::change::Change;
+use super::provenance::{Predecessors, Provenance};
 use super::{FindArchive, OutputReceiver, ReceivedChange, bad_result, hash_path};
 use crate::arrays::mapping::Mapping;
 
@@ -251,8 +251,9 @@ impl OutputReceiver {
             gap_bytes: 0,
         };
         let archive = OpenArchive { reader, changes: (0..).zip(files).map(receive).collect() };
-        let ancestry = Ancestry { writer, predecessors: Predecessors::default(), archives: vec![] };
-        let arrival = self.stage(writer, &ancestry, true, vec![archive]).map_err(bad_result)?;
+        let provenance =
+            Provenance { writer, predecessors: Predecessors::default(), archives: vec![] };
+        let arrival = self.stage(writer, &provenance, true, vec![archive]).map_err(bad_result)?;
         self.commit_one(arrival).map(drop).map_err(bad_result)
     }
 }

@@ -9,7 +9,7 @@ use allhands_common::sorted::SortedMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::ancestry::Packed;
+use super::provenance::Packed;
 use super::task_set::TaskSet;
 
 /// Tells the extra string from an argument.
@@ -27,7 +27,7 @@ pub struct FileSources {
     pub in_folder: TaskSet,
     /// The handles on calls whose files the caller lacks. It relies on this task to wait for them.
     pub unread: TaskSet,
-    /// An encoded [`Ancestry`](super::ancestry::Ancestry) with the files of the calling task.
+    /// An encoded [`Provenance`](super::provenance::Provenance) with the files of the calling task.
     pub caller: Option<Packed>,
     /// Whether the caller may return this execution, so that readers skip the caller's outcome.
     pub may_be_forwarded: bool,

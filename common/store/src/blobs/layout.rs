@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! lock                    locked by the process that has the store open
-//! stamp                   version of this layout, and whose store it is
+//! stamp                   the nameplate: version of this layout, and whose store it is
 //! blobs/BLOB.bytes        a blob's bytes: its length from the beginning, never cut;
 //!                         holes where nothing is wanted
 //! blobs/BLOB.entry        its manifest, which chunks are there, its last use        (entry.rs)
@@ -59,7 +59,7 @@ impl Layout {
         self.root.join("lock")
     }
 
-    pub(super) fn stamp_path(&self) -> PathBuf {
+    pub(super) fn nameplate_path(&self) -> PathBuf {
         self.root.join("stamp")
     }
 

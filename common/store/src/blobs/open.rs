@@ -1,5 +1,5 @@
-//! Opens a store: takes its lock, checks its stamp (the file with the format version and cluster
-//! id), and cleans up after a crash.
+//! Opens a store: takes its lock, checks its nameplate (the file with the format version and
+//! cluster id), and cleans up after a crash.
 //!
 //! Each blob has a data file and an *entry* file with its metadata. Opening removes data files
 //! without an entry, entries without a data file of the right length, torn entries, pins of absent
@@ -25,9 +25,9 @@ use super::index::Index;
 use super::layout::{self, BlobFile, Layout};
 use super::{FullCallbacks, Store, StoreInner};
 
-/// The first bytes of a store's stamp; the cluster's id follows.
+/// The first bytes of a store's nameplate; the cluster's id follows.
 const MAGIC: [u8; 8] = *b"AHSTORE1";
-const STAMP_BYTES: usize = 24;
+const NAMEPLATE_BYTES: usize = 24;
 
 pub(super) fn open(
     disk: Arc<dyn Disk>,
@@ -42,7 +42,7 @@ pub(super) fn open(
     let layout = Layout::new(dir);
     disk.make_directory(dir).map_err(io("creating the directory"))?;
     let lock = lock_directory(&layout)?;
-    check_or_write_stamp(&*disk, &layout, cluster)?;
+    check_or_write_nameplate(&*disk, &layout, cluster)?;
     for directory in [&layout.blobs, &layout.pins, &layout.incoming] {
         disk.make_directory(directory).map_err(io("creating a directory"))?;
     }
@@ -81,39 +81,39 @@ fn lock_directory(layout: &Layout) -> Result<File, OpenStoreError> {
     }
 }
 
-/// Checks the stamp's version and cluster, or writes the stamp of a new store.
-fn check_or_write_stamp(
+/// Checks the nameplate's version and cluster, or writes the nameplate of a new store.
+fn check_or_write_nameplate(
     disk: &dyn Disk,
     layout: &Layout,
     cluster: ClusterId,
 ) -> Result<(), OpenStoreError> {
     let dir = layout.root.clone();
-    let path = layout.stamp_path();
+    let path = layout.nameplate_path();
     let io = |source| OpenStoreError::Io {
         dir: dir.clone(),
         what: "reading the store's marker file",
         source,
     };
-    let mut stamp = [0; STAMP_BYTES];
+    let mut nameplate = [0; NAMEPLATE_BYTES];
     match disk.open(&path, Access::Read) {
         Ok(file) => {
-            if file.length().map_err(io)? != STAMP_BYTES as u64 {
+            if file.length().map_err(io)? != NAMEPLATE_BYTES as u64 {
                 return Err(OpenStoreError::BadMarkerFile { dir, path });
             }
-            file.read_at(&mut stamp, 0).map_err(io)?;
+            file.read_at(&mut nameplate, 0).map_err(io)?;
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            stamp[..8].copy_from_slice(&MAGIC);
-            stamp[8..].copy_from_slice(&cluster.0);
-            return disk.replace(&layout.stamp_path(), &stamp).map_err(|source| {
+            nameplate[..8].copy_from_slice(&MAGIC);
+            nameplate[8..].copy_from_slice(&cluster.0);
+            return disk.replace(&layout.nameplate_path(), &nameplate).map_err(|source| {
                 OpenStoreError::Io { dir, what: "writing the store's marker file", source }
             });
         }
         Err(error) => return Err(io(error)),
     }
     let mut found = ClusterId([0; 16]);
-    found.0.copy_from_slice(&stamp[8..]);
-    match (stamp.starts_with(&MAGIC), found == cluster) {
+    found.0.copy_from_slice(&nameplate[8..]);
+    match (nameplate.starts_with(&MAGIC), found == cluster) {
         (false, _) => Err(OpenStoreError::BadMarkerFile { dir, path }),
         (true, false) => Err(OpenStoreError::WrongCluster { dir, found, wanted: cluster }),
         (true, true) => Ok(()),

@@ -119,7 +119,7 @@ mod tests {
         assert!(copies.put(b"one too many").is_err());
         let gone = others.pop().unwrap().path().to_owned();
         assert!(!gone.exists());
-        assert_eq!(copies.put(b"").unwrap().identity().bytes, 0);
+        assert_eq!(copies.put(b"").unwrap().file_ref().bytes, 0);
         drop((copies, others));
         assert!(*kept.map(0..large.len() as u64).unwrap() == *large);
         drop(kept);

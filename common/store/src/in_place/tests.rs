@@ -1,4 +1,4 @@
-//! Tests files used in place: their identity, the detection of changes, and the caching of their
+//! Tests files used in place: their `FileRef`, the detection of changes, and the caching of their
 //! hashes.
 
 use std::fs;
@@ -27,9 +27,9 @@ fn user_file_can_be_mapped_and_hashed_without_a_copy() {
     let (_dir, path) = file(&content);
     let file = FileInPlace::open(&path).unwrap();
     let metadata = fs::metadata(&path).unwrap();
-    let identity = file.identity();
-    assert_eq!((identity.device, identity.inode), (metadata.dev(), metadata.ino()));
-    assert_eq!(identity.bytes, metadata.size());
+    let file_ref = file.file_ref();
+    assert_eq!((file_ref.device, file_ref.inode), (metadata.dev(), metadata.ino()));
+    assert_eq!(file_ref.bytes, metadata.size());
     let end = content.len() as u64;
     assert!(*file.map(0..end).unwrap() == *content);
     assert_eq!(*file.file_range(5000..6000).unwrap().map().unwrap(), content[5000..6000]);
@@ -69,7 +69,7 @@ fn change_to_the_length_or_mtime_of_an_open_file_is_detected() {
             let chunk = file.read_chunk(&manifest, 0);
             assert!(matches!(chunk, Err(InPlaceError::Changed { .. })));
         }
-        assert_ne!(FileInPlace::open(&path).unwrap().identity(), file.identity());
+        assert_ne!(FileInPlace::open(&path).unwrap().file_ref(), file.file_ref());
     }
 }
 
@@ -92,7 +92,7 @@ fn file_replaced_by_a_rename_counts_as_changed_even_with_the_same_content() {
     // Wait before replacing the file, because coarse timestamps can hide a change within one tick.
     std::thread::sleep(Duration::from_nanos(SETTLE_TIME_NS as u64));
     fs::rename(&other, &path).unwrap();
-    assert_ne!(FileInPlace::open(&path).unwrap().identity(), opened.identity());
+    assert_ne!(FileInPlace::open(&path).unwrap().file_ref(), opened.file_ref());
     // The rename changed the old inode's ctime, so the old handle should report a change although
     // the bytes are the same.
     assert!(matches!(opened.check_unchanged(), Err(InPlaceError::Changed { .. })));
@@ -102,18 +102,18 @@ fn file_replaced_by_a_rename_counts_as_changed_even_with_the_same_content() {
 fn hash_of_a_very_recently_modified_file_is_not_cached() {
     let (_dir, path) = file(b"some bytes");
     let file = FileInPlace::open(&path).unwrap();
-    let changed_ns = file.identity().changed_ns;
+    let changed_ns = file.file_ref().changed_ns;
     let at = |ns: i128| Timespec {
         tv_sec: (ns / 1_000_000_000) as i64,
         tv_nsec: (ns % 1_000_000_000) as i64,
     };
     file.manifest_as_of(at(changed_ns + SETTLE_TIME_NS - 1)).unwrap();
     assert!(
-        !manifest_cache().contains_key(&file.identity()),
+        !manifest_cache().contains_key(&file.file_ref()),
         "the hash should not be cached while a change could leave the timestamps the same"
     );
     let manifest = file.manifest_as_of(at(changed_ns + SETTLE_TIME_NS)).unwrap();
-    assert!(manifest_cache().contains_key(&file.identity()));
+    assert!(manifest_cache().contains_key(&file.file_ref()));
     let again = FileInPlace::open(&path).unwrap().manifest_as_of(LATER).unwrap();
     assert!(Arc::ptr_eq(&manifest, &again), "the cached manifest should be reused");
     // The hash should also be cached if the mtime is in the future, as after unpacking an archive
@@ -121,13 +121,13 @@ fn hash_of_a_very_recently_modified_file_is_not_cached() {
     let file = File::open(&path).unwrap();
     file.set_modified(file.metadata().unwrap().modified().unwrap() + HOUR).unwrap();
     let file = FileInPlace::open(&path).unwrap();
-    file.manifest_as_of(at(file.identity().changed_ns + SETTLE_TIME_NS)).unwrap();
-    assert!(manifest_cache().contains_key(&file.identity()));
+    file.manifest_as_of(at(file.file_ref().changed_ns + SETTLE_TIME_NS)).unwrap();
+    assert!(manifest_cache().contains_key(&file.file_ref()));
     // The hash should also be cached if the clock was set back after the file was written.
     let (_dir, path) = self::file(b"other bytes");
     let file = FileInPlace::open(&path).unwrap();
-    file.manifest_as_of(at(file.identity().changed_ns - HOUR.as_nanos() as i128)).unwrap();
-    assert!(manifest_cache().contains_key(&file.identity()));
+    file.manifest_as_of(at(file.file_ref().changed_ns - HOUR.as_nanos() as i128)).unwrap();
+    assert!(manifest_cache().contains_key(&file.file_ref()));
 }
 
 #[test]

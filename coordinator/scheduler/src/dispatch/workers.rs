@@ -94,7 +94,7 @@ pub(super) struct Workers {
     leaving: SortedSet<WorkerId>,
     /// While idle workers are dismissed: those that take over what the coordinators have no room
     /// for. If there are any, all others count as leaving.
-    pub(super) keepers: Vec<WorkerId>,
+    pub(super) refuges: Vec<WorkerId>,
     /// The kinds of workers that autoscaling pools can start (resources and architecture), each
     /// with the time at which the entry expires.
     pools: SortedMap<(Resources, Option<String>), Instant>,
@@ -414,7 +414,7 @@ impl Workers {
         self.remove_holder(id);
         self.forget_starting(id);
         self.leaving.remove(&id);
-        self.keepers.retain(|keeper| *keeper != id);
+        self.refuges.retain(|refuge| *refuge != id);
         self.by_id.insert(
             id,
             Box::new(Worker {

@@ -12,9 +12,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::frame::DRIVER_VERSION;
 use allhands_common::id::{AttemptId, BatchId, JobId, SegmentId, SessionId};
 use allhands_common::trust::Serial;
-use allhands_common::wire::driver::{
-    DriverReport, Grant, OUTPUT_BYTES_MAX, OUTPUT_CHUNKS_MAX, Scope,
-};
+use allhands_common::wire::driver::{DriverReport, Grant, OUTPUT_BYTES_MAX, PRINTOUTS_MAX, Scope};
 use allhands_common::wire::report::Exit;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -46,7 +44,7 @@ struct RunningDriver {
     attempt: AttemptId,
     serial: Serial,
     sessions: BTreeSet<SessionId>,
-    printed_chunks: u64,
+    printout_count: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -56,28 +54,28 @@ struct Part {
     is_listed: bool,
 }
 
-/// The latest chunks that all attempts of a driver have printed.
+/// The latest printouts that all attempts of a driver have printed.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Output {
-    /// The number of the first chunk that is kept.
+    /// The number of the first printout that is kept.
     pub first: u64,
-    /// Each chunk's segment and length.
-    pub chunks: VecDeque<(SegmentId, u64)>,
+    /// Each printout's segment and length.
+    pub printouts: VecDeque<(SegmentId, u64)>,
     bytes: u64,
 }
 
 impl Output {
-    /// The number of the next chunk. Each start of the program prints one at once.
+    /// The number of the next printout. Each start of the program prints one at once.
     pub fn end(&self) -> u64 {
-        self.first + self.chunks.len() as u64
+        self.first + self.printouts.len() as u64
     }
 
     fn push(&mut self, segment: SegmentId, bytes: Bytes, out: &mut Vec<Effect>) {
-        self.chunks.push_back((segment, bytes.len() as u64));
+        self.printouts.push_back((segment, bytes.len() as u64));
         self.bytes += bytes.len() as u64;
         out.push(Effect::StoreSegment { segment, bytes });
-        while (self.bytes > OUTPUT_BYTES_MAX || self.chunks.len() > OUTPUT_CHUNKS_MAX)
-            && let Some((segment, bytes)) = self.chunks.pop_front()
+        while (self.bytes > OUTPUT_BYTES_MAX || self.printouts.len() > PRINTOUTS_MAX)
+            && let Some((segment, bytes)) = self.printouts.pop_front()
         {
             self.first += 1;
             self.bytes -= bytes;
@@ -100,7 +98,7 @@ impl Driver {
 
 impl Drivers {
     pub(super) fn segments(&self) -> impl Iterator<Item = SegmentId> + '_ {
-        self.by_job.values().flat_map(|it| it.output.chunks.iter().map(|(segment, _)| *segment))
+        self.by_job.values().flat_map(|it| it.output.printouts.iter().map(|(segment, _)| *segment))
     }
 }
 
@@ -126,7 +124,7 @@ impl State {
         match report {
             DriverReport::Alive => true,
             DriverReport::Printed { sequence, .. } => {
-                driver.running.as_ref().is_some_and(|running| *sequence < running.printed_chunks)
+                driver.running.as_ref().is_some_and(|running| *sequence < running.printout_count)
             }
             DriverReport::Exited(status) => driver.status == Some(*status),
             DriverReport::Saves(report) => {
@@ -262,7 +260,7 @@ impl State {
         if let Some(driver) = self.drivers.by_job.get_mut(&job) {
             let sessions = BTreeSet::new();
             driver.status = None;
-            driver.running = Some(RunningDriver { attempt, serial, sessions, printed_chunks: 0 });
+            driver.running = Some(RunningDriver { attempt, serial, sessions, printout_count: 0 });
         }
     }
 
@@ -280,11 +278,11 @@ impl State {
     fn apply_driver_report(&mut self, job: JobId, report: DriverReport, out: &mut Vec<Effect>) {
         let Some(driver) = self.drivers.by_job.get_mut(&job) else { return };
         match (report, &mut driver.running) {
-            (DriverReport::Printed { sequence, chunk }, Some(running))
-                if sequence == running.printed_chunks =>
+            (DriverReport::Printed { sequence, printout }, Some(running))
+                if sequence == running.printout_count =>
             {
-                running.printed_chunks += 1;
-                driver.output.push(self.next_segment, chunk.bytes, out);
+                running.printout_count += 1;
+                driver.output.push(self.next_segment, printout.bytes, out);
                 self.next_segment.0 += 1;
             }
             (DriverReport::Exited(status), Some(running)) if driver.status.is_none() => {
@@ -351,7 +349,7 @@ impl State {
     /// Removes the driver of a job that has expired, with its output.
     pub(super) fn forget_driver(&mut self, job: JobId, out: &mut Vec<Effect>) {
         if let Some(driver) = self.drivers.by_job.remove(&job) {
-            let segments = driver.output.chunks.into_iter();
+            let segments = driver.output.printouts.into_iter();
             out.extend(segments.map(|(segment, _)| Effect::DeleteSegment { segment }));
             self.drivers.parts.retain(|_, part| part.driver != job);
             self.supervisions.remove(&job);

@@ -6,7 +6,7 @@ use allhands_common::id::JobId;
 use allhands_common::wire::admin::{InspectRequest, JOBS_SHOWN_MAX, ProgramDetails, truncate_name};
 use allhands_common::wire::driver::{COMMAND_BYTES_MAX, COMMAND_VARIABLE};
 use allhands_common::wire::history::without_middle;
-use allhands_common::wire::output_chunk::Chunk;
+use allhands_common::wire::printout::Printout;
 use allhands_scheduler::{Batch, Driver};
 
 use super::Shell;
@@ -17,8 +17,8 @@ const LISTED_COMMAND_BYTES_MAX: usize = 256;
 /// How much of its output a program comes with. An open page asks for it every second.
 const TAIL_BYTES_MAX: usize = 16 << 10;
 
-/// How many chunks are read for that. Each is a read from the disk, in the core loop.
-const TAIL_CHUNKS_MAX: usize = 32;
+/// How many printouts are read for that. Each is a read from the disk, in the core loop.
+const TAIL_PRINTOUTS_MAX: usize = 32;
 
 impl Shell {
     /// The programs that `selection` asks for, of the owners that are visible to `requester`.
@@ -61,13 +61,13 @@ impl Shell {
         Some(jobs.into_iter().rev().filter_map(describe).take(JOBS_SHOWN_MAX).collect())
     }
 
-    /// A chunk that cannot be read ends the tail. `allhands logs` says what is wrong with it.
+    /// A printout that cannot be read ends the tail. `allhands logs` says what is wrong with it.
     fn output_tail(&self, driver: &Driver) -> Vec<u8> {
-        let newest = driver.output.chunks.iter().rev().take(TAIL_CHUNKS_MAX);
-        let chunks = newest.map_while(|(segment, _)| {
-            Chunk::decode(&self.segments.read(*segment).ok()?.into()).ok()
+        let newest = driver.output.printouts.iter().rev().take(TAIL_PRINTOUTS_MAX);
+        let printouts = newest.map_while(|(segment, _)| {
+            Printout::decode(&self.segments.read(*segment).ok()?.into()).ok()
         });
-        let pieces = chunks.flat_map(|pieces| pieces.into_iter().rev());
+        let pieces = printouts.flat_map(|pieces| pieces.into_iter().rev());
         let bytes = pieces.flat_map(|(_, bytes)| Vec::from(bytes).into_iter().rev());
         let mut tail: Vec<u8> = bytes.take(TAIL_BYTES_MAX).collect();
         tail.reverse();

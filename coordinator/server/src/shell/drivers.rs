@@ -13,7 +13,7 @@ use allhands_common::time::ClusterTime;
 use allhands_common::wire::admin::AdminResponse;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::driver::{
-    CHUNK_BYTES_MAX, COLLECTION_VARIABLE, Credential, DriverReport, Grant, OutputPage, Phase,
+    COLLECTION_VARIABLE, Credential, DriverReport, Grant, OutputPage, PRINTOUT_BYTES_MAX, Phase,
     Restart, Scope,
 };
 use allhands_common::wire::saves::ProgramPage;
@@ -25,8 +25,8 @@ use super::Shell;
 use super::proposals::Urgency;
 use crate::cache::wall_clock_ms;
 
-/// The most chunks in one page of output.
-const PAGE_CHUNKS_MAX: usize = 1024;
+/// The most printouts in one page of output.
+const PAGE_PRINTOUTS_MAX: usize = 1024;
 
 const ENDED: &str = "this start of the program has ended for the cluster, which has cancelled its \
                      job or has taken its worker for lost";
@@ -104,7 +104,7 @@ impl Shell {
     }
 
     fn propose_driver_change(&mut self, scope: Scope, change: DriverChange) {
-        // A chunk is far smaller than an entry may be, so this is not refused.
+        // A printout is far smaller than an entry may be, so this is not refused.
         _ = self.proposals.push(self.now(), Command::Driver { scope, change }, Urgency::Awaited);
     }
 
@@ -161,9 +161,10 @@ impl Shell {
     /// `None` while the report is not committed.
     fn response_to_driver(&self, scope: &Scope, report: &DriverReport) -> Option<AdminResponse> {
         let Some(dispatcher) = &self.dispatcher else { return Some(self.not_leader_response()) };
-        if matches!(report, DriverReport::Printed { chunk, .. } if chunk.bytes.len() > CHUNK_BYTES_MAX)
+        if let DriverReport::Printed { printout, .. } = report
+            && printout.bytes.len() > PRINTOUT_BYTES_MAX
         {
-            return Some(AdminResponse::Refused("a chunk of output is too large".into()));
+            return Some(AdminResponse::Refused("a printout is too large".into()));
         }
         if self.state.driver_with(scope).is_none() {
             return Some(AdminResponse::Refused(ENDED.into()));
@@ -284,23 +285,23 @@ impl Shell {
         };
         let output = &driver.output;
         let first = from.clamp(output.first, output.end());
-        let mut chunks = Vec::new();
+        let mut printouts = Vec::new();
         let mut bytes = 0;
-        let wanted = output.chunks.range((first - output.first) as usize..);
-        for (segment, length) in wanted.take(PAGE_CHUNKS_MAX) {
-            let chunk = self.segments.read(*segment);
-            chunks.push(
-                chunk.map_err(|it| format!("cannot read the output: {}", chain(&it)))?.into(),
+        let wanted = output.printouts.range((first - output.first) as usize..);
+        for (segment, length) in wanted.take(PAGE_PRINTOUTS_MAX) {
+            let printout = self.segments.read(*segment);
+            printouts.push(
+                printout.map_err(|it| format!("cannot read the output: {}", chain(&it)))?.into(),
             );
             bytes += length;
-            if bytes >= CHUNK_BYTES_MAX as u64 {
+            if bytes >= PRINTOUT_BYTES_MAX as u64 {
                 break;
             }
         }
         let options = self.state.batches.get(&driver.batch).map(|batch| &batch.spec.options);
         Ok(OutputPage {
             first,
-            chunks,
+            printouts,
             end: output.end(),
             phase: self.phase_of(driver),
             output_paths_hex: options.and_then(|it| it.output_paths_hex.clone()),

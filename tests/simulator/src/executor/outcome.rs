@@ -45,7 +45,7 @@ impl Running {
     /// Writes the task's outcome. Every kind of outcome contains the execution's number. A task of
     /// a graph adds its value.
     pub(super) fn write(&self, builder: &mut SegmentBuilder, worker: WorkerId) {
-        let number = self.stamp.0.to_le_bytes();
+        let number = self.outcome_number.0.to_le_bytes();
         let value = match self.made {
             Made::Nothing => padding(self.batch).to_vec(),
             Made::Value(value, _) => {

@@ -159,7 +159,7 @@ impl Oracle {
 
     /// The number that an execution writes before `value`. A rerun that has the same value repeats
     /// the old number, so that all its bytes are the same.
-    pub(crate) fn stamp(
+    pub(crate) fn outcome_number(
         &mut self,
         task: TaskId,
         execution: ExecutionId,

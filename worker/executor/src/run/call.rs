@@ -12,7 +12,7 @@ use allhands_common::execution::DependencyKind;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::limit::SEGMENT_BYTES_MAX;
-use allhands_common::outputs::append_ancestry;
+use allhands_common::outputs::append_provenance;
 use allhands_common::result_refs::{RESULT_REFS_MAX, ResultRefs};
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RUN_AGAIN, STORED,
@@ -402,7 +402,7 @@ fn write_result_refs(
 #[cold]
 pub(super) fn add_outputs(
     identity: AttemptIdentity,
-    OutcomeFiles { own, ancestry }: &OutcomeFiles,
+    OutcomeFiles { own, provenance }: &OutcomeFiles,
     array_refs: &mut Vec<u8>,
 ) {
     let mut contents = ResultRefs::decode(array_refs)
@@ -410,12 +410,12 @@ pub(super) fn add_outputs(
         .unwrap_or_default();
     contents.extend(own.iter().filter_map(|it| it.blob()).map(|blob| (blob.content(), true)));
     // The worker has the inherited archives too, and keeps them for this outcome.
-    contents.extend(ancestry.iter().flat_map(|it| it.blobs()).map(|blob| (blob.content(), true)));
+    contents.extend(provenance.iter().flat_map(|it| it.blobs()).map(|blob| (blob.content(), true)));
     array_refs.clear();
     // Encoding plain numbers cannot fail.
     _ = write_result_refs(identity, contents, array_refs);
-    if let Some(ancestry) = ancestry {
-        append_ancestry(&ancestry.encode(), array_refs);
+    if let Some(provenance) = provenance {
+        append_provenance(&provenance.encode(), array_refs);
     }
     if let Some(own) = own {
         own.as_outputs().append_to(array_refs);

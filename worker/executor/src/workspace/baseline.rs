@@ -66,7 +66,7 @@ pub(super) struct Baseline {
     states: SortedMap<PathBuf, State>,
     attributes: SortedMap<PathBuf, Attributes>,
     /// The worker's copies of the files that have come after this process started.
-    originals: SortedMap<PathBuf, PathBuf>,
+    master_copies: SortedMap<PathBuf, PathBuf>,
     /// The empty directories that an initializer has made, which later tasks may rely on.
     prepared_directories: SortedSet<PathBuf>,
     /// Those of them that the program has received, and that are now in the baseline.
@@ -145,8 +145,8 @@ impl Baseline {
             folder::put(root, path, item, true, layout.relocation_reason.is_some())?;
             attributes.map_or(Ok(()), |it| attributes::apply(&under_root(root, path), it))
         })?;
-        if let Item::File { original } = item {
-            self.originals.insert(path.into(), to_path(original));
+        if let Item::File { master_copy } = item {
+            self.master_copies.insert(path.into(), to_path(master_copy));
         }
         self.add(root, path);
         Ok(())
@@ -194,18 +194,18 @@ impl Baseline {
     }
 
     /// Where the file is that the running task has found at `path`.
-    pub(super) fn original(&self, layout: &Layout, path: &Path) -> Option<PathBuf> {
+    pub(super) fn master_copy(&self, layout: &Layout, path: &Path) -> Option<PathBuf> {
         match layout.mount() {
-            Some(mount) => mount.original(path),
-            None => self.original_of_copy(path),
+            Some(mount) => mount.master_copy(path),
+            None => self.local_master_copy(path),
         }
     }
 
-    /// A module that was added later has no original.
-    fn original_of_copy(&self, path: &Path) -> Option<PathBuf> {
+    /// A module that was added later has no master copy.
+    fn local_master_copy(&self, path: &Path) -> Option<PathBuf> {
         let tree = std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
         let in_tree = || Some(under_root(tree?.as_ref(), path));
-        self.originals.get(path).cloned().or_else(in_tree).filter(|it| it.exists())
+        self.master_copies.get(path).cloned().or_else(in_tree).filter(|it| it.exists())
     }
 
     /// Whether the running task has found a file at `path`, which it has changed or removed.
@@ -338,11 +338,11 @@ impl Baseline {
         if self.states.get(path) != Some(&State::Directory) {
             folder::remove(&place)?;
         }
-        match (self.states.get(path), self.original_of_copy(path)) {
+        match (self.states.get(path), self.local_master_copy(path)) {
             (None, _) => return Ok(()),
             (Some(State::Directory), _) => folder::put(root, path, &Item::Directory, true, false)?,
             (Some(State::Link(target)), _) => symlink(target, &place)?,
-            (Some(_), Some(original)) => folder::copy(&original, &place, 0o200)?,
+            (Some(_), Some(master_copy)) => folder::copy(&master_copy, &place, 0o200)?,
             (Some(_), None) => {}
         }
         if let Some(before) = self.attributes.get(path) {

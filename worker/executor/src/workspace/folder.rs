@@ -77,10 +77,10 @@ impl FolderLink {
     }
 
     /// The worker's copy of a file of a mounted folder, which stays until the next revert.
-    pub(super) fn original(&self, path: &Path) -> Option<PathBuf> {
-        let request = Request::Original { path: path.as_os_str().as_bytes().into() };
+    pub(super) fn master_copy(&self, path: &Path) -> Option<PathBuf> {
+        let request = Request::MasterCopy { path: path.as_os_str().as_bytes().into() };
         let (_, entry) = self.ask(&request).ok()?.pop()?;
-        if let Item::File { original } = entry.item { Some(to_path(&original)) } else { None }
+        if let Item::File { master_copy } = entry.item { Some(to_path(&master_copy)) } else { None }
     }
 
     /// Has the worker kill this process, and give its tasks to a new one.
@@ -190,10 +190,10 @@ pub(super) fn put(
             symlink(under_root(root, to_path(target)), place)
         }
         Item::Link { target } => symlink(to_path(target), place),
-        Item::File { original } if is_output => copy(&to_path(original), &place, 0o200),
+        Item::File { master_copy } if is_output => copy(&to_path(master_copy), &place, 0o200),
         // Root could write through a hard link.
-        Item::File { original } if geteuid().is_root() => copy(&to_path(original), &place, 0),
-        Item::File { original } => fs::hard_link(to_path(original), place),
+        Item::File { master_copy } if geteuid().is_root() => copy(&to_path(master_copy), &place, 0),
+        Item::File { master_copy } => fs::hard_link(to_path(master_copy), place),
     }
 }
 
@@ -218,11 +218,11 @@ pub(super) fn remove(place: &Path) -> io::Result<()> {
 }
 
 /// Copies a file with its modification time, and adds the bits `extra_mode` to its permissions.
-pub(super) fn copy(original: &Path, place: &Path, extra_mode: u32) -> io::Result<()> {
-    let mut original = File::open(original)?;
-    let stat = original.metadata()?;
+pub(super) fn copy(master_copy: &Path, place: &Path, extra_mode: u32) -> io::Result<()> {
+    let mut master_copy = File::open(master_copy)?;
+    let stat = master_copy.metadata()?;
     let mut copy = File::create_new(place)?;
-    io::copy(&mut original, &mut copy)?;
+    io::copy(&mut master_copy, &mut copy)?;
     copy.set_modified(stat.modified()?)?;
     copy.set_permissions(Permissions::from_mode(stat.mode() | extra_mode))
 }

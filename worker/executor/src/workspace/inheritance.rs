@@ -12,9 +12,9 @@ use std::time::{Duration, SystemTime};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::arrays::task::catch_lost_blob;
-use allhands_calls::outputs::ancestry::{Ancestry, Packed, Predecessors};
 use allhands_calls::outputs::attributes::AttributeList;
 use allhands_calls::outputs::change::{Change, file_clock, truncate_hash};
+use allhands_calls::outputs::provenance::{Packed, Predecessors, Provenance};
 use allhands_calls::outputs::sources::{DependencyFiles, FileSources, SourceWriter};
 use allhands_calls::outputs::task_set::TaskSet;
 use allhands_calls::outputs::{Destination, OutputReceiver, ReceivedChange, unpack_rows};
@@ -38,8 +38,8 @@ use crate::call_batch::CallBatch;
 /// At most this many bytes of inherited files are repeated in an outcome or in a batch of calls.
 const REPEATED_BYTES_MAX: u64 = 32 << 10;
 
-/// The largest ancestry that fits into an outcome, beside a result, its arrays and its own files.
-const ANCESTRY_BYTES_MAX: usize = 768 << 10;
+/// The largest provenance that fits into an outcome, beside a result, its arrays and its own files.
+const PROVENANCE_BYTES_MAX: usize = 768 << 10;
 
 /// A time this long ago has not come from a recent task.
 const OLD_TIME_AGE_MIN: Duration = Duration::from_secs(24 * 3600);
@@ -48,7 +48,7 @@ const OLD_TIME_AGE_MIN: Duration = Duration::from_secs(24 * 3600);
 #[derive(Debug)]
 pub(crate) struct OutcomeFiles {
     pub(crate) own: Option<Packed>,
-    pub(crate) ancestry: Option<Ancestry>,
+    pub(crate) provenance: Option<Provenance>,
 }
 
 #[derive(Debug)]
@@ -136,12 +136,12 @@ impl Inheritance {
         outcomes: &SortedMap<TaskId, Segment>,
     ) -> Result<(), Cause> {
         if let Some(caller) = &self.sources.caller {
-            let ancestry = match caller {
-                Packed::Inline(bytes) => Ancestry::decode(bytes)?,
-                Packed::Stored(blob) => Ancestry::decode(find_archive(*blob)?.mapped_bytes())?,
+            let provenance = match caller {
+                Packed::Inline(bytes) => Provenance::decode(bytes)?,
+                Packed::Stored(blob) => Provenance::decode(find_archive(*blob)?.mapped_bytes())?,
             };
-            self.unpack(layout, ancestry.writer, &ancestry, None)?;
-            self.from_caller = ancestry.predecessors;
+            self.unpack(layout, provenance.writer, &provenance, None)?;
+            self.from_caller = provenance.predecessors;
         }
         let mut awaited: Vec<TaskId> = self.sources.awaited.iter().collect();
         // What the folder has must be known before another outcome repeats it.
@@ -154,36 +154,36 @@ impl Inheritance {
             if rows_with_files(outcome).next().is_none() {
                 continue;
             }
-            let ancestry = Ancestry::of_row(outcome, 0, task)?;
+            let provenance = Provenance::of_row(outcome, 0, task)?;
             if self.sources.in_folder.contains(task) {
-                ancestry.add_writers_to(&mut self.in_folder);
-            } else if self.is_delivered(task, &ancestry) && !layout.has_writable_inputs() {
-                ancestry.add_writers_to(&mut self.receiver.known.separate);
+                provenance.add_writers_to(&mut self.in_folder);
+            } else if self.is_delivered(task, &provenance) && !layout.has_writable_inputs() {
+                provenance.add_writers_to(&mut self.receiver.known.separate);
             } else {
-                self.unpack(layout, task, &ancestry, Outputs::of_row(outcome, 0))?;
+                self.unpack(layout, task, &provenance, Outputs::of_row(outcome, 0))?;
             }
         }
         Ok(())
     }
 
     /// Whether the program gets this very outcome of `task`, and not just a forward to it.
-    fn is_delivered(&self, task: TaskId, ancestry: &Ancestry) -> bool {
-        self.sources.delivered.contains(task) && ancestry.writer == task
+    fn is_delivered(&self, task: TaskId, provenance: &Provenance) -> bool {
+        self.sources.delivered.contains(task) && provenance.writer == task
     }
 
     fn unpack(
         &mut self,
         layout: &Layout,
         task: TaskId,
-        ancestry: &Ancestry,
+        provenance: &Provenance,
         own: Option<Outputs<'_>>,
     ) -> Result<(), Cause> {
-        let is_delivered = self.is_delivered(task, ancestry);
+        let is_delivered = self.is_delivered(task, provenance);
         if is_delivered {
-            ancestry.add_writers_to(&mut self.delivered);
+            provenance.add_writers_to(&mut self.delivered);
         }
         if self.sources.in_folder.contains(task) {
-            ancestry.add_writers_to(&mut self.in_folder);
+            provenance.add_writers_to(&mut self.in_folder);
             if layout.outputs.iter().all(|output| layout.is_input(output)) {
                 return Ok(());
             }
@@ -195,7 +195,7 @@ impl Inheritance {
                 true => !self.in_folder.contains(*writer),
                 false => !is_awaited || !is_delivered && layout.is_output(path),
             };
-        for received in self.receiver.unpack(task, ancestry, own, &find_archive, &is_wanted)? {
+        for received in self.receiver.unpack(task, provenance, own, &find_archive, &is_wanted)? {
             bytecode::forget(layout, &received.path);
             self.ledger
                 .add_received(layout.root.as_deref().unwrap_or_else(|| "/".as_ref()), received);
@@ -221,8 +221,8 @@ impl Inheritance {
             true => self.mark_awaited(first.batch),
             false => _ = self.unawaited_calls.remove(&first.batch),
         }
-        let outcomes = unpack_rows(first, outcomes, |task, ancestry, own| {
-            self.unpack(layout, task, ancestry, own)
+        let outcomes = unpack_rows(first, outcomes, |task, provenance, own| {
+            self.unpack(layout, task, provenance, own)
         });
         Some(OutcomeReply { outcome: outcomes.ok()?.bytes().clone().into(), ..given.clone() })
     }
@@ -280,11 +280,11 @@ impl Inheritance {
             let archives = self.ledger.pass_on(root, packer, |path, _| layout.is_input(path))?;
             if !archives.is_empty() {
                 let predecessors = self.receiver.known.clone();
-                let ancestry = Ancestry { writer: self.task, predecessors, archives };
+                let provenance = Provenance { writer: self.task, predecessors, archives };
                 let with_attributes = |encoded| {
-                    let mut ancestry = ancestry.clone();
-                    ancestry.set_attributes(Packed::Inline(encoded));
-                    ancestry.encode()
+                    let mut provenance = provenance.clone();
+                    provenance.set_attributes(Packed::Inline(encoded));
+                    provenance.encode()
                 };
                 let attributes = self.ledger.attributes(|path, _| layout.is_input(path));
                 let mut encoded = with_attributes(attributes.encode());
@@ -292,7 +292,7 @@ impl Inheritance {
                     encoded = with_attributes(self.encode_reproducibly(attributes));
                 }
                 let packed = packer.pack(encoded.len() as u64, |out| out.write_all(&encoded))?;
-                calls.arrays.extend(ancestry.blobs().chain(packed.blob()));
+                calls.arrays.extend(provenance.blobs().chain(packed.blob()));
                 calls.arrays.sort_unstable();
                 calls.arrays.dedup();
                 writer.common.caller = Some(packed);
@@ -403,16 +403,16 @@ impl Inheritance {
         let mut predecessors = std::mem::take(&mut self.receiver.known);
         predecessors.included.retain_batches(|batch| !is_absorbed(batch));
         let needs_writer = end.forwards || self.sources.may_be_forwarded;
-        let has_ancestry = !archives.is_empty()
+        let has_provenance = !archives.is_empty()
             || predecessors != self.from_caller
             || own.is_some() && (needs_writer || !predecessors.is_empty());
-        let mut ancestry = Ancestry { writer, predecessors, archives };
+        let mut provenance = Provenance { writer, predecessors, archives };
         let has_attributes = !attributes.is_empty();
         if has_attributes {
-            attributes.is_alone = !has_ancestry;
+            attributes.is_alone = !has_provenance;
             let encoded = attributes.encode();
-            ancestry.set_attributes(
-                match encoded.len() + ancestry.encode().len() < ANCESTRY_BYTES_MAX - 16 {
+            provenance.set_attributes(
+                match encoded.len() + provenance.encode().len() < PROVENANCE_BYTES_MAX - 16 {
                     true => Packed::Inline(encoded),
                     false => {
                         let encoded = self.encode_reproducibly(attributes);
@@ -422,16 +422,16 @@ impl Inheritance {
                 },
             );
         }
-        let ancestry = (has_ancestry || has_attributes).then_some(ancestry);
-        let bytes = ancestry.as_ref().map_or(0, |it| it.encode().len());
-        if bytes > ANCESTRY_BYTES_MAX {
+        let provenance = (has_provenance || has_attributes).then_some(provenance);
+        let bytes = provenance.as_ref().map_or(0, |it| it.encode().len());
+        if bytes > PROVENANCE_BYTES_MAX {
             return Err(io::Error::other(format!(
                 "the list of earlier tasks whose files it passes on takes {bytes} bytes, the limit \
-                 is {ANCESTRY_BYTES_MAX}: let the program wait for those tasks before it makes \
+                 is {PROVENANCE_BYTES_MAX}: let the program wait for those tasks before it makes \
                  this call"
             )));
         }
-        Ok((own.is_some() || has_ancestry).then_some(OutcomeFiles { own, ancestry }))
+        Ok((own.is_some() || has_provenance).then_some(OutcomeFiles { own, provenance }))
     }
 
     /// What the files of other tasks have given cause to warn of: each a subject and a text.

@@ -67,14 +67,14 @@ pub(super) struct Record {
     pub(super) revision: u64,
     /// A blob that has this change, and its position in that archive.
     stored_at: Option<(BlobRef, u32)>,
-    /// While the file has this stamp, it need not be hashed again.
-    stamp: Option<Stamp>,
+    /// While the file has this change mark, it need not be hashed again.
+    change_mark: Option<ChangeMark>,
 }
 
 /// A file's inode, size and time of change.
-type Stamp = (u64, u64, i64, i64);
+type ChangeMark = (u64, u64, i64, i64);
 
-fn stamp_of(stat: &Metadata) -> Option<Stamp> {
+fn change_mark_of(stat: &Metadata) -> Option<ChangeMark> {
     let changed = Duration::new(stat.ctime().try_into().ok()?, stat.ctime_nsec() as u32);
     let is_settled = SystemTime::UNIX_EPOCH + changed + CLOCK_TICK_MAX < file_clock();
     is_settled.then(|| (stat.ino(), stat.len(), stat.ctime(), stat.ctime_nsec()))
@@ -110,7 +110,7 @@ impl Ledger {
             writer,
             revision: self.revision,
             stored_at: None,
-            stamp: None,
+            change_mark: None,
         };
         self.records.entry(path).insert_entry(record).into_mut()
     }
@@ -149,9 +149,11 @@ impl Ledger {
             Err(it) if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => None,
             stat => Some(stat?),
         };
-        let stamp = stat.as_ref().and_then(stamp_of);
+        let change_mark = stat.as_ref().and_then(change_mark_of);
         let record = self.records.get_mut(path);
-        if stamp.is_some() && record.as_ref().is_some_and(|record| record.stamp == stamp) {
+        if change_mark.is_some()
+            && record.as_ref().is_some_and(|record| record.change_mark == change_mark)
+        {
             return Ok(None);
         }
         let (change, mut now) = match &stat {
@@ -179,7 +181,7 @@ impl Ledger {
         if record.in_workspace.modified != now.modified {
             record.attributes.attributes.modified = now.modified;
         }
-        record.stamp = stamp;
+        record.change_mark = change_mark;
         Ok(None)
     }
 

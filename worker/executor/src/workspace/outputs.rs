@@ -156,10 +156,12 @@ impl OutputTracker {
     ) -> Option<bool> {
         let now = |path: &Path| Some(under_root(root, path)).filter(|it| it.is_file());
         let after = sqlite::Version { database: now(database)?, log: now(log) };
-        // The outer `None` is for a file whose original is out of reach.
+        // The outer `None` is for a file whose master copy is out of reach.
         let at_start = |path: &Path| match changed.contains_key(path) {
             false => Some(now(path)),
-            true if self.baseline.had_file(path) => self.baseline.original(layout, path).map(Some),
+            true if self.baseline.had_file(path) => {
+                self.baseline.master_copy(layout, path).map(Some)
+            }
             true => Some(None),
         };
         let before = sqlite::Version { database: at_start(database)??, log: at_start(log)? };

@@ -3,7 +3,7 @@
 use std::io::{self, BufWriter, Write};
 
 use allhands_calls::arrays::blob_socket::{self, BlobStream};
-use allhands_calls::outputs::ancestry::Packed;
+use allhands_calls::outputs::provenance::Packed;
 use allhands_common::failure::Cause;
 use allhands_common::wire::executor::StartedTaskRef;
 

@@ -15,11 +15,11 @@ use allhands_store::folder::ORIGINALS_DIRECTORY;
 use tempfile::TempDir;
 
 use super::simulated_disk::{SimulatedDisk, Weaknesses};
-use crate::outputs::ancestry::{Ancestry, Packed, Predecessors};
 use crate::outputs::attributes::{AttributeList, OutputAttributes};
 use crate::outputs::change::{Change, file_clock, truncate_hash};
 use crate::outputs::collection::{Collection, newest_change};
 use crate::outputs::edits::SharedFolder;
+use crate::outputs::provenance::{Packed, Predecessors, Provenance};
 use crate::outputs::{Destination, OutputReceiver};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,9 +139,9 @@ impl Job {
                 Some((collection, _)) => Destination::Collection(keeper, collection.clone()),
                 None => Destination::Folder(keeper),
             };
-            let (archive, ancestry) = call.pack();
+            let (archive, provenance) = call.pack();
             let own = Some(Outputs::Inline(&archive));
-            self.receiver.receive_task(receipt, call.task, &ancestry, own, &|_| unreachable!());
+            self.receiver.receive_task(receipt, call.task, &provenance, own, &|_| unreachable!());
             are_spared
                 .push(self.receiver.warnings.drain(..).any(|(subject, _)| subject == "spared"));
         }
@@ -156,7 +156,7 @@ impl Job {
 }
 
 impl Call {
-    fn pack(&self) -> (Vec<u8>, Ancestry) {
+    fn pack(&self) -> (Vec<u8>, Provenance) {
         let mut contents = String::new();
         let mut attributes = AttributeList::default();
         let entries = self.changes.iter().map(|(path, node)| {
@@ -184,13 +184,13 @@ impl Call {
         });
         let mut list = Vec::new();
         codec::encode(&entries.collect::<Vec<_>>(), &mut list).unwrap();
-        let mut ancestry = Ancestry {
+        let mut provenance = Provenance {
             writer: self.task,
             predecessors: Predecessors::default(),
             archives: Vec::new(),
         };
-        ancestry.set_attributes(Packed::Inline(attributes.encode()));
-        ([&(list.len() as u64).to_le_bytes(), &list[..], contents.as_bytes()].concat(), ancestry)
+        provenance.set_attributes(Packed::Inline(attributes.encode()));
+        ([&(list.len() as u64).to_le_bytes(), &list[..], contents.as_bytes()].concat(), provenance)
     }
 }
 

@@ -6,7 +6,7 @@
 //!
 //! A drain cannot be undone, and loses what does not fit. So before idle workers are dismissed, the
 //! blobs are rescued *in advance*, and only the workers that are no longer needed then drain.
-//! What does not fit is gathered on a few *keepers*, so that it does not keep every machine on.
+//! What does not fit is gathered on a few *refuges*, so that it does not keep every machine on.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -39,7 +39,7 @@ const CLAIMS_TIMEOUT: Duration = Duration::from_secs(60);
 const ADVANCE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How many workers stay for the blobs that do not fit. Each blob has two replicas.
-const KEEPERS: usize = 2;
+const REFUGES: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Rescues {
@@ -139,7 +139,7 @@ impl Dispatcher {
         if self.blobs.rescues.claims_known_at > Some(now) {
             return Vec::new();
         }
-        self.blob_handler().gather_on_keepers(advance);
+        self.blob_handler().gather_on_refuges(advance);
         let Blobs { kept_by_worker, claimed, rescues, .. } = &self.blobs;
         let is_safe = |id: &BlobId| {
             rescues.stage(id) == Some(Stage::Stored) && !rescues.failed_at.contains_key(id)
@@ -152,16 +152,16 @@ impl Dispatcher {
 }
 
 impl BlobHandler<'_> {
-    /// Moves all blobs to the keepers if one cannot be rescued. Those are no spot machines if
+    /// Moves all blobs to the refuges if one cannot be rescued. Those are no spot machines if
     /// possible, and have the least to fetch.
-    fn gather_on_keepers(&mut self, advance: Advance) {
+    fn gather_on_refuges(&mut self, advance: Advance) {
         let is_left_over = |(id, blob): (&BlobId, &ClaimedBlob)| {
             advance.covers(blob)
                 && self.blobs.rescues.stage(id).is_none()
                 && !self.awaits_rescue(id)
         };
-        let usable_keepers = self.workers.keepers.iter().filter(|id| self.workers.is_usable(**id));
-        if usable_keepers.count() == KEEPERS || !self.blobs.claimed.iter().any(is_left_over) {
+        let usable_refuges = self.workers.refuges.iter().filter(|id| self.workers.is_usable(**id));
+        if usable_refuges.count() == REFUGES || !self.blobs.claimed.iter().any(is_left_over) {
             return;
         }
         let usable = self.workers.iter().map(|(id, _)| *id);
@@ -170,13 +170,13 @@ impl BlobHandler<'_> {
             let kept = self.blobs.kept_by_worker.get(id).map_or(0, SortedSet::len);
             (self.workers.is_spot(**id), Reverse(kept))
         };
-        let mut keepers = Vec::new();
-        while keepers.len() < KEEPERS
-            && let Some(best) = usable.iter().filter(|id| !keepers.contains(*id)).min_by_key(rank)
+        let mut refuges = Vec::new();
+        while refuges.len() < REFUGES
+            && let Some(best) = usable.iter().filter(|id| !refuges.contains(*id)).min_by_key(rank)
         {
-            keepers.push(*best);
+            refuges.push(*best);
         }
-        self.workers.keepers = keepers;
+        self.workers.refuges = refuges;
         for worker in usable {
             self.replan_worker_blobs(worker);
         }
@@ -214,7 +214,7 @@ impl BlobHandler<'_> {
         // A listed blob that no coordinator has must stay lost, or its rerun would be cancelled.
         failed_at.retain(|blob, at| by_blob.contains_key(blob) || now < *at + FAILURE_PAUSE);
         if has_expired {
-            self.workers.keepers.clear();
+            self.workers.refuges.clear();
             self.plan_under_replicated();
         }
         self.release_rescued_blobs(now, out);

@@ -14,7 +14,7 @@ impl Workers {
     pub(in crate::dispatch) fn is_staying(&self, id: WorkerId) -> bool {
         self.is_usable(id)
             && !self.leaving.contains(&id)
-            && (self.keepers.is_empty() || self.keepers.contains(&id))
+            && (self.refuges.is_empty() || self.refuges.contains(&id))
     }
 
     pub(in crate::dispatch) fn leaving(&self) -> impl Iterator<Item = WorkerId> {

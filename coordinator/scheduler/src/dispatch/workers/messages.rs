@@ -170,7 +170,7 @@ impl Dispatcher {
                 // Idle workers that wanted to leave may now be needed to take over the draining
                 // worker's blobs. Their next heartbeats decide again which can leave.
                 self.workers.leaving.clear();
-                self.workers.keepers.retain(|keeper| *keeper != id);
+                self.workers.refuges.retain(|refuge| *refuge != id);
                 self.hand_over_values(state, id);
                 self.blob_handler().replan_worker_blobs(id);
             }

@@ -139,12 +139,12 @@ fn results_that_the_coordinators_cannot_take_keep_only_two_workers_on() {
     leader.live(&[1, 2, 3, 4], 61_000);
     assert_eq!(dispensable(&mut leader, true), []);
     add(&mut leader, 1);
-    assert_eq!(dispensable(&mut leader, true), [], "only one keeper has the result so far");
+    assert_eq!(dispensable(&mut leader, true), [], "only one refuge has the result so far");
     add(&mut leader, 4);
     assert_eq!(dispensable(&mut leader, true), [WorkerId(2), WorkerId(3)]);
 
     leader.live(&[1, 2, 3], 20_000);
-    assert_eq!(dispensable(&mut leader, true), [WorkerId(3)], "a lost keeper should be replaced");
+    assert_eq!(dispensable(&mut leader, true), [WorkerId(3)], "a lost refuge should be replaced");
 
     leader.live(&[1, 2, 3], 91_000);
     assert!(leader.dispatcher.is_staying(WorkerId(3)), "the request to dismiss should expire");

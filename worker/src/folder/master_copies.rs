@@ -17,27 +17,27 @@ use super::Contents;
 use crate::blocking::run_blocking;
 
 /// Locked while its file is written.
-type Slot = Arc<tokio::sync::Mutex<Weak<Original>>>;
+type Entry = Arc<tokio::sync::Mutex<Weak<MasterCopy>>>;
 
 #[derive(Debug)]
-pub(super) struct Originals {
+pub(super) struct MasterCopies {
     directory: PathBuf,
     user: Option<User>,
-    by_number: Mutex<SortedMap<u32, Slot>>,
+    by_number: Mutex<SortedMap<u32, Entry>>,
     created_count: AtomicU64,
 }
 
 /// A file that is removed when no executor shows it any more.
 #[derive(Debug)]
-pub(super) struct Original(pub(super) PathBuf);
+pub(super) struct MasterCopy(pub(super) PathBuf);
 
-impl Drop for Original {
+impl Drop for MasterCopy {
     fn drop(&mut self) {
         _ = fs::remove_file(&self.0);
     }
 }
 
-impl Originals {
+impl MasterCopies {
     pub(super) fn new(directory: PathBuf, user: Option<User>) -> Self {
         Self { directory, user, by_number: Mutex::default(), created_count: AtomicU64::new(0) }
     }
@@ -47,21 +47,21 @@ impl Originals {
         contents: &Arc<Contents>,
         name: &OsStr,
         file: FileEntry,
-    ) -> io::Result<Arc<Original>> {
-        let slot = Arc::clone(
+    ) -> io::Result<Arc<MasterCopy>> {
+        let entry = Arc::clone(
             self.by_number
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .entry(file.number)
                 .or_default(),
         );
-        let mut slot = slot.lock().await;
-        if let Some(original) = slot.upgrade() {
-            return Ok(original);
+        let mut entry = entry.lock().await;
+        if let Some(master_copy) = entry.upgrade() {
+            return Ok(master_copy);
         }
         let path =
             self.directory.join(self.created_count.fetch_add(1, Ordering::Relaxed).to_string());
-        let original = Arc::new(Original(path.clone()));
+        let master_copy = Arc::new(MasterCopy(path.clone()));
         let copy = Arc::new(run_blocking(|| File::create_new(path)).await?);
         contents.copy(file, file.size_bytes, &copy).await.map_err(io::Error::other)?;
         let modified = file.modified(name);
@@ -77,7 +77,7 @@ impl Originals {
             fchown(&copy, user, group)
         })
         .await?;
-        *slot = Arc::downgrade(&original);
-        Ok(original)
+        *entry = Arc::downgrade(&master_copy);
+        Ok(master_copy)
     }
 }

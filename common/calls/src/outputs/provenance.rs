@@ -4,7 +4,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::id::TaskId;
-use allhands_common::outputs::{Outputs, ancestry_of_row};
+use allhands_common::outputs::{Outputs, provenance_of_row};
 use allhands_common::range::RangeSet;
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::Segment;
@@ -66,37 +66,37 @@ impl Predecessors {
 
 /// It is stored with cached results, so its encoding must not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ancestry {
+pub struct Provenance {
     /// Who has written the outcome's own files. A reader that follows forwards cannot know that.
     pub writer: TaskId,
     pub predecessors: Predecessors,
     pub archives: Vec<InheritedArchive>,
 }
 
-impl Ancestry {
-    /// The ancestry of a row, which is empty if the outcome has none. `task` is the task for whose
-    /// outcome the reader has asked.
+impl Provenance {
+    /// The provenance of a row, which is empty if the outcome has none. `task` is the task for
+    /// whose outcome the reader has asked.
     ///
     /// # Errors
-    /// The ancestry is damaged.
+    /// The provenance is damaged.
     pub fn of_row(outcomes: &Segment, row: u32, task: TaskId) -> Result<Self, Cause> {
         let empty =
             Self { writer: task, predecessors: Predecessors::default(), archives: Vec::new() };
-        let Some(encoded) = ancestry_of_row(outcomes, row) else { return Ok(empty) };
-        let mut ancestry = Self::decode(encoded)?;
+        let Some(encoded) = provenance_of_row(outcomes, row) else { return Ok(empty) };
+        let mut provenance = Self::decode(encoded)?;
         let names = outcomes.result_refs(row).and_then(|names| ResultRefs::decode(names).ok());
         let is_alone =
             |list: &Packed| matches!(list, Packed::Inline(it) if AttributeList::says_alone(it));
         if names.is_some_and(|it| it.worker.is_some())
-            && !ancestry.attributes().is_some_and(is_alone)
+            && !provenance.attributes().is_some_and(is_alone)
         {
-            return Ok(ancestry);
+            return Ok(provenance);
         }
         // A result from the cache writes its files anew each time.
-        for (writer, _) in ancestry.archives.iter_mut().flat_map(|it| &mut it.writers) {
+        for (writer, _) in provenance.archives.iter_mut().flat_map(|it| &mut it.writers) {
             *writer = task;
         }
-        Ok(Self { archives: ancestry.archives, ..empty })
+        Ok(Self { archives: provenance.archives, ..empty })
     }
 
     /// # Errors

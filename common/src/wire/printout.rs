@@ -1,5 +1,5 @@
-//! A chunk is what a program has printed in a short while. Coordinators store chunks, so this is a
-//! format on disk.
+//! A printout is what a program has printed in a short while. Coordinators store printouts, so
+//! this is a format on disk.
 
 use alloc::vec::Vec;
 
@@ -19,12 +19,12 @@ pub enum Stream {
 }
 
 #[derive(Debug, Default)]
-pub struct Chunk {
+pub struct Printout {
     pieces: Vec<(Stream, Bytes)>,
     bytes: usize,
 }
 
-impl Chunk {
+impl Printout {
     pub fn push(&mut self, stream: Stream, bytes: &[u8]) {
         self.bytes += bytes.len() + PIECE_OVERHEAD_BYTES;
         self.pieces.push((stream, Bytes::copy_from_slice(bytes)));
