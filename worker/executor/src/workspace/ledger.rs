@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use allhands_calls::outputs::ReceivedChange;
-use allhands_calls::outputs::ancestry::{InheritedArchive, Packed};
 use allhands_calls::outputs::archive::ArchivePlan;
 use allhands_calls::outputs::attributes::{AttributeList, OutputAttributes};
 use allhands_calls::outputs::change::{Change, file_clock};
+use allhands_calls::outputs::provenance::{InheritedArchive, Packed};
 use allhands_common::blob::BlobRef;
 use allhands_common::id::TaskId;
 use allhands_common::range::{RangeSet, TaskRange};
