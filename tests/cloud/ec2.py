@@ -9,6 +9,7 @@ import itertools
 import logging
 import os
 import platform
+import re
 import subprocess
 import threading
 import time
@@ -195,6 +196,8 @@ class Ec2:
         if get("InstanceMarketOptions.MarketType"):
             assert get("InstanceMarketOptions.SpotOptions.SpotInstanceType") == "one-time"
             assert get("InstanceInitiatedShutdownBehavior") == "terminate"
+        is_burstable = re.match(r"t[2-9]", get("InstanceType"))
+        assert get("CreditSpecification.CpuCredits") == ("standard" if is_burstable else None)
         user_data = base64.b64decode(get("UserData"))
         assert len(user_data) <= USER_DATA_BYTES_MAX
         running = self.instances(states=["running"])

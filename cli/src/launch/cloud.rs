@@ -53,6 +53,8 @@ pub(crate) trait Cloud: Sync {
     fn quota(&self, id: &str) -> Option<Quota>;
     /// What one machine costs for an hour, in US dollars.
     fn price(&self, machine_type: &str, lifetime: Lifetime, network: &Network) -> Option<f64>;
+    /// Whether such a machine is slowed down while it is busy, so that it keeps its price.
+    fn is_throttled(&self, machine_type: &str) -> bool;
     /// The version of glibc in an image.
     fn glibc(&self, image: &Image) -> Option<(u16, u16)>;
     /// Creates nothing, and fails only if the real request would be refused. So does the next.
@@ -71,6 +73,9 @@ pub(crate) trait Cloud: Sync {
     fn find_machine(&self, cluster: &str, name: &str) -> anyhow::Result<Option<String>>;
     /// What the machine with this id has printed. That may appear some minutes late.
     fn console(&self, machine: &str) -> anyhow::Result<String>;
+    /// Why the cloud itself has ended the machine with this id. `None` if it has not, or does not
+    /// tell.
+    fn reason_of_end(&self, machine: &str) -> Option<String>;
     fn start(&self, machine: &Machine, new_type: Option<&str>) -> anyhow::Result<()>;
     fn delete(&self, machines: &[Machine]) -> anyhow::Result<()>;
     /// Returns `false` while any machine of the cluster exists, even one that is not listed.

@@ -10,7 +10,8 @@ use tempfile::TempDir;
 use crate::support::{allhands, run, with_stand_in};
 
 /// Prints what the real command prints after `--query`. The operation `$FAILS` fails with `$ERROR`.
-/// An operation with `--dry-run` is called `try-` and its name.
+/// An operation with `--dry-run` is called `try-` and its name. With `$ENDS`, a new machine ends at
+/// once for that reason.
 const AWS: &str = r#"
 echo "$*" >>"$HOME/calls"
 case $* in *--dry-run*) set -- "$1" "try-$2" ;; esac
@@ -40,12 +41,16 @@ create-security-group*)
 describe-security-groups*) echo "[$(cat "$HOME/group")]" ;;
 delete-security-group*) rm "$HOME/group" ;;
 "describe-instances Name=instance-state"*) echo '[["c5.large", true, 1, 2], ["g6.xlarge", true, 2, 2]]' ;;
+"describe-instances Name=instance-id"*) echo "[\"$ENDS\", \"$ENDS: Sorry\"]" ;;
 describe-instances*) echo '[]' ;;
 get-service-quota*) echo "[\"Quota $6\", ${QUOTA-}]" ;;
 describe-spot-price-history*) echo '[["a", "0.25"], ["b", "0.2"], ["z", "9"]]' ;;
 get-products*) printf '["%s"]' "$(echo '{"terms": {"OnDemand": {"A": {"priceDimensions":
     {"B": {"unit": "Hrs", "pricePerUnit": {"USD": "0.5"}}}}}}}' | tr -d '\n' | sed 's/"/\\"/g')" ;;
-run-instances*) kill -9 $PPID ;;
+run-instances*)
+    [ -n "$ENDS" ] || kill -9 $PPID
+    echo '[{"id": "i-1", "name": "coordinator-1", "machine_type": "big", "is_spot": false,
+        "is_stopped": false, "zone": "a"}]' ;;
 esac
 "#;
 
@@ -104,6 +109,36 @@ fn dry_run_names_the_machines_and_only_reads() {
     }
     let reads = |call: &str| call.contains(" get-") || call.starts_with("ec2 describe-");
     assert!(laptop.calls().lines().all(reads));
+}
+
+#[test]
+fn only_burstable_machines_are_throttled_to_their_price() {
+    let laptop = Laptop::new();
+    let types = "--type t4g.small,trn1.2xlarge,t1.micro,t3a.large --coordinator-type t2.small";
+    let (code, _, stderr) =
+        run(&mut laptop.command(&format!("up --cloud aws --workers 3 {types} --dry-run")));
+    assert_eq!(code, Some(0), "{stderr}");
+    let warned = stderr.lines().filter_map(|line| line.strip_prefix("warning: a busy "));
+    let warned: Vec<_> = warned.filter_map(|rest| rest.split(' ').next()).collect();
+    assert_eq!(warned, ["t2.small", "t3a.large", "t4g.small"], "{stderr}");
+
+    let calls = fs::read_to_string(laptop.0.path().join("calls")).unwrap();
+    for (name, is_throttled) in
+        [("t2.small", true), ("t4g.small", true), ("trn1.2xlarge", false), ("t1.micro", false)]
+    {
+        let order = calls.lines().find(|call| call.contains(&format!("--instance-type {name} ")));
+        assert_eq!(order.unwrap().contains("CpuCredits=standard"), is_throttled, "{name}");
+    }
+}
+
+#[test]
+fn machine_that_ends_at_once_is_reported_with_the_reason() {
+    for (code, remedy) in [
+        ("Client.InvalidKMSKey.InvalidState", "customer managed key"),
+        ("Server.InternalError", "i-1: Server.InternalError: Sorry"),
+    ] {
+        Laptop::new().assert_refusal("", &[("ENDS", code)], remedy);
+    }
 }
 
 #[test]

@@ -89,6 +89,10 @@ impl Cloud for Aws {
         }
     }
 
+    fn is_throttled(&self, machine_type: &str) -> bool {
+        instances::has_credits(machine_type)
+    }
+
     fn glibc(&self, image: &Image) -> Option<(u16, u16)> {
         ["ubuntu-noble-24.04", "(Ubuntu 24.04)"]
             .iter()
@@ -126,6 +130,10 @@ impl Cloud for Aws {
 
     fn console(&self, machine: &str) -> anyhow::Result<String> {
         instances::console(self, machine)
+    }
+
+    fn reason_of_end(&self, machine: &str) -> Option<String> {
+        instances::reason_of_end(self, machine)
     }
 
     fn start(&self, machine: &Machine, new_type: Option<&str>) -> anyhow::Result<()> {

@@ -1,4 +1,5 @@
-//! Shows why a machine has not joined. Its console is all that outlasts the machine.
+//! Shows why a machine has not joined. Only its console, and the cloud's reason for ending it,
+//! outlast the machine.
 
 use std::time::Duration;
 
@@ -15,6 +16,10 @@ const SHOWN_LINES_MAX: usize = 15;
 const LAST_WORDS: &str = "allhands powers this machine off";
 
 pub(crate) fn show(cloud: &dyn Cloud, machine: &str) {
+    // A machine that has never booted has no console to wait for.
+    if let Some(reason) = cloud.reason_of_end(machine) {
+        return notice(format_args!("the cloud has ended {machine}: {}", printable(&reason)));
+    }
     let mut progress = Progress::start();
     let console = loop {
         match cloud.console(machine) {

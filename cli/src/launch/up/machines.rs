@@ -247,6 +247,11 @@ impl Launch {
         loop {
             let machines = self.machines()?;
             let listed = Vec::from_iter(machines.iter().filter(|one| ids.contains(&one.id)));
+            for id in ids.iter().filter(|id| listed.iter().all(|one| one.id != **id)) {
+                if let Some(reason) = self.cloud.reason_of_end(id) {
+                    bail!("the cloud has ended the coordinator's machine {id}: {reason}");
+                }
+            }
             ensure!(
                 listed.len() == ids.len() || progress.elapsed() < LISTING_TIMEOUT,
                 "the cloud has deleted a coordinator's machine while it booted: its web console \

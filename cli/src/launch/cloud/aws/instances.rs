@@ -1,5 +1,5 @@
-//! Creates, lists, starts and deletes machines. Lists are filtered by tag and never by id, because
-//! EC2 may not know a new id yet.
+//! Creates, lists, starts and deletes machines. Lists use filters and never `--instance-ids`,
+//! because EC2 may not know a new id yet.
 
 use allhands_common::net::random;
 use allhands_store::scratch::Directory;
@@ -100,12 +100,21 @@ fn request(aws: &Aws, order: &Order<'_>, flags: &[&str]) -> anyhow::Result<Vec<M
     let mut arguments = arguments.concat();
     arguments.extend(flags);
     arguments.extend(profile.iter().flat_map(|profile| ["--iam-instance-profile", profile]));
+    if has_credits(order.machine_type) {
+        // With unlimited credits, the usual default, a busy machine costs several times its price.
+        arguments.extend(["--credit-specification", "CpuCredits=standard"]);
+    }
     if order.lifetime == Lifetime::Spot {
         // A persistent request would replace a machine that has ended itself.
         let once = "MarketType=spot,SpotOptions={SpotInstanceType=one-time}";
         arguments.extend(["--instance-market-options", once]);
     }
     once_visible(|| aws.order("ec2 run-instances", &arguments, &machines_query()))
+}
+
+/// Whether this is a T type, from T2 on. EC2 refuses a choice of credits for any other.
+pub(super) fn has_credits(machine_type: &str) -> bool {
+    matches!(machine_type.as_bytes(), [b't', b'2'..=b'9', ..])
 }
 
 pub(super) fn list(aws: &Aws, cluster: &str) -> anyhow::Result<Vec<Machine>> {
@@ -128,6 +137,23 @@ pub(super) fn console(aws: &Aws, machine: &str) -> anyhow::Result<String> {
     match get(&["--instance-id", machine, "--latest"]) {
         Ok(Some(text)) if !text.is_empty() => Ok(text),
         Ok(_) | Err(_) => get(&["--instance-id", machine]).map(Option::unwrap_or_default),
+    }
+}
+
+pub(super) fn reason_of_end(aws: &Aws, machine: &str) -> Option<String> {
+    let states = "Name=instance-state-name,Values=shutting-down,terminated";
+    let filters = ["--filters", &format!("Name=instance-id,Values={machine}"), states];
+    let query = "Reservations[0].Instances[0].StateReason.[Code, Message]";
+    let (code, message): (String, String) =
+        aws.ask("ec2 describe-instances", &filters, query).ok()?;
+    match code.as_str() {
+        // The machine or a user has asked for this.
+        "Client.InstanceInitiatedShutdown" | "Client.UserInitiatedShutdown" => None,
+        "Client.InternalError" | "Client.InvalidKMSKey.InvalidState" => Some(format!(
+            "{message}. If your account encrypts disks with a customer managed key, that key must \
+             be enabled, and your login needs permission to use it"
+        )),
+        _ => Some(message),
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tells the user what `up --cloud` is about to create, and what that costs.
 
+use std::collections::BTreeSet;
+
 use allhands_os::glibc;
 
 use super::workers::is_worker;
@@ -59,7 +61,23 @@ impl Launch {
                  traffic"
             ));
         }
+        self.warn_of_throttling(missing);
         self.warn_of_an_older_glibc();
+    }
+
+    fn warn_of_throttling(&self, missing: &[Lot<'_>]) {
+        // Any of the workers' types may stand in for one that is sold out.
+        let types = missing.iter().flat_map(|lot| match lot.lifetime {
+            Lifetime::UntilDeleted => vec![lot.machine_type],
+            Lifetime::UntilPoweredOff | Lifetime::Spot => self.fleet.worker_types(),
+        });
+        let names = types.map(|one| one.name.as_str()).filter(|name| self.cloud.is_throttled(name));
+        for name in BTreeSet::from_iter(names) {
+            notice(format_args!(
+                "warning: a busy {name} gets only a fraction of its cores' time, since more would \
+                 cost extra: for real work, give a type that is not burstable"
+            ));
+        }
     }
 
     fn describe_lot(&self, &Lot { lifetime, machine_type, count }: &Lot<'_>) -> String {
