@@ -14,9 +14,9 @@ fix:
     cargo clippy --workspace --features services --all-targets --fix --allow-dirty
     cargo fmt --all
 
-# Writes docs/reference/commands.md anew, after a flag has changed.
-commands:
-    UPDATE_MANUAL=1 cargo test --workspace --lib manual_has_every_command
+# Writes the manual's pages on commands and variables anew, after one of those has changed.
+manual:
+    UPDATE_MANUAL=1 cargo test --workspace --lib manual_has_every_
 
 # A thousand seeds of the simulator; `just sim 0..100000` for a night.
 sim seeds="0..1000":

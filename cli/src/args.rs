@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, JobId};
-use allhands_common::net::host_port::{self, CLUSTER_VARIABLE};
+use allhands_common::net::host_port::{self};
 use allhands_common::net::join::JoinToken;
 use allhands_common::net::validity::{AUTHORITY_VALID_DAYS, IDENTITY_VALID_DAYS};
 use allhands_server::Durability;
+use allhands_variables::{ALLHANDS_CLUSTER, ALLHANDS_INHERIT_ENV};
 use clap::builder::{OsStringValueParser, RangedU64ValueParser, TypedValueParser as _};
 use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
@@ -42,7 +43,7 @@ pub(crate) use member::{DrainArgs, MemberCommand, RecoverArgs, SafeToStopArgs};
 pub(crate) use originals::OriginalsArgs;
 pub(crate) use parallel_job::ParallelArgs;
 pub(crate) use run::{CollectArgs, ConnectArgs, LogsArgs, RunArgs};
-pub(crate) use scale::{ScaleArgs, WORKER_NAME_VARIABLE};
+pub(crate) use scale::ScaleArgs;
 pub(crate) use target::{BatchSelector, CancelTarget, TaskSelector};
 pub(crate) use trust::{
     CreateToken, IdentityCommand, JoinArgs, JoinScriptArgs, RevokeIdentity, RevokeToken,
@@ -425,7 +426,7 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<String>,
     /// Give tasks all variables of the worker, such as those of its container, except `ALLHANDS_*`
-    #[arg(long, env = "ALLHANDS_INHERIT_ENV")]
+    #[arg(long, env = ALLHANDS_INHERIT_ENV)]
     pub(crate) inherit_env: bool,
     /// How long a stopping worker keeps trying to deliver its results while no coordinator is
     /// reachable
@@ -498,7 +499,7 @@ pub(crate) struct QueryArgs {
     /// The cluster: its coordinators' addresses, or `exec:COMMAND` for a command that prints them,
     /// or the directory that `allhands up`, `dev`, `init` or `join` made
     #[arg(
-        long, env = CLUSTER_VARIABLE, value_name = "HOST:PORT,…|DIR",
+        long, env = ALLHANDS_CLUSTER, value_name = "HOST:PORT,…|DIR",
         value_parser = OsStringValueParser::new().try_map(parse_cluster), required = true
     )]
     pub(crate) cluster: Option<OsString>,

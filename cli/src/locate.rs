@@ -18,12 +18,13 @@ use std::path::{Path, PathBuf};
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
 use allhands_common::net::host_port::{
-    ADDRESSES_FILE, ADMIN_IDENTITY, IDENTITY_VARIABLE, cache_directory, client_identity_path,
-    parse, parse_exec_command, resolve,
+    ADDRESSES_FILE, ADMIN_IDENTITY, cache_directory, client_identity_path, parse,
+    parse_exec_command, resolve,
 };
 use allhands_common::net::identity::Identity;
 use allhands_common::net::tunnel::Gateway;
 use allhands_server::cache::has_table;
+use allhands_variables::{ALLHANDS_CLUSTER, ALLHANDS_IDENTITY};
 use anyhow::{Context, ensure};
 
 use crate::args::{CacheArgs, QueryArgs};
@@ -55,10 +56,12 @@ impl QueryArgs {
         };
         let identity_dir =
             self.identity.clone().or_else(|| default_identity(in_directory.then_some(directory)));
-        let identity_dir = identity_dir.context(
-            "no identity is given: use --identity DIR with an identity's folder (certificate and \
-             key), or name the cluster's directory as --cluster or ALLHANDS_CLUSTER",
-        )?;
+        let identity_dir = identity_dir.with_context(|| {
+            format!(
+                "no identity is given: use --identity DIR with an identity's folder (certificate \
+                 and key), or name the cluster's directory as --cluster or {ALLHANDS_CLUSTER}"
+            )
+        })?;
         let identity = Identity::load(&identity_dir)
             .context("cannot load the identity (certificate and key)")?;
         let own = identity.subject();
@@ -85,7 +88,7 @@ impl QueryArgs {
 
     /// The directory of the identity that programs which are started here would use.
     pub(crate) fn program_identity(&self) -> Option<PathBuf> {
-        let named = std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty());
+        let named = std::env::var_os(ALLHANDS_IDENTITY).filter(|value| !value.is_empty());
         let directory = self.cluster.as_deref().map(Path::new).filter(|it| it.is_dir());
         named.map(PathBuf::from).or_else(|| directory.map(client_identity_path))
     }
@@ -103,7 +106,7 @@ impl CacheArgs {
         ensure!(
             has_table(&directory),
             "there is no local result cache in {}: name another directory as --dir, or a cluster \
-             as --cluster or ALLHANDS_CLUSTER",
+             as --cluster or {ALLHANDS_CLUSTER}",
             directory.display()
         );
         Ok(Some(directory))
@@ -118,7 +121,7 @@ fn default_identity(directory: Option<&Path>) -> Option<PathBuf> {
         Some(directory.join(ADMIN_IDENTITY)).filter(|admin| admin.read_dir().is_ok())
     };
     let named =
-        std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from);
+        std::env::var_os(ALLHANDS_IDENTITY).filter(|value| !value.is_empty()).map(PathBuf::from);
     let beside_named = || {
         let identity_dir = named.as_ref()?.canonicalize().ok()?;
         let is_admin = Identity::load(&identity_dir).ok()?.subject().role == Role::Admin;

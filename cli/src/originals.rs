@@ -8,6 +8,7 @@ use allhands_originals::{
     ChangeKind, ChangedFile, JobChanges, JobRecord, Restored, Settings, finish_interrupted_in,
 };
 use allhands_session::data_plane::trees::resolved;
+use allhands_variables::ALLHANDS_CACHE;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use bytesize::ByteSize;
 use serde::Serialize;
@@ -43,7 +44,8 @@ pub(crate) fn run(command: &OriginalsArgs) -> anyhow::Result<()> {
     let job = jobs.iter().rfind(|job| job.id == *id).with_context(|| {
         format!(
             "no job with the id {id} has changed files here, or its originals have expired. Run \
-             `allhands originals` in the program's folder, with its ALLHANDS_CACHE, to list the ids"
+             `allhands originals` in the program's folder, with its {ALLHANDS_CACHE}, to list the \
+             ids"
         )
     })?;
     let paths =

@@ -5,9 +5,9 @@ use std::fmt::{self, Display};
 use std::io::{self, Write};
 use std::path::Path;
 
-use allhands_common::net::host_port::CLUSTER_VARIABLE;
 use allhands_history::formatting::{escaped, is_direction_mark};
 use allhands_os::proc;
+use allhands_variables::ALLHANDS_CLUSTER;
 use rustix::process::getppid;
 use serde::Serialize;
 
@@ -113,8 +113,8 @@ pub(crate) fn export_command(dir: &Path) -> String {
     let shell = getppid().and_then(|parent| proc::executable(parent.as_raw_pid()));
     let name = shell.as_deref().and_then(Path::file_name).unwrap_or_default();
     match name.to_string_lossy().trim_end_matches(" (deleted)").ends_with("csh") {
-        true => format!("setenv {CLUSTER_VARIABLE} {}", quote_path(dir)),
-        false => format!("export {CLUSTER_VARIABLE}={}", quote_path(dir)),
+        true => format!("setenv {ALLHANDS_CLUSTER} {}", quote_path(dir)),
+        false => format!("export {ALLHANDS_CLUSTER}={}", quote_path(dir)),
     }
 }
 

@@ -30,15 +30,15 @@ use std::path::{self, Path, PathBuf};
 use allhands::interpreter::RootKind;
 use allhands::interpreter::trees::expand_home;
 use allhands_common::hash_map::HashSet;
-use allhands_common::options::variables::{LIBRARIES_TREE, Variables};
+use allhands_common::options::variables::Variables;
+use allhands_variables::{ALLHANDS_LIBRARIES_TREE, ALLHANDS_TOOLS};
 use anyhow::{Context, ensure};
 
 use environments::Environments;
 use libraries::Libraries;
 pub(crate) use libraries::register;
 use lookup::{Interpreter, Owner, is_path};
-pub(crate) use plan::INHERITANCE_VARIABLE;
-use plan::{Inheritance, Launcher, PLAN_VARIABLE, Plan};
+use plan::{Inheritance, Launcher, Plan};
 pub(crate) use refusal::{check_for_release, start_or_refuse};
 pub(crate) use start::{CommandVariables, START_SCRIPT};
 
@@ -162,12 +162,12 @@ impl Tools {
         if let Some(outer) = &self.inheritance {
             variables.clone_from(&outer.tree);
         } else if !self.roots.is_empty() {
-            variables.push((LIBRARIES_TREE.into(), self.stamp()?));
+            variables.push((ALLHANDS_LIBRARIES_TREE.into(), self.stamp()?));
             self.environments.activate(&mut plan);
             plan.searched_directories = libraries::searched_directories();
         }
         plan.has_binaries |= self.has_binaries;
-        variables.push((PLAN_VARIABLE.into(), plan::encode(&plan)?));
+        variables.push((ALLHANDS_TOOLS.into(), plan::encode(&plan)?));
         let files = self.files.iter().cloned().collect();
         Ok(Needs { variables, files, is_portable: !plan.has_binaries })
     }

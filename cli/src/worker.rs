@@ -40,6 +40,7 @@ use allhands_os::{machine, open_files};
 use allhands_store::scratch::Directory;
 use allhands_store::tree::stamp::may_write;
 use allhands_transfer::node;
+use allhands_variables::{ALLHANDS_WORKER_COMMAND, ALLHANDS_WORKER_NAME, ALLHANDS_WORKER_PATH};
 use allhands_worker::blobs::Blobs;
 use allhands_worker::fetch::{self, DataPlane};
 use allhands_worker::pool::{DaemonLaunch, Launch, output};
@@ -49,19 +50,11 @@ use anyhow::{Context, ensure};
 use rustix::system::uname;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::args::{User, WORKER_NAME_VARIABLE, WorkerArgs};
+use crate::args::{User, WorkerArgs};
 use crate::directory::{self, PRIVATE_MODE, TRAVERSABLE_MODE};
 use crate::launch::slurm;
 use crate::{join, shutdown, systemd};
 use variables::Variables;
-
-/// The environment variable that passes this executable's path to executors, which search for
-/// Python in the same directory. An executor that runs as another user cannot read the path from
-/// `/proc`.
-pub(crate) const EXECUTABLE_PATH_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
-
-/// Repeats the `PATH` that the operator gives to tasks, so that Python can tell it from a program's.
-const WORKER_PATH_VARIABLE: &str = "ALLHANDS_WORKER_PATH";
 
 /// The worker drains for the last tenth of its wall time, but at most for this long.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(600);
@@ -174,10 +167,10 @@ fn build_config(
     };
     let users = task_users(command)?;
     variables
-        .extend(std::env::current_exe().map(|path| (EXECUTABLE_PATH_VARIABLE.into(), path.into())));
-    variables.insert(WORKER_NAME_VARIABLE.into(), agent.name.clone().into());
+        .extend(std::env::current_exe().map(|path| (ALLHANDS_WORKER_COMMAND.into(), path.into())));
+    variables.insert(ALLHANDS_WORKER_NAME.into(), agent.name.clone().into());
     if let Some(path) = variables.get(OsStr::new("PATH")) {
-        variables.insert(WORKER_PATH_VARIABLE.into(), path.clone());
+        variables.insert(ALLHANDS_WORKER_PATH.into(), path.clone());
     }
     let mut daemon_launch = DaemonLaunch {
         mounter: Err("it was started with --copy-files".into()),

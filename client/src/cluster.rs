@@ -18,15 +18,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use allhands_calls::error::Error as ClusterError;
 use allhands_calls::promise::OutcomeSource;
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
 use allhands_common::net::host_port::{self, HostPort};
-
-use allhands_calls::error::Error as ClusterError;
-pub use allhands_common::net::host_port::{
-    ADDRESSES_FILE, CLIENT_IDENTITY as IDENTITY_FOLDER, CLUSTER_VARIABLE, IDENTITY_VARIABLE,
-};
+pub use allhands_common::net::host_port::{ADDRESSES_FILE, CLIENT_IDENTITY as IDENTITY_FOLDER};
 use allhands_common::wire::note::Note;
 use allhands_protocol::JobKind;
 use allhands_session::Session;
@@ -34,6 +31,7 @@ use allhands_session::blobs::SessionBlobs;
 use allhands_session::thread::{
     self, ClusterLocation, JobSpec, RunningSession, SessionTimeouts, start,
 };
+use allhands_variables::{ALLHANDS_CLUSTER, ALLHANDS_IDENTITY};
 
 use crate::error::{Error, ErrorKind, Result, job_request_error};
 
@@ -154,7 +152,7 @@ impl Cluster {
         if let Some(cluster) = shared.as_ref().filter(|cluster| !cluster.session().has_ended()) {
             return Ok(cluster.clone());
         }
-        let cluster = Self::from_variables(std::env::var_os(CLUSTER_VARIABLE), None, lease)?;
+        let cluster = Self::from_variables(std::env::var_os(ALLHANDS_CLUSTER), None, lease)?;
         *shared = Some(cluster.clone());
         Ok(cluster)
     }
@@ -280,7 +278,7 @@ impl Cluster {
 }
 
 fn identity_from_env() -> Option<PathBuf> {
-    std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from)
+    std::env::var_os(ALLHANDS_IDENTITY).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
 /// Reads the addresses and the identity from the values of `ALLHANDS_CLUSTER` and
@@ -310,11 +308,10 @@ fn parse_cluster_variables(
             return Err(wrong(format!("{value} is {expected}")));
         }
         let identity = identity.ok_or_else(|| {
-            wrong(
-                "ALLHANDS_IDENTITY is not set: set it to the directory with the client's \
+            wrong(format!(
+                "{ALLHANDS_IDENTITY} is not set: set it to the directory with the client's \
                  certificate and key"
-                    .into(),
-            )
+            ))
         })?;
         return Ok(Some((value.to_owned(), identity)));
     }

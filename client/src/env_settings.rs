@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use allhands_common::options::BatchOptions;
 use allhands_session::data_plane::trees::{Check, NamedPaths, expand_home};
+use allhands_variables::{ALLHANDS_ENV, ALLHANDS_FILES, ALLHANDS_OUTPUTS, ALLHANDS_SHARE};
 
 use crate::cluster::Cluster;
 use crate::function::call::{CallOptions, InputsDigest, ParallelOptions};
@@ -33,11 +34,11 @@ impl EnvSettings {
         let variable = |name: &PathBuf| Some((name.to_str()?.into(), std::env::var(name).ok()?));
         Self {
             paths: NamedPaths {
-                files: paths("ALLHANDS_FILES"),
-                outputs: paths("ALLHANDS_OUTPUTS"),
-                shared: paths("ALLHANDS_SHARE"),
+                files: paths(ALLHANDS_FILES),
+                outputs: paths(ALLHANDS_OUTPUTS),
+                shared: paths(ALLHANDS_SHARE),
             },
-            env: split_env_list("ALLHANDS_ENV").iter().filter_map(variable).collect(),
+            env: split_env_list(ALLHANDS_ENV).iter().filter_map(variable).collect(),
         }
     }
 

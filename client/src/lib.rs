@@ -109,7 +109,10 @@ pub use unblock::unblock;
 // Signatures need these, but programs seldom name them.
 #[doc(hidden)]
 pub use {
-    cluster::{ADDRESSES_FILE, CLUSTER_VARIABLE, IDENTITY_FOLDER, IDENTITY_VARIABLE},
+    allhands_variables::{
+        ALLHANDS_CLUSTER as CLUSTER_VARIABLE, ALLHANDS_IDENTITY as IDENTITY_VARIABLE,
+    },
+    cluster::{ADDRESSES_FILE, IDENTITY_FOLDER},
     error::NotInExecutable,
     function::entry::UnknownFunction,
     function::into_arg::IntoArgs,

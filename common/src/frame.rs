@@ -82,7 +82,9 @@ pub fn newest_version() -> u16 {
     #[cfg(all(debug_assertions, feature = "net"))]
     {
         static VERSION_OVERRIDE: std::sync::LazyLock<Option<u16>> =
-            std::sync::LazyLock::new(|| std::env::var("ALLHANDS_TEST_PROTOCOL").ok()?.parse().ok());
+            std::sync::LazyLock::new(|| {
+                std::env::var(allhands_variables::ALLHANDS_TEST_PROTOCOL).ok()?.parse().ok()
+            });
         if let Some(claimed) = *VERSION_OVERRIDE {
             return claimed;
         }

@@ -8,6 +8,7 @@ pub mod variables;
 
 use alloc::string::String;
 
+use allhands_variables::ALLHANDS_FOLDER_EPOCH;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
@@ -68,8 +69,7 @@ impl BatchOptions {
     /// Whether one executor can serve several versions of the batch's files. That needs a program
     /// which can be asked for the changes, so it excludes the stored files of a detached job.
     pub fn has_versioned_files(&self) -> bool {
-        self.env_value(environment::FOLDER_EPOCH).is_some()
-            && self.trees.files.listing_blob.is_none()
+        self.env_value(ALLHANDS_FOLDER_EPOCH).is_some() && self.trees.files.listing_blob.is_none()
     }
 
     /// How many task ranges an executor may hold, given its thread count. Each singly submitted

@@ -7,9 +7,10 @@ use std::time::Duration;
 use allhands_agent::SpawnParams;
 use allhands_common::codec;
 use allhands_common::net::random;
-use allhands_common::wire::driver::{CREDENTIAL_VARIABLE, Credential};
+use allhands_common::wire::driver::Credential;
 use allhands_common::wire::worker::FromWorker;
 use allhands_os::hex;
+use allhands_variables::ALLHANDS_DRIVER_CREDENTIAL;
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::timeout;
 
@@ -59,7 +60,7 @@ impl Credentials {
         };
         let mut bytes = Vec::new();
         codec::encode(&credential, &mut bytes).map_err(io::Error::other)?;
-        spawn.options.env.push((CREDENTIAL_VARIABLE.into(), hex::encode(&bytes)));
+        spawn.options.env.push((ALLHANDS_DRIVER_CREDENTIAL.into(), hex::encode(&bytes)));
         Ok(())
     }
 }

@@ -16,10 +16,11 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use allhands_common::options::environment::{MOUNT_HOLDER, MOUNT_SETUP_DIRECTORY};
-use allhands_common::options::variables::{LIBRARIES_TREE, tree_libraries_variable};
-use allhands_common::wire::driver::CREDENTIAL_VARIABLE;
 use allhands_os::{fd_passing, view};
+use allhands_variables::{
+    ALLHANDS_COMMANDS, ALLHANDS_DRIVER_CREDENTIAL, ALLHANDS_LIBRARIES_TREE_LIBRARIES,
+    ALLHANDS_MOUNT_HOLDER, ALLHANDS_VIEW,
+};
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getppid, set_parent_process_death_signal, setrlimit,
 };
@@ -30,9 +31,6 @@ pub const SUBCOMMAND: &str = "__executor";
 /// The argument, followed by a mount point, that makes the helper [hold a
 /// mount](crate::folder::mount).
 pub(crate) const HOLD_MOUNT: &str = "hold-mount";
-
-/// A variable of the tasks of `allhands parallel`, whose executor is the worker's own `allhands`.
-pub const COMMANDS_VARIABLE: &str = "ALLHANDS_COMMANDS";
 
 /// Exit code of a helper that could not start its program.
 pub(crate) const EXIT_HELPER_FAILED: i32 = 72;
@@ -65,7 +63,7 @@ pub fn executor_helper(args: impl IntoIterator<Item = OsString>, own: OwnExecuto
     let mut args = args.into_iter().peekable();
     let prepared = match args.next_if(|first| first == HOLD_MOUNT) {
         Some(_) => Some(hold_mount(args.next().unwrap_or_default().as_ref())),
-        None => std::env::var_os(MOUNT_SETUP_DIRECTORY).map(|it| enter_view(it.as_ref())),
+        None => std::env::var_os(ALLHANDS_VIEW).map(|it| enter_view(it.as_ref())),
     };
     let error = match prepared {
         Some(Err(error)) => error.to_string(),
@@ -87,7 +85,7 @@ fn hold_mount(point: &Path) -> io::Result<()> {
 }
 
 fn enter_view(setup_dir: &Path) -> io::Result<()> {
-    if let Ok(holder) = std::env::var(MOUNT_HOLDER) {
+    if let Ok(holder) = std::env::var(ALLHANDS_MOUNT_HOLDER) {
         view::join(&holder)?;
     }
     view::enter(setup_dir)
@@ -112,8 +110,7 @@ fn exec_program(mut args: impl Iterator<Item = OsString>, own: OwnExecutors) -> 
         return format!("cannot disable core dumps: {error}");
     }
     let mut command = Command::new(&program);
-    let ours =
-        std::env::var_os(tree_libraries_variable(LIBRARIES_TREE)).filter(|it| !it.is_empty());
+    let ours = std::env::var_os(ALLHANDS_LIBRARIES_TREE_LIBRARIES).filter(|it| !it.is_empty());
     if let Some(mut directories) = ours {
         if let Some(theirs) = std::env::var_os("LD_LIBRARY_PATH") {
             directories.push(":");
@@ -121,11 +118,11 @@ fn exec_program(mut args: impl Iterator<Item = OsString>, own: OwnExecutors) -> 
         }
         command.env("LD_LIBRARY_PATH", directories);
     }
-    command.arg0(name).env_remove(MOUNT_SETUP_DIRECTORY);
-    if std::env::var_os(CREDENTIAL_VARIABLE).is_some() {
+    command.arg0(name).env_remove(ALLHANDS_VIEW);
+    if std::env::var_os(ALLHANDS_DRIVER_CREDENTIAL).is_some() {
         return (own.driver)(command);
     }
-    if std::env::var_os(COMMANDS_VARIABLE).is_some() {
+    if std::env::var_os(ALLHANDS_COMMANDS).is_some() {
         return (own.commands)(command);
     }
     let error = command.exec();

@@ -15,6 +15,7 @@
 
 mod download;
 mod folders;
+mod names;
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -30,13 +31,6 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
 use allhands_common::net::spawn::spawn;
 use allhands_common::options;
-use allhands_common::options::environment::{
-    DIRECTORY_FINGERPRINT, LIBRARY_PATH, WORKING_DIRECTORY, WORKING_DIRECTORY_HEX,
-};
-use allhands_common::options::variables::{
-    FILES_TREE, GLIBC_TREE, LIBRARIES_TREE, PYTHON_TREE, tree_copy_variable, tree_error_variable,
-    tree_libraries_variable, tree_root_variable,
-};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::measurement::PathMode;
 use allhands_common::wire::tree::{FromProgram, ToProgram};
@@ -47,9 +41,14 @@ use allhands_store::blobs::Store;
 use allhands_store::tree::shelf::{Key, Shelf, ShelfItem};
 use allhands_store::tree::stamp::{self, User};
 use allhands_store::tree::{Listing, PathStyle, digest, scan, under_root};
+use allhands_variables::{
+    ALLHANDS_DIRECTORY, ALLHANDS_DIRECTORY_HEX, ALLHANDS_DIRECTORY_STAMP, ALLHANDS_FILES_TREE,
+    ALLHANDS_GLIBC_TREE, ALLHANDS_LIBRARY_PATH,
+};
 use tokio::sync::{Mutex, broadcast};
 use tokio::time::Instant;
 
+use self::names::{FILES, GLIBC, LIBRARIES, PYTHON, TreeNames};
 use crate::blocking::run_blocking;
 use crate::fetch::Fetcher;
 use crate::folder::{FolderAccess, Way};
@@ -203,44 +202,43 @@ impl Trees {
             ..ProvidedFiles::default()
         };
         let options::Trees { python, files, libraries, glibc } = spawn.options.trees.clone();
-        let all = [
-            (python, PYTHON_TREE, "Python environment"),
-            (files, FILES_TREE, "files"),
-            (libraries, LIBRARIES_TREE, "shared libraries"),
-            (glibc, GLIBC_TREE, "C library"),
-        ];
-        for (options::Tree { id_and_fingerprints, listing_blob }, variable, what) in all {
+        let all = [(python, PYTHON), (files, FILES), (libraries, LIBRARIES), (glibc, GLIBC)];
+        for (options::Tree { id_and_fingerprints, listing_blob }, names) in all {
+            let TreeNames { what, variable, .. } = names;
             let Some(stamp) = id_and_fingerprints else { continue };
             let is_too_new =
                 |(_, copy): &(_, TreeCopy)| self.missing_glibc(&copy.listing).is_some();
-            if variable == GLIBC_TREE && !provided.copies.iter().any(is_too_new) {
+            if variable == ALLHANDS_GLIBC_TREE && !provided.copies.iter().any(is_too_new) {
                 continue;
             }
             let tree = stamp::tree_id(&stamp).unwrap_or_default();
             let style = match &provided.directory {
                 // The worker's commands keep their own glibc.
-                _ if variable == GLIBC_TREE => PathStyle::Relocated,
+                _ if variable == ALLHANDS_GLIBC_TREE => PathStyle::Relocated,
                 Some(directory)
-                    if variable == FILES_TREE || directory.path_mode == PathMode::Same =>
+                    if variable == ALLHANDS_FILES_TREE || directory.path_mode == PathMode::Same =>
                 {
                     PathStyle::Original
                 }
                 Some(_) | None => PathStyle::Relocated,
             };
             let place = async {
-                if variable == FILES_TREE {
+                if variable == ALLHANDS_FILES_TREE {
                     provided.folder =
                         self.open_folder(spawn, provided.directory.as_ref(), &stamp).await?;
                 }
                 // With outputs, an equal local copy will not do: what tasks write there would not
                 // reach the program.
-                let may_be_equal = match provided.folder.as_ref().filter(|_| variable == FILES_TREE)
-                {
-                    Some(FolderAccess { way: Way::Copied, .. }) => false,
-                    Some(_) => return Ok(None),
-                    None if variable == GLIBC_TREE => false,
-                    None => variable != FILES_TREE || spawn.options.output_paths_hex.is_none(),
-                };
+                let may_be_equal =
+                    match provided.folder.as_ref().filter(|_| variable == ALLHANDS_FILES_TREE) {
+                        Some(FolderAccess { way: Way::Copied, .. }) => false,
+                        Some(_) => return Ok(None),
+                        None if variable == ALLHANDS_GLIBC_TREE => false,
+                        None => {
+                            variable != ALLHANDS_FILES_TREE
+                                || spawn.options.output_paths_hex.is_none()
+                        }
+                    };
                 let lease = self.lease(digest(&(&spawn.owner, tree, style, may_be_equal)));
                 provided._leases.push(Rc::clone(&lease));
                 let find = self.locate(spawn, listing_blob, stamp, style, may_be_equal);
@@ -253,18 +251,13 @@ impl Trees {
                 |cause| format!("cannot bring the {what} of {program} to worker {worker}: {cause}");
             match place {
                 Ok(place) => {
-                    let in_place = spawn.options.env_value(LIBRARY_PATH).unwrap_or_default().into();
-                    spawn.options.env.extend(location_variables(
-                        variable,
-                        place.as_ref(),
-                        in_place,
-                    ));
+                    let in_place =
+                        spawn.options.env_value(ALLHANDS_LIBRARY_PATH).unwrap_or_default().into();
+                    spawn.options.env.extend(location_variables(&names, place.as_ref(), in_place));
                     provided.copies.extend(place.map(|copied| (variable, copied)));
                 }
-                Err(TreeError::Unusable(cause))
-                    if ![FILES_TREE, GLIBC_TREE].contains(&variable) =>
-                {
-                    spawn.options.env.push((tree_error_variable(variable), say(cause)));
+                Err(TreeError::Unusable(cause)) if let Some(name) = names.error => {
+                    spawn.options.env.push((name.into(), say(cause)));
                 }
                 Err(TreeError::SendFailed(cause)) => {
                     return Err(Cause::Unlent { message: say(cause) });
@@ -277,9 +270,9 @@ impl Trees {
 
     async fn program_directory(&self, spawn: &SpawnParams) -> Option<ProgramDirectory> {
         let variable = |name| spawn.options.env_value(name);
-        let in_hex = || hex::decode_paths(variable(WORKING_DIRECTORY_HEX)?).pop();
-        let path = variable(WORKING_DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
-        let stamp = variable(DIRECTORY_FINGERPRINT)?.to_owned();
+        let in_hex = || hex::decode_paths(variable(ALLHANDS_DIRECTORY_HEX)?).pop();
+        let path = variable(ALLHANDS_DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
+        let stamp = variable(ALLHANDS_DIRECTORY_STAMP)?.to_owned();
         let user = self.users.for_owner(&spawn.owner).ok()?;
         let path_mode = self.path_mode.clone();
         let check = move || ProgramDirectory {
@@ -440,7 +433,7 @@ fn unlistable_ancestor(path: &Path, user: Option<User>) -> Option<&Path> {
 /// The environment variables that tell an executor where a tree is. `in_place` is the library path
 /// to use if the tree was not copied.
 fn location_variables(
-    tree: &str,
+    names: &TreeNames,
     copied: Option<&TreeCopy>,
     in_place: String,
 ) -> [(String, String); 3] {
@@ -457,9 +450,5 @@ fn location_variables(
             )
         }
     };
-    [
-        (tree_root_variable(tree), root),
-        (tree_copy_variable(tree), copy),
-        (tree_libraries_variable(tree), libraries),
-    ]
+    [(names.root.into(), root), (names.copy.into(), copy), (names.libraries.into(), libraries)]
 }

@@ -36,18 +36,22 @@ use std::sync::Arc;
 
 use allhands_agent::SpawnParams;
 use allhands_common::options::environment::{
-    COPIED_FILES_LIST, FOLDER_ATTRIBUTES, FOLDER_SOCKET, HOME_PATHS, MODULE_DIRECTORIES,
-    MOUNT_HOLDER, MOUNT_SETUP_DIRECTORY, MOUNTED_FILES_LIST, PRIVATE_DIRECTORIES_LIST,
-    RELOCATION_REASON, SHADOWED_PACKAGES, SHARED_PATHS, SUBPROCESS_LIBRARY_PATH, WORKER_FILES_LIST,
-    WORKSPACE, WORKSPACE_ROOT,
+    COPIED_FILES_LIST, MOUNTED_FILES_LIST, PRIVATE_DIRECTORIES_LIST, WORKER_FILES_LIST,
+    WORKSPACE_ROOT,
 };
-use allhands_common::options::variables::{FILES_TREE, GLIBC_TREE, Variables, tree_root_variable};
+use allhands_common::options::variables::Variables;
 use allhands_common::wire::measurement::PathMode;
 use allhands_os::hex;
 use allhands_os::view::{self, Bind, Kind};
 use allhands_store::folder::Entry;
 use allhands_store::scratch::Directory;
 use allhands_store::tree::{PathStyle, is_system_path, under_root};
+use allhands_variables::{
+    ALLHANDS_COMMAND_LIBRARIES, ALLHANDS_COVERED_PACKAGES, ALLHANDS_FILES_TREE,
+    ALLHANDS_FILES_TREE_ROOT, ALLHANDS_FOLDER_ATTRIBUTES, ALLHANDS_FOLDER_SOCKET,
+    ALLHANDS_GLIBC_TREE, ALLHANDS_HOME_PATHS, ALLHANDS_MODULE_FOLDERS, ALLHANDS_MOUNT_HOLDER,
+    ALLHANDS_RELOCATES, ALLHANDS_SHARED_PATHS, ALLHANDS_VIEW, ALLHANDS_WORKSPACE,
+};
 use tokio::sync::oneshot;
 
 use crate::blocking::run_blocking;
@@ -102,15 +106,16 @@ impl Workspace {
         alarm: Alarm,
     ) -> io::Result<Self> {
         let Some(directory) = directory else { return Ok(Self::default()) };
-        let variables = vec![(WORKSPACE.into(), String::new())];
+        let variables = vec![(ALLHANDS_WORKSPACE.into(), String::new())];
         let mut workspace =
             Self { directory: None, variables, folder: folder.clone(), layer: None, alarm };
-        let files = copies.iter().find(|(tree, _)| *tree == FILES_TREE).map(|(_, it)| it.clone());
+        let files =
+            copies.iter().find(|(tree, _)| *tree == ALLHANDS_FILES_TREE).map(|(_, it)| it.clone());
         // Tasks reach the named files by paths relative to the working directory, so that directory
         // must be private whenever files are copied or mounted.
         let is_private = !directory.is_shared || files.is_some() || workspace.mount().is_some();
         let variable = |name| spawn.options.env_value(name);
-        let home_aliases = match (variable(HOME_PATHS), variable("HOME")) {
+        let home_aliases = match (variable(ALLHANDS_HOME_PATHS), variable("HOME")) {
             (Some(paths), None) => home::aliases(&host.login.home, &hex::decode_paths(paths)),
             _ => Vec::new(),
         };
@@ -126,14 +131,16 @@ impl Workspace {
             hex::decode_paths(digits.filter(|_| is_private).unwrap_or_default())
         };
         let own = is_private.then(|| directory.path.clone());
-        let others = copies.iter().filter(|(tree, _)| ![FILES_TREE, GLIBC_TREE].contains(tree));
+        let others = copies
+            .iter()
+            .filter(|(tree, _)| ![ALLHANDS_FILES_TREE, ALLHANDS_GLIBC_TREE].contains(tree));
         let plan = Plan {
             private_directories: own
                 .into_iter()
-                .chain(list(variable(MODULE_DIRECTORIES)))
+                .chain(list(variable(ALLHANDS_MODULE_FOLDERS)))
                 .collect(),
             outputs: list(spawn.options.output_paths_hex.as_deref()),
-            shared: list(variable(SHARED_PATHS)),
+            shared: list(variable(ALLHANDS_SHARED_PATHS)),
             home_aliases,
             copies: others.map(|(_, copied)| copied.clone()).collect(),
             files,
@@ -141,7 +148,7 @@ impl Workspace {
             relocates,
         };
         if let PathMode::Relocated(why) = &directory.path_mode {
-            workspace.variables.push((RELOCATION_REASON.into(), why.clone()));
+            workspace.variables.push((ALLHANDS_RELOCATES.into(), why.clone()));
         }
         let made =
             run_blocking(move || workspace.populate(workspace_dir, &plan).map(|()| workspace))
@@ -158,8 +165,8 @@ impl Workspace {
         socket: PathBuf,
     ) -> io::Result<Option<oneshot::Receiver<Fault>>> {
         let Some(access) = self.folder.clone() else { return Ok(None) };
-        self.set_path_variable(FOLDER_SOCKET, std::slice::from_ref(&socket));
-        self.variables.push((FOLDER_ATTRIBUTES.into(), "1".into()));
+        self.set_path_variable(ALLHANDS_FOLDER_SOCKET, std::slice::from_ref(&socket));
+        self.variables.push((ALLHANDS_FOLDER_ATTRIBUTES.into(), "1".into()));
         socket::serve(socket, access, self.layer.clone(), self.alarm.clone()).map(Some)
     }
 
@@ -265,7 +272,7 @@ impl Workspace {
         };
         let holder = mount.holder.id.to_string();
         self.layer = Some(mount.file_system.add_layer(config)?);
-        self.variables.push((MOUNT_HOLDER.into(), holder));
+        self.variables.push((ALLHANDS_MOUNT_HOLDER.into(), holder));
         Ok(Some(bind))
     }
 
@@ -301,24 +308,21 @@ impl Workspace {
                 },
             );
             let covered = covered.collect::<io::Result<Vec<_>>>()?;
-            self.set_path_variable(SHADOWED_PACKAGES, &covered);
+            self.set_path_variable(ALLHANDS_COVERED_PACKAGES, &covered);
             view::write_mount_list(&directory, &binds)?;
-            self.set_path_variable(MOUNT_SETUP_DIRECTORY, std::slice::from_ref(&directory));
+            self.set_path_variable(ALLHANDS_VIEW, std::slice::from_ref(&directory));
         }
         if !private_directories.is_empty() {
             write_paths(&directory.join(PRIVATE_DIRECTORIES_LIST), lost_in.iter())?;
             write_paths(&directory.join(WORKER_FILES_LIST), worker_entries.iter())?;
             write_paths(&directory.join(COPIED_FILES_LIST), requirements.copies())?;
             write_paths(&directory.join(MOUNTED_FILES_LIST), requirements.mounted())?;
-            self.set_path_variable(WORKSPACE, std::slice::from_ref(&directory));
-            self.set_path_variable(
-                &tree_root_variable(FILES_TREE),
-                relocates.then_some(root).as_slice(),
-            );
+            self.set_path_variable(ALLHANDS_WORKSPACE, std::slice::from_ref(&directory));
+            self.set_path_variable(ALLHANDS_FILES_TREE_ROOT, relocates.then_some(root).as_slice());
         }
         if copies.iter().any(|copied| !copied.listing.library_directories.is_empty()) {
             let libraries = command_library_path(copies, &directory.join("libraries"))?;
-            self.set_path_variable(SUBPROCESS_LIBRARY_PATH, &libraries);
+            self.set_path_variable(ALLHANDS_COMMAND_LIBRARIES, &libraries);
         }
         // Grant the tasks' user access only now, so that root cannot have followed a link that this
         // user has planted.

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use allhands_common::net::validity::IDENTITY_VALID_DAYS;
 use allhands_common::trust::is_valid_name;
+use allhands_variables::ALLHANDS_WORKER_NAME;
 use clap::{Args, Subcommand};
 
-use super::{WORKER_NAME_VARIABLE, parse_coordinator_count, units, validity_days_parser};
+use super::{parse_coordinator_count, units, validity_days_parser};
 
 /// The longest name of a Helm release. Pod names start with the names of the release and the pool,
 /// and must be valid identity names.
@@ -77,7 +78,7 @@ pub(crate) struct StartPodArgs {
     /// The name of the pool's PodTemplate
     pub(crate) template: String,
     /// The worker's name
-    #[arg(long, env = WORKER_NAME_VARIABLE)]
+    #[arg(long, env = ALLHANDS_WORKER_NAME)]
     pub(crate) name: String,
     /// How long the worker may take to join, as given to `allhands scale`
     #[arg(long, value_parser = units::parse_nonzero_duration)]

@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use allhands_common::net::host_port::CLUSTER_VARIABLE;
 use allhands_common::resources::Resources;
+use allhands_variables::ALLHANDS_CLUSTER;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use clap::{Args, value_parser};
 
@@ -42,7 +42,7 @@ pub(crate) struct ParallelArgs {
     /// The cluster: its coordinators' addresses, or `exec:COMMAND` for a command that prints them,
     /// or the directory that `allhands up`, `dev`, `init` or `join` made [default: this machine]
     #[arg(
-        long, env = CLUSTER_VARIABLE, value_name = "HOST:PORT,…|DIR",
+        long, env = ALLHANDS_CLUSTER, value_name = "HOST:PORT,…|DIR",
         value_parser = OsStringValueParser::new().try_map(parse_cluster)
     )]
     pub(crate) cluster: Option<OsString>,

@@ -17,7 +17,7 @@ fn manual_has_every_command_and_flag() {
     }
     assert!(
         fs::read_to_string(PAGE_PATH).unwrap() == page,
-        "{PAGE_PATH} is outdated: run `just commands`"
+        "{PAGE_PATH} is outdated: run `just manual`"
     );
 }
 
@@ -34,7 +34,7 @@ fn render_page() -> String {
         visible_arguments(root.find_subcommand("status").unwrap()).map(argument_row).collect();
     let mut blocks = vec![
         "# Commands".to_owned(),
-        "<!-- Generated from cli/src/args.rs by `just commands`. -->".to_owned(),
+        "<!-- Generated from cli/src/args.rs by `just manual`. -->".to_owned(),
         "`allhands COMMAND --help` prints the same descriptions.".to_owned(),
         markdown_table("Command", &index.collect::<Vec<_>>()),
         format!("```text\n{}\n```", exit::CODES_HELP),

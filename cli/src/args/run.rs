@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use allhands_common::id::JobId;
-use allhands_common::net::host_port::CLUSTER_VARIABLE;
+use allhands_variables::ALLHANDS_CLUSTER;
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
@@ -99,7 +99,7 @@ pub(crate) struct ConnectArgs {
     /// The cluster: its coordinators' addresses, or `exec:COMMAND` for a command that prints them,
     /// or the directory that `allhands up`, `dev`, `init` or `join` made
     #[arg(
-        long, env = CLUSTER_VARIABLE, value_name = "HOST:PORT,…|DIR",
+        long, env = ALLHANDS_CLUSTER, value_name = "HOST:PORT,…|DIR",
         value_parser = OsStringValueParser::new().try_map(parse_cluster)
     )]
     pub(crate) cluster: OsString,

@@ -11,10 +11,6 @@ use super::{QueryArgs, Resource, SpotProvider, units};
 /// names.
 const POOL_NAME_BYTES_MAX: usize = 50;
 
-/// The environment variable that passes the new worker's name to the start command. The start has
-/// succeeded once any worker joins under that name.
-pub(crate) const WORKER_NAME_VARIABLE: &str = "ALLHANDS_WORKER_NAME";
-
 #[derive(Debug, Args)]
 pub(crate) struct ScaleArgs {
     /// The maximum number of workers in this pool, counting those that are starting

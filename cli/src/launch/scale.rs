@@ -17,12 +17,13 @@ use allhands_common::role::Role;
 use allhands_common::trust::{Token, TrustChange};
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, Demand, InspectRequest};
 use allhands_store::scratch::Directory;
+use allhands_variables::ALLHANDS_WORKER_NAME;
 use anyhow::{Context, anyhow};
 use humantime::format_duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
-use crate::args::{Resource, ScaleArgs, WORKER_NAME_VARIABLE};
+use crate::args::{Resource, ScaleArgs};
 use crate::invocation::Invocation;
 use crate::launch::cloud::boot::BootScripts;
 use crate::launch::cloud::fleet::Fleet;
@@ -337,7 +338,7 @@ impl Pool<'_> {
         let mut command = Command::new(&words[0]);
         command
             .args(arguments)
-            .env(WORKER_NAME_VARIABLE, name)
+            .env(ALLHANDS_WORKER_NAME, name)
             .stdin(File::open(&path)?)
             .stdout(stderr())
             .stderr(error_pipe);

@@ -9,9 +9,7 @@ use std::time::{Duration, Instant};
 use allhands::interpreter::trees::{Check, NamedPaths, expand_home, resolved};
 use allhands::interpreter::{self, EnvSettings};
 use allhands_common::options::variables::Variables;
-use allhands_common::wire::executor::SOCKET_VARIABLE;
-use allhands_common::wire::note::ECHO_VARIABLE;
-use allhands_worker::helper::COMMANDS_VARIABLE;
+use allhands_variables::{ALLHANDS_COMMANDS, ALLHANDS_ECHO, ALLHANDS_EXECUTOR, PREFIX};
 use allhands_worker::pool::THREAD_VARIABLES;
 use anyhow::Context;
 
@@ -133,10 +131,10 @@ impl Needs {
             _ => LOOK_INTERVAL_MIN.max(PAUSE_TO_LOOK_RATIO * begun.elapsed()),
         };
         remote.look = Some((begun, Instant::now() + pause));
-        variables.push((COMMANDS_VARIABLE.into(), "1".into()));
+        variables.push((ALLHANDS_COMMANDS.into(), "1".into()));
         // Otherwise the refusal of each worker would be printed too.
         variables
-            .push((ECHO_VARIABLE.into(), u8::from(self.instructions.prints_lines).to_string()));
+            .push((ALLHANDS_ECHO.into(), u8::from(self.instructions.prints_lines).to_string()));
         Ok(std::mem::replace(&mut remote.variables, variables) != remote.variables)
     }
 
@@ -149,8 +147,9 @@ impl Needs {
 
 /// What makes an executor's variables those of this shell again.
 fn local_variables(args: &ParallelArgs) -> Vec<(OsString, Option<OsString>)> {
-    let is_ours =
-        |name: &OsString| name.as_bytes().starts_with(b"ALLHANDS_") && name != SOCKET_VARIABLE;
+    let is_ours = |name: &OsString| {
+        name.as_bytes().starts_with(PREFIX.as_bytes()) && name != ALLHANDS_EXECUTOR
+    };
     let ours = std::env::vars_os().map(|(name, _)| name).filter(is_ours);
     let limits = if args.cores.is_none() { &THREAD_VARIABLES[..] } else { &[] };
     let names = ours.chain(limits.iter().map(Into::into));

@@ -22,8 +22,8 @@ use allhands::interpreter::{
 };
 use allhands_common::chain::chain;
 use allhands_common::net::random;
-use allhands_common::wire::executor::SOCKET_VARIABLE;
 use allhands_os::{hex, proc};
+use allhands_variables::{ALLHANDS_EXECUTOR, PREFIX};
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
@@ -136,10 +136,11 @@ pub(crate) fn execute_here() -> anyhow::Result<()> {
 
 fn execute(mut variables: BTreeMap<OsString, OsString>) -> anyhow::Result<()> {
     // With ours, a command that uses allhands would take itself for a task.
-    variables.retain(|name, _| !name.as_bytes().starts_with(b"ALLHANDS_"));
+    variables.retain(|name, _| !name.as_bytes().starts_with(PREFIX.as_bytes()));
     // The worker finds escaped processes by the socket's path.
-    if let Some((_, socket)) = std::env::var(SOCKET_VARIABLE).unwrap_or_default().split_once(':') {
-        variables.insert(SOCKET_VARIABLE.into(), format!("{COMMAND_MARK}{socket}").into());
+    if let Some((_, socket)) = std::env::var(ALLHANDS_EXECUTOR).unwrap_or_default().split_once(':')
+    {
+        variables.insert(ALLHANDS_EXECUTOR.into(), format!("{COMMAND_MARK}{socket}").into());
     }
     VARIABLES.get_or_init(|| variables);
     function();
@@ -151,7 +152,7 @@ fn execute(mut variables: BTreeMap<OsString, OsString>) -> anyhow::Result<()> {
 /// kills them.
 #[expect(clippy::disallowed_methods, reason = "they are not our children, so we cannot wait")]
 pub(super) fn wait_for_cancelled_commands() {
-    let mark = format!("{SOCKET_VARIABLE}={COMMAND_MARK}");
+    let mark = format!("{ALLHANDS_EXECUTOR}={COMMAND_MARK}");
     let is_command = |process| {
         let variables = proc::initial_environment(process);
         variables.split(|byte| *byte == 0).any(|variable| variable.starts_with(mark.as_bytes()))

@@ -5,6 +5,7 @@ use allhands_common::frame::SAVE_VERSION;
 use allhands_common::net::host_port::history_directory;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_history::programs::LocalPrograms;
+use allhands_variables::ALLHANDS_CLUSTER;
 use anyhow::{Context as _, ensure};
 
 use crate::operator::{AdminClient, AdminError};
@@ -43,7 +44,8 @@ pub(super) fn open_local_history() -> anyhow::Result<LocalPrograms> {
     let directory = history_directory();
     ensure!(
         directory.is_dir(),
-        "no program has left a job history in {}: run one, or name a cluster as --cluster or ALLHANDS_CLUSTER",
+        "no program has left a job history in {}: run one, or name a cluster as --cluster or \
+         {ALLHANDS_CLUSTER}",
         directory.display()
     );
     LocalPrograms::open(directory).context("cannot start the thread that reads the job history")

@@ -11,7 +11,8 @@ use std::path::{self, Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use allhands::interpreter::RootKind;
-use allhands_common::options::variables::{LIBRARIES_TREE, PYTHON_TREE, Variables};
+use allhands_common::options::variables::Variables;
+use allhands_variables::{ALLHANDS_LIBRARIES_TREE, ALLHANDS_PYTHON_TREE};
 use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
 
@@ -154,7 +155,7 @@ impl Program {
             executable: Executable::Sent { path: path.into(), typed: typed.into() },
             arguments,
             is_portable: false,
-            variables: vec![(LIBRARIES_TREE.into(), stamp)],
+            variables: vec![(ALLHANDS_LIBRARIES_TREE.into(), stamp)],
             ..Self::default()
         })
     }
@@ -180,7 +181,7 @@ impl Program {
                 [RootKind::Installed, RootKind::StandardLibrary, RootKind::Packages, RootKind::Own];
             let roots = roots.into_iter().zip(kinds);
             let roots = roots.flat_map(|(paths, kind)| paths.into_iter().map(move |it| (it, kind)));
-            variables.push((PYTHON_TREE.into(), register(roots)?));
+            variables.push((ALLHANDS_PYTHON_TREE.into(), register(roots)?));
         }
         let executable = Executable::Python { script_argument };
         let has_tools = false;

@@ -41,11 +41,13 @@ use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::net::identity::IdentityFiles;
 use allhands_common::net::random;
-use allhands_common::wire::driver::{CREDENTIAL_VARIABLE, Credential, Restart, WARNINGS_VARIABLE};
-use allhands_common::wire::saves::SAVES_VARIABLE;
+use allhands_common::wire::driver::{Credential, Restart};
 use allhands_os::hex;
 use allhands_os::observe::unobserved;
 use allhands_store::scratch::Directory;
+use allhands_variables::{
+    ALLHANDS_DRIVER_CREDENTIAL, ALLHANDS_DRIVER_SAVES, ALLHANDS_DRIVER_WARNINGS,
+};
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
@@ -141,7 +143,8 @@ fn fail(error: &anyhow::Error) {
 }
 
 fn supervise(launch: &Launch) -> anyhow::Result<()> {
-    let encoded = std::env::var(CREDENTIAL_VARIABLE).ok().and_then(|text| hex::decode(&text));
+    let encoded =
+        std::env::var(ALLHANDS_DRIVER_CREDENTIAL).ok().and_then(|text| hex::decode(&text));
     let credential: Credential = codec::decode(&encoded.context("the worker gave no credential")?)?;
     let scratch = Directory::temporary()?;
     let identity = IdentityFiles {
@@ -167,10 +170,10 @@ fn supervise(launch: &Launch) -> anyhow::Result<()> {
         };
         format!("the program starts again, because {why}")
     });
-    if let Ok(settings) = std::env::var(SAVES_VARIABLE) {
+    if let Ok(settings) = std::env::var(ALLHANDS_DRIVER_SAVES) {
         let settings = codec::decode(&hex::decode(&settings).context("the job is damaged")?)?;
         let warnings_file = scratch.path().join("warnings");
-        command.env(WARNINGS_VARIABLE, &warnings_file);
+        command.env(ALLHANDS_DRIVER_WARNINGS, &warnings_file);
         let saves = (settings, Uplink::new(&runtime, &client));
         attempt::run_with_saves(&mut command, &mut reporter, saves, (restart, warnings_file))?;
     } else {

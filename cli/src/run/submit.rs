@@ -13,14 +13,17 @@ use allhands_common::codec;
 use allhands_common::frame::SAVE_VERSION;
 use allhands_common::id::JobId;
 use allhands_common::net::random;
-use allhands_common::options::variables::{DRIVER, Variables};
-use allhands_common::wire::driver::{
-    CHECKPOINTS_VARIABLE, COLLECTION_VARIABLE, COMMAND_BYTES_MAX, COMMAND_VARIABLE, ID_VARIABLE,
-};
+use allhands_common::options::variables::Variables;
+use allhands_common::wire::driver::COMMAND_BYTES_MAX;
 use allhands_common::wire::history::without_middle;
-use allhands_common::wire::saves::SAVES_VARIABLE;
 use allhands_os::hex;
 use allhands_store::tree::is_system_path;
+use allhands_variables::{
+    ALLHANDS_DRIVER, ALLHANDS_DRIVER_CHECKPOINTS, ALLHANDS_DRIVER_COLLECTION,
+    ALLHANDS_DRIVER_COMMAND, ALLHANDS_DRIVER_ID, ALLHANDS_DRIVER_SAVES, ALLHANDS_ECHO,
+    ALLHANDS_ENV, ALLHANDS_FILES, ALLHANDS_N_JOBS, ALLHANDS_OBSERVE, ALLHANDS_OUTPUTS,
+    ALLHANDS_RESUME, ALLHANDS_SEND_ENVIRONMENT, ALLHANDS_SHARE,
+};
 use anyhow::{Context, bail, ensure};
 use rustix::fs::{Access, FileType, access, fstat};
 
@@ -35,11 +38,11 @@ use crate::tools::{Tools, check_for_release};
 
 /// The variables of this shell that allhands itself reads in a program.
 const SETTINGS: [&str; 7] = [
-    "ALLHANDS_ECHO",
-    "ALLHANDS_N_JOBS",
-    "ALLHANDS_OBSERVE",
-    "ALLHANDS_RESUME",
-    "ALLHANDS_SEND_ENVIRONMENT",
+    ALLHANDS_ECHO,
+    ALLHANDS_N_JOBS,
+    ALLHANDS_OBSERVE,
+    ALLHANDS_RESUME,
+    ALLHANDS_SEND_ENVIRONMENT,
     "PYTHONPATH",
     "RUST_LOG",
 ];
@@ -96,9 +99,12 @@ impl Submission {
         let collection = files::describe(&writable);
         add_own_folder(&mut paths, [code, scripts].concat())?;
         warn_of_unsent_files(&args.command[1..], &paths)?;
-        let own = vec![(DRIVER.into(), "1".into()), (COLLECTION_VARIABLE.into(), collection)];
+        let own = vec![
+            (ALLHANDS_DRIVER.into(), "1".into()),
+            (ALLHANDS_DRIVER_COLLECTION.into(), collection),
+        ];
         let mut variables = [variables, env, own].concat();
-        variables.push((COMMAND_VARIABLE.into(), quote_command(&args.command)));
+        variables.push((ALLHANDS_DRIVER_COMMAND.into(), quote_command(&args.command)));
         for name in &args.env {
             ensure!(
                 !name.contains('='),
@@ -115,10 +121,10 @@ impl Submission {
         if is_line {
             // Its commands write the checkpoints, whole and without a pause. Its log tells which
             // of them a save lacks.
-            settings.retain(|(name, _)| name != CHECKPOINTS_VARIABLE);
+            settings.retain(|(name, _)| name != ALLHANDS_DRIVER_CHECKPOINTS);
             quiet_time = Duration::ZERO;
         }
-        settings.push((ID_VARIABLE.into(), id.clone().into()));
+        settings.push((ALLHANDS_DRIVER_ID.into(), id.clone().into()));
         // With the id, a worker's refusal of this script concerns no other job.
         let check = match (checkpoints.is_empty(), has_tools) {
             (false, _) => check_for_release("--checkpoints"),
@@ -150,7 +156,7 @@ impl Submission {
         }
         let mut encoded = Vec::new();
         codec::encode(&self.saves, &mut encoded)?;
-        self.variables.push((SAVES_VARIABLE.into(), hex::encode(&encoded)));
+        self.variables.push((ALLHANDS_DRIVER_SAVES.into(), hex::encode(&encoded)));
         Ok(())
     }
 
@@ -308,11 +314,11 @@ fn program_settings(args: &RunArgs) -> anyhow::Result<Vec<(String, OsString)>> {
     let mut settings: Vec<_> = set.collect();
     let names: Vec<_> = args.env.iter().map(PathBuf::from).collect();
     for (name, given) in [
-        ("ALLHANDS_SHARE", &args.share),
-        ("ALLHANDS_FILES", &args.files),
-        ("ALLHANDS_OUTPUTS", &args.outputs),
-        (CHECKPOINTS_VARIABLE, &args.checkpoints),
-        ("ALLHANDS_ENV", &names),
+        (ALLHANDS_SHARE, &args.share),
+        (ALLHANDS_FILES, &args.files),
+        (ALLHANDS_OUTPUTS, &args.outputs),
+        (ALLHANDS_DRIVER_CHECKPOINTS, &args.checkpoints),
+        (ALLHANDS_ENV, &names),
     ] {
         let mut list = std::env::var_os(name).unwrap_or_default();
         for item in given {

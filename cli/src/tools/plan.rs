@@ -6,15 +6,10 @@ use std::path::Path;
 use allhands_common::codec;
 use allhands_common::options::variables::Variables;
 use allhands_os::hex;
+use allhands_variables::ALLHANDS_DRIVER_TOOLS;
 use anyhow::Context;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-/// Carries a [`Plan`] in a batch. Workers before 0.1.5 ignore it.
-pub(super) const PLAN_VARIABLE: &str = "ALLHANDS_TOOLS";
-
-/// Carries an [`Inheritance`] to the program of `run`.
-pub(crate) const INHERITANCE_VARIABLE: &str = "ALLHANDS_DRIVER_TOOLS";
 
 /// Detached jobs store this, so it is a format on disk.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -91,7 +86,7 @@ impl Launcher {
 
 impl Inheritance {
     pub(super) fn from_env() -> anyhow::Result<Option<Self>> {
-        std::env::var(INHERITANCE_VARIABLE).ok().as_deref().map(decode).transpose()
+        std::env::var(ALLHANDS_DRIVER_TOOLS).ok().as_deref().map(decode).transpose()
     }
 
     pub(super) fn has_environment_with(&self, path: &Path) -> bool {

@@ -13,19 +13,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use allhands_common::net::random;
-use allhands_common::options::environment::{RELOCATION_REASON, SUBPROCESS_LIBRARY_PATH};
-use allhands_common::options::variables::{
-    LIBRARIES_TREE, tree_copy_variable, tree_error_variable, tree_libraries_variable,
-    tree_root_variable,
-};
 use allhands_os::hex;
 use allhands_store::tree::{is_system_path, under_root};
+use allhands_variables::{
+    ALLHANDS_COMMAND_LIBRARIES, ALLHANDS_DRIVER_TOOLS, ALLHANDS_LIBRARIES_TREE,
+    ALLHANDS_LIBRARIES_TREE_COPY, ALLHANDS_LIBRARIES_TREE_ERROR, ALLHANDS_LIBRARIES_TREE_LIBRARIES,
+    ALLHANDS_LIBRARIES_TREE_LISTING, ALLHANDS_LIBRARIES_TREE_ROOT, ALLHANDS_RELOCATES,
+    ALLHANDS_TOOLS, ALLHANDS_WORKER_COMMAND, ALLHANDS_WORKER_NAME,
+};
 use anyhow::{Context, bail, ensure};
 
 use super::lookup::{find_in, is_executable};
-use super::plan::{self, INHERITANCE_VARIABLE, Inheritance, Launcher, PLAN_VARIABLE, Plan};
-use crate::args::WORKER_NAME_VARIABLE;
-use crate::worker::EXECUTABLE_PATH_VARIABLE;
+use super::plan::{self, Inheritance, Launcher, Plan};
 
 /// The start script of anything but Python, after its first line. It prints the variables that the
 /// shell was given, since a shell drops those with odd names, such as exported functions.
@@ -40,7 +39,7 @@ pub(crate) type CommandVariables = BTreeMap<OsString, OsString>;
 /// Runs the job's start script, which prints variables, each followed by a zero byte. Returns the
 /// variables of the job's commands, or why this worker cannot run them.
 pub(crate) fn start(mut script: Command) -> anyhow::Result<CommandVariables> {
-    let plan = std::env::var(PLAN_VARIABLE).ok();
+    let plan = std::env::var(ALLHANDS_TOOLS).ok();
     let plan: Option<Plan> = plan.as_deref().map(plan::decode).transpose()?;
     if plan.is_some() {
         // The helper has added all libraries of the tree, as for a single executable.
@@ -68,12 +67,12 @@ fn parse_variables(printed: &[u8]) -> CommandVariables {
 
 fn prepare(plan: &Plan, tree: &Tree, variables: &mut CommandVariables) -> anyhow::Result<()> {
     // Python's start script does not look at this tree.
-    if let Ok(error) = std::env::var(tree_error_variable(LIBRARIES_TREE)) {
+    if let Ok(error) = std::env::var(ALLHANDS_LIBRARIES_TREE_ERROR) {
         bail!(error);
     }
-    let worker = std::env::var(WORKER_NAME_VARIABLE).unwrap_or_default();
+    let worker = std::env::var(ALLHANDS_WORKER_NAME).unwrap_or_default();
     if let (Some(obstacle), Some(_)) = (&plan.relocation_obstacle, &tree.root) {
-        let why = std::env::var(RELOCATION_REASON).unwrap_or_default();
+        let why = std::env::var(ALLHANDS_RELOCATES).unwrap_or_default();
         bail!(
             "worker {worker} relocates your files, because {why}. There, {obstacle}. Use a worker \
              that `allhands status` shows with `paths=same`"
@@ -106,12 +105,12 @@ fn prepare(plan: &Plan, tree: &Tree, variables: &mut CommandVariables) -> anyhow
 }
 
 fn pass_on(plan: Plan, variables: &mut CommandVariables) -> anyhow::Result<()> {
-    let names = [LIBRARIES_TREE.to_owned(), format!("{LIBRARIES_TREE}_LISTING")];
-    let with_value = |name: String| std::env::var(&name).ok().map(|value| (name, value));
+    let names = [ALLHANDS_LIBRARIES_TREE, ALLHANDS_LIBRARIES_TREE_LISTING];
+    let with_value = |name: &str| std::env::var(name).ok().map(|value| (name.to_owned(), value));
     let tree: Vec<_> = names.into_iter().filter_map(with_value).collect();
     if !tree.is_empty() || !plan.launchers.is_empty() {
         let inheritance = Inheritance { plan: Plan { required: Vec::new(), ..plan }, tree };
-        variables.insert(INHERITANCE_VARIABLE.into(), plan::encode(&inheritance)?.into());
+        variables.insert(ALLHANDS_DRIVER_TOOLS.into(), plan::encode(&inheritance)?.into());
     }
     Ok(())
 }
@@ -166,7 +165,7 @@ fn launcher_text(launcher: &Launcher, plan: &Plan, tree: &Tree) -> Vec<u8> {
 }
 
 fn own_executable() -> OsString {
-    std::env::var_os(EXECUTABLE_PATH_VARIABLE).unwrap_or_default()
+    std::env::var_os(ALLHANDS_WORKER_COMMAND).unwrap_or_default()
 }
 
 fn quote(word: &OsStr) -> Vec<u8> {
@@ -216,10 +215,10 @@ impl Tree {
         let value = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         let list = |name: &str| split(&value(name).unwrap_or_default());
         Self {
-            copy: value(&tree_copy_variable(LIBRARIES_TREE)).map(Into::into),
-            root: value(&tree_root_variable(LIBRARIES_TREE)).map(Into::into),
-            libraries: list(&tree_libraries_variable(LIBRARIES_TREE)),
-            for_commands: list(SUBPROCESS_LIBRARY_PATH),
+            copy: value(ALLHANDS_LIBRARIES_TREE_COPY).map(Into::into),
+            root: value(ALLHANDS_LIBRARIES_TREE_ROOT).map(Into::into),
+            libraries: list(ALLHANDS_LIBRARIES_TREE_LIBRARIES),
+            for_commands: list(ALLHANDS_COMMAND_LIBRARIES),
         }
     }
 

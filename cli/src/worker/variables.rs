@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
+use allhands_variables::PREFIX;
 use anyhow::{Context as _, ensure};
 
 pub(super) type Variables = BTreeMap<OsString, OsString>;
-
-/// The worker's own settings begin so. One of them is its join token.
-const OWN_PREFIX: &str = "ALLHANDS_";
 
 /// These describe the worker's process, and would be wrong in a task.
 const NOT_INHERITED: [&str; 6] = ["HOME", "LOGNAME", "OLDPWD", "PWD", "USER", "XDG_RUNTIME_DIR"];
@@ -22,7 +20,8 @@ pub(super) fn for_tasks(
     let mut all = if inherits { own.clone() } else { Variables::new() };
     all.retain(|name, _| {
         let name = name.to_string_lossy();
-        !name.starts_with(OWN_PREFIX) && !NOT_INHERITED.contains(&&*name)
+        // One of the worker's own settings may be its join token.
+        !name.starts_with(PREFIX) && !NOT_INHERITED.contains(&&*name)
     });
     for flag in named {
         if let Some((name, value)) = flag.split_once('=') {
@@ -31,7 +30,7 @@ pub(super) fn for_tasks(
             continue;
         }
         ensure!(
-            !flag.starts_with(OWN_PREFIX),
+            !flag.starts_with(PREFIX),
             "--env {flag}: tasks do not get the worker's own settings; write {flag}=VALUE"
         );
         let value = own.get(&OsString::from(flag)).with_context(|| {

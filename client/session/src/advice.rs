@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use allhands_common::sorted::SortedSet;
 use allhands_store::tree::Kind;
 use allhands_store::tree::scan::is_left_out;
+use allhands_variables::ALLHANDS_SHARE;
 
 /// The entries that mark the top directory of a project.
 const PROJECT_MARKS: [&str; 3] = [".git", "Cargo.toml", "pyproject.toml"];
@@ -167,7 +168,7 @@ impl Advice {
         };
         // The variable cannot hold a name with one of its separators.
         let variable = (!names.iter().any(|name| name.contains([':', ','])))
-            .then(|| format!(", or set ALLHANDS_SHARE={}", quote_for_shell(&names.join(":"))));
+            .then(|| format!(", or set {ALLHANDS_SHARE}={}", quote_for_shell(&names.join(":"))));
         format!("{}Use {option}{}", refusal.unwrap_or_default(), variable.unwrap_or_default())
     }
 

@@ -5,15 +5,15 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use allhands_common::wire::driver::{ID_VARIABLE, WARNINGS_VARIABLE};
 use allhands_os::variables;
+use allhands_variables::{ALLHANDS_DRIVER_ID, ALLHANDS_DRIVER_WARNINGS};
 
 use crate::advice::{Advice, quote_for_shell};
 
 /// Whether `allhands run` has started this program.
 pub fn is_present() -> bool {
     static IS_PRESENT: LazyLock<bool> =
-        LazyLock::new(|| variables::at_start(ID_VARIABLE).is_some());
+        LazyLock::new(|| variables::at_start(ALLHANDS_DRIVER_ID).is_some());
     *IS_PRESENT
 }
 
@@ -32,7 +32,7 @@ pub fn spell(path: &Path) -> String {
 
 /// Hands a warning about files to the driver, so that `allhands collect` can repeat it.
 pub(crate) fn pass_on(warning: &str) {
-    let Some(path) = variables::at_start(WARNINGS_VARIABLE) else { return };
+    let Some(path) = variables::at_start(ALLHANDS_DRIVER_WARNINGS) else { return };
     // With a single write, the warnings of several processes do not mix.
     let record = warning.replace('\0', "?") + "\0";
     let file = File::options().append(true).create(true).open(path);

@@ -70,6 +70,7 @@ use allhands_common::wire::client::{KeepRequest, Offer};
 use allhands_common::wire::report::Exit;
 #[cfg(feature = "embedded")]
 use allhands_server::cache::{CacheHit, Lookup};
+use allhands_variables::ALLHANDS_CACHE;
 use tokio::sync::{Notify, mpsc, watch};
 
 pub use allhands_calls::error::NoLink;
@@ -408,7 +409,7 @@ impl Session {
         #[cfg(feature = "embedded")]
         if let Some(why) = self.cache_lookup.get().and_then(Lookup::take_open_error) {
             notice(format_args!(
-                "results are not cached: {why} (set `ALLHANDS_CACHE` to use another directory)"
+                "results are not cached: {why} (set `{ALLHANDS_CACHE}` to use another directory)"
             ));
         }
     }

@@ -11,6 +11,7 @@ use allhands_calls::lookups::{self, Kind, Lookup};
 use allhands_common::sorted::SortedSet;
 use allhands_os::{file_system, variables};
 use allhands_store::tree::stamp;
+use allhands_variables::ALLHANDS_ENV;
 use rustix::fs::{Access, access};
 
 use crate::data_plane::trees;
@@ -124,7 +125,7 @@ pub(crate) fn env_variable_warning(name: &str) -> Option<String> {
         format!(
             "a task has read the variable {name}, which it does not get: those of the shell stay \
              here, since they may be secrets. To send it, use the option `env`, or set \
-             ALLHANDS_ENV={name}"
+             {ALLHANDS_ENV}={name}"
         )
     })
 }
@@ -137,10 +138,10 @@ fn whole_environment_warning() -> Option<String> {
     let names = inherited.filter_map(|(name, _)| name.into_string().ok());
     let mut names: Vec<_> = names.filter(|name| !is_machine_variable(name)).collect();
     names.sort();
-    (!names.is_empty() && std::env::var_os("ALLHANDS_ENV").is_none()).then(|| {
+    (!names.is_empty() && std::env::var_os(ALLHANDS_ENV).is_none()).then(|| {
         format!(
             "a task has read all of its variables, but those of the shell stay here, since they \
-             may be secrets: {}. Set ALLHANDS_ENV to the names that tasks need, or to nothing",
+             may be secrets: {}. Set {ALLHANDS_ENV} to the names that tasks need, or to nothing",
             names.join(", ")
         )
     })

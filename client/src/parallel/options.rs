@@ -14,6 +14,7 @@ use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
 use allhands_executor as executor;
 use allhands_session::data_plane::trees::{Check, Inventory, NamedPaths, expand_home};
+use allhands_variables::ALLHANDS_N_JOBS;
 
 use super::initializer::Initializer;
 use super::{Collect, FailAfter, OnError, Parallel};
@@ -85,14 +86,11 @@ pub(crate) struct Options {
     is_n_jobs_invalid: bool,
 }
 
-/// The environment variable that sets the default for `n_jobs`.
-const N_JOBS_VARIABLE: &str = "ALLHANDS_N_JOBS";
-
 impl Options {
     pub(super) fn new() -> Self {
         let mut call_options = CallOptions::UNSET;
         // `ALLHANDS_N_JOBS` applies only to the main program, not to calls that tasks submit.
-        let setting = std::env::var(N_JOBS_VARIABLE)
+        let setting = std::env::var(ALLHANDS_N_JOBS)
             .ok()
             .filter(|setting| !setting.is_empty() && !executor::is_executor());
         let n_jobs = setting.map(|text| text.trim().parse());

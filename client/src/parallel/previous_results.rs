@@ -17,6 +17,7 @@ use allhands_session::EMBEDDED_OWNER;
 use allhands_session::notice::notice;
 use allhands_session::program;
 use allhands_session::thread::LEADER_TIMEOUT;
+use allhands_variables::ALLHANDS_RESUME;
 
 use super::lookup::LOOKUP_CALLS_MAX;
 use super::resume::occurrence_key;
@@ -26,9 +27,6 @@ use crate::error::RunFailure;
 use crate::function::call::{Call, find_cached_results};
 use crate::function::registry::CacheSettings;
 use crate::payload::Arguments;
-
-/// The environment variable that applies if the program does not call `resume_any_build`.
-const RESUME_VARIABLE: &str = "ALLHANDS_RESUME";
 
 /// For each run, how many results of earlier starts this process has neither reused nor reported.
 /// Those of other builds have notices of their own.
@@ -211,7 +209,7 @@ impl PreviousResults {
     /// Whether to use other builds' results. `None` if neither the program nor `ALLHANDS_RESUME`
     /// has chosen.
     fn any_build_setting(&self) -> Result<Option<bool>, RunFailure> {
-        let variable = std::env::var_os(RESUME_VARIABLE).filter(|it| !it.is_empty());
+        let variable = std::env::var_os(ALLHANDS_RESUME).filter(|it| !it.is_empty());
         match variable.filter(|_| self.resume_any_build.is_none()) {
             None => Ok(self.resume_any_build),
             Some(it) if it == "any-build" => Ok(Some(true)),
@@ -349,7 +347,7 @@ impl PreviousResults {
         {
             notice(format_args!(
                 "run `{}`: not using {}. If your changes do not affect them, start the program \
-                 again with {RESUME_VARIABLE}=any-build",
+                 again with {ALLHANDS_RESUME}=any-build",
                 self.run_name,
                 self.describe_other_builds(|other| !other.is_expired)
             ));

@@ -14,11 +14,11 @@ use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::caching::CacheKey;
-use allhands_common::net::host_port::CLUSTER_VARIABLE;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::variables;
 use allhands_session::data_plane::trees::{Inventory, RunLog};
 use allhands_session::program;
+use allhands_variables::ALLHANDS_CLUSTER;
 
 use super::previous_results::{PreviousResults, strip_location};
 use super::{Options, changed_files};
@@ -100,7 +100,7 @@ impl NamedRunKeys {
         if options.paths.has_inputs() {
             let is_remote = match &options.cluster {
                 Some(cluster) => cluster.blobs().data_plane().is_some(),
-                None => std::env::var_os(CLUSTER_VARIABLE).is_some(),
+                None => std::env::var_os(ALLHANDS_CLUSTER).is_some(),
             };
             let (inventory, its_log) = options.paths.begin_run(&name, None, is_remote)?;
             shared.update(&inventory.digest);

@@ -3,13 +3,14 @@
 
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::limit::{CANCEL_REASON_BYTES_MAX, SETTINGS_BYTES_MAX, VARIABLE_BYTES_MAX};
-use allhands_common::options::variables::{OUTPUT_PATHS, Variables};
+use allhands_common::options::variables::Variables;
 use allhands_common::policy::BatchSpec;
+use allhands_variables::ALLHANDS_OUTPUT_PATHS;
 
 use crate::error::{Error, ErrorKind};
 
 /// The output paths reach an executor in one variable, in hexadecimal.
-const OUTPUT_PATHS_BYTES_MAX: usize = (VARIABLE_BYTES_MAX - OUTPUT_PATHS.len()) / 2;
+const OUTPUT_PATHS_BYTES_MAX: usize = (VARIABLE_BYTES_MAX - ALLHANDS_OUTPUT_PATHS.len()) / 2;
 
 /// Checks the settings of a batch.
 ///

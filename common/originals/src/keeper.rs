@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use allhands_common::planted::planted;
 use allhands_common::sorted::SortedSet;
 use allhands_os::disk::is_full;
+use allhands_variables::ALLHANDS_ORIGINALS_BYTES;
 use bytesize::ByteSize;
 
 use crate::backup;
@@ -17,7 +18,7 @@ use crate::disk::{self, Kind, Open, disk};
 use crate::journal::{Entry, Header, Journal, State};
 use crate::lock::{Holder, Lock};
 use crate::retention::{self, DAYS_MAX, EarlierJobs};
-use crate::settings::{BYTES_VARIABLE, Settings};
+use crate::settings::Settings;
 use crate::step::{STAGED_EXTENSION, Step};
 
 /// Keeps the originals of one job. It touches no disk until the job changes a file.
@@ -357,14 +358,14 @@ impl Keeper {
         if let Some(newest) = earlier_jobs.drop_oldest(limit.saturating_sub(kept.others)).last() {
             self.notices.push(format!(
                 "the originals of replaced and removed files may take {size}, so the oldest are \
-                 dropped, up to those of {newest}. {BYTES_VARIABLE} sets that limit"
+                 dropped, up to those of {newest}. {ALLHANDS_ORIGINALS_BYTES} sets that limit"
             ));
         }
         if is_over_limit && !std::mem::replace(&mut self.has_exceeded_limit, true) {
             self.notices.push(format!(
                 "the originals of the files that this job has replaced or removed take over \
                  {size}, so the next job that keeps any will drop some. `allhands originals {}` \
-                 lists them, and {BYTES_VARIABLE} sets that limit",
+                 lists them, and {ALLHANDS_ORIGINALS_BYTES} sets that limit",
                 self.job()
             ));
         }

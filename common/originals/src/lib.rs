@@ -49,5 +49,5 @@ pub use keeper::Keeper;
 pub use record::{ChangeKind, ChangedFile, JobChanges, JobRecord};
 pub use recovery::{finish_interrupted, finish_interrupted_in};
 pub use restore::Restored;
-pub use settings::{COPY_VARIABLE, Settings};
+pub use settings::Settings;
 pub use transaction::{Existing, NewFile, Staged, Transaction};

@@ -2,13 +2,9 @@
 
 use std::path::PathBuf;
 
-use allhands_common::net::host_port::{CACHE_VARIABLE, cache_directory};
+use allhands_common::net::host_port::cache_directory;
+use allhands_variables::{ALLHANDS_CACHE, ALLHANDS_DRIVER_IN_COPY, ALLHANDS_ORIGINALS_BYTES};
 use bytesize::ByteSize;
-
-pub(crate) const BYTES_VARIABLE: &str = "ALLHANDS_ORIGINALS_BYTES";
-
-/// Set for a program of `allhands run` that works in a worker's copy of the user's folder.
-pub const COPY_VARIABLE: &str = "ALLHANDS_DRIVER_IN_COPY";
 
 /// How much the originals in one hidden directory may take, unless the user sets another limit.
 const DEFAULT_BYTES_MAX: u64 = 10_000_000_000;
@@ -45,12 +41,12 @@ impl Settings {
     /// The limit that the user has set is no size.
     pub fn from_env(program: String) -> Result<Self, String> {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        let bytes_max = match variable(BYTES_VARIABLE) {
+        let bytes_max = match variable(ALLHANDS_ORIGINALS_BYTES) {
             Some(text) => parse_size(&text.to_string_lossy())?,
             None => DEFAULT_BYTES_MAX,
         };
-        let is_copy = variable(COPY_VARIABLE).is_some();
-        if let Some(cache) = variable(CACHE_VARIABLE) {
+        let is_copy = variable(ALLHANDS_DRIVER_IN_COPY).is_some();
+        if let Some(cache) = variable(ALLHANDS_CACHE) {
             return Ok(Self {
                 central: Some(cache.into()),
                 former_central: None,
@@ -73,7 +69,9 @@ impl Settings {
 
 fn parse_size(text: &str) -> Result<u64, String> {
     text.parse::<ByteSize>().map(|size| size.0).map_err(|_| {
-        format!("{BYTES_VARIABLE} is {text:?}: set it to a size such as 20GB, or unset it")
+        format!(
+            "{ALLHANDS_ORIGINALS_BYTES} is {text:?}: set it to a size such as 20GB, or unset it"
+        )
     })
 }
 

@@ -12,12 +12,10 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::OnceLock;
 
+use allhands_variables::ALLHANDS_COMMAND_LINE;
+
 use crate::hex;
 use crate::proc::OWN_EXECUTABLE;
-
-/// The environment variable that holds the command line in hexadecimal, or `@` and its length if it
-/// is appended to the executable.
-const COMMAND_LINE_VARIABLE: &str = "ALLHANDS_COMMAND_LINE";
 
 /// The largest command line that is sent in the environment variable. A coordinator stores about
 /// this much anyway for each call that a task submits.
@@ -47,7 +45,7 @@ pub fn environment_variable() -> Option<(&'static str, String)> {
         Some(line) => format!("@{}", line.len()),
         None => hex::encode(COMMAND_LINE.get()?),
     };
-    Some((COMMAND_LINE_VARIABLE, value))
+    Some((ALLHANDS_COMMAND_LINE, value))
 }
 
 /// Re-executes this executor with its program's command line, if the environment carries one.
@@ -55,7 +53,7 @@ pub fn environment_variable() -> Option<(&'static str, String)> {
 /// # Errors
 /// The command line cannot be read, or the program cannot be started with it.
 pub fn reexec_if_needed() -> io::Result<()> {
-    let Ok(value) = std::env::var(COMMAND_LINE_VARIABLE) else { return Ok(()) };
+    let Ok(value) = std::env::var(ALLHANDS_COMMAND_LINE) else { return Ok(()) };
     let line = match value.strip_prefix('@') {
         Some(bytes) => read_executable_trailer(bytes.parse().map_err(io::Error::other)?)?,
         None => hex::decode(&value).ok_or(io::ErrorKind::InvalidData)?,
@@ -65,7 +63,7 @@ pub fn reexec_if_needed() -> io::Result<()> {
     Err(Command::new(OWN_EXECUTABLE)
         .arg0(name)
         .args(words)
-        .env_remove(COMMAND_LINE_VARIABLE)
+        .env_remove(ALLHANDS_COMMAND_LINE)
         .exec())
 }
 

@@ -12,12 +12,10 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use allhands_variables::ALLHANDS_MOMENT;
 use rustix::fs::{AtFlags, CWD};
 
 use crate::variables::environ_addresses;
-
-/// The environment variable that holds a batch's [`SnapshotId`].
-pub const SNAPSHOT_ID_VARIABLE: &str = "ALLHANDS_MOMENT";
 
 /// Identifies a snapshot of the environment variables and the working directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,7 +103,7 @@ impl SnapshotId {
         Some(id)
     }
 
-    /// Formats the id as a value for [`SNAPSHOT_ID_VARIABLE`].
+    /// Formats the id as a value for [`ALLHANDS_MOMENT`].
     pub fn to_env_value(self) -> String {
         self.0.to_string()
     }
@@ -114,7 +112,7 @@ impl SnapshotId {
 /// If `env` contains a known snapshot id, gives `command` that snapshot's environment and working
 /// directory, and returns `true`.
 pub fn apply_to_command(env: &[(String, String)], command: &mut Command) -> bool {
-    let named = env.iter().find(|(name, _)| name == SNAPSHOT_ID_VARIABLE);
+    let named = env.iter().find(|(name, _)| name == ALLHANDS_MOMENT);
     let number = named.and_then(|(_, number)| number.parse::<usize>().ok());
     let (Some(number), Some(all)) = (number, lock_snapshots()) else { return false };
     let Some(state) = all.snapshots_by_id.get(number) else { return false };

@@ -10,11 +10,9 @@ use std::iter::successors;
 use std::process::Command;
 use std::sync::OnceLock;
 
+use allhands_variables::ALLHANDS_OPEN_FILES;
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-/// Tells an executor the limit that its worker was started with.
-const ORIGINAL_LIMIT_VARIABLE: &str = "ALLHANDS_OPEN_FILES";
 
 /// The limit for a program that uses shared arrays, each of which holds a descriptor. A higher
 /// limit would slow down code that closes every possible descriptor.
@@ -37,14 +35,14 @@ pub fn raise_limit(wanted: u64) -> u64 {
 /// Passes the original limit to an executor, for [`restore_limit`].
 pub fn pass_original_limit(command: &mut Command) {
     match ORIGINAL_LIMIT.get() {
-        Some(limit) => command.env(ORIGINAL_LIMIT_VARIABLE, limit.to_string()),
-        None => command.env_remove(ORIGINAL_LIMIT_VARIABLE),
+        Some(limit) => command.env(ALLHANDS_OPEN_FILES, limit.to_string()),
+        None => command.env_remove(ALLHANDS_OPEN_FILES),
     };
 }
 
 /// In an executor: restores the limit that its worker was started with.
 pub fn restore_limit() {
-    let limit = std::env::var(ORIGINAL_LIMIT_VARIABLE).ok().and_then(|limit| limit.parse().ok());
+    let limit = std::env::var(ALLHANDS_OPEN_FILES).ok().and_then(|limit| limit.parse().ok());
     if let Some(limit) = limit {
         // Lowering the limit never fails.
         _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..current_limits().1 });
@@ -91,8 +89,10 @@ mod tests {
         pass_original_limit(&mut command);
         let mut variables = command.get_envs();
         let value = before.to_string();
-        assert!(variables.any(|(name, variables)| name == ORIGINAL_LIMIT_VARIABLE
-            && variables == Some(value.as_ref())));
+        assert!(
+            variables.any(|(name, variables)| name == ALLHANDS_OPEN_FILES
+                && variables == Some(value.as_ref()))
+        );
     }
 
     #[test]

@@ -7,6 +7,8 @@ use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::LazyLock;
 
+use allhands_variables::PREFIX;
+
 use crate::proc;
 
 /// The address range of the environment strings that this process inherited.
@@ -28,7 +30,7 @@ pub fn is_machine_specific(name: &[u8]) -> bool {
         "USER",
     ];
     MACHINE_SPECIFIC_NAMES.iter().any(|one| one.as_bytes() == name)
-        || ["ALLHANDS_", "LD_", "XDG_"].iter().any(|start| name.starts_with(start.as_bytes()))
+        || [PREFIX, "LD_", "XDG_"].iter().any(|start| name.starts_with(start.as_bytes()))
         || name.ends_with(b"_VISIBLE_DEVICES")
 }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use allhands_variables::ALLHANDS_CACHE;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
@@ -15,14 +16,6 @@ mod listing;
 use listing::AddressCommand;
 pub use listing::parse_exec_command;
 
-/// The environment variable that locates the coordinators. It holds a list
-/// (`HOST:PORT,HOST:PORT,…`), a command that prints the list (`exec:COMMAND`), or a cluster's
-/// directory.
-pub const CLUSTER_VARIABLE: &str = "ALLHANDS_CLUSTER";
-/// The environment variable for the directory that holds this process's certificate and key.
-pub const IDENTITY_VARIABLE: &str = "ALLHANDS_IDENTITY";
-/// The environment variable for the directory in which programs without a cluster cache results.
-pub const CACHE_VARIABLE: &str = "ALLHANDS_CACHE";
 /// The file with the coordinators' addresses in a cluster's directory.
 pub const ADDRESSES_FILE: &str = "cluster";
 /// The name of the identity (certificate and key) that programs use, and of its subdirectory in a
@@ -62,7 +55,7 @@ pub enum HostPortError {
     Command { command: String, cause: String },
 }
 
-/// The default directory for cached results of programs without a cluster: [`CACHE_VARIABLE`] if
+/// The default directory for cached results of programs without a cluster: [`ALLHANDS_CACHE`] if
 /// set, else `allhands` in the user's cache directory.
 pub fn cache_directory() -> PathBuf {
     let named = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
@@ -71,7 +64,7 @@ pub fn cache_directory() -> PathBuf {
         directory.or_else(|| Some(std::env::home_dir()?.join(".cache")))
     };
     let directory = || of_user().unwrap_or_else(std::env::temp_dir).join("allhands");
-    named(CACHE_VARIABLE).unwrap_or_else(directory)
+    named(ALLHANDS_CACHE).unwrap_or_else(directory)
 }
 
 /// Finds the certificate and key for programs in a cluster's directory. They are normally in the
@@ -85,9 +78,6 @@ pub fn client_identity_path(directory: &Path) -> PathBuf {
         subdirectory
     }
 }
-
-/// If this environment variable is `0`, a program without a cluster keeps no job history.
-pub const HISTORY_VARIABLE: &str = "ALLHANDS_HISTORY";
 
 /// Where programs without a cluster keep their history.
 pub fn history_directory() -> PathBuf {

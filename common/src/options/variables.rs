@@ -8,57 +8,23 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use allhands_variables::{
+    ALLHANDS_AFFINITY, ALLHANDS_CACHE_STEP, ALLHANDS_DRIVER, ALLHANDS_FILES_TREE,
+    ALLHANDS_FILES_TREE_LISTING, ALLHANDS_FIRST_RUN, ALLHANDS_GLIBC_TREE,
+    ALLHANDS_GLIBC_TREE_LISTING, ALLHANDS_ISOLATION, ALLHANDS_LIBRARIES_TREE,
+    ALLHANDS_LIBRARIES_TREE_LISTING, ALLHANDS_MANY_THREADS, ALLHANDS_OUTPUT_PATHS,
+    ALLHANDS_PYTHON_TREE, ALLHANDS_PYTHON_TREE_LISTING, ALLHANDS_RERUN, ALLHANDS_RESULT_REPLICAS,
+    ALLHANDS_SPECULATE,
+};
+
 use super::{BatchOptions, CacheStep, Isolation, Trees};
 use crate::blob::BlobRef;
 
 /// Pairs of name and value. If a name occurs twice, the later value counts.
 pub type Variables = Vec<(String, String)>;
 
-pub const ISOLATION: &str = "ALLHANDS_ISOLATION";
-pub const MANY_THREADS: &str = "ALLHANDS_MANY_THREADS";
-pub const PYTHON_TREE: &str = "ALLHANDS_PYTHON_TREE";
-pub const FILES_TREE: &str = "ALLHANDS_FILES_TREE";
-pub const LIBRARIES_TREE: &str = "ALLHANDS_LIBRARIES_TREE";
-pub const GLIBC_TREE: &str = "ALLHANDS_GLIBC_TREE";
-pub const OUTPUT_PATHS: &str = "ALLHANDS_OUTPUT_PATHS";
-pub const FIRST_RUN: &str = "ALLHANDS_FIRST_RUN";
-pub const DRIVER: &str = "ALLHANDS_DRIVER";
-const PYTHON_TREE_LISTING: &str = "ALLHANDS_PYTHON_TREE_LISTING";
-const FILES_TREE_LISTING: &str = "ALLHANDS_FILES_TREE_LISTING";
-const LIBRARIES_TREE_LISTING: &str = "ALLHANDS_LIBRARIES_TREE_LISTING";
-const GLIBC_TREE_LISTING: &str = "ALLHANDS_GLIBC_TREE_LISTING";
-const AFFINITY: &str = "ALLHANDS_AFFINITY";
-const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
-const SPECULATE: &str = "ALLHANDS_SPECULATE";
-const REPLICAS: &str = "ALLHANDS_RESULT_REPLICAS";
-const RERUN: &str = "ALLHANDS_RERUN";
-
 /// The maximum encoded size of one option with its name, not counting values of unbounded length.
 const OPTION_BYTES_MAX: usize = 128;
-
-/// The name of the environment variable that tells an executor where a tree (a set of the program's
-/// files) is. The value is empty if the files are at their original paths.
-pub fn tree_root_variable(tree: &str) -> String {
-    format!("{tree}_ROOT")
-}
-
-/// The name of the environment variable that gives the real directory of the worker's copy of a
-/// tree, even if the copy is mounted elsewhere.
-pub fn tree_copy_variable(tree: &str) -> String {
-    format!("{tree}_COPY")
-}
-
-/// The name of the environment variable that holds the `LD_LIBRARY_PATH` entries for a tree's
-/// executables.
-pub fn tree_libraries_variable(tree: &str) -> String {
-    format!("{tree}_LIBRARIES")
-}
-
-/// The name of the environment variable that says why the worker could not copy a tree, and uses
-/// its own files instead.
-pub fn tree_error_variable(tree: &str) -> String {
-    format!("{tree}_ERROR")
-}
 
 impl BatchOptions {
     /// The value of a variable in `env`.
@@ -109,28 +75,40 @@ impl BatchOptions {
             *option
         }
         match name {
-            ISOLATION => set(&mut self.isolation, parse_isolation(value)),
-            AFFINITY => set(&mut self.affinity, u64::from_str_radix(value, 16).ok()),
-            CACHE_STEP => set(&mut self.cache_step, parse_cache_step(value)),
-            PYTHON_TREE => set(&mut self.trees.python.id_and_fingerprints, Some(value.into())),
-            FILES_TREE => set(&mut self.trees.files.id_and_fingerprints, Some(value.into())),
-            PYTHON_TREE_LISTING => set(&mut self.trees.python.listing_blob, parse_listing(value)),
-            FILES_TREE_LISTING => set(&mut self.trees.files.listing_blob, parse_listing(value)),
-            LIBRARIES_TREE => {
+            ALLHANDS_ISOLATION => set(&mut self.isolation, parse_isolation(value)),
+            ALLHANDS_AFFINITY => set(&mut self.affinity, u64::from_str_radix(value, 16).ok()),
+            ALLHANDS_CACHE_STEP => set(&mut self.cache_step, parse_cache_step(value)),
+            ALLHANDS_PYTHON_TREE => {
+                set(&mut self.trees.python.id_and_fingerprints, Some(value.into()))
+            }
+            ALLHANDS_FILES_TREE => {
+                set(&mut self.trees.files.id_and_fingerprints, Some(value.into()))
+            }
+            ALLHANDS_PYTHON_TREE_LISTING => {
+                set(&mut self.trees.python.listing_blob, parse_listing(value))
+            }
+            ALLHANDS_FILES_TREE_LISTING => {
+                set(&mut self.trees.files.listing_blob, parse_listing(value))
+            }
+            ALLHANDS_LIBRARIES_TREE => {
                 set(&mut self.trees.libraries.id_and_fingerprints, Some(value.into()))
             }
-            LIBRARIES_TREE_LISTING => {
+            ALLHANDS_LIBRARIES_TREE_LISTING => {
                 set(&mut self.trees.libraries.listing_blob, parse_listing(value))
             }
-            GLIBC_TREE => set(&mut self.trees.glibc.id_and_fingerprints, Some(value.into())),
-            GLIBC_TREE_LISTING => set(&mut self.trees.glibc.listing_blob, parse_listing(value)),
-            OUTPUT_PATHS => set(&mut self.output_paths_hex, Some(value.into())),
-            MANY_THREADS => set_flag(&mut self.supports_many_threads, value),
-            SPECULATE => set_flag(&mut self.speculates, value),
-            REPLICAS => set(&mut self.replicas, value.parse().ok()),
-            RERUN => set_flag(&mut self.is_rerun, value),
-            DRIVER => set_flag(&mut self.is_driver, value),
-            FIRST_RUN => set(&mut self.first_run, value.parse().ok()),
+            ALLHANDS_GLIBC_TREE => {
+                set(&mut self.trees.glibc.id_and_fingerprints, Some(value.into()))
+            }
+            ALLHANDS_GLIBC_TREE_LISTING => {
+                set(&mut self.trees.glibc.listing_blob, parse_listing(value))
+            }
+            ALLHANDS_OUTPUT_PATHS => set(&mut self.output_paths_hex, Some(value.into())),
+            ALLHANDS_MANY_THREADS => set_flag(&mut self.supports_many_threads, value),
+            ALLHANDS_SPECULATE => set_flag(&mut self.speculates, value),
+            ALLHANDS_RESULT_REPLICAS => set(&mut self.replicas, value.parse().ok()),
+            ALLHANDS_RERUN => set_flag(&mut self.is_rerun, value),
+            ALLHANDS_DRIVER => set_flag(&mut self.is_driver, value),
+            ALLHANDS_FIRST_RUN => set(&mut self.first_run, value.parse().ok()),
             _ => false,
         }
     }
@@ -173,24 +151,24 @@ impl From<BatchOptions> for Variables {
         let Trees { python, files, libraries, glibc } = trees;
         let listing = |BlobRef { id, bytes }| format!("{id} {bytes}");
         let all = [
-            (ISOLATION, isolation.map(|isolation| isolation_text(isolation).into())),
-            (AFFINITY, affinity.map(|number| format!("{number:016x}"))),
-            (CACHE_STEP, cache_step.map(cache_step_text)),
-            (PYTHON_TREE, python.id_and_fingerprints),
-            (FILES_TREE, files.id_and_fingerprints),
-            (PYTHON_TREE_LISTING, python.listing_blob.map(listing)),
-            (FILES_TREE_LISTING, files.listing_blob.map(listing)),
-            (MANY_THREADS, supports_many_threads.then(|| "1".into())),
-            (SPECULATE, speculates.then(|| "1".into())),
-            (LIBRARIES_TREE, libraries.id_and_fingerprints),
-            (LIBRARIES_TREE_LISTING, libraries.listing_blob.map(listing)),
-            (OUTPUT_PATHS, output_paths_hex),
-            (REPLICAS, replicas.map(|count| format!("{count}"))),
-            (RERUN, is_rerun.then(|| "1".into())),
-            (FIRST_RUN, first_run.map(|task| format!("{task}"))),
-            (GLIBC_TREE, glibc.id_and_fingerprints),
-            (GLIBC_TREE_LISTING, glibc.listing_blob.map(listing)),
-            (DRIVER, is_driver.then(|| "1".into())),
+            (ALLHANDS_ISOLATION, isolation.map(|isolation| isolation_text(isolation).into())),
+            (ALLHANDS_AFFINITY, affinity.map(|number| format!("{number:016x}"))),
+            (ALLHANDS_CACHE_STEP, cache_step.map(cache_step_text)),
+            (ALLHANDS_PYTHON_TREE, python.id_and_fingerprints),
+            (ALLHANDS_FILES_TREE, files.id_and_fingerprints),
+            (ALLHANDS_PYTHON_TREE_LISTING, python.listing_blob.map(listing)),
+            (ALLHANDS_FILES_TREE_LISTING, files.listing_blob.map(listing)),
+            (ALLHANDS_MANY_THREADS, supports_many_threads.then(|| "1".into())),
+            (ALLHANDS_SPECULATE, speculates.then(|| "1".into())),
+            (ALLHANDS_LIBRARIES_TREE, libraries.id_and_fingerprints),
+            (ALLHANDS_LIBRARIES_TREE_LISTING, libraries.listing_blob.map(listing)),
+            (ALLHANDS_OUTPUT_PATHS, output_paths_hex),
+            (ALLHANDS_RESULT_REPLICAS, replicas.map(|count| format!("{count}"))),
+            (ALLHANDS_RERUN, is_rerun.then(|| "1".into())),
+            (ALLHANDS_FIRST_RUN, first_run.map(|task| format!("{task}"))),
+            (ALLHANDS_GLIBC_TREE, glibc.id_and_fingerprints),
+            (ALLHANDS_GLIBC_TREE_LISTING, glibc.listing_blob.map(listing)),
+            (ALLHANDS_DRIVER, is_driver.then(|| "1".into())),
         ];
         env.extend(
             all.into_iter()
@@ -201,7 +179,7 @@ impl From<BatchOptions> for Variables {
     }
 }
 
-/// Reads the value of [`ISOLATION`].
+/// Reads the value of [`ALLHANDS_ISOLATION`].
 pub fn parse_isolation(value: &str) -> Option<Isolation> {
     [Isolation::Job, Isolation::Task].into_iter().find(|one| isolation_text(*one) == value)
 }
@@ -316,8 +294,11 @@ mod tests {
 
     #[test]
     fn what_a_later_release_has_written_is_passed_on() {
-        let later =
-            variables(&[("ALLHANDS_NEW", "1"), (ISOLATION, "thread"), (CACHE_STEP, "store")]);
+        let later = variables(&[
+            ("ALLHANDS_NEW", "1"),
+            (ALLHANDS_ISOLATION, "thread"),
+            (ALLHANDS_CACHE_STEP, "store"),
+        ]);
         let options = BatchOptions::from(later.clone());
         assert_eq!(options, BatchOptions { env: later.clone(), ..BatchOptions::default() });
         assert_eq!(Variables::from(options), later);
@@ -325,7 +306,10 @@ mod tests {
 
     #[test]
     fn later_of_two_values_counts() {
-        let options = BatchOptions::from(variables(&[(ISOLATION, "task"), (ISOLATION, "job")]));
+        let options = BatchOptions::from(variables(&[
+            (ALLHANDS_ISOLATION, "task"),
+            (ALLHANDS_ISOLATION, "job"),
+        ]));
         assert_eq!(options.isolation, Some(Isolation::Job));
     }
 }

@@ -19,23 +19,6 @@ use crate::trust::Serial;
 /// The custom resource of a worker whose machine may be taken back. Drivers avoid such workers.
 pub const SPOT_RESOURCE: &str = "spot";
 
-/// Set by the worker of a driver to its encoded [`Credential`], in hexadecimal.
-pub const CREDENTIAL_VARIABLE: &str = "ALLHANDS_DRIVER_CREDENTIAL";
-
-/// A variable of a driver's call, which the leader hands to whoever collects its files.
-pub const COLLECTION_VARIABLE: &str = "ALLHANDS_DRIVER_COLLECTION";
-
-/// Set for a program to an id that all its starts share. By it, Python finds a `Memory` again that an
-/// earlier start has made.
-pub const ID_VARIABLE: &str = "ALLHANDS_DRIVER_ID";
-
-/// Set for a program to the absolute paths of its checkpoints, with `:` between them. Its tasks do
-/// not find them in a shared folder.
-pub const CHECKPOINTS_VARIABLE: &str = "ALLHANDS_DRIVER_CHECKPOINTS";
-
-/// Set for a program to a file, to which it appends each warning about files and a zero byte.
-pub const WARNINGS_VARIABLE: &str = "ALLHANDS_DRIVER_WARNINGS";
-
 /// The largest printout, and about the most that one [`OutputPage`] has.
 pub const PRINTOUT_BYTES_MAX: usize = 1 << 20;
 
@@ -45,10 +28,7 @@ pub const OUTPUT_BYTES_MAX: u64 = 64 << 20;
 /// How many printouts they keep. A driver sends ever fewer, and needs over a month for this many.
 pub const PRINTOUTS_MAX: usize = 1 << 18;
 
-/// A variable of a driver's call with the command that its owner has typed. It is only for display.
-pub const COMMAND_VARIABLE: &str = "ALLHANDS_DRIVER_COMMAND";
-
-/// A longer value of [`COMMAND_VARIABLE`] is shortened, since the replicated state holds it.
+/// A longer value of `ALLHANDS_DRIVER_COMMAND` is shortened, since the replicated state holds it.
 pub const COMMAND_BYTES_MAX: usize = 4096;
 
 /// What a driver's certificate is good for: its job, while it is that job's latest.
@@ -125,7 +105,7 @@ pub struct OutputPage {
     /// Where the job's files go, as in
     /// [`BatchOptions::output_paths_hex`](crate::options::BatchOptions::output_paths_hex).
     pub output_paths_hex: Option<String>,
-    /// The value of [`COLLECTION_VARIABLE`].
+    /// The value of `ALLHANDS_DRIVER_COLLECTION`.
     pub collection: Option<String>,
 }
 

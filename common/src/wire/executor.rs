@@ -58,14 +58,6 @@ pub const OLDEST_WORKER_VERSION: u16 = 13;
 /// not follow the releases.
 pub const OLDEST_EXECUTOR_VERSION: u16 = 10;
 
-/// The environment variable that tells an executor where its worker is: `PID:PATH`, the worker's
-/// process id and socket. It applies only to a process whose parent has that id.
-pub const SOCKET_VARIABLE: &str = "ALLHANDS_EXECUTOR";
-
-/// The environment variable that names the directory of the worker's store. A worker that sets it
-/// accepts a read-only file from there in a [`BlobRequest::Deposit`].
-pub const STORE_VARIABLE: &str = "ALLHANDS_EXECUTOR_STORE";
-
 /// Length of a frame's header.
 pub const HEADER_BYTES: usize = 8;
 
@@ -297,7 +289,8 @@ pub enum BlobRequest {
     /// Asks for a descriptor from which bytes `start..end` of `content` can be mapped.
     Borrow { content: Content, start: u64, end: u64 },
     /// Hands over an array or a large result in a sealed memory file, or in a file of the
-    /// [store](STORE_VARIABLE). Its descriptor follows that of the reply socket.
+    /// [store](allhands_variables::ALLHANDS_EXECUTOR_STORE). Its descriptor follows that of the
+    /// reply socket.
     Deposit {
         /// The task that returned it.
         task: StartedTaskRef,

@@ -22,9 +22,6 @@ pub const FIELDS_MAX: usize = 16;
 /// Most notes in one message. With lines of maximum length, they fill half a message.
 pub const NOTES_MAX: usize = 128;
 
-/// The environment variable that says whether a program echoes what its tasks print.
-pub const ECHO_VARIABLE: &str = "ALLHANDS_ECHO";
-
 /// The field that marks a line as printed by a task. Its value is `stdout` or `stderr`.
 pub const PRINTED_FIELD: &str = "printed";
 

@@ -15,10 +15,6 @@ use super::driver::OutputPage;
 use crate::blob::BlobRef;
 use crate::time::ClusterTime;
 
-/// A variable of a driver's call, which says when and what to save. Without it, or on a worker of
-/// 0.1.4, the program's files are the outputs of that call.
-pub const SAVES_VARIABLE: &str = "ALLHANDS_DRIVER_SAVES";
-
 /// How long a cancelled program has between SIGTERM and SIGKILL by default.
 pub const GRACE_MS: u64 = 30_000;
 

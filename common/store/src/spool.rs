@@ -23,9 +23,6 @@ use allhands_common::id::{BatchId, JobId};
 use crate::frames::{self, Frame};
 use crate::scratch::Directory;
 
-/// The environment variable that tells an executor the directory of its cluster's cache.
-pub const CACHE_VARIABLE: &str = "ALLHANDS_EXECUTOR_CACHE";
-
 /// How long an executor appends to one file before it starts the next. The executor keeps its last
 /// two files, which gives the cache time to write a file's results before the file is removed. A
 /// cache that is further behind drops results anyway.

@@ -107,7 +107,7 @@ def original_path(path: str) -> str:
 
 def _describing_variables(packages: list[str]) -> dict[str, str]:
     activation = {ACTIVATION_VARIABLE: _conda_activation()} if is_conda() else {}
-    return {f"{PYTHON_TREE_VARIABLE}_PATH": _search_path(packages)} | activation
+    return {"ALLHANDS_PYTHON_TREE_PATH": _search_path(packages)} | activation
 
 
 def _data_file_mtimes(package: str) -> dict[str, int]:

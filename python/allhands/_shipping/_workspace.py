@@ -21,13 +21,13 @@ from pathlib import Path
 from typing import Any
 
 from allhands import _native
-from allhands._shipping._environment import ACTIVATION_VARIABLE, PYTHON_TREE_VARIABLE, is_conda
+from allhands._shipping._environment import ACTIVATION_VARIABLE, is_conda
 
 #: The path prefix of the relocated Python environment, or "" if it has its original paths.
-PYTHON_ROOT = os.environ.get(f"{PYTHON_TREE_VARIABLE}_ROOT", "")
+PYTHON_ROOT = os.environ.get("ALLHANDS_PYTHON_TREE_ROOT", "")
 
 #: Whether this process runs in a copy of the program's Python environment, relocated or not.
-IS_COPY = bool(PYTHON_ROOT or os.environ.get(f"{PYTHON_TREE_VARIABLE}_COPY"))
+IS_COPY = bool(PYTHON_ROOT or os.environ.get("ALLHANDS_PYTHON_TREE_COPY"))
 
 #: The path prefix of the program's relocated files, or "". `enter` sets this variable and the next
 #: two.
@@ -57,7 +57,7 @@ def activate() -> None:
     if is_conda():
         os.environ.setdefault("CONDA_PREFIX", sys.base_prefix)
     # The root variable is unset if the worker uses its own Python instead of the program's.
-    if ACTIVATION_VARIABLE in os.environ and f"{PYTHON_TREE_VARIABLE}_ROOT" in os.environ:
+    if ACTIVATION_VARIABLE in os.environ and "ALLHANDS_PYTHON_TREE_ROOT" in os.environ:
         prefix, variables = json.loads(os.environ[ACTIVATION_VARIABLE])
         for name, value in variables.items():
             os.environ.setdefault(name, value.replace(prefix, PYTHON_ROOT + prefix))
@@ -220,7 +220,7 @@ def make_copies_writable() -> None:
 
 def warn_of_own_python() -> None:
     """Warn once if tasks use the worker's own Python, whose packages may differ."""
-    if cause := os.environ.pop(f"{PYTHON_TREE_VARIABLE}_ERROR", None):
+    if cause := os.environ.pop("ALLHANDS_PYTHON_TREE_ERROR", None):
         text = (
             f"tasks use the worker's own {sys.executable} and packages, not the program's: {cause}"
         )
@@ -233,7 +233,7 @@ def _hide_libraries() -> None:
     This removes those from `LD_LIBRARY_PATH`, which the loader has read at the start. Where the
     worker relocates or has too old a glibc, `sys.executable` becomes a script that adds them back.
     """
-    ours = os.environ.get(f"{PYTHON_TREE_VARIABLE}_LIBRARIES")
+    ours = os.environ.get("ALLHANDS_PYTHON_TREE_LIBRARIES")
     both = os.environ.get("LD_LIBRARY_PATH", "")
     if loader := os.environ.get("ALLHANDS_LOADER"):
         _wrap_interpreter(loader, "--library-path", os.environ["ALLHANDS_LOADER_PATH"])

@@ -5,7 +5,9 @@ use std::fs;
 use std::path::Path;
 
 use allhands::prelude::*;
-use allhands_common::wire::driver::{CHECKPOINTS_VARIABLE, ID_VARIABLE, WARNINGS_VARIABLE};
+use allhands_variables::{
+    ALLHANDS_DRIVER_CHECKPOINTS, ALLHANDS_DRIVER_ID, ALLHANDS_DRIVER_WARNINGS,
+};
 
 use crate::laptop::{AS_PROGRAM, Program, Project, with_both_kinds_of_workers};
 use crate::reuse::Reused;
@@ -32,8 +34,11 @@ fn run_as_driver(
     let warnings = own.path().join("warnings");
     let checkpoints = ["ckpt", "train.log"].map(|name| project.directory.join(name));
     let mut command = project.command(program);
-    command.env(CHECKPOINTS_VARIABLE, std::env::join_paths(checkpoints).unwrap());
-    command.env(ID_VARIABLE, "1").env(WARNINGS_VARIABLE, &warnings).env("PWD", &project.directory);
+    command.env(ALLHANDS_DRIVER_CHECKPOINTS, std::env::join_paths(checkpoints).unwrap());
+    command
+        .env(ALLHANDS_DRIVER_ID, "1")
+        .env(ALLHANDS_DRIVER_WARNINGS, &warnings)
+        .env("PWD", &project.directory);
     command.env("ALLHANDS_CACHE", own.path()).env("ALLHANDS_SHARE", &project.directory);
     let (code, out, errors) = run(command.envs(variables.iter().copied()));
     assert_eq!(code, Some(0), "{out}{errors}");

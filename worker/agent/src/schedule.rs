@@ -6,11 +6,11 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, ExecutorId};
-use allhands_common::options::environment::{FOLDER_TIME, INPUTS_DIGEST, TEMPLATE_IMPORTS};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_common::resources::{Resources, is_saving_after};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{RangeEnd, WorkerBatch};
+use allhands_variables::{ALLHANDS_FOLDER_TIME, ALLHANDS_GIVEN, ALLHANDS_TEMPLATE_IMPORTS};
 
 use super::executors::{Executor, ExecutorKind};
 use super::holdings::{Attempt, Piece};
@@ -229,11 +229,11 @@ impl Agent {
         // Sort the environment variables so that kinds compare equal: nested calls list the same
         // variables in another order.
         options.env.sort_by(|(one, _), (other, _)| one.cmp(other));
-        options.env.retain(|(name, _)| name != TEMPLATE_IMPORTS);
+        options.env.retain(|(name, _)| name != ALLHANDS_TEMPLATE_IMPORTS);
         // These differ between versions, and executors take them from each batch.
         if options.has_versioned_files() {
             options.trees.files.id_and_fingerprints = None;
-            options.env.retain(|(name, _)| name != INPUTS_DIGEST && name != FOLDER_TIME);
+            options.env.retain(|(name, _)| name != ALLHANDS_GIVEN && name != ALLHANDS_FOLDER_TIME);
         }
         let kind = ExecutorKind {
             program: shared.program.id,
@@ -296,8 +296,11 @@ impl Agent {
         let first_job = shared.job;
         let mut options = kind.options.clone();
         options.trees.files = shared.spec.options.trees.files.clone();
-        let imports = shared.spec.options.env_value(TEMPLATE_IMPORTS).filter(|it| !it.is_empty());
-        options.env.extend(imports.map(|imports| (TEMPLATE_IMPORTS.into(), imports.into())));
+        let imports =
+            shared.spec.options.env_value(ALLHANDS_TEMPLATE_IMPORTS).filter(|it| !it.is_empty());
+        options
+            .env
+            .extend(imports.map(|imports| (ALLHANDS_TEMPLATE_IMPORTS.into(), imports.into())));
         if !self.has_room_for_executors() && !options.is_driver {
             // If no executor can be stopped, the limit may be exceeded in two cases: blocked tasks
             // may be waiting for this piece, or a slowly starting executor has lent its slots.

@@ -10,26 +10,18 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{self, Path, PathBuf};
 use std::sync::{LazyLock, Once};
 
-use allhands_common::options::environment::{
-    DIRECTORY_FINGERPRINT, LIBRARY_PATH, LOG_LEVEL, SUBPROCESS_LIBRARY_PATH, WORKING_DIRECTORY,
-    WORKING_DIRECTORY_HEX,
-};
-use allhands_common::options::variables::{
-    FILES_TREE, LIBRARIES_TREE, tree_libraries_variable, tree_root_variable,
-};
-use allhands_common::wire::note::ECHO_VARIABLE;
 use allhands_os::env_snapshot::{self, SnapshotId};
 use allhands_os::{command_line, hex, variables};
 use allhands_store::tree::stamp;
+use allhands_variables::{
+    ALLHANDS_COMMAND_LIBRARIES, ALLHANDS_DIRECTORY, ALLHANDS_DIRECTORY_HEX,
+    ALLHANDS_DIRECTORY_STAMP, ALLHANDS_ECHO, ALLHANDS_FILES_TREE_ROOT,
+    ALLHANDS_LIBRARIES_TREE_LIBRARIES, ALLHANDS_LIBRARY_PATH, ALLHANDS_LOG, ALLHANDS_MOMENT,
+    ALLHANDS_OBSERVE, ALLHANDS_STACK,
+};
 use rustix::process::{Resource, getrlimit};
 
 use crate::logging;
-
-/// The environment variable with the stack size of the program's main thread, in bytes.
-const STACK_VARIABLE: &str = "ALLHANDS_STACK";
-
-/// The user sets this environment variable to `0` to keep executors from observing the C library.
-const OBSERVE_VARIABLE: &str = "ALLHANDS_OBSERVE";
 
 /// The stack size in bytes if `ulimit -s` is unlimited. Only the part that is used takes memory.
 const UNLIMITED_STACK_BYTES: usize = 64 << 20;
@@ -37,7 +29,7 @@ const UNLIMITED_STACK_BYTES: usize = 64 << 20;
 /// Environment variables that are always forwarded from the program. Others may hold secrets, so
 /// they are forwarded only if the program sets or lists them.
 const FORWARDED_VARIABLES: [&str; 18] = [
-    OBSERVE_VARIABLE,
+    ALLHANDS_OBSERVE,
     "LANG",
     "LANGUAGE",
     "LC_ADDRESS",
@@ -84,7 +76,7 @@ fn time_zone_of(link: &Path) -> Option<String> {
 /// that a recursion that works in `main` works in a task.
 pub(crate) fn stack_bytes() -> usize {
     let setting =
-        [STACK_VARIABLE, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
+        [ALLHANDS_STACK, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
     setting.into_iter().flatten().fold(*MAIN_STACK_BYTES, usize::max)
 }
 
@@ -95,31 +87,30 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
     if crate::is_executor() {
         return Vec::new();
     }
-    let log = logging::encode_filter().map(|filter| (LOG_LEVEL, filter));
+    let log = logging::encode_filter().map(|filter| (ALLHANDS_LOG, filter));
     let mut all: Vec<(&str, String)> = log.into_iter().collect();
     if is_remote {
         if let Ok(path) = std::env::current_dir() {
             all.push(match path.to_str() {
-                Some(text) => (WORKING_DIRECTORY, text.to_owned()),
-                None => (WORKING_DIRECTORY_HEX, hex::encode(path.as_os_str().as_bytes())),
+                Some(text) => (ALLHANDS_DIRECTORY, text.to_owned()),
+                None => (ALLHANDS_DIRECTORY_HEX, hex::encode(path.as_os_str().as_bytes())),
             });
-            all.push((DIRECTORY_FINGERPRINT, stamp::for_path(&path)));
+            all.push((ALLHANDS_DIRECTORY_STAMP, stamp::for_path(&path)));
         }
-        all.push((ECHO_VARIABLE, std::env::var(ECHO_VARIABLE).unwrap_or_else(|_| "1".into())));
-        all.extend(INITIAL_LIBRARY_PATH.clone().map(|directories| (LIBRARY_PATH, directories)));
+        all.push((ALLHANDS_ECHO, std::env::var(ALLHANDS_ECHO).unwrap_or_else(|_| "1".into())));
+        all.extend(
+            INITIAL_LIBRARY_PATH.clone().map(|directories| (ALLHANDS_LIBRARY_PATH, directories)),
+        );
         all.extend(
             FORWARDED_VARIABLES.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))),
         );
         if std::env::var_os("TZ").is_none() {
             all.extend(TIME_ZONE.clone().map(|zone| ("TZ", zone)));
         }
-        all.push((STACK_VARIABLE, MAIN_STACK_BYTES.to_string()));
+        all.push((ALLHANDS_STACK, MAIN_STACK_BYTES.to_string()));
         all.extend(command_line::environment_variable());
     } else {
-        all.extend(
-            SnapshotId::capture()
-                .map(|now| (env_snapshot::SNAPSHOT_ID_VARIABLE, now.to_env_value())),
-        );
+        all.extend(SnapshotId::capture().map(|now| (ALLHANDS_MOMENT, now.to_env_value())));
     }
     let all = all.into_iter().map(|(name, value)| (name.to_owned(), value));
     // An interpreter sends its changed variables with each call instead.
@@ -148,19 +139,19 @@ fn assigned_variables() -> impl Iterator<Item = (String, String)> {
 
 /// Whether this executor was started by a worker of a real cluster.
 pub fn is_remote() -> bool {
-    std::env::var_os(STACK_VARIABLE).is_some()
+    std::env::var_os(ALLHANDS_STACK).is_some()
 }
 
 /// Whether this executor may [observe](allhands_os::observe) the C library.
 pub(crate) fn may_observe() -> bool {
-    std::env::var_os(OBSERVE_VARIABLE).is_none_or(|value| value != "0")
+    std::env::var_os(ALLHANDS_OBSERVE).is_none_or(|value| value != "0")
 }
 
 /// The working directory of the program that this executor serves, if that is on another machine.
 pub(crate) fn program_directory() -> Option<PathBuf> {
     let in_hex =
-        || hex::decode(&std::env::var(WORKING_DIRECTORY_HEX).ok()?).map(OsString::from_vec);
-    std::env::var_os(WORKING_DIRECTORY).or_else(in_hex).map(PathBuf::from)
+        || hex::decode(&std::env::var(ALLHANDS_DIRECTORY_HEX).ok()?).map(OsString::from_vec);
+    std::env::var_os(ALLHANDS_DIRECTORY).or_else(in_hex).map(PathBuf::from)
 }
 
 /// Removes the program's copies of system libraries from `LD_LIBRARY_PATH`, so that commands
@@ -168,9 +159,9 @@ pub(crate) fn program_directory() -> Option<PathBuf> {
 /// already read the path.
 pub(crate) fn hide_shipped_libraries() {
     let variable = |name: &str| std::env::var(name).ok();
-    let ours = variable(&tree_libraries_variable(LIBRARIES_TREE)).filter(|ours| !ours.is_empty());
+    let ours = variable(ALLHANDS_LIBRARIES_TREE_LIBRARIES).filter(|ours| !ours.is_empty());
     if let (Some(ours), Some(kept), Some(all)) =
-        (ours, variable(SUBPROCESS_LIBRARY_PATH), variable("LD_LIBRARY_PATH"))
+        (ours, variable(ALLHANDS_COMMAND_LIBRARIES), variable("LD_LIBRARY_PATH"))
         && let Some(theirs) = all.strip_prefix(&ours)
     {
         let all = format!("{kept}{theirs}");
@@ -182,7 +173,7 @@ pub(crate) fn hide_shipped_libraries() {
 pub fn install() {
     hide_shipped_libraries();
     if let Some(directory) = program_directory() {
-        let mut path = std::env::var_os(tree_root_variable(FILES_TREE)).unwrap_or_default();
+        let mut path = std::env::var_os(ALLHANDS_FILES_TREE_ROOT).unwrap_or_default();
         path.push(directory);
         // A failure is ignored, because tasks that use no files can run in any directory.
         _ = std::env::set_current_dir(path);

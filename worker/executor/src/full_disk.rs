@@ -9,8 +9,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use allhands_common::failure::Cause;
-use allhands_common::options::environment::WORKSPACE;
-use allhands_common::wire::executor::STORE_VARIABLE;
+use allhands_variables::{ALLHANDS_EXECUTOR_STORE, ALLHANDS_WORKSPACE};
 use rustix::fs::{stat, statvfs};
 use rustix::process::geteuid;
 
@@ -52,7 +51,7 @@ impl Directory {
 
 /// Finds the worker's directories, before a task can change the variables that name them.
 pub(crate) fn find_directories() {
-    let variables = [WORKSPACE, STORE_VARIABLE, "TMPDIR"];
+    let variables = [ALLHANDS_WORKSPACE, ALLHANDS_EXECUTOR_STORE, "TMPDIR"];
     DIRECTORIES
         .get_or_init(|| variables.into_iter().filter_map(Directory::from_variable).collect());
 }

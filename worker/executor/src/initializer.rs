@@ -21,13 +21,11 @@ use allhands_common::function::FunctionName;
 use allhands_common::id::BatchId;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_os::hex;
+use allhands_variables::ALLHANDS_INITIALIZER;
 use bytes::Bytes;
 
 use crate::program::{self, CallStatus, Codec};
 use crate::{last_error, panics, workspace};
-
-/// The environment variable that describes the initializer function and its arguments.
-pub(crate) const INITIALIZER_VARIABLE: &str = "ALLHANDS_INITIALIZER";
 
 /// The result of the initializer's last run, and the batch that it ran for. Other tasks wait for
 /// this lock while it runs.
@@ -55,7 +53,7 @@ pub fn encode_variable(
         Arguments::Stored(blob) => format!("@{}", hex::encode(&blob.to_bytes())),
     };
     (
-        INITIALIZER_VARIABLE.into(),
+        ALLHANDS_INITIALIZER.into(),
         format!("{scope} {} {} {arguments} {label}", name.module, name.offset),
     )
 }
@@ -63,7 +61,7 @@ pub fn encode_variable(
 /// Whether a task's calls inherit this environment variable. Calls made by an initializer do not
 /// inherit the initializer, because they would wait for it to finish.
 pub(crate) fn is_inherited(variable: &str) -> bool {
-    variable != INITIALIZER_VARIABLE || !IS_RUNNING.load(Ordering::SeqCst)
+    variable != ALLHANDS_INITIALIZER || !IS_RUNNING.load(Ordering::SeqCst)
 }
 
 /// Runs the initializer that the variable's `value` describes, unless it has succeeded, or has
@@ -103,7 +101,7 @@ fn call(module: &str, offset: &str, arguments: &str) -> Result<(), String> {
         }
     }
     let damaged =
-        || format!("the variable {INITIALIZER_VARIABLE} is damaged: leave it to allhands");
+        || format!("the variable {ALLHANDS_INITIALIZER} is damaged: leave it to allhands");
     let (module, offset) = module.parse().ok().zip(offset.parse().ok()).ok_or_else(damaged)?;
     let function = program::find(FunctionName { module, offset })?.entry_point();
     let bytes = hex::decode(arguments.trim_start_matches('@')).ok_or_else(damaged)?;

@@ -53,8 +53,9 @@ use std::os::fd::RawFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_common::wire::executor::{EXIT_CANNOT_RUN, EXIT_LINK_FAILED, SOCKET_VARIABLE};
+use allhands_common::wire::executor::{EXIT_CANNOT_RUN, EXIT_LINK_FAILED};
 use allhands_os::{command_line, open_files, stack};
+use allhands_variables::ALLHANDS_EXECUTOR;
 use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
@@ -172,7 +173,7 @@ pub fn exit_if_uninitialized_executor() {
 /// The worker's pid and socket, if a worker started this process as an executor. Processes that a
 /// task starts inherit the variable, so it counts only in direct children of that worker.
 fn parent_worker() -> Option<(Pid, PathBuf)> {
-    let value = std::env::var(SOCKET_VARIABLE).ok()?;
+    let value = std::env::var(ALLHANDS_EXECUTOR).ok()?;
     let (worker, socket) = value.split_once(':')?;
     let worker = Pid::from_raw(worker.parse().ok()?)?;
     if rustix::process::getppid() == Some(worker) {

@@ -8,13 +8,14 @@ use std::path::Path;
 use allhands_calls::arrays::blob_socket;
 use allhands_common::id::WorkerId;
 use allhands_common::options::Isolation;
-use allhands_common::options::variables::{self, ISOLATION};
+use allhands_common::options::variables::{self};
 use allhands_common::wire::executor::{
     FromExecutor, HEADER_BYTES, OLDEST_WORKER_VERSION, ToExecutor, VERSION, read_frame,
     read_header, write_frame,
 };
 use allhands_os::cell::Cell;
 use allhands_os::fd_passing;
+use allhands_variables::ALLHANDS_ISOLATION;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::net::sockopt::set_socket_send_buffer_size;
@@ -79,7 +80,7 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     }
     blob_socket::set_socket(blob_fd);
     let isolation =
-        std::env::var(ISOLATION).ok().and_then(|value| variables::parse_isolation(&value));
+        std::env::var(ALLHANDS_ISOLATION).ok().and_then(|value| variables::parse_isolation(&value));
     let is_exclusive = isolation == Some(Isolation::Task);
     Ok(Link { reader, writer, cell, worker, lanes, is_exclusive })
 }

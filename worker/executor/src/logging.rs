@@ -14,8 +14,8 @@ mod subscriber;
 use std::io::{self, Write};
 
 use allhands_calls::event::{Callsite, Event};
-use allhands_common::options::environment::LOG_LEVEL;
 use allhands_common::wire::note::Level;
+use allhands_variables::ALLHANDS_LOG;
 use log::{Log, Metadata, Record};
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::NoSubscriber;
@@ -38,7 +38,7 @@ pub(crate) fn encode_filter() -> Option<String> {
 }
 
 fn filter() -> String {
-    std::env::var(LOG_LEVEL).unwrap_or_default()
+    std::env::var(ALLHANDS_LOG).unwrap_or_default()
 }
 
 pub(crate) fn install_logger() {

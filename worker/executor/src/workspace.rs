@@ -49,11 +49,9 @@ use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::environment::{
-    COPIED_FILES_LIST, FOLDER_TIME, MOUNT_HOLDER, MOUNT_SETUP_DIRECTORY, MOUNTED_FILES_LIST,
-    PRIVATE_DIRECTORIES_LIST, RELOCATION_REASON, SHARED_PATHS, UMASK, WORKER_FILES_LIST, WORKSPACE,
+    COPIED_FILES_LIST, MOUNTED_FILES_LIST, PRIVATE_DIRECTORIES_LIST, WORKER_FILES_LIST,
     WORKSPACE_ROOT,
 };
-use allhands_common::options::variables::{DRIVER, FILES_TREE, OUTPUT_PATHS, tree_copy_variable};
 use allhands_common::segment::Segment;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::wire::executor::StartedTaskRef;
@@ -62,6 +60,11 @@ use allhands_os::observe::repair::{self, Failed};
 use allhands_os::observe::{self, Call, PATH_BYTES_MAX, unobserved};
 use allhands_os::{hex, view};
 use allhands_store::tree::under_root;
+use allhands_variables::{
+    ALLHANDS_DRIVER, ALLHANDS_FILES_TREE, ALLHANDS_FILES_TREE_COPY, ALLHANDS_FOLDER_TIME,
+    ALLHANDS_MOUNT_HOLDER, ALLHANDS_OUTPUT_PATHS, ALLHANDS_RELOCATES, ALLHANDS_SHARED_PATHS,
+    ALLHANDS_UMASK, ALLHANDS_VIEW, ALLHANDS_WORKSPACE,
+};
 use rustix::fs::Mode;
 
 use crate::call_batch::CallBatch;
@@ -132,8 +135,7 @@ pub(crate) struct Warning {
 /// # Errors
 /// The same as those of [`view::enter`].
 pub fn enter_view() -> io::Result<()> {
-    std::env::var_os(MOUNT_SETUP_DIRECTORY)
-        .map_or(Ok(()), |directory| view::enter(directory.as_ref()))
+    std::env::var_os(ALLHANDS_VIEW).map_or(Ok(()), |directory| view::enter(directory.as_ref()))
 }
 
 /// Opens the workspace of this executor, if it is on a real cluster.
@@ -146,21 +148,22 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     else {
         return Ok(());
     };
-    let outputs = hex::decode_paths(&std::env::var(OUTPUT_PATHS).unwrap_or_default());
-    let workspace_dir = std::env::var_os(WORKSPACE)
+    let outputs = hex::decode_paths(&std::env::var(ALLHANDS_OUTPUT_PATHS).unwrap_or_default());
+    let workspace_dir = std::env::var_os(ALLHANDS_WORKSPACE)
         .filter(|workspace_dir| !workspace_dir.is_empty())
         .map(PathBuf::from);
     let list =
         |name| workspace_dir.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
     let private = list(PRIVATE_DIRECTORIES_LIST)?;
     let copies = list(COPIED_FILES_LIST)?;
-    let shared =
-        SortedSet::from_iter(hex::decode_paths(&std::env::var(SHARED_PATHS).unwrap_or_default()));
-    let tree = std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
+    let shared = SortedSet::from_iter(hex::decode_paths(
+        &std::env::var(ALLHANDS_SHARED_PATHS).unwrap_or_default(),
+    ));
+    let tree = std::env::var_os(ALLHANDS_FILES_TREE_COPY).filter(|tree| !tree.is_empty());
     let is_in_tree = |path: &&PathBuf| {
         tree.as_ref().is_some_and(|tree| under_root(tree.as_ref(), path).exists())
     };
-    let mounted = if std::env::var_os(MOUNT_HOLDER).is_some() {
+    let mounted = if std::env::var_os(ALLHANDS_MOUNT_HOLDER).is_some() {
         list(MOUNTED_FILES_LIST)?
     } else {
         Vec::new()
@@ -178,7 +181,7 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let owners =
         owners.into_iter().flat_map(|(all, owner)| all.into_iter().map(move |it| (it, owner)));
     let root = workspace_dir.map(|it| it.join(WORKSPACE_ROOT));
-    let relocation_reason = std::env::var(RELOCATION_REASON).ok();
+    let relocation_reason = std::env::var(ALLHANDS_RELOCATES).ok();
     let folder = FolderLink::connect()?;
     let layout = Layout {
         root,
@@ -186,14 +189,15 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
         has_shipped_files,
         inputs,
         shared,
-        is_driver: std::env::var_os(DRIVER).is_some(),
+        is_driver: std::env::var_os(ALLHANDS_DRIVER).is_some(),
         folder,
         outputs,
         relocation_reason,
         bytecode_prefix: bytecode::prefix(),
     };
     // The modes of new files are then those that they would have on the program's machine.
-    let umask = std::env::var(UMASK).ok().and_then(|octal| u32::from_str_radix(&octal, 8).ok());
+    let umask =
+        std::env::var(ALLHANDS_UMASK).ok().and_then(|octal| u32::from_str_radix(&octal, 8).ok());
     if let Some(umask) = umask.filter(|_| layout.root.is_some()) {
         rustix::process::umask(Mode::from_raw_mode(umask & 0o077));
     }
@@ -427,7 +431,7 @@ impl Workspace {
     /// Shows the program's folder as it was when the call with the variables `env` was made.
     pub(crate) fn show_folder(&self, env: &[(String, String)]) -> Result<VersionGuard, Cause> {
         let layout = &self.layout;
-        let stamp = env.iter().rfind(|(name, _)| name == FILES_TREE);
+        let stamp = env.iter().rfind(|(name, _)| name == ALLHANDS_FILES_TREE);
         let version = stamp.and_then(|(_, stamp)| folder::version_of(stamp));
         let Some((link, version)) = layout.folder.as_ref().zip(version) else {
             return Ok(VersionGuard::default());
@@ -491,7 +495,7 @@ impl Workspace {
     /// Starts to track the files of a task. `task` is the id of its first run.
     pub(crate) fn begin_task(&self, task: TaskId, sources: FileSources, env: &[(String, String)]) {
         if let Some(outputs) = &self.outputs {
-            let time = env.iter().rfind(|(name, _)| name == FOLDER_TIME);
+            let time = env.iter().rfind(|(name, _)| name == ALLHANDS_FOLDER_TIME);
             let time = time.and_then(|(_, it)| it.parse().ok());
             let time = time.map(|it| SystemTime::UNIX_EPOCH + Duration::from_nanos(it));
             self.updates.clear();

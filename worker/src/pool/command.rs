@@ -10,14 +10,15 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use allhands_agent::SpawnParams;
-use allhands_common::options::environment::MOUNT_SETUP_DIRECTORY;
 use allhands_common::options::variables::Variables;
-use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
 use allhands_common::wire::measurement::PathMode;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::{account, env_snapshot, open_files, view};
 use allhands_store::scratch::Directory;
-use allhands_store::spool;
+use allhands_variables::{
+    ALLHANDS_EXECUTOR, ALLHANDS_EXECUTOR_CACHE, ALLHANDS_EXECUTOR_STORE, ALLHANDS_START_SECONDS,
+    ALLHANDS_VIEW,
+};
 
 use super::{PoolConfig, gpus};
 use crate::directories;
@@ -45,18 +46,14 @@ pub const THREAD_VARIABLES: [&str; 10] = [
 /// How long a program may take from its start to `init()`.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The environment variable with which a program overrides the start timeout, in seconds. A script
-/// may have to install its dependencies first.
-const START_TIMEOUT_VARIABLE: &str = "ALLHANDS_START_SECONDS";
-
 /// How long this executor may take to reach `init()`.
 pub(super) fn start_timeout(spawn: &SpawnParams) -> Duration {
     let seconds =
-        spawn.options.env_value(START_TIMEOUT_VARIABLE).and_then(|it| it.parse::<u16>().ok());
+        spawn.options.env_value(ALLHANDS_START_SECONDS).and_then(|it| it.parse::<u16>().ok());
     seconds.map_or(START_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
 }
 
-/// The value of [`SOCKET_VARIABLE`] for the executor that is to connect to `socket`.
+/// The value of [`ALLHANDS_EXECUTOR`] for the executor that is to connect to `socket`.
 fn socket_variable_value(socket: &Path) -> OsString {
     let mut announced = OsString::from(format!("{}:", std::process::id()));
     announced.push(socket);
@@ -166,7 +163,7 @@ impl PoolConfig {
                         command.env_clear().envs(variables.iter().cloned());
                     }
                 }
-                command.envs(own.cache.iter().map(|cache| (spool::CACHE_VARIABLE, cache)));
+                command.envs(own.cache.iter().map(|cache| (ALLHANDS_EXECUTOR_CACHE, cache)));
                 command
             }
             Launch::Daemon(daemon) => daemon.command(spawn, tmpdir)?,
@@ -191,8 +188,8 @@ impl PoolConfig {
             .envs(tmpdir.map(|tmpdir| ("TMPDIR", tmpdir)))
             .envs(Variables::from(spawn.options.clone()))
             .envs(workspace.variables().iter().cloned())
-            .env(SOCKET_VARIABLE, socket_variable_value(socket))
-            .env(STORE_VARIABLE, self.blobs.dir())
+            .env(ALLHANDS_EXECUTOR, socket_variable_value(socket))
+            .env(ALLHANDS_EXECUTOR_STORE, self.blobs.dir())
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -234,7 +231,7 @@ impl DaemonLaunch {
             command
                 .arg(helper::SUBCOMMAND)
                 .env_clear()
-                .env(MOUNT_SETUP_DIRECTORY, &directory)
+                .env(ALLHANDS_VIEW, &directory)
                 .current_dir("/");
             if let Some(user) = self.users.least_privileged() {
                 account::run_as(&mut command, user);

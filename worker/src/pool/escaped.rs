@@ -9,15 +9,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use allhands_common::sorted::SortedSet;
-use allhands_common::wire::executor::SOCKET_VARIABLE;
 use allhands_os::proc::{self, Stat};
+use allhands_variables::ALLHANDS_EXECUTOR;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 
 /// Kills all descendants of the executor that had `socket`.
 pub(super) fn kill_descendants(socket: &Path) {
     // The variable has the form `NAME=PID:PATH`. The process id is ignored, since it may be the
     // worker's or a template's.
-    let [name, path] = [[SOCKET_VARIABLE.as_bytes(), b"="], [b":", socket.as_os_str().as_bytes()]];
+    let [name, path] =
+        [[ALLHANDS_EXECUTOR.as_bytes(), b"="], [b":", socket.as_os_str().as_bytes()]];
     let name = name.concat();
     let path = path.concat();
     let is_mark = |variable: &[u8]| variable.starts_with(&name) && variable.ends_with(&path);

@@ -14,6 +14,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::{self, StartedTaskRef, ToExecutor};
 use allhands_os::cell::CellError;
+use allhands_variables::ALLHANDS_COMMANDS;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
@@ -22,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 use super::blob_socket::LentFiles;
 use super::escaped;
 use super::outbox::Outbox;
-use crate::helper::COMMANDS_VARIABLE;
 
 /// The shared state of one executor.
 #[derive(Debug)]
@@ -123,7 +123,7 @@ impl ExecutorHandle {
             once_blocked: RefCell::default(),
             lent_files: LentFiles::default(),
             stack_file: Mutex::default(),
-            is_muted: spawn.options.env_value(COMMANDS_VARIABLE).is_some().into(),
+            is_muted: spawn.options.env_value(ALLHANDS_COMMANDS).is_some().into(),
             has_history,
             is_driver: spawn.options.is_driver,
             last_sequence: Cell::default(),

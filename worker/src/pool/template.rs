@@ -1,5 +1,6 @@
 //! Forks executors from a *template*: an interpreter process that has loaded allhands' task runner,
-//! and the packages of [`TEMPLATE_IMPORTS`]. Its forks share those, and need not import them.
+//! and the packages of [`ALLHANDS_TEMPLATE_IMPORTS`]. Its forks share those, and need not import
+//! them.
 //!
 //! The template gets a socket as its standard input. Before each import, it sends the package's
 //! number as an `i32`, and then 0 when it is ready. If forks cannot share a package, it sends the
@@ -24,10 +25,12 @@ use std::time::Duration;
 use allhands_agent::SpawnParams;
 use allhands_common::id::{ExecutorId, JobId};
 use allhands_common::options::BatchOptions;
-use allhands_common::options::environment::TEMPLATE_IMPORTS;
 use allhands_common::options::variables::Variables;
 use allhands_os::fd_passing;
 use allhands_os::proc::Stat;
+use allhands_variables::{
+    ALLHANDS_TEMPLATE, ALLHANDS_TEMPLATE_IMPORTS, ALLHANDS_TEMPLATE_LEFT_OUT,
+};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -38,17 +41,8 @@ use super::spawner::Spawner;
 use super::{Launch, escaped};
 use crate::workspace::Workspace;
 
-/// The environment variable by which a program says that it can act as a template. Its value is a
-/// comma-separated list of the variables that the program reads only after the fork. Executors that
-/// differ only in those variables share a template. In the template itself, the worker sets the
-/// value to `serve`.
-const TEMPLATE_VARIABLE: &str = "ALLHANDS_TEMPLATE";
-
 /// How long a template that is ready may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Tells a template the numbers of the packages that it must not import.
-const LEFT_OUT_VARIABLE: &str = "ALLHANDS_TEMPLATE_LEFT_OUT";
 
 /// Each start repeats the imports before the package that has failed. After this many, executors
 /// start without a template.
@@ -121,7 +115,7 @@ impl Templates {
         spawn: &SpawnParams,
         launch: &Launch,
     ) -> Option<TemplateRef> {
-        spawn.options.env_value(TEMPLATE_VARIABLE)?;
+        spawn.options.env_value(ALLHANDS_TEMPLATE)?;
         // An embedded executor inherits from the program, which is worth more than a quick start.
         if !has_packages(spawn) && matches!(launch, Launch::Embedded(_)) {
             return None;
@@ -146,12 +140,12 @@ impl Templates {
 }
 
 pub(super) fn has_packages(spawn: &SpawnParams) -> bool {
-    spawn.options.env_value(TEMPLATE_IMPORTS).is_some()
+    spawn.options.env_value(ALLHANDS_TEMPLATE_IMPORTS).is_some()
 }
 
 /// Returns the start parameters that an executor shares with its template.
 pub(super) fn template_params(spawn: &SpawnParams) -> SpawnParams {
-    let list = spawn.options.env_value(TEMPLATE_VARIABLE).unwrap_or_default();
+    let list = spawn.options.env_value(ALLHANDS_TEMPLATE).unwrap_or_default();
     let mut options = BatchOptions { affinity: None, ..spawn.options.clone() };
     options.env.retain(|(name, _)| !list.split(',').any(|own| own == name));
     SpawnParams { executor: ExecutorId(0), options, ..spawn.clone() }
@@ -274,8 +268,8 @@ impl TemplateProcess {
         let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
         let numbers: Vec<_> = left_out.iter().map(i32::to_string).collect();
         command
-            .env(TEMPLATE_VARIABLE, "serve")
-            .env(LEFT_OUT_VARIABLE, numbers.join(" "))
+            .env(ALLHANDS_TEMPLATE, "serve")
+            .env(ALLHANDS_TEMPLATE_LEFT_OUT, numbers.join(" "))
             .stdin(theirs)
             .stdout(Stdio::null())
             .stderr(Stdio::null());

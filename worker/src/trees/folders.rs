@@ -7,11 +7,11 @@ use std::sync::{Arc, Weak};
 
 use allhands_agent::SpawnParams;
 use allhands_common::id::JobId;
-use allhands_common::options::environment::SHARED_PATHS;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::measurement::PathMode;
 use allhands_store::folder::{Entry, FolderId, split_tree_id, tree_id};
 use allhands_store::tree::stamp::{self, User};
+use allhands_variables::ALLHANDS_SHARED_PATHS;
 use tokio::sync::Mutex;
 
 use super::download::Download;
@@ -97,7 +97,7 @@ impl Trees {
         let is_input = |(_, entry): &(_, Entry)| {
             matches!(entry, Entry::File(_) | Entry::Directory { is_whole: true, .. })
         };
-        let has_inputs = spawn.options.env_value(SHARED_PATHS).is_some()
+        let has_inputs = spawn.options.env_value(ALLHANDS_SHARED_PATHS).is_some()
             || folder.outline(version).iter().any(is_input);
         let mounter = self.folders.mounter.as_ref();
         if let Some(mounter) =

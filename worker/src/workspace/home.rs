@@ -19,7 +19,7 @@ use super::requirements::Requirements;
 const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 
 /// Reads [the paths that the program has in its
-/// home](allhands_common::options::environment::HOME_PATHS). Returns the place of each in `home`,
+/// home](allhands_variables::ALLHANDS_HOME_PATHS). Returns the place of each in `home`,
 /// and its real path.
 pub(super) fn aliases(home: &Path, paths: &[PathBuf]) -> Vec<(PathBuf, PathBuf)> {
     paths.as_chunks().0.iter().map(|[relative, real]| (home.join(relative), real.clone())).collect()

@@ -4,10 +4,11 @@ use std::io::{self, stdin};
 use std::path::Path;
 
 use allhands_common::net::random;
+use allhands_variables::ALLHANDS_WORKER_NAME;
 use anyhow::{Context, ensure};
 use clap::error::ErrorKind;
 
-use crate::args::{ScaleArgs, WORKER_NAME_VARIABLE};
+use crate::args::ScaleArgs;
 use crate::invocation::Invocation;
 use crate::launch::cloud::boot::BootScripts;
 use crate::launch::cloud::fleet::{Fleet, take_flag};
@@ -70,7 +71,7 @@ pub(super) fn show_console(fleet: &Fleet, name: &str) {
 /// The start command. It reads the machine's boot script from standard input.
 pub(crate) fn create_worker(dir: &Path) -> anyhow::Result<()> {
     let (fleet, _) = load_fleet(dir)?.context("the cluster has been deleted")?;
-    let name = std::env::var(WORKER_NAME_VARIABLE).context("only `allhands scale` runs this")?;
+    let name = std::env::var(ALLHANDS_WORKER_NAME).context("only `allhands scale` runs this")?;
     let script = io::read_to_string(stdin())?;
     let order = Order { name: &name, boot_script: &script, ..fleet.order(fleet.worker_lifetime()) };
     // Each order is for one machine, so chance spreads them over the types.

@@ -14,12 +14,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use allhands_authority::ISSUER_FILES;
-use allhands_common::net::host_port::{
-    self, ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY, CLUSTER_VARIABLE,
-};
+use allhands_common::net::host_port::{self, ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY};
 use allhands_common::net::identity::Identity;
 use allhands_common::net::random;
 use allhands_common::net::tunnel::GATEWAYS_FILE;
+use allhands_variables::ALLHANDS_CLUSTER;
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
@@ -108,7 +107,7 @@ impl SavedCluster {
 
 impl ClusterDirArgs {
     pub(super) fn path(&self) -> anyhow::Result<PathBuf> {
-        let exported = std::env::var_os(CLUSTER_VARIABLE).map(PathBuf::from);
+        let exported = std::env::var_os(ALLHANDS_CLUSTER).map(PathBuf::from);
         if let Some(dir) =
             self.dir.clone().or_else(|| exported.filter(|dir| ClusterDir::exists_at(dir)))
         {

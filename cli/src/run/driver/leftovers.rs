@@ -7,12 +7,12 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use allhands_common::options::environment::{WORKSPACE, WORKSPACE_ROOT};
-use allhands_common::options::variables::OUTPUT_PATHS;
+use allhands_common::options::environment::WORKSPACE_ROOT;
 use allhands_os::hex;
 use allhands_os::observe::unobserved;
 use allhands_store::folder::ORIGINALS_DIRECTORY;
 use allhands_store::tree::under_root;
+use allhands_variables::{ALLHANDS_OUTPUT_PATHS, ALLHANDS_WORKSPACE};
 
 /// What the outputs have that cannot travel.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ pub(super) struct Leftovers {
 
 /// The directory that stands for `/`, unless the program uses the user's folder itself.
 pub(super) fn workspace_root() -> Option<PathBuf> {
-    let workspace = std::env::var_os(WORKSPACE).filter(|it| !it.is_empty())?;
+    let workspace = std::env::var_os(ALLHANDS_WORKSPACE).filter(|it| !it.is_empty())?;
     Some(Path::new(&workspace).join(WORKSPACE_ROOT))
 }
 
@@ -33,7 +33,9 @@ impl Leftovers {
     pub(super) fn find() -> Self {
         let mut found = Self::default();
         if let Some(root) = workspace_root() {
-            for output in hex::decode_paths(&std::env::var(OUTPUT_PATHS).unwrap_or_default()) {
+            for output in
+                hex::decode_paths(&std::env::var(ALLHANDS_OUTPUT_PATHS).unwrap_or_default())
+            {
                 unobserved(|| found.walk(&root, output));
             }
         }

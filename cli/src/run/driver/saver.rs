@@ -11,11 +11,11 @@ use allhands::interpreter::workspace::driver::{ChangedPath, changed_paths, is_di
 use allhands_calls::arrays::blob_socket::room_in_store;
 use allhands_calls::outputs::save::{Checkpoints, Index};
 use allhands_common::chain::chain;
-use allhands_common::options::environment::WORKSPACE;
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::saves::{Orders, ProgramEnd, Save, SaveReport};
 use allhands_os::proc;
 use allhands_store::scratch::usable_bytes;
+use allhands_variables::ALLHANDS_WORKSPACE;
 use anyhow::ensure;
 use bytesize::ByteSize;
 use humantime::format_duration;
@@ -38,7 +38,7 @@ const UNKEPT_TIME_MAX: Duration = Duration::from_secs(30);
 /// How long workers get to free the blobs of the previous save.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);
 
-/// The value of [`SAVES_VARIABLE`](allhands_common::wire::saves::SAVES_VARIABLE), and so a format
+/// The value of `ALLHANDS_DRIVER_SAVES`, and so a format
 /// on disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::run) struct SaveSettings {
@@ -312,7 +312,8 @@ fn open_files() -> OpenFiles {
 
 /// While the program runs, a save leaves half of the store and of the disk to it and to tasks.
 fn spare_bytes() -> u64 {
-    let disk = std::env::var_os(WORKSPACE).and_then(|path| usable_bytes(path.as_ref()).ok());
+    let disk =
+        std::env::var_os(ALLHANDS_WORKSPACE).and_then(|path| usable_bytes(path.as_ref()).ok());
     room_in_store().min(disk.unwrap_or(u64::MAX)) / 2
 }
 

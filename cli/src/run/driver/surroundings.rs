@@ -7,35 +7,32 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use allhands_common::net::host_port::{CLUSTER_VARIABLE, IDENTITY_VARIABLE};
-use allhands_common::options::variables::{
-    FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, tree_root_variable,
-};
-use allhands_common::wire::driver::CHECKPOINTS_VARIABLE;
-use allhands_common::wire::executor::SOCKET_VARIABLE;
-use allhands_originals::COPY_VARIABLE;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_store::tree::under_root;
+use allhands_variables::{
+    ALLHANDS_CACHE, ALLHANDS_CLUSTER, ALLHANDS_DRIVER_CHECKPOINTS, ALLHANDS_DRIVER_ENVIRONMENT,
+    ALLHANDS_DRIVER_IN_COPY, ALLHANDS_DRIVER_INTERPRETER, ALLHANDS_DRIVER_TOOLS,
+    ALLHANDS_ENVIRONMENTS, ALLHANDS_EXECUTOR, ALLHANDS_FILES, ALLHANDS_FILES_TREE_ROOT,
+    ALLHANDS_IDENTITY, ALLHANDS_LIBRARIES_TREE_ROOT, ALLHANDS_OUTPUTS, ALLHANDS_PYTHON_TREE_ROOT,
+    ALLHANDS_SHARE, ALLHANDS_STACK, ALLHANDS_START_SECONDS, PREFIX,
+};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::leftovers::workspace_root;
 use super::{Executable, Launch};
-use crate::tools::{ALLHANDS, CommandVariables, INHERITANCE_VARIABLE};
-
-/// Python's start script sets this to its interpreter.
-const INTERPRETER_VARIABLE: &str = "ALLHANDS_DRIVER_INTERPRETER";
+use crate::tools::{ALLHANDS, CommandVariables};
 
 /// Of our own variables, those that the program gets from the start script.
 const KEPT: [&str; 4] = [
-    "ALLHANDS_DRIVER_ENVIRONMENT",
-    "ALLHANDS_ENVIRONMENTS",
-    "ALLHANDS_START_SECONDS",
-    INHERITANCE_VARIABLE,
+    ALLHANDS_DRIVER_ENVIRONMENT,
+    ALLHANDS_ENVIRONMENTS,
+    ALLHANDS_START_SECONDS,
+    ALLHANDS_DRIVER_TOOLS,
 ];
 
 /// The settings that list paths.
 const PATH_LISTS: [&str; 5] =
-    ["ALLHANDS_SHARE", "ALLHANDS_FILES", "ALLHANDS_OUTPUTS", CHECKPOINTS_VARIABLE, "PYTHONPATH"];
+    [ALLHANDS_SHARE, ALLHANDS_FILES, ALLHANDS_OUTPUTS, ALLHANDS_DRIVER_CHECKPOINTS, "PYTHONPATH"];
 
 /// `variables` are those of the start script and the tools.
 pub(super) fn command(
@@ -51,11 +48,12 @@ pub(super) fn command(
                 *script = on_worker(script.as_ref()).into();
             }
             Command::new(
-                variables.get(OsStr::new(INTERPRETER_VARIABLE)).cloned().unwrap_or_default(),
+                variables.get(OsStr::new(ALLHANDS_DRIVER_INTERPRETER)).cloned().unwrap_or_default(),
             )
         }
         Executable::Sent { path, typed } => {
-            let mut command = Command::new(under_root(&root_of(LIBRARIES_TREE), path));
+            let mut command =
+                Command::new(under_root(&root_of(ALLHANDS_LIBRARIES_TREE_ROOT), path));
             command.arg0(typed);
             command
         }
@@ -67,29 +65,30 @@ pub(super) fn command(
         }
         Executable::OfWorker(name) => Command::new(name),
     };
-    if variables.contains_key(OsStr::new(INTERPRETER_VARIABLE)) {
+    if variables.contains_key(OsStr::new(ALLHANDS_DRIVER_INTERPRETER)) {
         // Through a pipe, Python would print only every few thousand bytes.
         variables.insert("PYTHONUNBUFFERED".into(), "1".into());
     }
     variables.retain(|name, _| {
-        !name.as_bytes().starts_with(b"ALLHANDS_") || KEPT.iter().any(|kept| name == kept)
+        !name.as_bytes().starts_with(PREFIX.as_bytes()) || KEPT.iter().any(|kept| name == kept)
     });
     command.args(arguments).env_clear().envs(variables);
     for (name, value) in settings {
         let is_path_list = PATH_LISTS.contains(&name.as_str());
         command.env(name, if is_path_list { list_on_worker(value) } else { value.clone() });
     }
-    command.env(CLUSTER_VARIABLE, coordinators).env(IDENTITY_VARIABLE, identity);
+    command.env(ALLHANDS_CLUSTER, coordinators).env(ALLHANDS_IDENTITY, identity);
     command.envs(std::env::current_dir().map(|directory| ("PWD", directory)));
     // The worker finds escaped processes by the socket's path. Without the worker's id before it,
     // no program takes itself for an executor.
-    if let Some((_, socket)) = std::env::var(SOCKET_VARIABLE).unwrap_or_default().split_once(':') {
-        command.env(SOCKET_VARIABLE, format!("driver:{socket}"));
+    if let Some((_, socket)) = std::env::var(ALLHANDS_EXECUTOR).unwrap_or_default().split_once(':')
+    {
+        command.env(ALLHANDS_EXECUTOR, format!("driver:{socket}"));
     }
     // Each start has a new copy of the folder, to which the records of an earlier one do not apply.
     if workspace_root().is_some() {
-        command.env("ALLHANDS_CACHE", identity.with_file_name("cache"));
-        command.env(COPY_VARIABLE, "1");
+        command.env(ALLHANDS_CACHE, identity.with_file_name("cache"));
+        command.env(ALLHANDS_DRIVER_IN_COPY, "1");
     }
     raise_stack_limit();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -97,8 +96,8 @@ pub(super) fn command(
 }
 
 /// The directory that stands for `/` in a tree.
-fn root_of(tree: &str) -> PathBuf {
-    let root = std::env::var_os(tree_root_variable(tree)).filter(|root| !root.is_empty());
+fn root_of(variable: &str) -> PathBuf {
+    let root = std::env::var_os(variable).filter(|root| !root.is_empty());
     root.map_or_else(|| "/".into(), PathBuf::from)
 }
 
@@ -107,8 +106,8 @@ fn on_worker(path: &Path) -> PathBuf {
     if path.is_relative() {
         return path.into();
     }
-    let in_environment = under_root(&root_of(PYTHON_TREE), path);
-    let named = under_root(&root_of(FILES_TREE), path);
+    let in_environment = under_root(&root_of(ALLHANDS_PYTHON_TREE_ROOT), path);
+    let named = under_root(&root_of(ALLHANDS_FILES_TREE_ROOT), path);
     if !named.exists() && in_environment.exists() { in_environment } else { named }
 }
 
@@ -132,7 +131,7 @@ fn list_on_worker(list: &OsStr) -> OsString {
 /// Lets the program recurse as deeply as on the user's machine, as far as the worker allows.
 fn raise_stack_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Stack);
-    let wanted = std::env::var("ALLHANDS_STACK").ok().and_then(|bytes| bytes.parse::<u64>().ok());
+    let wanted = std::env::var(ALLHANDS_STACK).ok().and_then(|bytes| bytes.parse::<u64>().ok());
     if let Some((wanted, current)) = wanted.zip(current) {
         let current = Some(wanted.min(maximum.unwrap_or(wanted)).max(current));
         _ = setrlimit(Resource::Stack, Rlimit { current, maximum });

@@ -15,13 +15,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use allhands_common::codec;
 use allhands_common::id::JobId;
-use allhands_common::net::host_port::{HISTORY_VARIABLE, history_directory};
+use allhands_common::net::host_port::history_directory;
 use allhands_common::net::spawn::spawn_local;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::history::{Details, Summary};
 use allhands_common::wire::report::{Exit, Report};
 use allhands_server::{Recorder, Requester, ServerHandle};
 use allhands_store::frames::{self, DETAILS, INTERIM_SUMMARY, REPORT, SOCKET, SUMMARY};
+use allhands_variables::ALLHANDS_HISTORY;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
@@ -67,7 +68,7 @@ impl History {
     /// Starts the writer thread. Returns `None` if the user has disabled the history, or if the
     /// thread cannot be started.
     pub(super) fn start(socket: PathBuf) -> Option<Self> {
-        if std::env::var_os(HISTORY_VARIABLE).is_some_and(|value| value == "0") {
+        if std::env::var_os(ALLHANDS_HISTORY).is_some_and(|value| value == "0") {
             return None;
         }
         let directory = history_directory();

@@ -3,8 +3,8 @@
 //! Within the lease, the leader says whether lines were left out. After it, the program has a new
 //! session, and nobody can tell it what the old job has printed or will print.
 
-use allhands_common::wire::note::ECHO_VARIABLE;
 use allhands_protocol::Action;
+use allhands_variables::ALLHANDS_ECHO;
 
 use super::Shell;
 use crate::notice::notice;
@@ -17,7 +17,7 @@ impl Shell {
             return;
         }
         let has_calls = !self.batches.is_empty() || self.session.count_running() > 0;
-        let is_muted = std::env::var_os(ECHO_VARIABLE).is_some_and(|it| it.is_empty() || it == "0");
+        let is_muted = std::env::var_os(ALLHANDS_ECHO).is_some_and(|it| it.is_empty() || it == "0");
         if has_calls
             && !is_muted
             && let Some(job) = self.session.detached_job.id()

@@ -10,11 +10,12 @@ use allhands_calls::outputs::placement::Placements;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::hash_map::{HashMap, HashSet};
 use allhands_common::id::{BatchId, SessionId, TaskId};
-use allhands_common::options::environment::{DETACHED_SUFFIX, SESSION};
+use allhands_common::options::environment::DETACHED_SUFFIX;
 use allhands_common::outputs::rows_with_files;
 use allhands_common::wire::note::{LOOKUPS_FIELD, Note, TaskMessage, WARNING_TOPIC_FIELD};
 use allhands_os::hex;
 use allhands_protocol::{Event, JobKind};
+use allhands_variables::ALLHANDS_SESSION;
 
 use super::{ActiveBatch, Shell};
 use crate::data_plane::trees::{SharedVersion, scan_time, stored_outputs};
@@ -25,8 +26,8 @@ use crate::warnings::Warnings;
 /// The loop's handle on the thread that writes outputs.
 #[derive(Debug)]
 pub(super) struct OutputWriter {
-    /// The value of the environment variable [`SESSION`], which identifies this session to its
-    /// tasks.
+    /// The value of the environment variable [`ALLHANDS_SESSION`], which identifies this session to
+    /// its tasks.
     session_tag: String,
     /// The channel to the writer thread, or `None` until that thread is first needed.
     commands: Option<Sender<WriterCommand>>,
@@ -99,12 +100,14 @@ impl Shell {
             let pipelines = &mut self.output_writer.pipelines;
             match &mut self.events[at] {
                 Event::OpenBatch { batch, spec, keeps_outcomes, .. } => {
-                    // A resubmitted batch already has the [`SESSION`] environment variable.
-                    if spec.options.env_value(SESSION).is_none() {
+                    // A resubmitted batch already has the [`ALLHANDS_SESSION`] environment
+                    // variable.
+                    if spec.options.env_value(ALLHANDS_SESSION).is_none() {
                         let spec = Arc::make_mut(spec);
-                        spec.options
-                            .env
-                            .push((SESSION.into(), self.output_writer.session_tag.clone()));
+                        spec.options.env.push((
+                            ALLHANDS_SESSION.into(),
+                            self.output_writer.session_tag.clone(),
+                        ));
                         spec.isolate_tasks_if_outputs();
                     }
                     let Some(outputs) = spec.options.output_paths_hex.clone() else { continue };

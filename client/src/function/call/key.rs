@@ -3,10 +3,10 @@
 //! argument whose canonical form loses information.
 
 use allhands_common::caching::CacheKey;
-use allhands_common::options::environment::INPUTS_DIGEST;
 use allhands_common::sorted::SortedMap;
 use allhands_executor as executor;
 use allhands_session::data_plane::trees::{Check, NamedPaths, resolved};
+use allhands_variables::ALLHANDS_GIVEN;
 
 use super::{EncodeArguments, argument_error};
 use crate::function::entry::Entry;
@@ -20,7 +20,7 @@ pub(crate) struct InputsDigest(blake3::Hash);
 
 /// In a task, the digest that it inherits from its caller.
 pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
-    executor::tasks::call_variable(INPUTS_DIGEST)?.parse().ok().map(InputsDigest)
+    executor::tasks::call_variable(ALLHANDS_GIVEN)?.parse().ok().map(InputsDigest)
 }
 
 impl InputsDigest {
@@ -64,7 +64,7 @@ impl InputsDigest {
 
     /// The environment variable that passes this digest on to calls made by tasks.
     pub(crate) fn env_variable(&self) -> (String, String) {
-        (INPUTS_DIGEST.to_owned(), self.0.to_string())
+        (ALLHANDS_GIVEN.to_owned(), self.0.to_string())
     }
 
     pub(super) fn mix_into(&self, key: CacheKey) -> CacheKey {

@@ -18,13 +18,14 @@ use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::wire::executor::{
-    BLOB_REQUEST_BYTES_MAX, BlobReply, BlobRequest, RELEASE_MAPPED_BLOBS, STORE_VARIABLE,
-    StartedTaskRef, WRITERS_MAX,
+    BLOB_REQUEST_BYTES_MAX, BlobReply, BlobRequest, RELEASE_MAPPED_BLOBS, StartedTaskRef,
+    WRITERS_MAX,
 };
 use allhands_os::fd_passing;
 use allhands_os::own_threads;
 use allhands_store::map::FileRange;
 use allhands_store::pieces::PiecesWriter;
+use allhands_variables::ALLHANDS_EXECUTOR_STORE;
 use rustix::fs::{
     FallocateFlags, MemfdFlags, Mode, OFlags, SealFlags, fallocate, fcntl_add_seals, memfd_create,
 };
@@ -277,7 +278,7 @@ impl BlobStream {
 /// only the worker can free space.
 fn write_store_file(pieces: &[&[u8]]) -> Option<OwnedFd> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-    let store = std::env::var_os(STORE_VARIABLE)?;
+    let store = std::env::var_os(ALLHANDS_EXECUTOR_STORE)?;
     let mut file = File::from(rustix::fs::open(store, flags, Mode::RUSR).ok()?);
     let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
     let stat = file.metadata().ok()?;

@@ -18,12 +18,12 @@ use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::id::ClusterId;
 use allhands_common::limit::SESSION_PINS_MAX;
-use allhands_common::net::host_port::CLUSTER_VARIABLE;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::KeepRequest;
 use allhands_store::blobs::Blob;
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map, PrivateMap, install_sigbus_handler};
+use allhands_variables::ALLHANDS_CLUSTER;
 
 use super::cache::{self, LastUsed};
 use super::transport::{BlobOfferGuard, BlobPinner, RemoteBlob};
@@ -423,7 +423,7 @@ pub fn note_remote_session() {
 
 fn handles_may_leave_machine() -> bool {
     static IS_CLUSTER_CONFIGURED: LazyLock<bool> =
-        LazyLock::new(|| std::env::var_os(CLUSTER_VARIABLE).is_some());
+        LazyLock::new(|| std::env::var_os(ALLHANDS_CLUSTER).is_some());
     HAS_REMOTE_SESSION.load(Ordering::Relaxed) || *IS_CLUSTER_CONFIGURED
 }
 

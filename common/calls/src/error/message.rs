@@ -4,6 +4,7 @@ use std::fmt;
 
 use allhands_common::limit::JOB_BLOBS_MAX;
 use allhands_common::wire::client::Placement;
+use allhands_variables::{ALLHANDS_CLUSTER, ALLHANDS_IDENTITY};
 
 use super::{Kind, may_connect_later};
 use crate::language::rust_or_python;
@@ -72,10 +73,10 @@ impl fmt::Display for Kind {
             ),
             Self::Identity { directory } => write!(
                 f,
-                "cannot use the identity in {directory} (set by ALLHANDS_IDENTITY, \
-                 ALLHANDS_CLUSTER or Cluster::connect)"
+                "cannot use the identity in {directory} (set by {ALLHANDS_IDENTITY}, \
+                 {ALLHANDS_CLUSTER} or Cluster::connect)"
             ),
-            Self::Environment { cause } => write!(f, "ALLHANDS_CLUSTER is set, but {cause}"),
+            Self::Environment { cause } => write!(f, "{ALLHANDS_CLUSTER} is set, but {cause}"),
             Self::NotInitialised => f.write_str(
                 "allhands::init() was not called: put #[allhands::main] on main, or call \
                  allhands::init() first in it. In tests use #[allhands::test] in place of #[test]",
@@ -165,7 +166,7 @@ impl fmt::Display for Kind {
                 "this `Execution` handle belongs to cluster {cluster}, but this process is \
                  connected to another one: connect to that cluster ({}) before the handle is \
                  deserialized",
-                rust_or_python("`Cluster::connect`, or ALLHANDS_CLUSTER", "ALLHANDS_CLUSTER")
+                rust_or_python("`Cluster::connect`, or ALLHANDS_CLUSTER", ALLHANDS_CLUSTER)
             ),
             Self::NoSession { others: false, .. } => write!(
                 f,

@@ -4,11 +4,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use allhands_common::net::host_port::{HISTORY_VARIABLE, history_directory};
+use allhands_common::net::host_port::history_directory;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse, ProgramDetails};
 use allhands_common::wire::history::Summary;
 use allhands_history::formatting::{count, headline, short_name};
 use allhands_history::progress::exit_text;
+use allhands_variables::{ALLHANDS_CLUSTER, ALLHANDS_HISTORY};
 use axum::Extension;
 use axum::extract::{Query, State};
 use maud::{Markup, html};
@@ -92,11 +93,11 @@ pub(super) async fn page(
         @if site.observer().is_none() {
             p.quiet {
                 "Programs that you run without a cluster store this history, including some task arguments, in "
-                code { (history_directory().display()) } ". " code { (HISTORY_VARIABLE) "=0" } " turns that off."
+                code { (history_directory().display()) } ". " code { (ALLHANDS_HISTORY) "=0" } " turns that off."
             }
         }
         @if jobs.is_empty() {
-            p.quiet { @if q.is_empty() && site.observer().is_none() { "No jobs yet." } @else if q.is_empty() { "No jobs yet. Run a program with " code { "ALLHANDS_CLUSTER" } " set." } @else { "No job matches." } }
+            p.quiet { @if q.is_empty() && site.observer().is_none() { "No jobs yet." } @else if q.is_empty() { "No jobs yet. Run a program with " code { (ALLHANDS_CLUSTER) } " set." } @else { "No job matches." } }
         } @else {
             (wrapping_table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! {
                 @for job in &jobs { (row(job, programs.get(&job.job))) }

@@ -13,12 +13,12 @@ use allhands_common::time::ClusterTime;
 use allhands_common::wire::admin::AdminResponse;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::driver::{
-    COLLECTION_VARIABLE, Credential, DriverReport, Grant, OutputPage, PRINTOUT_BYTES_MAX, Phase,
-    Restart, Scope,
+    Credential, DriverReport, Grant, OutputPage, PRINTOUT_BYTES_MAX, Phase, Restart, Scope,
 };
 use allhands_common::wire::saves::ProgramPage;
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Command, Driver, DriverChange, Explanation, TaskEnd};
+use allhands_variables::ALLHANDS_DRIVER_COLLECTION;
 use tokio::sync::oneshot;
 
 use super::Shell;
@@ -305,7 +305,9 @@ impl Shell {
             end: output.end(),
             phase: self.phase_of(driver),
             output_paths_hex: options.and_then(|it| it.output_paths_hex.clone()),
-            collection: options.and_then(|it| it.env_value(COLLECTION_VARIABLE)).map(Into::into),
+            collection: options
+                .and_then(|it| it.env_value(ALLHANDS_DRIVER_COLLECTION))
+                .map(Into::into),
         })
     }
 

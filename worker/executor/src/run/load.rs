@@ -14,7 +14,6 @@ use allhands_common::failure::Cause;
 use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::lineage::first_run_of;
-use allhands_common::options::variables::{FIRST_RUN, OUTPUT_PATHS};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RUN_AGAIN, Segment,
@@ -24,6 +23,9 @@ use allhands_common::sorted::SortedMap;
 use allhands_common::wire::executor::{self, FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
 use allhands_store::spool;
+use allhands_variables::{
+    ALLHANDS_EXECUTOR_CACHE, ALLHANDS_FIRST_RUN, ALLHANDS_INITIALIZER, ALLHANDS_OUTPUT_PATHS,
+};
 use bytes::Bytes;
 
 use super::call::{self, AttemptIdentity, Completion, Functions};
@@ -67,7 +69,7 @@ pub(super) struct Batch {
 
 impl Batch {
     pub(super) fn new(common: executor::BatchData) -> Self {
-        let cache = std::env::var_os(spool::CACHE_VARIABLE).filter(|_| !common.keeps_outcomes);
+        let cache = std::env::var_os(ALLHANDS_EXECUTOR_CACHE).filter(|_| !common.keeps_outcomes);
         let spool = cache.and_then(|cache| spool::Writer::for_batch(cache.as_ref(), common.batch));
         Self {
             spool: spool.map(Mutex::new),
@@ -153,7 +155,7 @@ impl Load {
         let mut segments = Vec::with_capacity(load.segments.len());
         let mut end = 0;
         let mut file_sources = HashMap::default();
-        let has_outputs = batch.env.iter().any(|(name, _)| name == OUTPUT_PATHS);
+        let has_outputs = batch.env.iter().any(|(name, _)| name == ALLHANDS_OUTPUT_PATHS);
         for segment in load.segments {
             let mut segment = Segment::parse(segment.bytes).map_err(io::Error::other)?;
             let start = end;
@@ -200,7 +202,7 @@ impl Load {
 
     /// The id that the task at `place` had when it first ran. It differs only in a rerun.
     pub(super) fn first_run(&self, place: u32) -> TaskId {
-        let start = self.env().iter().rfind(|(name, _)| name == FIRST_RUN);
+        let start = self.env().iter().rfind(|(name, _)| name == ALLHANDS_FIRST_RUN);
         first_run_of(self.task(place), start.and_then(|(_, task)| task.parse().ok()))
     }
 
@@ -558,14 +560,12 @@ impl Load {
         current: &CurrentTask,
         executor: &Arc<Executor>,
     ) -> Option<Box<Cause>> {
-        let failed = self
-            .env()
-            .iter()
-            .rfind(|(name, _)| name == initializer::INITIALIZER_VARIABLE)
-            .and_then(|(_, value)| {
+        let failed = self.env().iter().rfind(|(name, _)| name == ALLHANDS_INITIALIZER).and_then(
+            |(_, value)| {
                 current
                     .run_without_timeout(executor, || initializer::run(value, self.batch.id).err())
-            });
+            },
+        );
         last_error::set_should_format(self.should_format_errors());
         if failed.is_none() {
             logging::install_subscriber();

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use allhands_calls::lookups::{Kind, Lookup};
 use allhands_common::hash_map::HashSet;
-use allhands_common::options::variables::{
-    LIBRARIES_TREE, PYTHON_TREE, tree_error_variable, tree_root_variable,
-};
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_os::loaded;
 use allhands_store::tree::under_root;
+use allhands_variables::{
+    ALLHANDS_LIBRARIES_TREE_ERROR, ALLHANDS_LIBRARIES_TREE_ROOT, ALLHANDS_PYTHON_TREE_ROOT,
+};
 
 use super::{CACHE_DIRECTORIES, Layout, TaskEnd, Warning};
 
@@ -225,7 +225,7 @@ impl StrayScanner {
     /// too.
     fn check_libraries(&mut self, layout: &Layout, warnings: &mut Vec<Warning>) {
         if self.last_scan.is_none()
-            && let Ok(cause) = std::env::var(tree_error_variable(LIBRARIES_TREE))
+            && let Ok(cause) = std::env::var(ALLHANDS_LIBRARIES_TREE_ERROR)
         {
             let text =
                 format!("tasks use the worker's own shared libraries, not the program's: {cause}");
@@ -236,8 +236,7 @@ impl StrayScanner {
         let new = all
             .get(std::mem::replace(&mut self.libraries_checked, all.len())..)
             .unwrap_or_default();
-        let roots =
-            [PYTHON_TREE, LIBRARIES_TREE].map(|tree| std::env::var_os(tree_root_variable(tree)));
+        let roots = [ALLHANDS_PYTHON_TREE_ROOT, ALLHANDS_LIBRARIES_TREE_ROOT].map(std::env::var_os);
         for root in roots.into_iter().flatten().filter(|root| !root.is_empty()) {
             let is_other = |path: &&PathBuf| {
                 let copy = fs::read(under_root(root.as_ref(), path));

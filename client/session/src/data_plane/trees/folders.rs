@@ -17,9 +17,6 @@ use allhands_common::limit::CLIENT_LEASE_MS;
 use allhands_common::net::host_port::run_logs_directory;
 use allhands_common::net::random;
 use allhands_common::options::BatchOptions;
-use allhands_common::options::environment::{
-    DIRECTORY_REMOVAL_COUNT, FOLDER_EPOCH, FOLDER_TIME, HOME_PATHS, SHARED_PATHS, UMASK,
-};
 use allhands_common::policy::BatchSpec;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_originals::finish_interrupted_in;
@@ -30,6 +27,10 @@ use allhands_store::folder::{
     Check, Contents, Entry, FolderId, Roots, Tracker, split_tree_id, tree_id,
 };
 use allhands_store::tree::{self, Kind, Selection, scan, stamp};
+use allhands_variables::{
+    ALLHANDS_CACHE, ALLHANDS_FOLDER_EPOCH, ALLHANDS_FOLDER_TIME, ALLHANDS_HOME_PATHS,
+    ALLHANDS_REMOVALS, ALLHANDS_SHARED_PATHS, ALLHANDS_UMASK,
+};
 
 use super::late_files::LateFileWarning;
 use crate::notice::notice;
@@ -183,9 +184,11 @@ impl NamedPaths {
         let version = tracker.update(check).map_err(to_error)?;
         folder.scan_times().insert(version, started_at);
         let epoch = format!("{} {}", hex::encode(&folder.id), tracker.epoch());
-        options.env.push((FOLDER_EPOCH.into(), epoch));
+        options.env.push((ALLHANDS_FOLDER_EPOCH.into(), epoch));
         let time = tracker.change_time(version).filter(|_| !self.shared.is_empty());
-        options.env.extend(time.map(|time| (FOLDER_TIME.into(), time.as_nanos().to_string())));
+        options
+            .env
+            .extend(time.map(|time| (ALLHANDS_FOLDER_TIME.into(), time.as_nanos().to_string())));
         // A worker that sees these paths needs no copy.
         let inputs = folder.roots.inputs.iter().filter(|(path, _)| Path::new(path).exists());
         let roots = inputs.cloned().chain(folder.roots.output_directories()).collect();
@@ -194,12 +197,15 @@ impl NamedPaths {
         options.trees.files.id_and_fingerprints = Some(stamp);
         if !outputs.is_empty() {
             options.output_paths_hex = Some(hex::encode_paths(&outputs));
-            options.env.push((DIRECTORY_REMOVAL_COUNT.into(), poll_removal_count().to_string()));
-            options.env.extend(proc::umask().map(|umask| (UMASK.into(), format!("{umask:o}"))));
+            options.env.push((ALLHANDS_REMOVALS.into(), poll_removal_count().to_string()));
+            options
+                .env
+                .extend(proc::umask().map(|umask| (ALLHANDS_UMASK.into(), format!("{umask:o}"))));
         }
-        for (name, paths) in
-            [(SHARED_PATHS, &outputs[self.outputs.len()..]), (HOME_PATHS, &self.in_home())]
-        {
+        for (name, paths) in [
+            (ALLHANDS_SHARED_PATHS, &outputs[self.outputs.len()..]),
+            (ALLHANDS_HOME_PATHS, &self.in_home()),
+        ] {
             options
                 .env
                 .extend((!paths.is_empty()).then(|| (name.into(), hex::encode_paths(paths))));
@@ -240,7 +246,7 @@ impl NamedPaths {
         let log = RunLog::begin(&directory, name, &roots, &contents, script, lease).inspect_err(|error| {
             notice(format_args!(
                 "the run {name:?} cannot resume once its outputs have changed its files, because {} \
-                 cannot be written: {error}. Set ALLHANDS_CACHE to another directory",
+                 cannot be written: {error}. Set {ALLHANDS_CACHE} to another directory",
                 directory.display()
             ));
         });
@@ -285,8 +291,8 @@ impl NamedPaths {
         Ok(roots)
     }
 
-    /// The value of [`HOME_PATHS`]. It leaves out a project in the home, whose files tasks reach
-    /// from the working directory.
+    /// The value of [`ALLHANDS_HOME_PATHS`]. It leaves out a project in the home, whose files tasks
+    /// reach from the working directory.
     fn in_home(&self) -> Vec<PathBuf> {
         let Some((home, here)) = std::env::home_dir().zip(std::env::current_dir().ok()) else {
             return Vec::new();
@@ -329,7 +335,8 @@ pub(crate) struct SharedVersion {
 
 impl SharedVersion {
     pub(crate) fn of(spec: &BatchSpec) -> Option<Self> {
-        let shared = SortedSet::from_iter(hex::decode_paths(spec.options.env_value(SHARED_PATHS)?));
+        let shared =
+            SortedSet::from_iter(hex::decode_paths(spec.options.env_value(ALLHANDS_SHARED_PATHS)?));
         let (folder, version) = version_of(&spec.options)?;
         // The keys of Rust's calls and of named runs cover the folder.
         let caching = spec.policy.caching.as_ref().filter(|_| SCRIPT.get().is_some());
